@@ -66,7 +66,7 @@ fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), BenchError> {
     parsed.ok_or_else(|| {
         // The value may be a token.
         let name = text.split_once(['=', ':']).map_or("", |(name, _)| name);
-        BenchError::Asked(format!(
+        BenchError::Usage(format!(
             "'{name}…' is not a header; write NAME=VALUE, such as authorization='Bearer …'"
         ))
     })

@@ -29,7 +29,7 @@ pub enum BenchError {
     },
     /// The requested load contradicts itself or the model's signature.
     #[error("{0}")]
-    Asked(String),
+    Usage(String),
     /// The server answers, but not with the requested protocol.
     #[error("{server} does not speak {protocol}: {reason}; is that its {protocol} port?")]
     Protocol {

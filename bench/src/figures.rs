@@ -71,11 +71,11 @@ pub struct Figure {
 
 impl Figure {
     /// Creates a row from the values of all rounds.
-    pub fn new(scenario: &str, figure: impl Into<String>, asked: Goal, rounds: Vec<f64>) -> Self {
+    pub fn new(scenario: &str, figure: impl Into<String>, goal: Goal, rounds: Vec<f64>) -> Self {
         Self {
             scenario: scenario.to_owned(),
             figure: figure.into(),
-            asked,
+            asked: goal,
             measured: median(&rounds),
             rounds,
         }
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_figure_is_reached_on_its_own_side_of_the_bound() {
-        let reached = |asked, rounds: &[f64]| Figure::new("s", "f", asked, rounds.to_vec()).reached();
+        let reached = |goal, rounds: &[f64]| Figure::new("s", "f", goal, rounds.to_vec()).reached();
         assert_eq!(reached(Goal::AtLeast(0.9), &[0.8, 0.9, 1.2]), Some(true));
         assert_eq!(reached(Goal::AtLeast(0.9), &[0.8, 0.89, 1.2]), Some(false));
         assert_eq!(reached(Goal::AtMost(0.0), &[0.0]), Some(true));

@@ -80,8 +80,8 @@ pub fn start(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<Ru
     drop(connected);
     let mut outcome = Ok(());
     // The loop ends when each thread has sent its result or has dropped its sender.
-    for said in all_connected {
-        outcome = outcome.and(said);
+    for result in all_connected {
+        outcome = outcome.and(result);
     }
     // If there was an error, the threads end because they get no signal to start.
     outcome?;
@@ -131,7 +131,7 @@ impl RunningBench {
     pub fn progress(&self) -> BenchProgress {
         let elapsed = self.clock.now();
         let slice_now = elapsed.saturating_sub(self.clock.begin).as_nanos() / self.load.slice.as_nanos();
-        let last_whole = (slice_now as usize).checked_sub(1);
+        let last_complete = (slice_now as usize).checked_sub(1);
         let mut progress = BenchProgress {
             elapsed,
             warming_up: elapsed < self.clock.begin,
@@ -146,7 +146,7 @@ impl RunningBench {
             let recorder = recorder.lock();
             progress.answered += recorder.answered_in_all;
             progress.failed += recorder.failed;
-            if let Some(part) = last_whole.and_then(|index| recorder.slices.get(index)) {
+            if let Some(part) = last_complete.and_then(|index| recorder.slices.get(index)) {
                 slice.merge(part);
             }
         }

@@ -118,7 +118,7 @@ impl LoadSpec {
 
     /// Returns an error if a number is invalid or too large.
     pub fn check(&self) -> Result<(), BenchError> {
-        let refuse = |reason: &str| Err(BenchError::Asked(reason.to_owned()));
+        let refuse = |reason: &str| Err(BenchError::Usage(reason.to_owned()));
         match self.arrivals {
             Arrivals::Closed { clients } if clients == 0 || clients > IN_FLIGHT_MAX => {
                 return refuse("clients must be from 1 to 65536");

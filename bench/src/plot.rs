@@ -112,19 +112,19 @@ fn rate_over_time<'a>(measurements: &[Labelled<'_>]) -> Panel<'a> {
         let timeline = &measurement.outcome.timeline;
         let length = timeline.get(1).map_or(measurement.outcome.seconds, |second| second.at_seconds);
         // An incomplete last slice would look like a drop, so it is left out.
-        let whole: Vec<&TimelineSlice> = timeline
+        let complete: Vec<&TimelineSlice> = timeline
             .iter()
             .filter(|slice| slice.at_seconds + length <= measurement.outcome.seconds + length * 0.01)
             .collect();
         let points = |count: fn(&TimelineSlice) -> u64| {
-            whole.iter().map(|slice| (slice.at_seconds, count(slice) as f64 / length)).collect()
+            complete.iter().map(|slice| (slice.at_seconds, count(slice) as f64 / length)).collect()
         };
         let answers = Series::new(measurement.label, index, points(|slice| slice.answers_come));
         let failures = Series {
             dashed: true,
             ..Series::new(format!("{} failed", measurement.label), index, points(|slice| slice.failures_come))
         };
-        let has_failures = whole.iter().any(|slice| slice.failures_come > 0);
+        let has_failures = complete.iter().any(|slice| slice.failures_come > 0);
         [Some(answers), has_failures.then_some(failures)].into_iter().flatten()
     });
     Panel {
@@ -189,7 +189,7 @@ impl Axis {
     }
 
     /// Position of a value on the axis, from 0 to 1.
-    fn place(&self, value: f64) -> f64 {
+    fn position(&self, value: f64) -> f64 {
         if self.logarithmic {
             let value = value.max(self.low);
             return (value / self.low).ln() / (self.high / self.low).ln();
@@ -216,8 +216,8 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
     let right = WIDTH - RIGHT;
     let bottom = top + PANEL_HEIGHT - BOTTOM;
     let upper = top + 24.0;
-    let x_of = |value: f64| LEFT + x_axis.place(value) * (right - LEFT);
-    let y_of = |value: f64| bottom - y_axis.place(value) * (bottom - upper);
+    let x_of = |value: f64| LEFT + x_axis.position(value) * (right - LEFT);
+    let y_of = |value: f64| bottom - y_axis.position(value) * (bottom - upper);
     // Writing to a string cannot fail.
     let _ = writeln!(
         svg,
@@ -260,17 +260,17 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
     for (index, series) in panel.series.iter().enumerate() {
         let colour = series.colour;
         let dashes = if series.dashed { " stroke-dasharray=\"6 4\"" } else { "" };
-        let places: Vec<(f64, f64)> = series.points.iter().map(|(x, y)| (x_of(*x), y_of(*y))).collect();
-        let points: Vec<String> = places.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
+        let positions: Vec<(f64, f64)> = series.points.iter().map(|(x, y)| (x_of(*x), y_of(*y))).collect();
+        let points: Vec<String> = positions.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let _ = writeln!(
             svg,
             "<polyline fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"{dashes} points=\"{}\"/>",
             points.join(" ")
         );
-        for (x, y) in &places {
+        for (x, y) in &positions {
             let _ = writeln!(svg, "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{colour}\"/>");
         }
-        for ((x, y), label) in places.iter().zip(&series.labels) {
+        for ((x, y), label) in positions.iter().zip(&series.labels) {
             let _ = writeln!(
                 svg,
                 "<text x=\"{x:.1}\" y=\"{:.1}\" text-anchor=\"middle\" font-size=\"10\">{}</text>",
@@ -314,10 +314,10 @@ mod tests {
         assert_eq!([0.7, 1.0, 3.0, 45.0, 5_100.0].map(round_step), [1.0, 1.0, 5.0, 50.0, 10_000.0]);
         let linear = Axis::linear([12.0, 47.0].into_iter());
         assert_eq!(linear.ticks, [0.0, 10.0, 20.0, 30.0, 40.0, 50.0]);
-        assert_eq!(linear.place(25.0), 0.5);
+        assert_eq!(linear.position(25.0), 0.5);
         let decades = Axis::logarithmic([0.2, 30.0].into_iter());
         assert_eq!((decades.low, decades.high), (0.1, 100.0));
-        assert!((decades.place(1.0) - 1.0 / 3.0).abs() < 1e-9);
+        assert!((decades.position(1.0) - 1.0 / 3.0).abs() < 1e-9);
     }
 
     #[test]

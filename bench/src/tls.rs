@@ -23,7 +23,7 @@ impl ClientTls {
     /// the authorities of this machine. Fails if the file is invalid, or if the machine trusts no authority.
     pub fn new(protocol: LoadProtocol, authorities: Option<(&Path, &[u8])>) -> Result<Self, BenchError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let refused = |reason: String| BenchError::Asked(format!("TLS cannot be used: {reason}"));
+        let refused = |reason: String| BenchError::Usage(format!("TLS cannot be used: {reason}"));
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| refused(error.to_string()))?;
@@ -62,7 +62,7 @@ impl ClientTls {
 
 fn read(file: &Path, pem: &[u8]) -> Result<RootCertStore, BenchError> {
     let refused = |reason: String| {
-        BenchError::Asked(format!("{} has no certificates to trust, as PEM: {reason}", file.display()))
+        BenchError::Usage(format!("{} has no certificates to trust, as PEM: {reason}", file.display()))
     };
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {

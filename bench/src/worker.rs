@@ -140,8 +140,8 @@ async fn open_loop(
     in_flight_max: usize,
 ) -> io::Result<()> {
     let mut pacer = Pacer::new()?;
-    let places = task.share(in_flight_max).max(1);
-    let free_places = Arc::new(Semaphore::new(places));
+    let permits = task.share(in_flight_max).max(1);
+    let free_permits = Arc::new(Semaphore::new(permits));
     let pool = Arc::new(Pool::new(connections));
     let mut schedule = SendSchedule::from_thread(rate, spacing, task.thread, task.threads);
     let mut turn = task.thread;
@@ -151,12 +151,12 @@ async fn open_loop(
         let due = async {
             pacer.sleep_until(clock.instant(sent_at)).await?;
             // The semaphore is never closed, so this cannot fail.
-            free_places.clone().acquire_owned().await.map_err(io::Error::other)
+            free_permits.clone().acquire_owned().await.map_err(io::Error::other)
         };
         // The end of the measurement also interrupts the wait for a free slot.
-        let place = tokio::select! {
+        let permit = tokio::select! {
             biased;
-            place = due => place?,
+            permit = due => permit?,
             () = &mut over => {
                 count_not_sent(&task, &clock, intended);
                 break;
@@ -178,7 +178,7 @@ async fn open_loop(
                 task.one_request(&mut connection, &clock, intended, turn).await;
                 pool.put_back(connection);
             }
-            drop(place);
+            drop(permit);
         });
         turn = turn.wrapping_add(1);
     }
@@ -186,9 +186,10 @@ async fn open_loop(
     let left = schedule.take_while(|intended| !clock.is_over(*intended));
     let not_sent = left.filter(|intended| *intended >= clock.begin).count() as u64;
     task.record(|recorder| recorder.not_sent += not_sent);
-    let all_places = u32::try_from(places).unwrap_or(u32::MAX);
+    let all_permits = u32::try_from(permits).unwrap_or(u32::MAX);
     // Requests that have not ended by then never will, and are not counted.
-    let _ = tokio::time::timeout(task.load.timeout + DRAIN_GRACE, free_places.acquire_many(all_places)).await;
+    let _ =
+        tokio::time::timeout(task.load.timeout + DRAIN_GRACE, free_permits.acquire_many(all_permits)).await;
     Ok(())
 }
 
@@ -206,13 +207,13 @@ fn end_of_gathering(intended: Duration, gathered_for: Duration) -> Duration {
 /// Ends when the measurement does.
 async fn over(clock: &RunClock) {
     /// Pause between two checks, which limits how quickly a waiting loop notices a stop.
-    const LOOK_EVERY: Duration = Duration::from_millis(20);
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
     loop {
         let now = clock.now();
         if clock.is_over(now) {
             return;
         }
-        tokio::time::sleep(LOOK_EVERY.min(clock.end().saturating_sub(now))).await;
+        tokio::time::sleep(POLL_INTERVAL.min(clock.end().saturating_sub(now))).await;
     }
 }
 

@@ -47,12 +47,12 @@ impl TestAlertmanager {
             .spawn()
             .with_context(|| format!("cannot start {}", binary.display()))?;
         let url = wait::until("the Alertmanager to listen", START_LIMIT, || async {
-            let said = std::fs::read_to_string(&log)?;
-            let port = said.split("127.0.0.1:").skip(1).find_map(|rest| {
+            let output = std::fs::read_to_string(&log)?;
+            let port = output.split("127.0.0.1:").skip(1).find_map(|rest| {
                 let port: String = rest.chars().take_while(char::is_ascii_digit).collect();
                 port.parse::<u16>().ok().filter(|port| *port > 0)
             });
-            Ok(format!("http://127.0.0.1:{}", port.with_context(|| said)?))
+            Ok(format!("http://127.0.0.1:{}", port.with_context(|| output)?))
         })
         .await?;
         ensure!(child.try_wait()?.is_none(), "the Alertmanager has ended");

@@ -76,8 +76,8 @@ impl Broker {
         let script = self.script.display();
         let output = Command::new(&self.script).arg(what).arg(self.folder.path()).args(more).output();
         let output = output.with_context(|| format!("cannot run {script}"))?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{script} {what}: {said}");
+        let message = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{script} {what}: {message}");
         Ok(())
     }
 

@@ -112,7 +112,7 @@ impl DigitPrediction {
             node: parameter(response, "starling_node")?,
             decision: parameter(response, "starling_decision")?,
             rollout: parameter(response, "starling_rollout").unwrap_or_default(),
-            cut_off: parameter(response, "starling_cut_off").is_ok_and(|said| said == "true"),
+            cut_off: parameter(response, "starling_cut_off").is_ok_and(|value| value == "true"),
         })
     }
 }

@@ -275,8 +275,8 @@ async fn work(
 ) -> Result<()> {
     while !inner.stop.load(Ordering::Relaxed) {
         let image = inner.draw();
-        let begun_in = inner.phase();
-        let begun = Instant::now();
+        let started_in = inner.phase();
+        let started = Instant::now();
         ledger.lock().sent += 1;
         let answer = caller
             .infer(&image.request(), |miss| {
@@ -285,12 +285,12 @@ async fn work(
                 count_miss(&mut ledger.lock().retried, &inner.phase(), miss);
             })
             .await;
-        let latency_us = micros(begun.elapsed()).clamp(1, LATENCY_MAX_US);
+        let latency_us = micros(started.elapsed()).clamp(1, LATENCY_MAX_US);
         match answer {
             Ok(response) => {
                 let prediction = DigitPrediction::read(&response)?;
                 let correct = prediction.label == i64::from(image.label);
-                count_answer(&mut ledger.lock(), begun_in, home, &prediction, correct, latency_us)?;
+                count_answer(&mut ledger.lock(), started_in, home, &prediction, correct, latency_us)?;
                 if let Some(rewards) = inner.rewards.as_ref()
                     && !prediction.rollout.is_empty()
                 {
@@ -310,7 +310,7 @@ async fn work(
 
 fn count_answer(
     ledger: &mut LoadStats,
-    begun_in: String,
+    started_in: String,
     home: usize,
     prediction: &DigitPrediction,
     correct: bool,
@@ -318,10 +318,10 @@ fn count_answer(
 ) -> Result<()> {
     ledger.answered += 1;
     ledger.newest_epoch = ledger.newest_epoch.max(prediction.epoch);
-    let served = ledger.served.entry((begun_in.clone(), prediction.version.clone())).or_default();
+    let served = ledger.served.entry((started_in.clone(), prediction.version.clone())).or_default();
     served.count += 1;
     served.correct += u64::from(correct);
-    let client_latency = match ledger.client_latency.entry((begun_in, home)) {
+    let client_latency = match ledger.client_latency.entry((started_in, home)) {
         std::collections::btree_map::Entry::Occupied(client_latency) => client_latency.into_mut(),
         std::collections::btree_map::Entry::Vacant(none) => none.insert(ClientLatency::new()?),
     };

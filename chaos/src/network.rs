@@ -22,7 +22,7 @@ use self::dialler::{Dialler, Directory};
 
 const BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of chunks in flight in one direction of a connection.
-const PIECES_MAX: usize = 64;
+const CHUNKS_MAX: usize = 64;
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// An ordered pair of node indexes: (from, to).
@@ -221,7 +221,7 @@ impl Direction {
 
     /// Copies bytes until the sender closes the connection. That, too, arrives only over a working link.
     async fn pump(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
-        let (sender, mut pieces) = mpsc::channel::<(Option<Instant>, Vec<u8>)>(PIECES_MAX);
+        let (sender, mut chunks) = mpsc::channel::<(Option<Instant>, Vec<u8>)>(CHUNKS_MAX);
         let rules = self.rules.clone();
         let is_between_nodes = self.dialled.is_some();
         let reading = async move {
@@ -237,7 +237,7 @@ impl Direction {
             std::future::pending::<()>().await;
         };
         let writing = async move {
-            while let Some((due, bytes)) = pieces.recv().await {
+            while let Some((due, bytes)) = chunks.recv().await {
                 if let Some(due) = due {
                     tokio::time::sleep_until(due).await;
                 }

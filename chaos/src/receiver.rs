@@ -30,7 +30,7 @@ pub struct WebhookReceiver {
 struct Inbox {
     is_unwell: bool,
     refused: usize,
-    told: Vec<Value>,
+    received: Vec<Value>,
 }
 
 impl WebhookReceiver {
@@ -69,12 +69,12 @@ impl WebhookReceiver {
 
     fn take(&self, body: &[u8]) -> StatusCode {
         let mut inbox = self.inbox.lock();
-        let Ok(said) = serde_json::from_slice(body) else { return StatusCode::BAD_REQUEST };
+        let Ok(message) = serde_json::from_slice(body) else { return StatusCode::BAD_REQUEST };
         if inbox.is_unwell {
             inbox.refused += 1;
             return StatusCode::SERVICE_UNAVAILABLE;
         }
-        inbox.told.push(said);
+        inbox.received.push(message);
         StatusCode::OK
     }
 
@@ -92,6 +92,6 @@ impl WebhookReceiver {
     }
 
     pub fn received(&self) -> Vec<Value> {
-        self.inbox.lock().told.clone()
+        self.inbox.lock().received.clone()
     }
 }

@@ -72,7 +72,7 @@ impl ChaosReport {
             ledger.answered + failures == ledger.sent && ledger.answered > 0,
         );
         for (kind, misses) in &ledger.failed {
-            self.check(format!("failed in {}", told(kind, names)), example(misses), false);
+            self.check(format!("failed in {}", reported(kind, names)), example(misses), false);
         }
         if ledger.retried.is_empty() {
             self.info("retries", "none");
@@ -80,12 +80,12 @@ impl ChaosReport {
         for (kind, misses) in &ledger.retried {
             let held = allowed(kind);
             let value = if held { misses.count.to_string() } else { example(misses) };
-            self.check(format!("retried in {}", told(kind, names)), value, held);
+            self.check(format!("retried in {}", reported(kind, names)), value, held);
         }
     }
 }
 
-fn told(kind: &MissKind, names: &[String]) -> String {
+fn reported(kind: &MissKind, names: &[String]) -> String {
     let node = names.get(kind.node).map_or("a node", String::as_str);
     format!("{}: {}, {node}", kind.phase, kind.cause)
 }

@@ -23,7 +23,7 @@ pub struct ObservedEvent {
     pub wall_time_us: u64,
     /// Type of the event, such as `RolloutAdvanced`.
     pub kind: String,
-    pub said: EventFields,
+    pub fields: EventFields,
 }
 
 /// The fields of rollout events that the scenarios check.
@@ -93,7 +93,7 @@ pub async fn history(admin: &Admin, name: &str) -> Result<Vec<ObservedEvent>> {
     let mut happenings = Vec::new();
     for record in of_rollouts {
         let happening = happening(record)?;
-        if happening.said.name == name {
+        if happening.fields.name == name {
             happenings.push(happening);
         }
     }
@@ -101,10 +101,10 @@ pub async fn history(admin: &Admin, name: &str) -> Result<Vec<ObservedEvent>> {
 }
 
 fn happening(record: wire::EventRecord) -> Result<ObservedEvent> {
-    let said = serde_json::from_str(&record.json)
+    let fields = serde_json::from_str(&record.json)
         .with_context(|| format!("event {} at {}: {}", record.kind, record.log_index, record.json))?;
     let wire::EventRecord { log_index, log_time_us, wall_time_us, kind, .. } = record;
-    Ok(ObservedEvent { log_index, log_time_us, wall_time_us, kind, said })
+    Ok(ObservedEvent { log_index, log_time_us, wall_time_us, kind, fields })
 }
 
 /// Waits until a rollout has at least `at_least` events of this kind.
@@ -135,7 +135,7 @@ pub async fn over(cluster: &mut TestCluster, name: &str, limit: Duration) -> Res
 
 /// Checks that every stage began once, in order, and that the rollout finished once.
 pub fn each_step_once(happenings: &[ObservedEvent]) -> Result<()> {
-    let stages: Vec<u32> = happenings.iter().filter_map(|happening| happening.said.stage).collect();
+    let stages: Vec<u32> = happenings.iter().filter_map(|happening| happening.fields.stage).collect();
     let expected: Vec<u32> = (1..=stages.len() as u32).collect();
     ensure!(stages == expected, "the stages entered are {stages:?}");
     let ends = happenings.iter().filter(|happening| happening.kind == "RolloutFinished").count();

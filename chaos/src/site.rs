@@ -80,9 +80,9 @@ fn checkout() -> Result<PathBuf> {
 // The binary is in the folder of this program, or in its parent folder if a test runs from `deps`.
 fn built_binary(root: &Path) -> Result<PathBuf> {
     let this = std::env::current_exe().context("the path of this program is not known")?;
-    let beside =
+    let sibling =
         this.ancestors().skip(1).take(2).map(|folder| folder.join("starling")).find(|path| path.is_file());
-    Ok(beside.unwrap_or_else(|| root.join("target/debug/starling")))
+    Ok(sibling.unwrap_or_else(|| root.join("target/debug/starling")))
 }
 
 fn cached_onnxruntime(root: &Path) -> Option<PathBuf> {

@@ -173,10 +173,10 @@ mod tests {
 
     #[test]
     fn servers_are_written_as_for_the_command_line() {
-        for (typed, meant) in
+        for (typed, expected) in
             [("a", "a:8001"), ("https://a/", "https://a:443"), ("http://[::1]:9001", "[::1]:9001")]
         {
-            assert_eq!(typed.parse::<NodeAddress>().unwrap().to_string(), meant);
+            assert_eq!(typed.parse::<NodeAddress>().unwrap().to_string(), expected);
         }
         for invalid in ["", ":1", "a:99999", "a/v2", "me@a", "ftp://a"] {
             assert!(invalid.parse::<NodeAddress>().is_err(), "{invalid}");

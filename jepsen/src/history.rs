@@ -28,7 +28,7 @@ pub struct RunHistory {
     pub faults: Vec<FaultEvent>,
     pub incidents: Vec<Incident>,
     pub outputs: Vec<OutputCheck>,
-    pub asked: Vec<CountedRequest>,
+    pub requests: Vec<CountedRequest>,
     pub counts: Vec<CountReading>,
     pub ended_ns: Option<u64>,
 }
@@ -75,7 +75,7 @@ impl RunHistory {
             }
             HistoryEvent::Incident(incident) => self.incidents.push(incident),
             HistoryEvent::Output(output) => self.outputs.push(output),
-            HistoryEvent::Ask(request) => self.asked.push(request),
+            HistoryEvent::Ask(request) => self.requests.push(request),
             HistoryEvent::Count(reading) => self.counts.push(reading),
             HistoryEvent::End { at_ns } => self.ended_ns = Some(at_ns),
         }

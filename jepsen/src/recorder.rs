@@ -17,7 +17,7 @@ use crate::operation::Operation;
 /// The clock and the history of a run. Clones share both.
 #[derive(Debug, Clone)]
 pub struct RunRecorder {
-    began: Instant,
+    started: Instant,
     recording: Arc<Mutex<Recording>>,
 }
 
@@ -34,13 +34,13 @@ impl RunRecorder {
     pub fn create(path: &Path, run: RunHeader) -> Result<Self> {
         let file = File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
         let recording = Recording { history: RunHistory::default(), file, failure: None };
-        let recorder = Self { began: Instant::now(), recording: Arc::new(Mutex::new(recording)) };
+        let recorder = Self { started: Instant::now(), recording: Arc::new(Mutex::new(recording)) };
         recorder.record(HistoryEvent::Run(run));
         Ok(recorder)
     }
 
     pub fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     pub fn record(&self, event: HistoryEvent) {

@@ -14,11 +14,11 @@ pub fn replace<T>(path: &Path, write: impl FnOnce(&File) -> io::Result<T>) -> io
     if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
         return write(&File::options().write(true).open(path)?);
     }
-    let aside = path.with_added_extension(TEMP_EXTENSION);
-    let file = File::create(&aside)?;
+    let temp_path = path.with_added_extension(TEMP_EXTENSION);
+    let file = File::create(&temp_path)?;
     let written = write(&file)?;
     file.sync_all()?;
-    fs::rename(&aside, path)?;
+    fs::rename(&temp_path, path)?;
     sync_folder(path.parent().unwrap_or(path))?;
     Ok(written)
 }

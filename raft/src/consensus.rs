@@ -214,7 +214,7 @@ impl Consensus {
             let reason = match tokio::time::timeout(remaining, self.core.read_index()).await {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(reason)) => reason,
-                Err(_) => self.core.why_no_leader(),
+                Err(_) => self.core.no_leader_reason(),
             };
             if self.core.usable_leader().is_none() {
                 self.core.wait_for_leader(deadline).await.map_err(ReadError::Unavailable)?;
@@ -230,7 +230,7 @@ impl Consensus {
     pub async fn confirm_leadership(&self, timeout: Duration) -> Result<LogIndex, ReadError> {
         match tokio::time::timeout(timeout, self.core.read_index_here()).await {
             Ok(confirmed) => confirmed.map_err(ReadError::Unavailable),
-            Err(_) => Err(ReadError::Unavailable(self.core.why_no_leader())),
+            Err(_) => Err(ReadError::Unavailable(self.core.no_leader_reason())),
         }
     }
 
@@ -331,7 +331,7 @@ impl Core {
         let timeout = self.timing.max_election_time();
         loop {
             let Some(remaining) = time_until(deadline) else {
-                return Err(self.why_no_leader());
+                return Err(self.no_leader_reason());
             };
             let mut status = self.status.clone();
             let elected = status.wait_for(|status| status.leader.is_some() && status.has_quorum);
@@ -341,7 +341,7 @@ impl Core {
                 Err(_) => {
                     let (reached, voters) = self.voters_reached();
                     if reached <= voters / 2 {
-                        return Err(self.why_no_leader());
+                        return Err(self.no_leader_reason());
                     }
                 }
             }
@@ -349,7 +349,7 @@ impl Core {
     }
 
     /// Describes for users why there is no leader.
-    pub(crate) fn why_no_leader(&self) -> String {
+    pub(crate) fn no_leader_reason(&self) -> String {
         let (reached, voters) = self.voters_reached();
         match self.status.borrow().leader {
             Some(leader) if leader == self.identity.node_id => format!(
@@ -387,7 +387,7 @@ impl Core {
     /// Returns the index that a linearizable read must have applied, according to the leader.
     pub(crate) async fn read_index(&self) -> Result<LogIndex, String> {
         match self.usable_leader() {
-            None => Err(self.why_no_leader()),
+            None => Err(self.no_leader_reason()),
             Some(leader) if leader == self.identity.node_id => self.read_index_here().await,
             Some(leader) => self.read_index_from(leader).await,
         }
@@ -397,7 +397,9 @@ impl Core {
     pub(crate) async fn read_index_here(&self) -> Result<LogIndex, String> {
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read_log_id, _applied)) => Ok(LogIndex::new(read_log_id.index())),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(self.why_no_leader()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                Err(self.no_leader_reason())
+            }
             Err(error) => Err(error.to_string()),
         }
     }

@@ -19,9 +19,9 @@ pub fn at(content: &[u8], offset: usize) -> Option<&[u8]> {
     let (length, rest) = content.get(offset..)?.split_first_chunk::<4>()?;
     let (crc, rest) = rest.split_first_chunk::<4>()?;
     let record = rest.get(..u32::from_le_bytes(*length) as usize)?;
-    let is_whole = record.len() <= RECORD_BYTES_MAX && crc32c::crc32c(record) == u32::from_le_bytes(*crc);
+    let is_complete = record.len() <= RECORD_BYTES_MAX && crc32c::crc32c(record) == u32::from_le_bytes(*crc);
     // An empty record would make a hole of zeroes look like records.
-    (is_whole && !record.is_empty()).then_some(record)
+    (is_complete && !record.is_empty()).then_some(record)
 }
 
 /// Returns all records up to the first incomplete one.

@@ -253,20 +253,20 @@ impl Peers {
         self.inner.contacts.lock().get(&node_id).is_some_and(|at| at.elapsed() <= window)
     }
 
-    fn channel_on(&self, node_id: NodeId, lane: ConnectionKind) -> Result<PeerChannel, PeerUnavailable> {
+    fn channel_on(&self, node_id: NodeId, kind: ConnectionKind) -> Result<PeerChannel, PeerUnavailable> {
         let unavailable = |reason: String| PeerUnavailable { node_id, reason };
         let address = self
             .address(node_id)
             .ok_or_else(|| unavailable("neither gossip nor the log knows its address".to_owned()))?;
         let mut channels = self.inner.channels.lock();
-        let known = channels.get(&(node_id, lane)).filter(|cached| cached.address == address);
+        let known = channels.get(&(node_id, kind)).filter(|cached| cached.address == address);
         let channel = match known {
             Some(cached) => cached.channel.clone(),
             None => {
                 let channel =
                     dial(&address, &self.inner.tls).map_err(|error| unavailable(error.to_string()))?;
                 let cached = Cached { address, channel: channel.clone() };
-                channels.insert((node_id, lane), cached);
+                channels.insert((node_id, kind), cached);
                 channel
             }
         };

@@ -162,7 +162,7 @@ fn spec(model: &str, number: usize) -> Result<RolloutSpec<VersionRef>> {
             alpha: ppm(50_000)?,
             correction: Correction::Holm,
             decide_automatically: true,
-            enrolment: PartsPerMillion::WHOLE,
+            enrolment: PartsPerMillion::ALL,
             min_rewards: 1_000_000,
             max_duration: Millis::from_secs(3_600),
             guardrails: Vec::new(),
@@ -174,7 +174,7 @@ fn spec(model: &str, number: usize) -> Result<RolloutSpec<VersionRef>> {
             floor: ppm(10_000)?,
             half_life: Some(Millis::from_secs(60)),
             publish_every: Millis::from_secs(1_000),
-            enrolment: PartsPerMillion::WHOLE,
+            enrolment: PartsPerMillion::ALL,
             stop: None,
         }),
     };
@@ -197,15 +197,15 @@ fn reward(log: &mut Log, node: NodeId, rollouts: &[Arc<Rollout>]) -> Result<()> 
         let slices = if rollout.is_clustered() { 1 } else { 32 };
         let mut sums = Vec::new();
         for arm in rollout.spec.arms() {
-            for place in 0..clusters * slices {
-                let successes = i128::from(4 + place % 5);
+            for index in 0..clusters * slices {
+                let successes = i128::from(4 + index % 5);
                 sums.push(RewardSum {
                     rollout: rollout.name.clone(),
                     started_at: rollout.started_at,
                     arm: arm.version,
                     epoch: rollout.epochs.last().context("it has an epoch")?.epoch,
-                    cluster: (place % clusters) as u8,
-                    slice: place / clusters + 1,
+                    cluster: (index % clusters) as u8,
+                    slice: index / clusters + 1,
                     metric: PRIMARY,
                     totals: RewardTotals {
                         count: 12,

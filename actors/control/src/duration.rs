@@ -34,8 +34,8 @@ const PAST_DAYS_MAX: u64 = 100_000;
 
 /// Parses a duration of an integer number of milliseconds.
 pub fn millis(text: &str) -> Result<u64, String> {
-    let whole = parse(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
-    whole.map(|duration| duration.as_millis() as u64).ok_or_else(|| not_a_duration(text))
+    let rounded = parse(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
+    rounded.map(|duration| duration.as_millis() as u64).ok_or_else(|| not_a_duration(text))
 }
 
 /// Parses a duration into whole microseconds. Smaller parts are cut off.
@@ -46,8 +46,8 @@ pub fn micros(text: &str) -> Result<u64, String> {
 
 /// Parses the length of a pause, which may be a bare number of seconds.
 pub fn wait(text: &str) -> Result<Duration, String> {
-    let whole = parse_or_seconds(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
-    at_most(whole.ok_or_else(|| not_a_duration(text))?, WAIT_DAYS_MAX, text)
+    let rounded = parse_or_seconds(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
+    at_most(rounded.ok_or_else(|| not_a_duration(text))?, WAIT_DAYS_MAX, text)
 }
 
 /// Like [`wait`], for a time that counts back from now.
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn days_and_weeks_are_read_in_milliseconds() {
-        for (text, number, shown) in [
+        for (text, number, formatted) in [
             ("500ms", 500, "500ms"),
             ("10m", 600_000, "10m"),
             ("90min", 5_400_000, "1h 30m"),
@@ -139,7 +139,7 @@ mod tests {
             ("0s", 0, "0s"),
         ] {
             assert_eq!(millis(text), Ok(number), "{text}");
-            assert_eq!(from_millis(number), shown);
+            assert_eq!(from_millis(number), formatted);
         }
         for text in ["", "5", "m", "500us", "-1s", "1y", "99999999999999999999s", "400000000000w"] {
             let refusal = format!("'{text}' is not a duration such as 500ms, 30s, 5m, 1h or 14d");

@@ -32,9 +32,9 @@ const PAGE: usize = 512;
 /// Number of notifications that are sent at once. Each receiver may take its time to answer.
 const AT_ONCE_MAX: usize = 64;
 /// Pause after an error. Also the longest time between two polls, in case a change was missed.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A new leader waits this long for events that it is still fetching. Then newer notifications go first.
-const HISTORY_PATIENCE: Duration = Duration::from_mins(1);
+const HISTORY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The leader's report of waiting rollouts is used for this long.
 const REPORTED_WITHIN: Duration = Duration::from_secs(30);
 
@@ -93,7 +93,7 @@ impl Notifier {
             }
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(LOOK_AGAIN) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
@@ -101,26 +101,26 @@ impl Notifier {
     /// Sends one notification at a time to each receiver, so that no receiver waits for another.
     async fn notify_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
         self.reports.sync_notify_progress().await;
-        let history_due = Instant::now() + HISTORY_PATIENCE;
+        let history_due = Instant::now() + HISTORY_TIMEOUT;
         let mut pending = self.left_over(history_due).await?;
         let mut checked_deferred = Instant::now();
-        let places = Semaphore::new(AT_ONCE_MAX);
+        let permits = Semaphore::new(AT_ONCE_MAX);
         let mut under_way = FuturesUnordered::new();
         while self.consensus.status().is_leader {
             self.read_new_events(&mut pending, history_due).await?;
-            if checked_deferred.elapsed() >= LOOK_AGAIN {
+            if checked_deferred.elapsed() >= POLL_INTERVAL {
                 self.take_deferred(&mut pending);
                 checked_deferred = Instant::now();
             }
             for due in pending.outbox.take_due() {
-                under_way.push(self.send(due, &places));
+                under_way.push(self.send(due, &permits));
             }
             tokio::select! {
                 Some((notification, answer)) = under_way.next() => {
                     self.note(&mut pending, &notification, &answer);
                 }
                 changed = applied.changed() => if changed.is_err() { return Ok(()) },
-                () = tokio::time::sleep(LOOK_AGAIN) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
         Ok(())
@@ -135,7 +135,7 @@ impl Notifier {
             let Some(UnsentNotification { index, .. }) = entry.first() else { continue };
             let (mut records, _) = self.read(*index, history_due).await?;
             records.retain(|record| record.log_index.get() == *index);
-            for notification in of_records(&records, &state, &self.events).await? {
+            for notification in from_records(&records, &state, &self.events).await? {
                 if entry.contains(&notification.id) {
                     self.add(&mut pending.outbox, notification);
                 }
@@ -176,12 +176,12 @@ impl Notifier {
     async fn read_new_events(&self, pending: &mut Pending, history_due: Instant) -> std::io::Result<()> {
         loop {
             let applied = self.consensus.applied();
-            let told = self.reports.notified.get().through;
-            if told >= applied.index.get() {
+            let messages = self.reports.notified.get().through;
+            if messages >= applied.index.get() {
                 return Ok(());
             }
-            let (page, skipped_to) = self.read(told + 1, history_due).await?;
-            for notification in of_records(&page, &applied.state, &self.events).await? {
+            let (page, skipped_to) = self.read(messages + 1, history_due).await?;
+            for notification in from_records(&page, &applied.state, &self.events).await? {
                 self.add(&mut pending.outbox, notification);
             }
             pending.deferred.extend(approvals::deferred_by(&page, &applied.state, &self.events).await?);
@@ -224,12 +224,12 @@ impl Notifier {
     async fn send(
         &self,
         due: DueNotice,
-        places: &Semaphore,
+        permits: &Semaphore,
     ) -> (Arc<Notification>, Result<(), DeliveryError>) {
         let DueNotice { notification, wait, missed } = due;
         tokio::time::sleep(wait).await;
         // The semaphore is never closed.
-        let _place = places.acquire().await;
+        let _permit = permits.acquire().await;
         let Notification { to, message, .. } = &*notification;
         let answer = match to.strip_prefix(CONTACT) {
             Some(name) => self.dispatcher.notify(name, message, &missed).await,
@@ -272,7 +272,7 @@ fn receiver(to: &str) -> String {
 }
 
 /// Returns the notifications for events, which must be in the order of the log.
-pub(crate) async fn of_records(
+pub(crate) async fn from_records(
     records: &[HistoryRecord],
     state: &State,
     history: &impl AuditHistory,
@@ -280,18 +280,18 @@ pub(crate) async fn of_records(
     let mut all: Vec<Notification> = Vec::new();
     for record in records {
         let index = record.log_index.get();
-        let told = match &record.event {
+        let messages = match &record.event {
             Event::Resource(_) => {
                 let of_alerts = alerts::notifications::messages(record);
                 of_alerts.into_iter().chain(automations::notifications::messages(record)).collect()
             }
             _ => notify::messages(record, state, history).await?,
         };
-        for (to, message) in told {
+        for (to, message) in messages {
             let before = all.last().filter(|last| last.id.index == index);
-            let place = before.map_or(0, |last| last.id.place + 1);
-            let message = Message { id: format!("{index}-{place}"), entry: Some(index), ..message };
-            all.push(Notification { id: UnsentNotification { index, place }, to, message });
+            let position = before.map_or(0, |last| last.id.position + 1);
+            let message = Message { id: format!("{index}-{position}"), entry: Some(index), ..message };
+            all.push(Notification { id: UnsentNotification { index, position }, to, message });
         }
     }
     Ok(all)

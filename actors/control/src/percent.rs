@@ -33,14 +33,14 @@ impl FromStr for Percent {
             )
         };
         let number = text.strip_suffix('%').unwrap_or(text).trim();
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+        let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
         let digits_only = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-        if !digits_only(whole) || !digits_only(fraction) || fraction.len() > FRACTION_DIGITS_MAX {
+        if !digits_only(integer) || !digits_only(fraction) || fraction.len() > FRACTION_DIGITS_MAX {
             return Err(invalid());
         }
-        let whole: u32 = whole.parse().map_err(|_| invalid())?;
+        let integer: u32 = integer.parse().map_err(|_| invalid())?;
         let fraction: u32 = format!("{fraction:0<FRACTION_DIGITS_MAX$}").parse().map_err(|_| invalid())?;
-        let ppm = whole
+        let ppm = integer
             .checked_mul(PPM_PER_PERCENT)
             .and_then(|ppm| ppm.checked_add(fraction))
             .ok_or_else(invalid)?;
@@ -50,13 +50,13 @@ impl FromStr for Percent {
 
 impl fmt::Display for Percent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let whole = self.ppm() / PPM_PER_PERCENT;
+        let integer = self.ppm() / PPM_PER_PERCENT;
         let fraction = self.ppm() % PPM_PER_PERCENT;
         if fraction == 0 {
-            return write!(f, "{whole}%");
+            return write!(f, "{integer}%");
         }
         let decimals = format!("{fraction:04}");
-        write!(f, "{whole}.{}%", decimals.trim_end_matches('0'))
+        write!(f, "{integer}.{}%", decimals.trim_end_matches('0'))
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn percentages_are_exact() {
-        for (text, ppm, shown) in [
+        for (text, ppm, formatted) in [
             ("90%", 900_000, "90%"),
             ("90", 900_000, "90%"),
             ("2.5%", 25_000, "2.5%"),
@@ -82,7 +82,7 @@ mod tests {
         ] {
             let percent: Percent = text.parse().unwrap();
             assert_eq!(percent.ppm(), ppm, "{text}");
-            assert_eq!(percent.to_string(), shown);
+            assert_eq!(percent.to_string(), formatted);
         }
     }
 

@@ -13,11 +13,11 @@ pub fn did_you_mean<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) ->
 }
 
 /// Like [`did_you_mean`], for a word that need not be a mistyped one. `None` unless a known word is much like it.
-pub fn did_you_mean_if_alike<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
+pub fn did_you_mean_if_similar<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
     const SIMILARITY_MIN: f64 = 0.8;
-    let is_alike =
+    let is_similar =
         |other: &&str| strsim::jaro_winkler(&word.to_lowercase(), &other.to_lowercase()) >= SIMILARITY_MIN;
-    Some(did_you_mean(word, known.into_iter().filter(is_alike))).filter(|hint| !hint.is_empty())
+    Some(did_you_mean(word, known.into_iter().filter(is_similar))).filter(|hint| !hint.is_empty())
 }
 
 #[cfg(test)]
@@ -28,6 +28,6 @@ mod tests {
     fn the_nearest_known_word_is_named() {
         assert_eq!(did_you_mean("batchin", ["artefact", "batching"]), "; did you mean 'batching'?");
         assert_eq!(did_you_mean("x", []), "");
-        assert_eq!(did_you_mean_if_alike("customer_id", ["tenure", "support_calls"]), None);
+        assert_eq!(did_you_mean_if_similar("customer_id", ["tenure", "support_calls"]), None);
     }
 }

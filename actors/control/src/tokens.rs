@@ -155,7 +155,7 @@ pub fn has_valid_checksum(token: &str) -> bool {
 }
 
 /// Derives the token of callers who have the cluster's secret. They may do everything.
-pub fn of_secret(secret: &ClusterSecret) -> String {
+pub fn from_secret(secret: &ClusterSecret) -> String {
     let mut body = String::with_capacity(RANDOM_CHARACTERS);
     for byte in secret.derive("token").into_iter().take(RANDOM_CHARACTERS) {
         body.push(char::from(BASE62[usize::from(byte) % BASE62.len()]));
@@ -194,9 +194,9 @@ mod tests {
     #[test]
     fn all_who_have_the_secret_have_the_same_token() {
         let secret = ClusterSecret::generate();
-        assert!(has_valid_checksum(&of_secret(&secret)));
-        assert_eq!(of_secret(&secret), of_secret(&secret));
-        assert_ne!(of_secret(&secret), of_secret(&ClusterSecret::generate()));
+        assert!(has_valid_checksum(&from_secret(&secret)));
+        assert_eq!(from_secret(&secret), from_secret(&secret));
+        assert_ne!(from_secret(&secret), from_secret(&ClusterSecret::generate()));
     }
 
     #[test]
@@ -223,14 +223,14 @@ mod tests {
         };
         let hash = "0".repeat(64);
         let token = generate();
-        let said = refusal(json!({ "role": "viewer", "sha256": token }));
-        assert!(said.contains("spec.sha256") && !said.contains(&token), "{said}");
-        let said = refusal(json!({ "role": "admin", "sha256": hash, "models": ["digits-*"] }));
-        assert!(said.contains("leave `models` out"), "{said}");
-        let said = refusal(json!({ "role": "viewer", "sha256": hash, "expires": "soon" }));
-        assert!(said.contains("must be a time"), "{said}");
-        let said = refusal(json!({ "role": "predictor", "sha256": hash, "code": true }));
-        assert!(said.starts_with("spec.code: is for tokens that push models"), "{said}");
+        let message = refusal(json!({ "role": "viewer", "sha256": token }));
+        assert!(message.contains("spec.sha256") && !message.contains(&token), "{message}");
+        let message = refusal(json!({ "role": "admin", "sha256": hash, "models": ["digits-*"] }));
+        assert!(message.contains("leave `models` out"), "{message}");
+        let message = refusal(json!({ "role": "viewer", "sha256": hash, "expires": "soon" }));
+        assert!(message.contains("must be a time"), "{message}");
+        let message = refusal(json!({ "role": "predictor", "sha256": hash, "code": true }));
+        assert!(message.starts_with("spec.code: is for tokens that push models"), "{message}");
         assert!(serde_json::from_value::<Token>(json!({ "role": "anyone", "sha256": hash })).is_err());
     }
 }

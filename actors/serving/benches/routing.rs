@@ -138,7 +138,7 @@ fn full() -> RoutingTable {
 }
 
 /// Returns the parameters and headers of a request, among them those that the rules test.
-fn said(tier: &str) -> (ParameterMap, HeaderMap) {
+fn sent(tier: &str) -> (ParameterMap, HeaderMap) {
     let text =
         |text: &str| InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text.to_owned())) };
     let parameters = [("tier", tier), ("channel", "web"), ("amount", "12.5")];
@@ -165,7 +165,7 @@ fn routing(criterion: &mut Criterion) {
         ("8-arms-20-rules-2-shadows, no rule holds", &full, "tier-none"),
         ("8-arms-20-rules-2-shadows, the 19th rule holds", &full, "tier-18"),
     ] {
-        let (parameters, metadata) = said(tier);
+        let (parameters, metadata) = sent(tier);
         let attributes = Attributes { parameters: Some(&parameters), metadata: Some(&metadata) };
         group.bench_function(BenchmarkId::from_parameter(name), |bencher| {
             bencher.iter(|| {
@@ -188,7 +188,7 @@ fn routing(criterion: &mut Criterion) {
 /// Returns a routing table with half of the traffic for each of two versions.
 fn tried(strategy: Strategy<VersionRef>) -> RoutingTable {
     let mut log = Log::with_versions(2);
-    let weights = vec![(version(1), PartsPerMillion::WHOLE)];
+    let weights = vec![(version(1), PartsPerMillion::ALL)];
     let model = MODEL.parse().unwrap();
     log.apply(Command::Route(RouteCommand::Set { model, weights, expected_epoch: None }));
     let spec = RolloutSpec {
@@ -204,7 +204,7 @@ fn tried(strategy: Strategy<VersionRef>) -> RoutingTable {
 fn canary() -> Strategy<VersionRef> {
     let step = |weight| CanaryStep { weight, pause: Pause::UntilApproved, gates: Vec::new() };
     let half = PartsPerMillion::new(500_000).unwrap();
-    Strategy::Canary { to: version(2), steps: vec![step(half), step(PartsPerMillion::WHOLE)] }
+    Strategy::Canary { to: version(2), steps: vec![step(half), step(PartsPerMillion::ALL)] }
 }
 
 fn ab_test() -> Strategy<VersionRef> {
@@ -224,7 +224,7 @@ fn ab_test() -> Strategy<VersionRef> {
         alpha: PartsPerMillion::new(50_000).unwrap(),
         correction: Correction::Holm,
         decide_automatically: false,
-        enrolment: PartsPerMillion::WHOLE,
+        enrolment: PartsPerMillion::ALL,
         min_rewards: 100,
         max_duration: Millis::from_secs(3_600),
         guardrails: Vec::new(),
@@ -259,8 +259,8 @@ fn counting(criterion: &mut Criterion) {
         };
         group.bench_function(BenchmarkId::from_parameter(name), |bencher| {
             bencher.iter_custom(|requests| {
-                let whole = (0..requests / BETWEEN_READS).map(|_| BETWEEN_READS);
-                whole.chain([requests % BETWEEN_READS]).map(&mut count_some).sum()
+                let complete = (0..requests / BETWEEN_READS).map(|_| BETWEEN_READS);
+                complete.chain([requests % BETWEEN_READS]).map(&mut count_some).sum()
             });
         });
     }

@@ -36,7 +36,7 @@ use crate::versions::testing::{
     fp32_bytes, fp32_values, inspect, model_file, raw_request, runtime as onnx_runtime,
 };
 
-const PATIENCE: Duration = Duration::from_mins(2);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 
 fn with_secret(is_required: bool) -> PeerTls {
     static SECRETS: LazyLock<[ClusterSecret; 1]> = LazyLock::new(|| [ClusterSecret::generate()]);
@@ -106,7 +106,7 @@ impl Node {
         tls: PeerTls,
         max_feature_level: FeatureLevel,
     ) -> Self {
-        let (door, connections) = mpsc::channel(4);
+        let (acceptor, connections) = mpsc::channel(4);
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let data = TempDir::new().unwrap();
@@ -133,7 +133,7 @@ impl Node {
             forget_after: Duration::from_secs(259_200),
             gossip_interval: Duration::from_millis(200),
             max_artefact_bytes: 1 << 20,
-            forwarding: Some(door),
+            forwarding: Some(acceptor),
             tls,
             restore: None,
         };
@@ -175,7 +175,7 @@ impl Node {
         let consensus = &self.cluster.consensus;
         let accepted = self
             .runtime
-            .block_on(consensus.propose(&Principal::local(), request_id, command, PATIENCE))
+            .block_on(consensus.propose(&Principal::local(), request_id, command, WAIT_TIMEOUT))
             .unwrap();
         accepted.created
     }
@@ -192,7 +192,7 @@ impl Node {
             let mut upload = artifacts.upload(0).await.unwrap();
             upload.write(bytes.into()).await.unwrap();
             let (digest, size_bytes) = upload.keep(None).await.unwrap();
-            artifacts.replicate_to_majority(digest, size_bytes, PATIENCE, PATIENCE).await.unwrap();
+            artifacts.replicate_to_majority(digest, size_bytes, WAIT_TIMEOUT, WAIT_TIMEOUT).await.unwrap();
             (digest, size_bytes)
         });
         let created = self.propose(Command::Model(ModelCommand::RegisterVersion {
@@ -275,9 +275,9 @@ fn three_nodes() -> Vec<Node> {
 }
 
 fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let give_up_at = Instant::now() + PATIENCE;
+    let give_up_at = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < give_up_at, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < give_up_at, "not within {WAIT_TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -289,15 +289,18 @@ fn request(model: &str) -> ModelInferRequest {
 }
 
 fn context() -> RequestContext<'static> {
-    RequestContext { deadline: Some(Instant::now() + PATIENCE), ..RequestContext::new(Principal::local()) }
+    RequestContext {
+        deadline: Some(Instant::now() + WAIT_TIMEOUT),
+        ..RequestContext::new(Principal::local())
+    }
 }
 
-fn said(response: &ModelInferResponse, name: &str) -> ParameterChoice {
+fn parameter(response: &ModelInferResponse, name: &str) -> ParameterChoice {
     response.parameters.get(name).unwrap().parameter_choice.clone().unwrap()
 }
 
 fn answered_by(response: &ModelInferResponse) -> NodeId {
-    match said(response, "starling_node") {
+    match parameter(response, "starling_node") {
         ParameterChoice::Int64Param(node_id) => NodeId::new(node_id as u64),
         other => panic!("starling_node is {other:?}"),
     }
@@ -326,9 +329,9 @@ fn a_pushed_version_becomes_ready_by_itself_and_every_node_answers() {
         assert_right(&response);
         assert_eq!((response.model_version.as_str(), response.id.as_str()), ("1", "42"));
         assert_eq!(answered_by(&response), node.id(), "what is loaded here is run here");
-        assert_eq!(said(&response, "starling_version"), ParameterChoice::StringParam("v1".into()));
-        assert_eq!(said(&response, "starling_propensity"), ParameterChoice::DoubleParam(1.0));
-        assert_eq!(said(&response, "starling_sticky"), ParameterChoice::BoolParam(false));
+        assert_eq!(parameter(&response, "starling_version"), ParameterChoice::StringParam("v1".into()));
+        assert_eq!(parameter(&response, "starling_propensity"), ParameterChoice::DoubleParam(1.0));
+        assert_eq!(parameter(&response, "starling_sticky"), ParameterChoice::BoolParam(false));
         let quiet = node.infer(request("digits"), RequestContext { quiet: true, ..context() }).unwrap();
         assert!(quiet.parameters.is_empty());
     }
@@ -367,9 +370,9 @@ fn same_key_same_version_everywhere(nodes: &[Node]) {
             nodes.iter().map(|node| node.infer(request("digits"), context()).unwrap()).collect();
         for answer in &answers {
             assert_eq!(answer.model_version, answers[0].model_version);
-            assert_eq!(said(answer, "starling_epoch"), ParameterChoice::Int64Param(epoch as i64));
-            assert_eq!(said(answer, "starling_propensity"), ParameterChoice::DoubleParam(0.5));
-            assert_eq!(said(answer, "starling_sticky"), ParameterChoice::BoolParam(true));
+            assert_eq!(parameter(answer, "starling_epoch"), ParameterChoice::Int64Param(epoch as i64));
+            assert_eq!(parameter(answer, "starling_propensity"), ParameterChoice::DoubleParam(0.5));
+            assert_eq!(parameter(answer, "starling_sticky"), ParameterChoice::BoolParam(true));
         }
         versions.insert(answers[0].model_version.clone());
     }
@@ -439,9 +442,9 @@ fn when_a_holder_is_killed_requests_are_answered_elsewhere() {
     let victim = nodes.iter().position(|node| node.id() == holders[1]).unwrap();
     nodes.remove(victim).kill();
     let survivor = holders[0];
-    let asked = nodes.iter().find(|node| node.id() != survivor).unwrap();
+    let entry_node = nodes.iter().find(|node| node.id() != survivor).unwrap();
     for _ in 0..50 {
-        assert_right(&asked.predict("digits"));
+        assert_right(&entry_node.predict("digits"));
     }
 }
 
@@ -484,7 +487,7 @@ fn answers_of_those_who_wait_while_it_is_given_up(
         node.inference.loaded_on("loop", 1).len() == holders
             && matches!(node.inference.model_ready("loop", ""), Ok(true))
     });
-    let ask = |trips: i64| {
+    let query = |trips: i64| {
         let request = raw_request("trips", "INT64", &[1, 1], trips.to_le_bytes().to_vec());
         let request = ModelInferRequest { model_name: "loop".to_owned(), ..request };
         let inference = node.inference.clone();
@@ -492,12 +495,12 @@ fn answers_of_those_who_wait_while_it_is_given_up(
     };
     let (_, version) = node.inference.inner.local.all().remove(0);
     eventually("its instance waits for work", || version.idle_instances() == 1);
-    let running = ask(100_000_000);
+    let running = query(100_000_000);
     // An instance stops being idle while its thread starts, and the request is still queued then.
     eventually("one runs", || {
         version.idle_instances() == 0 && version.in_flight() == 1 && version.waiting_requests() == 0
     });
-    let waiting: Vec<_> = (0..5).map(|_| ask(1)).collect();
+    let waiting: Vec<_> = (0..5).map(|_| query(1)).collect();
     eventually("the others wait", || version.waiting_requests() == 5);
     version.fail("it is broken");
     let answers = waiting.into_iter().map(|answer| node.runtime.block_on(answer).unwrap()).collect();
@@ -521,17 +524,17 @@ fn forwarding_cluster([first, second, third]: [PeerTls; 3], level: FeatureLevel)
             && nodes.iter().all(|node| matches!(node.inference.model_ready("digits", ""), Ok(true)))
     });
     let held_by = nodes[0].inference.loaded_on("digits", 1);
-    let asked = nodes.iter().position(|node| !held_by.contains(&node.id())).unwrap();
-    (nodes.remove(asked), nodes)
+    let entry_node = nodes.iter().position(|node| !held_by.contains(&node.id())).unwrap();
+    (nodes.remove(entry_node), nodes)
 }
 
 #[test]
 fn older_peers_with_a_secret_get_forwarded_requests_by_grpc() {
-    let (asked, _holders) = forwarding_cluster([true; 3].map(with_secret), FeatureLevel::new(18));
+    let (entry_node, _holders) = forwarding_cluster([true; 3].map(with_secret), FeatureLevel::new(18));
     for _ in 0..50 {
-        assert_right(&asked.infer_on_core(request("digits")).unwrap());
+        assert_right(&entry_node.infer_on_core(request("digits")).unwrap());
     }
-    assert_eq!((asked.forwarded_by("short"), asked.forwarded_by("ordinary")), (0, 50));
+    assert_eq!((entry_node.forwarded_by("short"), entry_node.forwarded_by("ordinary")), (0, 50));
 }
 
 #[test]
@@ -551,33 +554,37 @@ fn requests_are_forwarded_directly_while_only_some_nodes_have_the_secret() {
 
 /// Requests go from core to core, and none fails when a peer dies.
 fn assert_forwards_directly(tls: [PeerTls; 3]) {
-    let (asked, mut nodes) = forwarding_cluster(tls, FEATURE_LEVEL_SUPPORTED);
-    let answer = asked.infer_on_core(request("digits")).unwrap();
+    let (entry_node, mut nodes) = forwarding_cluster(tls, FEATURE_LEVEL_SUPPORTED);
+    let answer = entry_node.infer_on_core(request("digits")).unwrap();
     assert_right(&answer);
-    assert_eq!((asked.forwarded_by("short"), asked.forwarded_by("ordinary")), (0, 1), "none is open yet");
+    assert_eq!(
+        (entry_node.forwarded_by("short"), entry_node.forwarded_by("ordinary")),
+        (0, 1),
+        "none is open yet"
+    );
     let mut answered = BTreeSet::new();
     eventually("both holders answer the short way", || {
-        let before = asked.forwarded_by("short");
-        let answer = asked.infer_on_core(request("digits")).unwrap();
+        let before = entry_node.forwarded_by("short");
+        let answer = entry_node.infer_on_core(request("digits")).unwrap();
         assert_right(&answer);
-        if asked.forwarded_by("short") > before {
+        if entry_node.forwarded_by("short") > before {
             answered.insert(answered_by(&answer));
         }
         answered.len() == 2
     });
     let invalid = raw_request("x", "FP32", &[1, 3], fp32_bytes(&[1.0; 3]));
     let invalid = ModelInferRequest { model_name: "digits".into(), ..invalid };
-    let refused = asked.infer_on_core(invalid).unwrap_err();
+    let refused = entry_node.infer_on_core(invalid).unwrap_err();
     assert!(matches!(refused, InferError::InvalidArgument(_)), "{refused:?}");
 
-    let before = (asked.forwarded_by("short"), asked.forwarded_by("ordinary"));
-    assert_right(&asked.predict("digits"));
-    let after = (asked.forwarded_by("short"), asked.forwarded_by("ordinary"));
+    let before = (entry_node.forwarded_by("short"), entry_node.forwarded_by("ordinary"));
+    assert_right(&entry_node.predict("digits"));
+    let after = (entry_node.forwarded_by("short"), entry_node.forwarded_by("ordinary"));
     assert_eq!(after, (before.0, before.1 + 1), "what is on no core goes the ordinary way");
 
     nodes.remove(0).kill();
     for _ in 0..50 {
-        assert_right(&asked.infer_on_core(request("digits")).unwrap());
+        assert_right(&entry_node.infer_on_core(request("digits")).unwrap());
     }
 }
 

@@ -47,8 +47,8 @@ impl<T> Groups<T> {
         let old = self
             .held
             .iter()
-            .filter(|(name, group)| *name != kept && now.saturating_duration_since(group.began) >= age_min);
-        let Some(oldest) = old.min_by_key(|(_, group)| group.began).map(|(name, _)| name.clone()) else {
+            .filter(|(name, group)| *name != kept && now.saturating_duration_since(group.started) >= age_min);
+        let Some(oldest) = old.min_by_key(|(_, group)| group.started).map(|(name, _)| name.clone()) else {
             return false;
         };
         self.held.remove(&oldest);
@@ -66,7 +66,7 @@ impl<T> Groups<T> {
 
 #[derive(Debug)]
 struct Group<T> {
-    began: Instant,
+    started: Instant,
     size: u64,
     all: Vec<T>,
 }
@@ -101,7 +101,7 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
                 known.size += size;
                 known.all.push(one);
             }
-            None => drop(groups.held.insert(group.to_owned(), Group { began: now, size, all: vec![one] })),
+            None => drop(groups.held.insert(group.to_owned(), Group { started: now, size, all: vec![one] })),
         }
         None
     }
@@ -125,16 +125,16 @@ mod tests {
     #[test]
     fn groups_that_failed_make_room_and_those_that_may_be_kept_do_not() {
         let held = DeferredCounts::<&str, 10>::default();
-        let begun = Instant::now();
-        assert_eq!(held.hold("failed", "a", 6, begun), None);
+        let started = Instant::now();
+        assert_eq!(held.hold("failed", "a", 6, started), None);
         assert_eq!(
-            held.hold("failed", "b", 5, begun),
+            held.hold("failed", "b", 5, started),
             Some("b"),
             "one group has more than there is room for"
         );
-        let soon = begun + Duration::from_secs(1);
+        let soon = started + Duration::from_secs(1);
         assert_eq!(held.hold("next", "c", 6, soon), Some("c"));
-        let later = begun + Duration::from_secs(10);
+        let later = started + Duration::from_secs(10);
         assert_eq!(held.hold("next", "d", 6, later), None);
         assert_eq!(held.hold("next", "e", 4, later), None);
         assert_eq!(held.take("failed"), Err(GroupDropped));
@@ -144,12 +144,12 @@ mod tests {
     #[test]
     fn a_group_that_has_lost_items_fails_even_if_it_gets_further_ones() {
         let held = DeferredCounts::<&str, 10>::default();
-        let begun = Instant::now();
-        assert_eq!(held.hold("slow", "a", 1, begun), None);
-        assert_eq!(held.hold("other", "b", 1, begun + Duration::from_mins(59)), None);
+        let started = Instant::now();
+        assert_eq!(held.hold("slow", "a", 1, started), None);
+        assert_eq!(held.hold("other", "b", 1, started + Duration::from_mins(59)), None);
         assert_eq!(held.check("slow"), Ok(()));
-        assert_eq!(held.hold("third", "c", 1, begun + FORGOTTEN_AFTER), None);
-        assert_eq!(held.hold("slow", "d", 1, begun + FORGOTTEN_AFTER), None);
+        assert_eq!(held.hold("third", "c", 1, started + FORGOTTEN_AFTER), None);
+        assert_eq!(held.hold("slow", "d", 1, started + FORGOTTEN_AFTER), None);
         assert_eq!((held.take("slow"), held.take("slow")), (Err(GroupDropped), Err(GroupDropped)));
         assert_eq!(held.take("other"), Ok(vec!["b"]));
     }
@@ -157,9 +157,9 @@ mod tests {
     #[test]
     fn only_the_latest_dropped_groups_are_remembered() {
         let held = DeferredCounts::<(), 1>::default();
-        let begun = Instant::now();
+        let started = Instant::now();
         for number in 0..=DROPPED_MAX as u32 + 1 {
-            assert_eq!(held.hold(&number.to_string(), (), 1, begun + SETTLED_WITHIN * number), None);
+            assert_eq!(held.hold(&number.to_string(), (), 1, started + SETTLED_WITHIN * number), None);
         }
         assert_eq!((held.check("0"), held.check("1")), (Ok(()), Err(GroupDropped)));
     }

@@ -46,7 +46,7 @@ pub struct LabelSpan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extent {
     SomeRows,
-    Whole,
+    Complete,
 }
 
 /// Matches the requests in a node's memory against an [`Erasure`].
@@ -57,7 +57,7 @@ pub struct ErasedRequests<'a> {
 
 impl Erasure {
     pub fn requests(&self) -> ErasedRequests<'_> {
-        let extent = |row: &ErasedRow| if row.row.is_some() { Extent::SomeRows } else { Extent::Whole };
+        let extent = |row: &ErasedRow| if row.row.is_some() { Extent::SomeRows } else { Extent::Complete };
         let decisions = self.rows.iter().filter_map(|row| Some((row.decision.parse().ok()?, extent(row))));
         ErasedRequests { erasure: self, by_decision: decisions.collect() }
     }
@@ -67,18 +67,18 @@ impl ErasedRequests<'_> {
     /// `None` if the request stays. The caller checks the model.
     pub fn extent(&self, decision: &Decision, request_id: &str) -> Option<Extent> {
         let is_named = !request_id.is_empty() && self.erasure.request_ids.iter().any(|id| id == request_id);
-        if is_named { Some(Extent::Whole) } else { self.by_decision.get(decision).copied() }
+        if is_named { Some(Extent::Complete) } else { self.by_decision.get(decision).copied() }
     }
 
     /// The values that the condition names for a field, such as `customer` of `inputs`.
     pub fn ids_of<'s>(&'s self, of: &'s [&str], field: &'s str) -> impl Iterator<Item = &'s str> {
-        let is_meant = move |path: &str| {
+        let is_match = move |path: &str| {
             path.split_once('.').is_some_and(|(column, name)| of.contains(&column) && are_one(name, field))
         };
         self.erasure
             .ids
             .iter()
-            .filter(move |(path, _)| is_meant(path))
+            .filter(move |(path, _)| is_match(path))
             .flat_map(|(_, ids)| ids)
             .map(String::as_str)
     }

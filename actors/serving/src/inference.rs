@@ -60,7 +60,7 @@ const CRASHES_FILE: &str = "crashes";
 /// File in the data directory with what this node counted and saw, for plots.
 const SERIES_FILE: &str = "series";
 /// Peers learn within this time that this node is leaving.
-const LEAVING_IS_HEARD: Duration = Duration::from_millis(100);
+const LEAVE_PROPAGATION_TIME: Duration = Duration::from_millis(100);
 
 impl Inference {
     /// Starts all tasks: they follow the log, load the versions placed on this node, exchange readiness,
@@ -336,7 +336,7 @@ impl Inference {
         inner.shadowing.stop();
         // Peers send no more requests once they know that this node is leaving.
         inner.board.leave();
-        tokio::time::sleep(LEAVING_IS_HEARD.min(timeout / 2)).await;
+        tokio::time::sleep(LEAVE_PROPAGATION_TIME.min(timeout / 2)).await;
         inner.admission.close();
         if !inner.admission.wait_until_empty(deadline.saturating_duration_since(Instant::now())).await {
             tracing::warn!(

@@ -67,7 +67,7 @@ impl CaptureRules {
     pub fn is_sampled(&self, decision: &Decision) -> bool {
         let Decision { node, boot, sequence, .. } = *decision;
         let drawn = || Bucket::from_key(SALT, &DecisionSerial { node, boot, sequence }.as_key()).get();
-        self.sample == PartsPerMillion::WHOLE || drawn() < self.sample.get()
+        self.sample == PartsPerMillion::ALL || drawn() < self.sample.get()
     }
 }
 
@@ -417,13 +417,13 @@ mod tests {
         cluster.ready("digits", version);
         let table = RoutingTable::default().updated(&cluster.state).unwrap();
         let ids = DecisionIds::new(NodeId::new(1_000), 1);
-        let asked =
+        let requested =
             RouteRequest { model: "digits", version: "", key: None, attributes: Attributes::default() };
-        let routed = route(&table, asked, || ids.next()).unwrap();
+        let routed = route(&table, requested, || ids.next()).unwrap();
         let inference_logger = InferenceLogger::default();
         let sink = Arc::new(Sink::default());
         let rules = CaptureRules {
-            sample: PartsPerMillion::WHOLE,
+            sample: PartsPerMillion::ALL,
             is_required: false,
             drop: Vec::new(),
             hash: Vec::new(),
@@ -431,7 +431,7 @@ mod tests {
         };
         inference_logger.set_rules([(routed.decision.model_id, Arc::new(rules))].into());
         inference_logger.set_sink(Arc::clone(&sink) as _);
-        let ask = |id: &str, group: Option<&str>| {
+        let query = |id: &str, group: Option<&str>| {
             let request = ModelInferRequest { id: id.to_owned(), ..ModelInferRequest::default() };
             let context = RequestContext {
                 group: group.map(Arc::from),
@@ -440,11 +440,11 @@ mod tests {
             drop(inference_logger.begin(&request, &context, &routed, context.arrived, Vec::new()));
         };
         // The first transaction fails, and the second repeats its message.
-        ask("in vain", Some("first"));
-        ask("again", Some("second"));
+        query("in vain", Some("first"));
+        query("again", Some("second"));
         assert!(sink.0.lock().is_empty());
         inference_logger.record_held("second").await.unwrap();
-        ask("by itself", None);
+        query("by itself", None);
         assert_eq!(*sink.0.lock(), ["again", "by itself"]);
     }
 }

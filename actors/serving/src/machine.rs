@@ -44,10 +44,10 @@ impl Machine {
         let group = control_group(&read(Path::new("/proc/self/cgroup")));
         let of_group = |file: &str| read(&group.join(file));
         let cpu = limited_cpu(&of_group("cpu.max"), &of_group("cpu.stat"))
-            .or_else(|| whole_cpu(&read(Path::new("/proc/stat"))));
+            .or_else(|| total_cpu(&read(Path::new("/proc/stat"))));
         let memory = group_memory()
             .and_then(limited_memory)
-            .or_else(|| whole_memory(&read(Path::new("/proc/meminfo"))));
+            .or_else(|| total_memory(&read(Path::new("/proc/meminfo"))));
         (cpu.and_then(|cpu| self.share(now, cpu)), memory)
     }
 
@@ -119,12 +119,12 @@ fn limited_cpu(max: &str, stat: &str) -> Option<Cpu> {
     Some(Cpu { busy_seconds: field(stat, "usage_usec")? / 1e6, processors: quota / period })
 }
 
-fn whole_cpu(stat: &str) -> Option<Cpu> {
+fn total_cpu(stat: &str) -> Option<Cpu> {
     let all = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
     let ticks: Vec<f64> = all.split_whitespace().map_while(|number| number.parse().ok()).collect();
     // The columns are user, nice, system, idle, iowait, irq, softirq and steal. `user` includes the time of
     // guests.
-    let busy: f64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|place| ticks.get(*place)).sum();
+    let busy: f64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| ticks.get(*index)).sum();
     let processors = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
     (processors > 0).then_some(Cpu { busy_seconds: busy / TICKS_PER_SECOND, processors: processors as f64 })
 }
@@ -133,7 +133,7 @@ fn limited_memory(group: GroupMemory) -> Option<f64> {
     Some((group.used? as f64 / group.limit as f64).min(1.0))
 }
 
-fn whole_memory(info: &str) -> Option<f64> {
+fn total_memory(info: &str) -> Option<f64> {
     let total = field(info, "MemTotal:")?;
     let available = field(info, "MemAvailable:")?;
     (total > 0.0).then(|| (1.0 - available / total).clamp(0.0, 1.0))
@@ -153,10 +153,10 @@ mod tests {
         assert_eq!(limited_cpu("150000 100000\n", stat), Some(Cpu { busy_seconds: 2.5, processors: 1.5 }));
         assert_eq!(limited_cpu("max 100000\n", stat), None);
         let machine = "cpu  100 0 50 900 50 0 25 25 7 0\ncpu0 1 2\ncpu1 1 2\nintr 7\n";
-        assert_eq!(whole_cpu(machine), Some(Cpu { busy_seconds: 2.0, processors: 2.0 }));
+        assert_eq!(total_cpu(machine), Some(Cpu { busy_seconds: 2.0, processors: 2.0 }));
         assert_eq!(limited_memory(GroupMemory { limit: 1000, used: Some(500) }), Some(0.5));
-        assert_eq!(whole_memory("MemTotal:  8000 kB\nMemFree: 1 kB\nMemAvailable:  2000 kB\n"), Some(0.75));
-        assert_eq!((whole_cpu(""), whole_memory("")), (None, None));
+        assert_eq!(total_memory("MemTotal:  8000 kB\nMemFree: 1 kB\nMemAvailable:  2000 kB\n"), Some(0.75));
+        assert_eq!((total_cpu(""), total_memory("")), (None, None));
     }
 
     #[test]

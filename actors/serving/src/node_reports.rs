@@ -36,7 +36,7 @@ use crate::traffic::traffic_section::TrafficSection;
 /// Largest report, and largest response with the reports of all nodes.
 const REPORT_BYTES_MAX: usize = 64 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reports of this node and, while it leads, of all nodes.
 pub struct NodeReports {
@@ -72,13 +72,13 @@ type LatestReports = BTreeMap<NodeId, Latest>;
 
 struct Latest {
     /// Arrival of the node's last report whose counts were taken.
-    heard: Instant,
+    last_seen: Instant,
     /// The last report with all sections and its arrival. The counts are kept by [`TrafficSection`].
-    whole: Option<(Instant, NodeReport)>,
+    full_report: Option<(Instant, NodeReport)>,
 }
 
 /// Whether a report has all sections. Those that come in between have only counts.
-fn is_whole(report: &NodeReport) -> bool {
+fn is_complete(report: &NodeReport) -> bool {
     !report.windows.is_empty()
 }
 
@@ -91,14 +91,14 @@ fn keep(
     take_counts: impl FnOnce(&mut NodeReport) -> bool,
 ) -> bool {
     let node_id = NodeId::new(report.node_id);
-    let whole = latest.get(&node_id).and_then(|known| known.whole.as_ref());
-    let before = whole.map_or(&[][..], |(_, whole)| &whole.windows);
+    let full_report = latest.get(&node_id).and_then(|known| known.full_report.as_ref());
+    let before = full_report.map_or(&[][..], |(_, full_report)| &full_report.windows);
     let is_kept = take_counts(&mut report) && changes::complete(&mut report.windows, before);
     if is_kept {
-        let known = latest.entry(node_id).or_insert(Latest { heard: now, whole: None });
-        known.heard = now;
-        if is_whole(&report) {
-            known.whole = Some((now, report));
+        let known = latest.entry(node_id).or_insert(Latest { last_seen: now, full_report: None });
+        known.last_seen = now;
+        if is_complete(&report) {
+            known.full_report = Some((now, report));
         }
     }
     is_kept
@@ -167,7 +167,7 @@ impl NodeReports {
                 && let Err(error) = self.report(true).await
             {
                 reason = error;
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
         let is_confirmed = tokio::select! {
@@ -245,13 +245,13 @@ impl NodeReports {
         let this = self.consensus.node_id();
         let others: Vec<NodeId> =
             self.peers.live().borrow().keys().copied().filter(|id| *id != this).collect();
-        let asked = others.into_iter().map(|node_id| async move {
+        let calls = others.into_iter().map(|node_id| async move {
             // An empty report gets the same response.
             if let Ok(answer) = self.send(node_id, self.empty_report()).await {
                 self.notified.learn(&answer);
             }
         });
-        futures::future::join_all(asked).await;
+        futures::future::join_all(calls).await;
     }
 
     fn empty_report(&self) -> NodeReport {
@@ -264,12 +264,12 @@ impl NodeReports {
     fn own_report(&self) -> (NodeReport, Ledgers) {
         let mut report = self.empty_report();
         let ledgers = self.traffic.fill(&mut report);
-        if is_whole(&report) {
+        if is_complete(&report) {
             for fill in self.sections.lock().iter() {
                 fill(&mut report);
             }
             report.scale = self.scale_as_leader();
-            report.unsaved_counts = self.copies.why_unsaved();
+            report.unsaved_counts = self.copies.unsaved_reason();
             self.traffic.history.record(&report);
         }
         report.uptime_ms = Some(starling_timing::as_millis(self.booted.elapsed()));
@@ -307,7 +307,7 @@ mod tests {
     fn the_last_whole_report_stays_until_a_newer_one_arrives() {
         let mut latest = LatestReports::new();
         let started = Instant::now();
-        for (second, is_whole, is_news, kept) in [
+        for (second, is_complete, is_changed, kept) in [
             (0, false, true, None),
             (1, true, true, Some(1)),
             (2, false, true, Some(1)),
@@ -315,12 +315,17 @@ mod tests {
             (4, true, true, Some(4)),
         ] {
             let now = started + Duration::from_secs(second);
-            let windows = if is_whole { vec![Window::default()] } else { Vec::new() };
+            let windows = if is_complete { vec![Window::default()] } else { Vec::new() };
             let report = NodeReport { node_id: 1, sequence: second, windows, ..NodeReport::default() };
-            keep(&mut latest, report, now, |_| is_news);
-            let Latest { heard, whole } = &latest[&NodeId::new(1)];
-            let whole = whole.as_ref().map(|(at, report)| ((*at - started).as_secs(), report.sequence));
-            assert_eq!((*heard == now, whole), (is_news, kept.map(|kept| (kept, kept))), "after {second} s");
+            keep(&mut latest, report, now, |_| is_changed);
+            let Latest { last_seen, full_report } = &latest[&NodeId::new(1)];
+            let full_report =
+                full_report.as_ref().map(|(at, report)| ((*at - started).as_secs(), report.sequence));
+            assert_eq!(
+                (*last_seen == now, full_report),
+                (is_changed, kept.map(|kept| (kept, kept))),
+                "after {second} s"
+            );
         }
     }
 }

@@ -30,37 +30,37 @@ impl QueuePolicy {
             let parameter = parameters.get(name)?;
             of_model.iter().all(|taken| taken != name).then_some(parameter)
         };
-        let asked = match own("priority") {
-            Some(parameter) => whole_number("priority", parameter)?,
+        let requested = match own("priority") {
+            Some(parameter) => integer("priority", parameter)?,
             None => 0,
         };
         let timeout_micros = match own("timeout") {
-            Some(parameter) => whole_number("timeout", parameter)?,
+            Some(parameter) => integer("timeout", parameter)?,
             None => 0,
         };
         let timeout_micros = if timeout_micros == 0 { settings.queue_timeout_micros } else { timeout_micros };
         let timeout = Some(Duration::from_micros(timeout_micros)).filter(|timeout| !timeout.is_zero());
-        Ok(Self { class: class(model, settings, asked)?, timeout })
+        Ok(Self { class: class(model, settings, requested)?, timeout })
     }
 }
 
-fn class(model: &str, settings: &VersionSettings, asked: u64) -> Result<u32, InferError> {
+fn class(model: &str, settings: &VersionSettings, requested: u64) -> Result<u32, InferError> {
     let levels = settings.priority_levels;
     if levels <= 1 {
         return Ok(1);
     }
-    match u32::try_from(asked) {
+    match u32::try_from(requested) {
         Ok(0) if settings.default_priority_level == 0 => Ok(levels),
         Ok(0) => Ok(settings.default_priority_level.min(levels)),
         Ok(class) if class <= levels => Ok(class),
         _ => Err(InferError::InvalidArgument(format!(
-            "parameter 'priority' is {asked}, but model '{model}' has {levels} priority levels: 1 is the most urgent, 0 means the default"
+            "parameter 'priority' is {requested}, but model '{model}' has {levels} priority levels: 1 is the most urgent, 0 means the default"
         ))),
     }
 }
 
 /// Accepts both integer types.
-fn whole_number(key: &str, parameter: &InferParameter) -> Result<u64, InferError> {
+fn integer(key: &str, parameter: &InferParameter) -> Result<u64, InferError> {
     let number = parameter.as_unsigned();
     number.ok_or_else(|| {
         let unit = if key == "timeout" { " of microseconds" } else { "" };

@@ -45,7 +45,7 @@ pub struct Span {
     pub parent_id: u64,
     /// The `tracestate` header of the caller.
     pub trace_state: Option<Arc<str>>,
-    pub began: Instant,
+    pub started: Instant,
     pub ended: Instant,
     pub work: SpanWork,
     /// Model, version and decision, as far as they became known.
@@ -87,7 +87,7 @@ impl SpanQueue {
             span_id: rand::random(),
             parent_id: caller.span_id,
             trace_state,
-            began: started,
+            started,
             work,
             routed: OnceLock::new(),
             code: OnceLock::new(),
@@ -109,7 +109,7 @@ pub struct OpenSpan {
     span_id: u64,
     parent_id: u64,
     trace_state: Option<Arc<str>>,
-    began: Instant,
+    started: Instant,
     work: SpanWork,
     routed: OnceLock<Routed>,
     code: OnceLock<i32>,
@@ -148,8 +148,8 @@ impl OpenSpan {
     pub(crate) fn add_run(&self, answer: &TimedResponse) {
         let ran = answer.compute_input + answer.compute_infer + answer.compute_output;
         let ended = answer.answered_at;
-        let started = ended.checked_sub(ran).unwrap_or(ended).max(self.began);
-        let queued = started.checked_sub(answer.queue).unwrap_or(started).max(self.began);
+        let started = ended.checked_sub(ran).unwrap_or(ended).max(self.started);
+        let queued = started.checked_sub(answer.queue).unwrap_or(started).max(self.started);
         self.add_part(SpanWork::Queue, queued, started);
         self.add_part(SpanWork::Run { batch_rows: answer.batch_rows }, started, ended);
     }
@@ -163,7 +163,7 @@ impl OpenSpan {
             span_id,
             parent_id,
             trace_state: self.trace_state.clone(),
-            began: started,
+            started,
             ended,
             work,
             routed: None,
@@ -179,7 +179,7 @@ impl Drop for OpenSpan {
             span_id: self.span_id,
             parent_id: self.parent_id,
             trace_state: self.trace_state.take(),
-            began: self.began,
+            started: self.started,
             ended: Instant::now(),
             work: std::mem::replace(&mut self.work, SpanWork::Queue),
             routed: self.routed.take(),
@@ -222,8 +222,8 @@ mod tests {
         request.set_outcome::<()>(&Err(InferError::NotFound("no m".to_owned())));
         drop(request);
         let [queue, run, request] = [(); 3].map(|()| ended.try_recv().unwrap());
-        assert_eq!((queue.began, queue.ended), (arrived + millis(1), arrived + millis(6)));
-        assert_eq!((run.began, run.ended), (arrived + millis(6), arrived + millis(10)));
+        assert_eq!((queue.started, queue.ended), (arrived + millis(1), arrived + millis(6)));
+        assert_eq!((run.started, run.ended), (arrived + millis(6), arrived + millis(10)));
         assert_eq!((queue.work, run.work), (SpanWork::Queue, SpanWork::Run { batch_rows: 8 }));
         assert_eq!((queue.parent_id, run.parent_id), (request.span_id, request.span_id));
         assert_eq!((request.parent_id, request.code), (0, Some(5)));

@@ -50,11 +50,11 @@ impl GrpcConnection {
             let Numbered { number, sender } = self.current();
             match exchange(sender, request).await {
                 Ok(()) => return Ok(()),
-                Err(Failure::NotBegun(_)) if sent < SENT_MAX => self.replace(number).await?,
+                Err(Failure::NotStarted(_)) if sent < SENT_MAX => self.replace(number).await?,
                 Err(Failure::Failed(failure)) if failure.code != ErrorCode::Connection => {
                     return Err(failure);
                 }
-                Err(Failure::NotBegun(failure) | Failure::Failed(failure)) => {
+                Err(Failure::NotStarted(failure) | Failure::Failed(failure)) => {
                     tokio::time::sleep(RECONNECT_PAUSE).await;
                     // If this fails, the next request fails too, and connects again.
                     let _ = self.replace(number).await;
@@ -109,9 +109,9 @@ async fn handshake(address: &ServerAddress) -> Result<SendRequest<Bytes>, BenchE
 }
 
 async fn exchange(sender: SendRequest<Bytes>, request: &PreparedRequest) -> Result<(), Failure> {
-    let not_begun = |error: h2::Error| Failure::NotBegun(CallError::connection(error));
-    let mut sender = sender.ready().await.map_err(not_begun)?;
-    let (answer, mut body) = sender.send_request(request.head.clone(), false).map_err(not_begun)?;
+    let not_started = |error: h2::Error| Failure::NotStarted(CallError::connection(error));
+    let mut sender = sender.ready().await.map_err(not_started)?;
+    let (answer, mut body) = sender.send_request(request.head.clone(), false).map_err(not_started)?;
     body.send_data(request.body.clone(), true).map_err(trouble)?;
     let answer = answer.await.map_err(trouble)?;
     if answer.status() != StatusCode::OK {
@@ -140,7 +140,7 @@ fn trouble(error: h2::Error) -> Failure {
     // processed them, and will not.
     let not_looked_at = error.is_go_away() && error.is_remote();
     let failure = CallError::connection(error);
-    if not_looked_at { Failure::NotBegun(failure) } else { Failure::Failed(failure) }
+    if not_looked_at { Failure::NotStarted(failure) } else { Failure::Failed(failure) }
 }
 
 fn status_in(headers: &HeaderMap) -> Option<Result<(), CallError>> {

@@ -88,7 +88,7 @@ impl CallError {
 enum Failure {
     /// The connection has ended before the server began to process the request. Servers may close a
     /// connection at any time, so clients send such a request again, and it is not a failure.
-    NotBegun(CallError),
+    NotStarted(CallError),
     /// The server has refused the request, or not completed it.
     Failed(CallError),
 }
@@ -176,8 +176,8 @@ mod tests {
     #[test]
     fn codes_are_shown_as_their_protocols_name_them() {
         let codes = [ErrorCode::Grpc(8), ErrorCode::Grpc(99), ErrorCode::Http(429), ErrorCode::Timeout];
-        let shown = codes.map(|code| code.to_string());
-        assert_eq!(shown, ["RESOURCE_EXHAUSTED", "no such status", "429", "timeout"]);
+        let formatted = codes.map(|code| code.to_string());
+        assert_eq!(formatted, ["RESOURCE_EXHAUSTED", "no such status", "429", "timeout"]);
     }
 
     #[test]

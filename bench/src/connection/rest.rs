@@ -34,7 +34,7 @@ impl RestConnection {
         match self.sender.take() {
             None => tokio::time::sleep(RECONNECT_PAUSE).await,
             Some(sender) => match exchange(sender, request).await {
-                Err(Failure::NotBegun(_)) => {}
+                Err(Failure::NotStarted(_)) => {}
                 known => return self.keep(known),
             },
         }
@@ -47,7 +47,7 @@ impl RestConnection {
 
     fn keep(&mut self, exchanged: Result<Exchanged, Failure>) -> Result<(), CallError> {
         let (sender, outcome) = exchanged.map_err(|trouble| match trouble {
-            Failure::NotBegun(failure) | Failure::Failed(failure) => failure,
+            Failure::NotStarted(failure) | Failure::Failed(failure) => failure,
         })?;
         self.sender = Some(sender);
         outcome
@@ -70,13 +70,13 @@ type Exchanged = (Sender, Result<(), CallError>);
 
 /// After an error, the connection cannot be used any more.
 async fn exchange(mut sender: Sender, request: &PreparedRequest) -> Result<Exchanged, Failure> {
-    let not_begun = |error: hyper::Error| Failure::NotBegun(CallError::connection(error));
+    let not_started = |error: hyper::Error| Failure::NotStarted(CallError::connection(error));
     let failed = |error: hyper::Error| Failure::Failed(CallError::connection(error));
-    sender.ready().await.map_err(not_begun)?;
+    sender.ready().await.map_err(not_started)?;
     let body = Full::new(request.body.clone());
     let answer = sender.send_request(request.head.clone().map(|()| body)).await;
     // A parse error means that a response has come. All other errors occur before its first byte.
-    let answer = answer.map_err(|error| if error.is_parse() { failed(error) } else { not_begun(error) })?;
+    let answer = answer.map_err(|error| if error.is_parse() { failed(error) } else { not_started(error) })?;
     let status = answer.status();
     let mut body = answer.into_body();
     if status.is_success() {

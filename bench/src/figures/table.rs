@@ -58,7 +58,7 @@ fn conditions(figures: &Figures) -> String {
 }
 
 fn row_cells(row: &Figure) -> Vec<String> {
-    let asked = match row.asked {
+    let goal = match row.asked {
         Goal::AtLeast(bound) => format!("≥ {}", number(bound)),
         Goal::AtMost(bound) => format!("≤ {}", number(bound)),
         Goal::Nothing => "-".to_owned(),
@@ -74,7 +74,7 @@ fn row_cells(row: &Figure) -> Vec<String> {
         0 | 1 => "-".to_owned(),
         _ => format!("{} to {}", number(lowest), number(highest)),
     };
-    vec![row.scenario.clone(), row.figure.clone(), asked, number(row.measured), spread, reached.to_owned()]
+    vec![row.scenario.clone(), row.figure.clone(), goal, number(row.measured), spread, reached.to_owned()]
 }
 
 fn measurement_cells(measurement: &LoadSeries) -> Vec<String> {

@@ -23,7 +23,7 @@ pub(super) fn prepare(
 ) -> Result<PreparedRequest, BenchError> {
     let length = request.encoded_len();
     let length_field = u32::try_from(length)
-        .map_err(|_| BenchError::Asked(format!("a request of {length} bytes is more than gRPC carries")))?;
+        .map_err(|_| BenchError::Usage(format!("a request of {length} bytes is more than gRPC carries")))?;
     let mut body = BytesMut::with_capacity(FRAME_HEADER_BYTES + length);
     body.put_u8(NOT_COMPRESSED);
     body.put_u32(length_field);

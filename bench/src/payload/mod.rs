@@ -46,10 +46,10 @@ impl Payload {
         deadline: Option<Duration>,
     ) -> Result<Self, BenchError> {
         if requests.is_empty() {
-            return Err(BenchError::Asked("there is no request to send".to_owned()));
+            return Err(BenchError::Usage("there is no request to send".to_owned()));
         }
         if deadline.is_some() && protocol != LoadProtocol::Grpc {
-            return Err(BenchError::Asked("only gRPC requests carry a deadline".to_owned()));
+            return Err(BenchError::Usage("only gRPC requests carry a deadline".to_owned()));
         }
         let prepare = |request: &ModelInferRequest| match protocol {
             LoadProtocol::Grpc => grpc::prepare(server, request, deadline),
@@ -88,5 +88,5 @@ impl Payload {
 }
 
 fn head(builder: http::request::Builder) -> Result<http::Request<()>, BenchError> {
-    builder.body(()).map_err(|error| BenchError::Asked(format!("the request cannot be made: {error}")))
+    builder.body(()).map_err(|error| BenchError::Usage(format!("the request cannot be made: {error}")))
 }

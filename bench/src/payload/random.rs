@@ -14,7 +14,7 @@ use crate::server::ModelInputs;
 /// Largest number of elements in a tensor.
 const ELEMENTS_MAX: i64 = 1 << 28;
 /// Integers are smaller than this. So they are valid for any index, such as the two token types of BERT.
-const WHOLE_NUMBERS: u8 = 2;
+const INTEGERS: u8 = 2;
 const TEXT_CHARACTERS: usize = 8;
 
 /// Lengths for the axes that the signature leaves open.
@@ -43,10 +43,10 @@ pub fn random_request(
     };
     for (tensor, shape) in signature.inputs.iter().zip(shapes) {
         let elements = elements(&shape).ok_or_else(|| {
-            BenchError::Asked(format!("input '{}' would have more than {ELEMENTS_MAX} elements", tensor.name))
+            BenchError::Usage(format!("input '{}' would have more than {ELEMENTS_MAX} elements", tensor.name))
         })?;
         let raw = random_bytes(&mut random, &tensor.datatype, elements).ok_or_else(|| {
-            BenchError::Asked(format!("input '{}' is of unknown type {}", tensor.name, tensor.datatype))
+            BenchError::Usage(format!("input '{}' is of unknown type {}", tensor.name, tensor.datatype))
         })?;
         request.inputs.push(InferInputTensor {
             name: tensor.name.clone(),
@@ -61,7 +61,7 @@ pub fn random_request(
 
 /// Shape of each input, in the order of the signature.
 pub fn inputs_of(signature: &ModelInputs, inputs: &AxisLengths) -> Result<Vec<Vec<i64>>, BenchError> {
-    let refuse = |reason: String| Err(BenchError::Asked(reason));
+    let refuse = |reason: String| Err(BenchError::Usage(reason));
     let known = |name: &String| signature.inputs.iter().any(|input| input.name == *name);
     if let Some(name) = inputs.shapes.keys().find(|name| !known(name)) {
         let names: Vec<&str> = signature.inputs.iter().map(|input| input.name.as_str()).collect();
@@ -103,22 +103,22 @@ fn elements(shape: &[i64]) -> Option<usize> {
 }
 
 fn random_bytes(random: &mut StdRng, datatype: &str, elements: usize) -> Option<Vec<u8>> {
-    let whole = |random: &mut StdRng, bytes: usize| -> Vec<u8> {
+    let integer = |random: &mut StdRng, bytes: usize| -> Vec<u8> {
         // Little-endian integers have their value in the first byte, followed by zeros.
         (0..elements)
             .flat_map(|_| {
                 let mut element = vec![0; bytes];
-                element[0] = random.random_range(0..WHOLE_NUMBERS);
+                element[0] = random.random_range(0..INTEGERS);
                 element
             })
             .collect()
     };
     Some(match datatype {
         "BOOL" => (0..elements).map(|_| u8::from(random.random::<bool>())).collect(),
-        "UINT8" | "INT8" => whole(random, 1),
-        "UINT16" | "INT16" => whole(random, 2),
-        "UINT32" | "INT32" => whole(random, 4),
-        "UINT64" | "INT64" => whole(random, 8),
+        "UINT8" | "INT8" => integer(random, 1),
+        "UINT16" | "INT16" => integer(random, 2),
+        "UINT32" | "INT32" => integer(random, 4),
+        "UINT64" | "INT64" => integer(random, 8),
         "FP32" => (0..elements).flat_map(|_| random.random::<f32>().to_le_bytes()).collect(),
         "FP64" => (0..elements).flat_map(|_| random.random::<f64>().to_le_bytes()).collect(),
         "BF16" => (0..elements).flat_map(|_| bf16(random.random()).to_le_bytes()).collect(),

@@ -21,7 +21,7 @@ pub(super) fn prepare_json(server: &str, request: &ModelInferRequest) -> Result<
     let mut inputs = Vec::new();
     for (input, raw) in request.inputs.iter().zip(&request.raw_input_contents) {
         let data = json_data(&input.datatype, raw)
-            .map_err(|reason| BenchError::Asked(format!("input '{}': {reason}", input.name)))?;
+            .map_err(|reason| BenchError::Usage(format!("input '{}': {reason}", input.name)))?;
         let mut described = describe(input, parameters_json(&input.parameters));
         described.insert("data".to_owned(), data.into());
         inputs.push(described.into());
@@ -197,15 +197,15 @@ mod tests {
         let parameters = |name: &str, choice| {
             HashMap::from([(name.to_owned(), InferParameter { parameter_choice: Some(choice) })])
         };
-        let mut asked = request();
-        asked.id = "42".into();
-        asked.parameters = parameters("priority", ParameterChoice::Int64Param(2));
-        asked.inputs[0].parameters = parameters("unit", ParameterChoice::StringParam("cm".into()));
-        asked.outputs.push(InferRequestedOutputTensor {
+        let mut requested = request();
+        requested.id = "42".into();
+        requested.parameters = parameters("priority", ParameterChoice::Int64Param(2));
+        requested.inputs[0].parameters = parameters("unit", ParameterChoice::StringParam("cm".into()));
+        requested.outputs.push(InferRequestedOutputTensor {
             name: "y".into(),
             parameters: parameters("classification", ParameterChoice::Int64Param(3)),
         });
-        let json = prepare_json("localhost:8000", &asked).unwrap();
+        let json = prepare_json("localhost:8000", &requested).unwrap();
         let body: Value = serde_json::from_slice(&json.body).unwrap();
         let outputs = json!([{"name": "y", "parameters": {"classification": 3}}]);
         let expected = json!({
@@ -216,7 +216,7 @@ mod tests {
             "outputs": outputs,
         });
         assert_eq!(body, expected);
-        let binary = prepare_binary("localhost:8000", &asked).unwrap();
+        let binary = prepare_binary("localhost:8000", &requested).unwrap();
         let header: Value = serde_json::from_slice(&binary.body[..binary.body.len() - 8]).unwrap();
         let expected = json!({
             "id": "42",

@@ -117,13 +117,13 @@ impl ServerTimes {
     }
 
     /// Time for everything except running the model.
-    pub fn besides_compute_us(&self) -> f64 {
+    pub fn overhead_us(&self) -> f64 {
         self.queue_us + self.input_us + self.output_us
     }
 
     /// Share of the request's time that the four parts explain.
     pub fn accounted_for(&self) -> f64 {
-        (self.besides_compute_us() + self.infer_us) / self.request_us
+        (self.overhead_us() + self.infer_us) / self.request_us
     }
 }
 
@@ -228,7 +228,7 @@ mod tests {
             batch_mean: 4.0,
         };
         assert_eq!(times, expected);
-        assert_eq!(times.besides_compute_us(), 29.0);
+        assert_eq!(times.overhead_us(), 29.0);
         assert!((times.accounted_for() - 0.99).abs() < 1e-9);
         assert_eq!(ServerTimes::between(&after, &after), None);
     }

@@ -110,7 +110,7 @@ fn add(sum: TimeSpent, more: &Time) -> TimeSpent {
 async fn get(model: &ServedModel, suffix: &str) -> Result<(StatusCode, Bytes), BenchError> {
     let path = format!("{}{suffix}", model_path(&model.model, &model.version));
     let mut head = http::Request::get(path).header("host", &model.server).body(()).map_err(|error| {
-        BenchError::Asked(format!("'{}' is not a valid model name: {error}", model.model))
+        BenchError::Usage(format!("'{}' is not a valid model name: {error}", model.model))
     })?;
     model.access.put_on(&mut head, &model.server)?;
     let request = head.map(|()| Empty::<Bytes>::new());

@@ -46,10 +46,10 @@ impl Extras {
 
     /// The flags that the nodes need.
     pub(super) fn node_args(&self) -> Vec<String> {
-        let places = self.job.iter().map(TestJob::place);
+        let locations = self.job.iter().map(TestJob::location);
         #[cfg(feature = "streams")]
-        let places = places.chain(self.stream.iter().map(TestStream::place));
-        places.flat_map(|place| ["--job-places".to_owned(), place]).collect()
+        let locations = locations.chain(self.stream.iter().map(TestStream::location));
+        locations.flat_map(|location| ["--job-places".to_owned(), location]).collect()
     }
 
     pub(super) async fn start(&mut self, cluster: &mut TestCluster) -> Result<()> {

@@ -46,12 +46,12 @@ impl<'a> Injector<'a> {
     }
 
     /// Carries out the steps, and returns after `duration` at the earliest. Returns false at once if the
-    /// cluster does not recover from one of them; the history then shows why. `tell` gets each fault as it begins.
+    /// cluster does not recover from one of them; the history then shows why. `on_event` gets each fault as it begins.
     pub(super) async fn run(
         &mut self,
         steps: &[FaultStep],
         duration: Duration,
-        tell: impl Fn(&FaultEvent),
+        on_event: impl Fn(&FaultEvent),
     ) -> Result<bool> {
         let started = Instant::now();
         let deadline_ns = self.recorder.now_ns() + HEAL_BOUND_NS;
@@ -63,7 +63,7 @@ impl<'a> Injector<'a> {
                 .await;
             let fault =
                 FaultEvent { number, began_ns: self.recorder.now_ns(), ..fault_of(step, &self.roles()) };
-            tell(&fault);
+            on_event(&fault);
             match self.strike(step, fault).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),

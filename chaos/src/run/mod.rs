@@ -84,14 +84,14 @@ impl Options {
     }
 }
 
-/// Runs one seed, and fills the report folder. `tell` gets lines about the progress. An error means that the
+/// Runs one seed, and fills the report folder. `on_event` gets lines about the progress. An error means that the
 /// run could not be carried out or cannot be trusted, not that a check has failed.
 pub async fn run(
     site: &TestPaths,
     options: &Options,
     seed: u64,
     report: &Path,
-    tell: impl Fn(&str),
+    on_event: impl Fn(&str),
 ) -> Result<CheckReport> {
     let model = options.model.as_deref().map_or_else(|| Ok(TestModel::built_in()), TestModel::read)?;
     let equipment = SharedFiles::prepare().await?;
@@ -107,7 +107,7 @@ pub async fn run(
     let logs =
         create_report(report, &schedule).with_context(|| format!("cannot write {}", report.display()))?;
     let description = describe(options, &schedule);
-    tell(&format!("seed {seed}: {description}"));
+    on_event(&format!("seed {seed}: {description}"));
 
     let mut extras = Extras::prepare(site, &options.extras)?;
     let nodes = schedule.plan.nodes;
@@ -142,7 +142,7 @@ pub async fn run(
 
     let mut injector = Injector::new(&mut testbed, &mut workload, &recorder);
     let has_recovered = Box::pin(injector.run(&schedule.steps, options.duration, |fault| {
-        tell(&format!("{:>6.1} s  {}: {}", seconds(fault.began_ns), fault.kind, fault.description));
+        on_event(&format!("{:>6.1} s  {}: {}", seconds(fault.began_ns), fault.kind, fault.description));
     }))
     .await?;
     workload.stop().await;

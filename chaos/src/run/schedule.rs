@@ -219,22 +219,22 @@ impl Schedule {
             // The first fault is a long one, so that even a short run can be evaluated.
             let is_brief = !steps.is_empty() && random.random_bool(0.4);
             let action = action(kind, is_brief, &plan, &mut size, &mut random);
-            let wanted_s = random.random_range(if lasts(action, is_brief) { LASTING_S } else { BRIEF_S });
-            let lasts_s = wanted_s.min(plan.duration_s.saturating_sub(at_s).max(1));
+            let wanted_s = random.random_range(if duration(action, is_brief) { LASTING_S } else { BRIEF_S });
+            let duration_s = wanted_s.min(plan.duration_s.saturating_sub(at_s).max(1));
             let has_jump = kind == FaultKind::Clock
                 || (plan.faults.contains(&FaultKind::Clock) && random.random_bool(0.15));
             let clock_jump_s = if has_jump { pick(&CLOCK_JUMPS_S, &mut random) } else { 0 };
             let target = plan.target.unwrap_or_else(|| target(kind, &mut random));
             steps.push(FaultStep {
                 at_s,
-                lasts_s,
+                lasts_s: duration_s,
                 kind,
                 action,
                 target,
                 shuffle: random.random(),
                 clock_jump_s,
             });
-            at_s += lasts_s + RECOVERY_S;
+            at_s += duration_s + RECOVERY_S;
         }
         Self { tls: plan.tls.unwrap_or(plan.seed % 2 == 1), plan, steps }
     }
@@ -317,7 +317,7 @@ fn action(
     }
 }
 
-fn lasts(action: FaultAction, is_brief: bool) -> bool {
+fn duration(action: FaultAction, is_brief: bool) -> bool {
     match action {
         FaultAction::Join | FaultAction::Leave | FaultAction::ScaleOut { .. } | FaultAction::Clock => false,
         FaultAction::ScaleIn { non_voting, .. } => !non_voting,

@@ -96,7 +96,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
 
     let well = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well again");
     wait::until("the notification that the alert is resolved", OVER_WITHIN, || async {
-        let is_over = |told: Vec<Value>| told.len() > 1;
+        let is_over = |received: Vec<Value>| received.len() > 1;
         ensure!(is_over(oncall.received()) && is_over(people.received()), "nobody was");
         Ok(())
     })
@@ -104,17 +104,17 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     well.stop().await?;
     state(&mut cluster, "ok", SETTLE_LIMIT).await?;
 
-    let word = |said: &Value, field: &str| said[field].as_str().unwrap_or_default().to_owned();
-    for said in oncall.received() {
-        report.info("sent to contact oncall", word(&said, "text").lines().next().unwrap_or_default());
+    let word = |body: &Value, field: &str| body[field].as_str().unwrap_or_default().to_owned();
+    for body in oncall.received() {
+        report.info("sent to contact oncall", word(&body, "text").lines().next().unwrap_or_default());
     }
-    for said in people.received() {
-        let labels = &said["alerts"][0]["labels"];
+    for body in people.received() {
+        let labels = &body["alerts"][0]["labels"];
         let about = format!("{} of {}", word(labels, "alertname"), word(labels, "model"));
-        report.info("sent by the Alertmanager", format!("{}: {about}", word(&said, "status")));
+        report.info("sent by the Alertmanager", format!("{}: {about}", word(&body, "status")));
     }
-    let of_oncall: Vec<String> = oncall.received().iter().map(|said| word(said, "event")).collect();
-    let of_people: Vec<String> = people.received().iter().map(|said| word(said, "status")).collect();
+    let of_oncall: Vec<String> = oncall.received().iter().map(|body| word(body, "event")).collect();
+    let of_people: Vec<String> = people.received().iter().map(|body| word(body, "status")).collect();
     report.check(
         "oncall gets each notification once",
         of_oncall.join(", "),
@@ -142,12 +142,12 @@ async fn back(cluster: &mut TestCluster, index: usize) -> Result<()> {
 async fn state(cluster: &mut TestCluster, expected: &str, limit: Duration) -> Result<()> {
     let deadline = Instant::now() + limit;
     loop {
-        let said = starling(cluster, &["get", "alert", "errors", "-o", "json"]).await?;
-        let said: Value = serde_json::from_str(&said)?;
-        if said["status"]["state"] == expected {
+        let body = starling(cluster, &["get", "alert", "errors", "-o", "json"]).await?;
+        let body: Value = serde_json::from_str(&body)?;
+        if body["status"]["state"] == expected {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "the alert is not {expected} within {limit:?}: {said}");
+        ensure!(Instant::now() < deadline, "the alert is not {expected} within {limit:?}: {body}");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

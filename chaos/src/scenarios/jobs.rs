@@ -35,7 +35,7 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut report = ChaosReport::default();
     let job = TestJob::prepare()?;
-    let config = ClusterConfig::patient().with_partitions().arg("--job-places", job.place());
+    let config = ClusterConfig::patient().with_partitions().arg("--job-places", job.location());
     let mut cluster = TestCluster::start(site, config, 3).await?;
     // A second run would append its rows.
     job.declare(&mut cluster, "append").await?;
@@ -110,7 +110,7 @@ impl TestJob {
     }
 
     /// The value of `--job-places` that the nodes need.
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn location(&self) -> String {
         self.lake.path().display().to_string()
     }
 
@@ -124,7 +124,7 @@ impl TestJob {
         let nodes = cluster.nodes().len();
         cluster.add_version("loop", "v1", &model, nodes).await?;
         let manifest = cluster.folder().join("job.yaml");
-        let lake = self.place();
+        let lake = self.location();
         let spec = format!(
             "{{ model: loop, from: {lake}/in, to: {lake}/out/, format: csv, write: {write}, keep: [id] }}"
         );
@@ -203,9 +203,9 @@ fn answers(folder: &Path) -> Result<BTreeMap<u64, u64>> {
 
 /// The state of the job, and the number of parts whose output is written.
 async fn progress(cluster: &mut TestCluster) -> Result<(String, usize)> {
-    let shown = starling(cluster, &["get", "jobs", "lake", "-o", "json", "--stale"]).await?;
-    let shown: Value = serde_json::from_str(&shown).context("the response is not JSON")?;
-    let details = shown["status"]["details"].as_array().into_iter().flatten();
+    let formatted = starling(cluster, &["get", "jobs", "lake", "-o", "json", "--stale"]).await?;
+    let formatted: Value = serde_json::from_str(&formatted).context("the response is not JSON")?;
+    let details = formatted["status"]["details"].as_array().into_iter().flatten();
     let done = details.filter(|detail| detail.get("pieces").is_some()).count();
-    Ok((shown["status"]["state"].as_str().unwrap_or_default().to_owned(), done))
+    Ok((formatted["status"]["state"].as_str().unwrap_or_default().to_owned(), done))
 }

@@ -95,7 +95,7 @@ async fn strangers_stay_out(cluster: &mut TestCluster, report: &mut ChaosReport)
         let args = [vec!["--join".to_owned(), join.clone()], args].concat();
         let stranger = cluster.add_as(ports, &args).await?;
         let home = cluster.node(stranger).spec().home.clone();
-        let said = wait::until("the unauthorized node to log the reason", SETTLE_LIMIT, || async {
+        let output = wait::until("the unauthorized node to log the reason", SETTLE_LIMIT, || async {
             let log = std::fs::read_to_string(home.join("node.log"))?;
             let line = log.lines().find(|line| line.contains("have the same secret"));
             line.map(str::to_owned).context("it has logged nothing")
@@ -106,7 +106,7 @@ async fn strangers_stay_out(cluster: &mut TestCluster, report: &mut ChaosReport)
         if members.voters.len() + members.learners.len() != 3 {
             bail!("the unauthorized node is a member: {members:?}");
         }
-        report.check("an unauthorized node cannot join", said.chars().take(80).collect::<String>(), true);
+        report.check("an unauthorized node cannot join", output.chars().take(80).collect::<String>(), true);
     }
     Ok(())
 }

@@ -47,10 +47,10 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     faults.shuffle(&mut random);
     for fault in faults {
         let healed = strike(&mut cluster, fault, &mut writes, &mut random).await;
-        let said = healed
+        let output = healed
             .as_ref()
             .map_or_else(|error| format!("{error:#}"), |()| "the cluster has recovered".into());
-        report.check(format!("{fault:?}"), said, healed.is_ok());
+        report.check(format!("{fault:?}"), output, healed.is_ok());
         if healed.is_err() {
             return Ok(report);
         }

@@ -69,7 +69,7 @@ pub async fn time_without_leader(
     gone: u64,
     gone_at: Instant,
 ) -> Result<Duration> {
-    let asking = async {
+    let requests = async {
         loop {
             for index in others {
                 let Ok(status) = cluster.status_of(*index).await else { continue };
@@ -80,7 +80,7 @@ pub async fn time_without_leader(
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(FAILOVER_LIMIT, asking)
+    tokio::time::timeout(FAILOVER_LIMIT, requests)
         .await
         .with_context(|| format!("no other node leads {FAILOVER_LIMIT:?} after node {gone} went"))
 }
@@ -103,10 +103,10 @@ async fn digests_equal(cluster: &mut TestCluster, report: &mut ChaosReport) -> R
             None => format!("{} {}", digest.node_id, digest.error),
         })
         .collect();
-    let whole =
+    let is_complete =
         verdict.digests.len() == nodes && verdict.digests.iter().all(|digest| !digest.digest.is_empty());
     let value = format!("at {}: {}", verdict.checkpoint_index, digests.join(", "));
-    report.check("state digests equal", value, verdict.equal && whole);
+    report.check("state digests equal", value, verdict.equal && is_complete);
     Ok(())
 }
 

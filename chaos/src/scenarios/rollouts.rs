@@ -107,7 +107,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
         cluster.version_ready(MODEL, label, 3, START_LIMIT).await?;
     }
     let (rewards, received) = mpsc::channel(REWARDS_MAX);
-    let telling = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
+    let sending = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&site.models)?;
     let load = Load::start_with_rewards(&cluster.targets(), images, TRAFFIC, "before", Some(rewards));
     answers_more(&load, 200).await?;
@@ -131,8 +131,8 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
 
     println!("Stopping the traffic and comparing the nodes' states");
     let ledger = load.stop().await?;
-    let told = telling.await.context("the sender of rewards has panicked")??;
-    report.check("rewards accepted", told.to_string(), told > 0);
+    let result = sending.await.context("the sender of rewards has panicked")??;
+    report.check("rewards accepted", result.to_string(), result > 0);
     let killed: Vec<(&str, usize)> =
         outcomes.iter().map(|outcome| (outcome.play.strategy, outcome.killed)).collect();
     report.traffic(&ledger, &cluster.names(), |kind| {
@@ -170,16 +170,20 @@ async fn run_one(cluster: &mut TestCluster, load: &Load, play: &'static Play) ->
 async fn check(cluster: &mut TestCluster, outcome: &Outcome, report: &mut ChaosReport) -> Result<()> {
     let Play { strategy, ending, left, .. } = outcome.play;
     let last = outcome.happenings.iter().rev().find(|happening| happening.kind == "RolloutFinished");
-    let said = last.and_then(|last| last.said.ending.clone()).unwrap_or_default();
-    report.check(format!("{strategy} ends as it should"), said.clone(), said == *ending);
+    let reported = last.and_then(|last| last.fields.ending.clone()).unwrap_or_default();
+    report.check(format!("{strategy} ends as it should"), reported.clone(), reported == *ending);
     let once = each_step_once(&outcome.happenings);
     let value = once.as_ref().err().map_or_else(|| "yes".to_owned(), ToString::to_string);
     report.check(format!("{strategy}: each step happened once"), value, once.is_ok());
     let routes = cluster.admin()?.routes(MODEL).await?;
     let weights = routes.first().map(|route| route.weights.clone()).unwrap_or_default();
-    let whole = matches!(weights.as_slice(), [only] if only.version == *left);
+    let is_complete = matches!(weights.as_slice(), [only] if only.version == *left);
     let value = weights.iter().map(|weight| format!("{} {}", weight.version, weight.weight_ppm));
-    report.check(format!("{strategy}: {left} has the route"), value.collect::<Vec<_>>().join(", "), whole);
+    report.check(
+        format!("{strategy}: {left} has the route"),
+        value.collect::<Vec<_>>().join(", "),
+        is_complete,
+    );
     report.info(format!("{strategy}: time without a leader"), milliseconds(outcome.leaderless));
     Ok(())
 }
@@ -190,9 +194,9 @@ fn story(outcome: &Outcome) -> String {
     let mut lines = Vec::new();
     for happening in &outcome.happenings {
         let at = (happening.log_time_us - since) as f64 / 1e6;
-        let evidence: Vec<String> = happening.said.evidence.iter().map(ToString::to_string).collect();
+        let evidence: Vec<String> = happening.fields.evidence.iter().map(ToString::to_string).collect();
         let numbers = if evidence.is_empty() { String::new() } else { format!(" [{}]", evidence.join("; ")) };
-        lines.push(format!("  {at:6.1} s  {:<22} {}{numbers}", happening.kind, happening.said.why));
+        lines.push(format!("  {at:6.1} s  {:<22} {}{numbers}", happening.kind, happening.fields.why));
     }
     lines.join("\n")
 }
@@ -203,7 +207,7 @@ fn table(outcomes: &[Outcome]) -> String {
     for outcome in outcomes {
         let last = outcome.happenings.iter().rev().find(|happening| happening.kind == "RolloutFinished");
         let (ending, reason) = last
-            .map(|last| (last.said.ending.clone().unwrap_or_default(), last.said.why.clone()))
+            .map(|last| (last.fields.ending.clone().unwrap_or_default(), last.fields.why.clone()))
             .unwrap_or_default();
         table.add_row([
             outcome.play.strategy.to_owned(),

@@ -32,7 +32,7 @@ pub async fn run(site: &TestPaths, seed: u64, faults: usize) -> Result<ChaosRepo
     let mut random = StdRng::seed_from_u64(seed);
     let mut report = ChaosReport::default();
     let mut stream = TestStream::prepare(site)?;
-    let config = ClusterConfig::patient().with_partitions().arg("--job-places", stream.place());
+    let config = ClusterConfig::patient().with_partitions().arg("--job-places", stream.location());
     let mut cluster = TestCluster::start(site, config, 3).await?;
     stream.start(&mut cluster, OUTSIDE).await?;
 
@@ -74,14 +74,14 @@ impl TestStream {
     }
 
     /// The value of `--job-places` that the nodes need.
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn location(&self) -> String {
         format!("kafka://{}", self.broker.address())
     }
 
     /// `index` is that of the broker in the cluster's network.
     pub(crate) async fn start(&mut self, cluster: &mut TestCluster, index: usize) -> Result<()> {
         let broker = &self.broker;
-        let brokers = self.place();
+        let brokers = self.location();
         let model = cluster.site().digits_v2();
         cluster.network().start_proxy(index, broker.address(), broker.behind()).await?;
         broker.topics(&["payments", "scores", DEAD_LETTERS], PARTITIONS).await?;
@@ -122,9 +122,9 @@ impl TestStream {
         };
         let rows = of(Kind::Row);
         let deletions = of(Kind::Deletion);
-        let unfit = of(Kind::Unfit);
+        let invalid = of(Kind::Invalid);
         let enough = rows.len() + deletions.len();
-        let dead = unfit.len();
+        let dead = invalid.len();
         let (read, dead_letters) = tokio::task::spawn_blocking(move || {
             let read = broker.read("scores", enough, ANSWERED_WITHIN);
             let dead_letters = broker.read(DEAD_LETTERS, dead, ANSWERED_WITHIN);
@@ -148,7 +148,7 @@ impl TestStream {
         );
         let mut dead = dead_letters?.iter().map(|(_, value)| id(value)).collect::<Result<Vec<_>>>()?;
         dead.sort_unstable();
-        report.check("dead letters", format!("{} of {}", dead.len(), unfit.len()), dead == unfit);
+        report.check("dead letters", format!("{} of {}", dead.len(), invalid.len()), dead == invalid);
         Ok(())
     }
 }
@@ -158,14 +158,14 @@ enum Kind {
     Row,
     Deletion,
     /// The message lacks a field that the model needs.
-    Unfit,
+    Invalid,
 }
 
 impl Kind {
     fn new(number: u64) -> Self {
         match number % ODD_ONE_IN {
             7 => Self::Deletion,
-            23 => Self::Unfit,
+            23 => Self::Invalid,
             _ => Self::Row,
         }
     }
@@ -175,7 +175,7 @@ fn message(number: u64) -> Option<String> {
     match Kind::new(number) {
         Kind::Row => Some(json!({ "id": number, "pixels": vec![0; 64] }).to_string()),
         Kind::Deletion => None,
-        Kind::Unfit => Some(json!({ "id": number, "weight": 7 }).to_string()),
+        Kind::Invalid => Some(json!({ "id": number, "weight": 7 }).to_string()),
     }
 }
 

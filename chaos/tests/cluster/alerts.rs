@@ -11,7 +11,7 @@ use starling_chaos::wait;
 
 use crate::site;
 
-const TOLD_WITHIN: Duration = Duration::from_secs(60);
+const NOTIFIED_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn a_failing_model_is_told_once_though_the_leader_dies_while_pending_and_while_firing() -> Result<()> {
@@ -43,21 +43,22 @@ async fn a_paused_node_is_told_and_its_return_and_both_stand_in_the_history() ->
     let paused = (leader + 1) % 3;
     let node = format!("node {}", cluster.node(paused).node_id().unwrap_or_default());
     // On a busy machine, another node may be unresponsive for a moment too.
-    let told = async |what: &str| {
-        wait::until("people to be told", TOLD_WITHIN, || async {
-            let told = receiver.received();
-            let said = told.iter().filter_map(|said| said["text"].as_str());
-            let mut said =
-                said.filter(|said| said.starts_with(what) && said.contains(&node)).map(str::to_owned);
-            said.next_back().with_context(|| format!("{told:?}"))
+    let received = async |what: &str| {
+        wait::until("people to be told", NOTIFIED_WITHIN, || async {
+            let received = receiver.received();
+            let message = received.iter().filter_map(|message| message["text"].as_str());
+            let mut message = message
+                .filter(|message| message.starts_with(what) && message.contains(&node))
+                .map(str::to_owned);
+            message.next_back().with_context(|| format!("{received:?}"))
         })
         .await
     };
     cluster.node(paused).pause()?;
-    let fires = told("Alert down: ").await?;
+    let fires = received("Alert down: ").await?;
     assert!(fires.contains("the node is unreachable"), "{fires}");
     cluster.node(paused).resume()?;
-    told("Alert down is resolved: ").await?;
+    received("Alert down is resolved: ").await?;
     let history = starling(&mut cluster, &["alert", "history", "down"]).await?;
     let of_node = history.lines().filter(|line| line.contains(&node));
     let states: Vec<&str> = of_node.filter_map(|line| line.split_whitespace().nth(4)).collect();

@@ -26,15 +26,15 @@ async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()>
     let few = ["--requests", "40", "--warm-up", "10ms", "-o", "json"];
 
     let sweep = ["bench", MODEL, "--server", &grpc, "--clients", "1,3", "--plot", plot.to_str().unwrap()];
-    let (code, said) = run_to_end(&site, &[&sweep[..], &few].concat(), HANG_LIMIT).await?;
-    assert_eq!(code, Some(0), "{said}");
-    let report: Value = serde_json::from_str(&said)?;
+    let (code, output) = run_to_end(&site, &[&sweep[..], &few].concat(), HANG_LIMIT).await?;
+    assert_eq!(code, Some(0), "{output}");
+    let report: Value = serde_json::from_str(&output)?;
     for (index, clients) in [(0, 1), (1, 3)] {
         let measured = &report["measurements"][index];
         assert_eq!(measured["load"]["clients"], clients);
-        assert_eq!(measured["failed"], 0, "{said}");
-        assert!(measured["answered"].as_u64() >= Some(40), "{said}");
-        assert!(measured["server"]["request_us"].as_f64() > Some(0.0), "{said}");
+        assert_eq!(measured["failed"], 0, "{output}");
+        assert!(measured["answered"].as_u64() >= Some(40), "{output}");
+        assert!(measured["server"]["request_us"].as_f64() > Some(0.0), "{output}");
     }
     let drawn = std::fs::read_to_string(&plot)?;
     assert!(drawn.starts_with("<svg"));
@@ -45,11 +45,11 @@ async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()>
     for protocol in ["rest", "rest-binary"] {
         let open =
             ["bench", MODEL, "--server", &rest, "--protocol", protocol, "--rate", "200", "--batch", "3"];
-        let (code, said) = run_to_end(&site, &[&open[..], &few].concat(), HANG_LIMIT).await?;
-        assert_eq!(code, Some(0), "{said}");
-        let report: Value = serde_json::from_str(&said)?;
+        let (code, output) = run_to_end(&site, &[&open[..], &few].concat(), HANG_LIMIT).await?;
+        assert_eq!(code, Some(0), "{output}");
+        let report: Value = serde_json::from_str(&output)?;
         assert_eq!(report["rows_per_request"], 3);
-        assert_eq!(report["measurements"][0]["failed"], 0, "{said}");
+        assert_eq!(report["measurements"][0]["failed"], 0, "{output}");
     }
 
     let cases = [
@@ -60,9 +60,9 @@ async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()>
         (vec!["bench", MODEL, "--server", &grpc, "--shape", "x=1"], 2, "no input 'x'"),
     ];
     for (args, expected, words) in cases {
-        let (code, said) = run_to_end(&site, &args, HANG_LIMIT).await?;
-        assert_eq!(code, Some(expected), "{args:?}: {said}");
-        assert!(said.contains(words), "{args:?}: {said}");
+        let (code, output) = run_to_end(&site, &args, HANG_LIMIT).await?;
+        assert_eq!(code, Some(expected), "{args:?}: {output}");
+        assert!(output.contains(words), "{args:?}: {output}");
     }
     Ok(())
 }

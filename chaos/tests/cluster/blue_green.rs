@@ -45,8 +45,8 @@ async fn blue_is_freed_everywhere_when_its_time_is_over_and_undo_brings_it_back_
     .await?;
 
     load.phase("and back");
-    let said = starling(&mut cluster, &["rollout", "undo", "swap"]).await?;
-    assert!(said.contains("undone: the previous traffic split is restored"), "{said}");
+    let output = starling(&mut cluster, &["rollout", "undo", "swap"]).await?;
+    assert!(output.contains("undone: the previous traffic split is restored"), "{output}");
     wait::until("blue to answer", SETTLE_LIMIT, || async {
         let answered = load.ledger()?.served_in("and back", "v1").count;
         ensure!(answered > 100, "{answered} times so far");
@@ -56,6 +56,6 @@ async fn blue_is_freed_everywhere_when_its_time_is_over_and_undo_brings_it_back_
     let ledger = load.stop().await?;
     assert_eq!((ledger.failures(), ledger.retried.len()), (0, 0), "{:?} {:?}", ledger.failed, ledger.retried);
     let last = history(&admin, "swap").await?.pop().context("an end")?;
-    assert_eq!(last.said.ending.as_deref(), Some("undone"));
+    assert_eq!(last.fields.ending.as_deref(), Some("undone"));
     Ok(())
 }

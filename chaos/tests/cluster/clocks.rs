@@ -87,7 +87,7 @@ async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Re
     let took = started.elapsed();
 
     each_step_once(&happenings)?;
-    assert_eq!(happenings.last().context("an end")?.said.ending.as_deref(), Some("promoted"));
+    assert_eq!(happenings.last().context("an end")?.fields.ending.as_deref(), Some("promoted"));
     let by_log: Vec<Duration> = happenings
         .windows(2)
         .map(|pair| Duration::from_micros(pair[1].log_time_us - pair[0].log_time_us))

@@ -35,7 +35,7 @@ async fn serving(others: &[(&str, PathBuf)]) -> Result<TestCluster> {
 
 /// Requests predictions for this number of images, and ignores errors. If `version` is not empty, requests
 /// that version.
-async fn ask(cluster: &TestCluster, version: &str, images: usize) -> Result<()> {
+async fn send_request(cluster: &TestCluster, version: &str, images: usize) -> Result<()> {
     let mut client = GrpcInferenceServiceClient::new(channel(&cluster.nodes()[0].grpc())?);
     for image in digits::read(&cluster.site().models)?.iter().take(images) {
         let mut request = image.request();
@@ -50,13 +50,14 @@ async fn ask(cluster: &TestCluster, version: &str, images: usize) -> Result<()> 
 
 /// Runs a dry run. Returns its output, and the verdict and samples of its only gate.
 async fn dry_run(cluster: &mut TestCluster, plan: &[&str]) -> Result<(String, String, String)> {
-    let said = starling(cluster, &[&["rollout", "start", "--dry-run"], plan].concat()).await?;
-    let gate = said.lines().find(|line| line.starts_with("  error rate: ")).context("a line of the gate")?;
+    let output = starling(cluster, &[&["rollout", "start", "--dry-run"], plan].concat()).await?;
+    let gate =
+        output.lines().find(|line| line.starts_with("  error rate: ")).context("a line of the gate")?;
     let (numbers, verdict) = gate.rsplit_once("): ").context("the verdict of the gate")?;
     let (_, samples) = numbers.rsplit_once("; ").context("the samples of the gate")?;
     let verdict = verdict.to_owned();
     let samples = samples.to_owned();
-    Ok((said, verdict, samples))
+    Ok((output, verdict, samples))
 }
 
 #[tokio::test]
@@ -67,29 +68,29 @@ async fn a_dry_run_says_what_would_happen_by_what_each_version_has_shown_so_far(
         let steps = "steps: [{ weight: 50%, pause: 1m }, { weight: 100%, pause: 1m }]";
         format!("to: {to}, strategy: {{ canary: {{ {steps} }} }}, gates: [{{ errorRate: {{ max: 5% }} }}]")
     };
-    ask(&cluster, "v2", 200).await?;
+    send_request(&cluster, "v2", 200).await?;
     let good = manifest(&cluster, "good", &spec("v2"))?;
     // The leader may have read its own counts a moment ago, so they may be old.
     let begin = Instant::now();
-    let (said, verdict) = loop {
-        let (said, verdict, samples) = dry_run(&mut cluster, &["-f", text(&good)?]).await?;
+    let (output, verdict) = loop {
+        let (output, verdict, samples) = dry_run(&mut cluster, &["-f", text(&good)?]).await?;
         if samples == "200 requests" {
-            break (said, verdict);
+            break (output, verdict);
         }
-        ensure!(begin.elapsed() < SETTLE_LIMIT, "{said}");
+        ensure!(begin.elapsed() < SETTLE_LIMIT, "{output}");
     };
-    assert_eq!(verdict, "passed", "{said}");
-    assert!(said.contains("next: v2 gets 100 %\n  waits for 60 s to pass"), "{said}");
-    let (code, said) = starling_exit(&mut cluster, &["rollout", "status", "good"]).await?;
-    assert_eq!(code, Some(4), "a dry run starts nothing: {said}");
+    assert_eq!(verdict, "passed", "{output}");
+    assert!(output.contains("next: v2 gets 100 %\n  waits for 60 s to pass"), "{output}");
+    let (code, output) = starling_exit(&mut cluster, &["rollout", "status", "good"]).await?;
+    assert_eq!(code, Some(4), "a dry run starts nothing: {output}");
 
     let bad = manifest(&cluster, "bad", &spec("broken"))?;
     apply(&mut cluster, &bad).await?;
-    ask(&cluster, "", 100).await?;
+    send_request(&cluster, "", 100).await?;
     over(&mut cluster, "bad", SETTLE_LIMIT).await?;
-    let (said, verdict, _) = dry_run(&mut cluster, &["bad", "--again"]).await?;
-    assert_eq!(verdict, "failed", "it has not become better since: {said}");
-    assert!(said.contains("next: v1 gets everything back: error rate: broken is at 100% ("), "{said}");
+    let (output, verdict, _) = dry_run(&mut cluster, &["bad", "--again"]).await?;
+    assert_eq!(verdict, "failed", "it has not become better since: {output}");
+    assert!(output.contains("next: v1 gets everything back: error rate: broken is at 100% ("), "{output}");
     Ok(())
 }
 
@@ -100,12 +101,12 @@ fn text(path: &Path) -> Result<&str> {
 /// Sends rewards for at least `answers` more answers, and returns their number once all of them are counted.
 async fn learn(cluster: &TestCluster, answers: u64) -> Result<u64> {
     let (rewards, received) = tokio::sync::mpsc::channel(10_000);
-    let telling = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
+    let sending = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&cluster.site().models)?;
     let load = Load::start_with_rewards(&cluster.targets(), images, LOAD, "all", Some(rewards));
     answers_more(&load, answers).await?;
     load.stop().await?;
-    telling.await?
+    sending.await?
 }
 
 /// Waits until the bandit has exactly this number of rewards.
@@ -151,12 +152,12 @@ async fn rewards_of_a_window_of_time_are_forgotten_and_those_after_it_are_kept()
     knows(&mut cluster, poisoned + good).await?;
 
     let drop = ["rollout", "drop-learning", "arms", "--from", "1h ago", "--to", between.as_str()];
-    let said = starling(&mut cluster, &drop).await?;
-    assert!(said.contains("rollout arms has discarded the rewards of "), "{said}");
+    let output = starling(&mut cluster, &drop).await?;
+    assert!(output.contains("rollout arms has discarded the rewards of "), "{output}");
     knows(&mut cluster, good).await?;
     let history = starling(&mut cluster, &["rollout", "history", "arms"]).await?;
     assert!(history.contains(&poisoned.to_string()), "how many is in the history: {history}");
-    let said = starling(&mut cluster, &drop).await?;
-    assert!(said.contains("rollout arms has no rewards of "), "{said}");
+    let output = starling(&mut cluster, &drop).await?;
+    assert!(output.contains("rollout arms has no rewards of "), "{output}");
     Ok(())
 }

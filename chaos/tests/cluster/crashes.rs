@@ -34,28 +34,28 @@ async fn a_version_that_ends_the_process_again_rests_and_the_others_are_served()
     for _ in 0..2 {
         // After the first crash, the version is loaded again.
         cluster.version_ready(MODEL, "crashing", 1, START_LIMIT).await?;
-        ask(&cluster, node, &deadly).await.expect_err("it takes the process along");
+        send_request(&cluster, node, &deadly).await.expect_err("it takes the process along");
         let status = cluster.node(node).ended(SETTLE_LIMIT).await?;
         ensure!(!status.success(), "{status}");
         cluster.restart(node).await?;
     }
-    let said = "it has ended the process of this node 2 times within a day, the last time by SIGABRT";
+    let message = "it has ended the process of this node 2 times within a day, the last time by SIGABRT";
     wait::until("the node to say why it does not load it", SETTLE_LIMIT, || async {
         let versions = cluster.admin_of(node)?.versions(MODEL).await?;
         let crashing = versions.iter().find(|version| version.label == "crashing").context("it is listed")?;
-        ensure!(crashing.loaded_on.is_empty() && crashing.reason.contains(said), "{crashing:?}");
+        ensure!(crashing.loaded_on.is_empty() && crashing.reason.contains(message), "{crashing:?}");
         Ok(())
     })
     .await?;
-    ask(&cluster, node, &image).await?;
-    let refusal = ask(&cluster, node, &deadly).await.expect_err("nobody has it");
+    send_request(&cluster, node, &image).await?;
+    let refusal = send_request(&cluster, node, &deadly).await.expect_err("nobody has it");
     assert_eq!(refusal.code(), Code::Unavailable, "{refusal}");
     ensure!(cluster.node(node).is_running());
     Ok(())
 }
 
 /// Sends a request once, without retries.
-async fn ask(cluster: &TestCluster, node: usize, request: &ModelInferRequest) -> Result<(), Status> {
+async fn send_request(cluster: &TestCluster, node: usize, request: &ModelInferRequest) -> Result<(), Status> {
     let address = format!("http://{}", cluster.nodes()[node].grpc());
     let client = GrpcInferenceServiceClient::connect(address).await;
     let mut client = client.map_err(|error| Status::unknown(error.to_string()))?;

@@ -42,8 +42,8 @@ async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -
 
     // The command asks the other node, which forwards the query to the node in the decision's id.
     let server = second.to_string();
-    let asked = ["--server", &server, "get", "decisions", MODEL, "--decision", &decision, "-o", "json"];
-    let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
+    let args = ["--server", &server, "get", "decisions", MODEL, "--decision", &decision, "-o", "json"];
+    let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
     assert_eq!(code, Some(0), "{text}");
     let records: Value = serde_json::from_str(&text)?;
     let record = &records[0];
@@ -59,8 +59,8 @@ async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -
     );
     assert!(record["latency_us"].as_u64().is_some_and(|micros| micros > 0), "{text}");
 
-    let asked = ["--server", &server, "get", "decisions", "--decision", "AAAA"];
-    let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
+    let args = ["--server", &server, "get", "decisions", "--decision", "AAAA"];
+    let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("'AAAA' is not a decision id"), "{text}");
     Ok(())

@@ -75,8 +75,8 @@ pub(crate) async fn decide(cluster: &TestCluster, node: usize, count: usize) -> 
     Ok(decisions)
 }
 
-fn worth(decision: &str, said: Said) -> FeedbackItem {
-    FeedbackItem { decision: decision.to_owned(), said: Some(said), ..FeedbackItem::default() }
+fn worth(decision: &str, reported: Said) -> FeedbackItem {
+    FeedbackItem { decision: decision.to_owned(), said: Some(reported), ..FeedbackItem::default() }
 }
 
 pub(crate) fn successes(decisions: &[String]) -> Vec<FeedbackItem> {
@@ -84,7 +84,7 @@ pub(crate) fn successes(decisions: &[String]) -> Vec<FeedbackItem> {
 }
 
 /// Sends feedback to one node, without retries.
-pub(crate) async fn tell(
+pub(crate) async fn send_feedback(
     node: SocketAddr,
     items: Vec<FeedbackItem>,
     wait_counted: bool,
@@ -141,16 +141,16 @@ async fn the_same_feedback_to_all_three_nodes_counts_once() -> Result<()> {
     decisions.extend(decide(&cluster, 1, 40).await?);
     decisions.extend(decide(&cluster, 2, 40).await?);
     let nodes: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.grpc()).collect();
-    let told = nodes.iter().map(|node| tell(*node, successes(&decisions), false));
-    let results = futures::future::try_join_all(told).await?.concat();
+    let outcome = nodes.iter().map(|node| send_feedback(*node, successes(&decisions), false));
+    let results = futures::future::try_join_all(outcome).await?.concat();
     let expected = BTreeMap::from([(FeedbackVerdict::Recorded, 120), (FeedbackVerdict::Duplicate, 240)]);
     assert_eq!(counts(&results), expected);
     counted(&mut cluster, 120).await?;
 
-    let again = tell(nodes[2], successes(&decisions), true).await?;
+    let again = send_feedback(nodes[2], successes(&decisions), true).await?;
     assert!(again.iter().all(|result| result.verdict() == FeedbackVerdict::Duplicate && result.counted));
     let take_back = FeedbackItem { decision: decisions[0].clone(), retract: true, ..FeedbackItem::default() };
-    let retracted = tell(nodes[1], vec![take_back.clone(), take_back], true).await?;
+    let retracted = send_feedback(nodes[1], vec![take_back.clone(), take_back], true).await?;
     assert_eq!(retracted[0].verdict(), FeedbackVerdict::Retracted);
     assert_eq!(retracted[1].verdict(), FeedbackVerdict::Duplicate);
     assert_eq!(in_the_log(&cluster.admin()?).await?, (119, 119));
@@ -173,7 +173,7 @@ async fn nonsense_is_refused_with_the_reason_and_leaves_the_log_alone() -> Resul
         worth("AAAA", Said::Value(1.0)),
     ];
     // The feedback goes to another node than the one that made the decisions.
-    let results = tell(cluster.nodes()[1].grpc(), items, false).await?;
+    let results = send_feedback(cluster.nodes()[1].grpc(), items, false).await?;
     let verdicts: Vec<FeedbackVerdict> = results.iter().map(FeedbackResult::verdict).collect();
     use FeedbackVerdict::{Invalid, OutOfRange};
     assert_eq!(verdicts, [Invalid, Invalid, OutOfRange, OutOfRange, Invalid, Invalid]);
@@ -182,11 +182,12 @@ async fn nonsense_is_refused_with_the_reason_and_leaves_the_log_alone() -> Resul
     assert_eq!(in_the_log(&cluster.admin()?).await?, (0, 0));
 
     // The decision can still be rewarded, here from the command line.
-    let said = rollouts::starling(&mut cluster, &["feedback", &decision, "--value", "1", "--wait"]).await?;
-    assert_eq!(said.trim(), "recorded, counted");
-    let (code, said) = rollouts::starling_exit(&mut cluster, &["feedback", "AAAA", "--success"]).await?;
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("'AAAA' is not a decision id"), "{said}");
+    let reported =
+        rollouts::starling(&mut cluster, &["feedback", &decision, "--value", "1", "--wait"]).await?;
+    assert_eq!(reported.trim(), "recorded, counted");
+    let (code, reported) = rollouts::starling_exit(&mut cluster, &["feedback", "AAAA", "--success"]).await?;
+    assert_eq!(code, Some(1), "{reported}");
+    assert!(reported.contains("'AAAA' is not a decision id"), "{reported}");
     assert_eq!(in_the_log(&cluster.admin()?).await?, (1, 1));
     Ok(())
 }
@@ -202,37 +203,38 @@ async fn a_home_that_is_killed_at_any_moment_loses_and_doubles_nothing() -> Resu
         let nodes: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.grpc()).collect();
         // Every node receives all rewards in small requests, and the home node dies in between, each round at
         // another point.
-        let (told, mut parts_told) = watch::channel(0);
-        let told = Arc::new(told);
-        let telling: Vec<_> = nodes
+        let (result, mut parts_notified) = watch::channel(0);
+        let result = Arc::new(result);
+        let sending: Vec<_> = nodes
             .iter()
             .map(|node| {
                 let node = *node;
                 let decisions = decisions.clone();
-                let told = Arc::clone(&told);
+                let result = Arc::clone(&result);
                 tokio::spawn(async move {
                     for some in decisions.chunks(10) {
                         // If there is no answer, the outcome is unknown. The rewards are sent again below.
-                        let _ = tell(node, successes(some), false).await;
-                        told.send_modify(|parts| *parts += 1);
+                        let _ = send_feedback(node, successes(some), false).await;
+                        result.send_modify(|parts| *parts += 1);
                     }
                 })
             })
             .collect();
-        tokio::time::timeout(COUNT_LIMIT, parts_told.wait_for(|parts| *parts >= 3 + 12 * round)).await??;
+        tokio::time::timeout(COUNT_LIMIT, parts_notified.wait_for(|parts| *parts >= 3 + 12 * round))
+            .await??;
         cluster.node(home).kill().await?;
-        for told in telling {
-            told.await?;
+        for result in sending {
+            result.await?;
         }
         // While the home node is away, the other nodes store its rewards.
-        let results = tell(nodes[0], successes(&decisions), false).await?;
+        let results = send_feedback(nodes[0], successes(&decisions), false).await?;
         assert_eq!(counts(&results), BTreeMap::from([(FeedbackVerdict::Stored, decisions.len())]));
         cluster.restart(home).await?;
         cluster.settled(COUNT_LIMIT).await?;
         counted(&mut cluster, all).await?;
         // Until this node has learned that the home node is back, it stores the rewards once more.
         wait::until("the home to say that it has them all", COUNT_LIMIT, || async {
-            let again = counts(&tell(nodes[1], successes(&decisions), true).await?);
+            let again = counts(&send_feedback(nodes[1], successes(&decisions), true).await?);
             ensure!(again == BTreeMap::from([(FeedbackVerdict::Duplicate, decisions.len())]), "{again:?}");
             Ok(())
         })
@@ -248,7 +250,7 @@ async fn an_outbox_outlives_its_node_and_is_delivered_when_the_home_is_back() ->
     let mut cluster = experiment().await?;
     let decisions = decide(&cluster, 2, 100).await?;
     cluster.node(2).kill().await?;
-    let results = tell(cluster.nodes()[1].grpc(), successes(&decisions), false).await?;
+    let results = send_feedback(cluster.nodes()[1].grpc(), successes(&decisions), false).await?;
     assert_eq!(counts(&results), BTreeMap::from([(FeedbackVerdict::Stored, 100)]));
     // The node that stores the rewards dies before it could deliver them.
     cluster.node(1).kill().await?;
@@ -278,9 +280,9 @@ async fn a_minority_keeps_its_weights_says_its_epoch_and_its_rewards_arrive_once
 
     decisions.extend(decide(&cluster, alone, 20).await?);
     assert_eq!(decided_at(&cluster, alone).await?, epoch_before, "its last epoch, and it says so");
-    let own = tell(cluster.nodes()[alone].grpc(), successes(&decisions), false).await?;
+    let own = send_feedback(cluster.nodes()[alone].grpc(), successes(&decisions), false).await?;
     assert_eq!(counts(&own), BTreeMap::from([(FeedbackVerdict::Recorded, 40)]));
-    let elsewhere = tell(cluster.nodes()[others[1]].grpc(), successes(&decisions), false).await?;
+    let elsewhere = send_feedback(cluster.nodes()[others[1]].grpc(), successes(&decisions), false).await?;
     assert_eq!(counts(&elsewhere), BTreeMap::from([(FeedbackVerdict::Stored, 40)]));
 
     cluster.network().heal();
@@ -316,15 +318,15 @@ async fn files_and_json_are_taken_and_a_file_sent_twice_counts_once() -> Result<
     let file = cluster.folder().join("labels.ndjson");
     std::fs::write(&file, &lines)?;
     let path = file.to_str().context("a path that is no text")?.to_owned();
-    let said = rollouts::starling(&mut cluster, &["feedback", "import", &path, "--wait"]).await?;
-    assert_eq!(said.trim(), "recorded 30");
+    let reported = rollouts::starling(&mut cluster, &["feedback", "import", &path, "--wait"]).await?;
+    assert_eq!(reported.trim(), "recorded 30");
     assert_eq!(in_the_log(&cluster.admin()?).await?, (30, 30));
     lines.push_str("nonsense\n");
     std::fs::write(&file, &lines)?;
-    let (code, said) = rollouts::starling_exit(&mut cluster, &["feedback", "import", &path]).await?;
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("duplicate 30, invalid 1"), "{said}");
-    assert!(said.contains("line 31: invalid: it is not a JSON object"), "{said}");
+    let (code, reported) = rollouts::starling_exit(&mut cluster, &["feedback", "import", &path]).await?;
+    assert_eq!(code, Some(1), "{reported}");
+    assert!(reported.contains("duplicate 30, invalid 1"), "{reported}");
+    assert!(reported.contains("line 31: invalid: it is not a JSON object"), "{reported}");
 
     let more = decide(&cluster, 0, 2).await?;
     let rest = cluster.nodes()[2].rest();

@@ -22,7 +22,7 @@ use tonic::{Code, Request, Status};
 use crate::site;
 
 const CALL_LIMIT: Duration = Duration::from_secs(10);
-const WHOLE: u32 = 1_000_000;
+const TOTAL_PPM: u32 = 1_000_000;
 const CALLERS_PER_NODE: usize = 2;
 
 const CANARY: &str = "\
@@ -60,7 +60,7 @@ async fn connect(node: SocketAddr) -> Result<GrpcInferenceServiceClient<Channel>
     Ok(GrpcInferenceServiceClient::new(channel))
 }
 
-async fn ask(
+async fn send_request(
     client: &mut GrpcInferenceServiceClient<Channel>,
     request: &ModelInferRequest,
 ) -> Result<DigitPrediction, Status> {
@@ -85,7 +85,7 @@ async fn once_a_switch_is_said_to_be_done_no_node_answers_by_older_weights() -> 
             let mut client = connect(node).await?;
             loop {
                 let at_least = done.load(Ordering::SeqCst);
-                let answer = ask(&mut client, &request).await?;
+                let answer = send_request(&mut client, &request).await?;
                 ensure!(
                     answer.epoch >= at_least,
                     "{node} answered by epoch {} after {at_least} was in force",
@@ -100,7 +100,7 @@ async fn once_a_switch_is_said_to_be_done_no_node_answers_by_older_weights() -> 
     for round in 0..20 {
         let started = Instant::now();
         let version = if round % 2 == 0 { "v2" } else { "v1" };
-        let switched = admin.set_route(MODEL, &[(version, WHOLE)]).await?;
+        let switched = admin.set_route(MODEL, &[(version, TOTAL_PPM)]).await?;
         took.push(started.elapsed());
         ensure!(switched.changed, "round {round} changed nothing");
         done.store(switched.log_index, Ordering::SeqCst);
@@ -156,23 +156,24 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
 
     let mut switched = 0;
     for (model, _) in policies {
-        switched = admin.set_route(model, &[("v2", WHOLE)]).await?.log_index;
+        switched = admin.set_route(model, &[("v2", TOTAL_PPM)]).await?.log_index;
     }
     // From now on, the node that is partitioned must report it with every answer by the old weights.
     let mut client = connect(cluster.nodes()[alone].grpc()).await?;
     let mut frozen = BTreeSet::new();
     let mut stable = BTreeSet::new();
     for _ in 0..40 {
-        let answer = ask(&mut client, &image_of(&cluster, "frozen")?).await?;
+        let answer = send_request(&mut client, &image_of(&cluster, "frozen")?).await?;
         assert!(answer.epoch < switched && answer.cut_off, "{answer:?}");
         frozen.insert(answer.version);
-        let answer = ask(&mut client, &image_of(&cluster, "stable")?).await?;
+        let answer = send_request(&mut client, &image_of(&cluster, "stable")?).await?;
         assert!(answer.cut_off, "{answer:?}");
         stable.insert(answer.version);
     }
     assert_eq!(frozen, ["v1", "v2"].map(str::to_owned).into());
     assert_eq!(stable, ["v1".to_owned()].into());
-    let refused = ask(&mut client, &image_of(&cluster, "refusing")?).await.expect_err("it is cut off");
+    let refused =
+        send_request(&mut client, &image_of(&cluster, "refusing")?).await.expect_err("it is cut off");
     assert_eq!(refused.code(), Code::Unavailable);
     assert!(refused.message().starts_with("this node has had no contact with the cluster for "), "{refused}");
     assert_eq!(refused.metadata().get("grpc-retry-pushback-ms").context("advice")?, "1000");
@@ -185,7 +186,7 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
     wait::until("the node to follow again", SETTLE_LIMIT, || async {
         let mut client = connect(cluster.nodes()[alone].grpc()).await?;
         for (model, _) in policies {
-            let answer = ask(&mut client, &image_of(&cluster, model)?).await?;
+            let answer = send_request(&mut client, &image_of(&cluster, model)?).await?;
             ensure!(answer.version == "v2" && !answer.cut_off, "{model}: {answer:?}");
         }
         Ok(())
@@ -202,11 +203,11 @@ async fn a_node_that_was_paused_asks_before_it_answers() -> Result<()> {
         (0..3).filter(|index| *index != paused).map(|index| cluster.nodes()[index].grpc()).collect();
     let mut client = connect(cluster.nodes()[paused].grpc()).await?;
     let image = image_of(&cluster, MODEL)?;
-    assert_eq!(ask(&mut client, &image).await?.version, "v1");
+    assert_eq!(send_request(&mut client, &image).await?.version, "v1");
     cluster.node(paused).pause()?;
-    let switched = Admin::new(&awake)?.set_route(MODEL, &[("v2", WHOLE)]).await?.log_index;
+    let switched = Admin::new(&awake)?.set_route(MODEL, &[("v2", TOTAL_PPM)]).await?.log_index;
     // The request waits in the socket until the node wakes up, when it does not know of the switch yet.
-    let waiting = tokio::spawn(async move { ask(&mut client, &image).await });
+    let waiting = tokio::spawn(async move { send_request(&mut client, &image).await });
     tokio::task::yield_now().await;
     cluster.node(paused).resume()?;
     let answer = waiting.await??;
@@ -224,7 +225,7 @@ async fn a_switch_goes_on_once_when_the_leader_dies_before_it_is_in_force() -> R
     cluster.node(paused).pause()?;
     let switching = tokio::spawn({
         let admin = admin.clone();
-        async move { admin.set_route(MODEL, &[("v2", WHOLE)]).await }
+        async move { admin.set_route(MODEL, &[("v2", TOTAL_PPM)]).await }
     });
     let awake = cluster.admin_of((leader + 2) % 3)?;
     held_up(&awake).await?;
@@ -233,7 +234,7 @@ async fn a_switch_goes_on_once_when_the_leader_dies_before_it_is_in_force() -> R
     let switched = switching.await??.log_index;
     for index in [paused, (leader + 2) % 3] {
         let mut client = connect(cluster.nodes()[index].grpc()).await?;
-        let answer = ask(&mut client, &image_of(&cluster, MODEL)?).await?;
+        let answer = send_request(&mut client, &image_of(&cluster, MODEL)?).await?;
         assert_eq!((answer.version.as_str(), answer.epoch), ("v2", switched));
     }
     assert_eq!(happened(&awake, "RouteActivated").await?, 1);
@@ -252,13 +253,13 @@ async fn an_election_is_over_before_the_strictest_fence_refuses_anybody() -> Res
         callers.spawn(async move {
             let mut client = connect(node).await?;
             loop {
-                ask(&mut client, &request).await?;
+                send_request(&mut client, &request).await?;
             }
         });
     }
     cluster.node(leader).kill().await?;
     // This write has to wait until the lease of the dead leader has ended, so it takes longer than any other.
-    cluster.admin()?.set_route(MODEL, &[("v2", WHOLE)]).await?;
+    cluster.admin()?.set_route(MODEL, &[("v2", TOTAL_PPM)]).await?;
     if let Some(refused) = callers.try_join_next() {
         refused??;
     }
@@ -277,7 +278,7 @@ async fn to_go_back_waits_for_no_node_that_holds_a_switch_up() -> Result<()> {
     cluster.node(paused).pause()?;
     let switching = tokio::spawn({
         let admin = admin.clone();
-        async move { admin.set_route(MODEL, &[("v2", WHOLE)]).await }
+        async move { admin.set_route(MODEL, &[("v2", TOTAL_PPM)]).await }
     });
     held_up(&admin).await?;
     wait::until("the log to say for whom it waits", SETTLE_LIMIT, || async {
@@ -288,7 +289,7 @@ async fn to_go_back_waits_for_no_node_that_holds_a_switch_up() -> Result<()> {
     .await?;
     let going_back = tokio::spawn({
         let admin = admin.clone();
-        async move { admin.set_route(MODEL, &[("v1", WHOLE)]).await }
+        async move { admin.set_route(MODEL, &[("v1", TOTAL_PPM)]).await }
     });
     wait::until("nothing to be prepared", SETTLE_LIMIT, || async {
         ensure!(fence(&admin).await?.next.is_empty(), "v2 is still to come");
@@ -313,9 +314,9 @@ async fn apply_returns_once_it_is_proven_and_says_for_whom_it_waits() -> Result<
         std::fs::write(cluster.folder().join("model.yaml"), text)
     };
     manifest(&cluster, "v2")?;
-    let said = rollouts::apply(&mut cluster, &path).await?;
+    let output = rollouts::apply(&mut cluster, &path).await?;
     let fenced = "model digits: has a fence: a node that loses contact with the cluster rejects requests\nmodel digits: route is v2=100% (revision ";
-    assert!(said.starts_with(fenced), "{said}");
+    assert!(output.starts_with(fenced), "{output}");
     assert!(rollouts::apply(&mut cluster, &path).await?.contains("nothing changed"));
 
     // Requests go to the first node, so another one is paused.
@@ -323,11 +324,11 @@ async fn apply_returns_once_it_is_proven_and_says_for_whom_it_waits() -> Result<
     let slow = cluster.node(paused).node_id().context("a node without an id")?;
     cluster.node(paused).pause()?;
     manifest(&cluster, "v1")?;
-    let said = rollouts::apply(&mut cluster, &path).await?;
-    assert!(said.contains("model digits: route is v1=100% (revision "), "{said}");
+    let output = rollouts::apply(&mut cluster, &path).await?;
+    assert!(output.contains("model digits: route is v1=100% (revision "), "{output}");
     assert!(
-        said.contains(&format!("model digits: waits for node {slow}: it has not applied entry ")),
-        "{said}"
+        output.contains(&format!("model digits: waits for node {slow}: it has not applied entry ")),
+        "{output}"
     );
     cluster.node(paused).resume()
 }
@@ -343,13 +344,13 @@ async fn each_stage_of_a_rollout_behind_a_fence_is_settled_before_the_next() -> 
         let request = image_of(&cluster, MODEL)?;
         callers.spawn(async move {
             let mut client = connect(node).await?;
-            while ask(&mut client, &request).await.is_ok() {}
+            while send_request(&mut client, &request).await.is_ok() {}
             anyhow::Ok(())
         });
     }
     rollouts::apply(&mut cluster, &manifest).await?;
     let happenings = rollouts::over(&mut cluster, "try", SETTLE_LIMIT).await?;
-    assert_eq!(happenings.last().and_then(|last| last.said.ending.as_deref()), Some("promoted"));
+    assert_eq!(happenings.last().and_then(|last| last.fields.ending.as_deref()), Some("promoted"));
     let events = cluster.admin()?.events(1).await?;
     let steps: Vec<&str> = events.iter().map(|event| event.kind.as_str()).collect();
     let fenced = steps.iter().position(|kind| *kind == "RouteFenced").context("a fence")?;

@@ -58,10 +58,10 @@ async fn a_candidate_that_breaks_after_thousands_of_good_answers_is_judged_by_it
 
     let load = Load::start(&cluster.targets(), digits::read(&cluster.site().models)?, LOAD, "images");
     let last = over(&mut cluster, "late", HANG_LIMIT).await?.pop().context("an end")?;
-    assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
-    let rate = last.said.evidence.iter().find(|measure| measure.what == "errorRate").context("a number")?;
+    assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
+    let rate = last.fields.evidence.iter().find(|measure| measure.what == "errorRate").context("a number")?;
     assert!(rate.samples < GOOD, "the good answers of before are not among them: {rate}");
-    assert!(last.said.why.contains("in the last 3s"), "{}", last.said.why);
+    assert!(last.fields.why.contains("in the last 3s"), "{}", last.fields.why);
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
 }
@@ -76,8 +76,8 @@ async fn one_broken_arm_is_taken_out_and_the_others_go_on() -> Result<()> {
         begin(&mut cluster, strategy, &format!("strategy: {{ {strategy}: {arms} }}, {gates}")).await?;
         let happenings = happened(&mut cluster, strategy, "RolloutArmsQuarantined", 1, HANG_LIMIT).await?;
         let taken_out = happenings.last().context("an event")?;
-        assert!(taken_out.said.why.starts_with("error rate: bad is at "), "{}", taken_out.said.why);
-        let shares: Vec<u32> = taken_out.said.weights.iter().map(|(_, weight)| *weight).collect();
+        assert!(taken_out.fields.why.starts_with("error rate: bad is at "), "{}", taken_out.fields.why);
+        let shares: Vec<u32> = taken_out.fields.weights.iter().map(|(_, weight)| *weight).collect();
         assert_eq!(shares, [500_000, 500_000], "{strategy}");
 
         let answered = load.ledger()?.answered;

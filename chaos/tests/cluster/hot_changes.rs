@@ -19,7 +19,7 @@ use crate::site;
 
 /// A model that creates 128 MiB of numbers while it is loaded.
 const SLOW_TO_LOAD: &str = "large";
-const WHOLE_PPM: u32 = 1_000_000;
+const TOTAL_PPM: u32 = 1_000_000;
 const LOAD: LoadConfig = LoadConfig { workers_per_node: 3, pause: Duration::ZERO, draw: Draw::InTurn };
 
 fn assert_untroubled(ledger: &LoadStats) {
@@ -42,7 +42,7 @@ async fn a_switch_and_the_deletion_of_the_old_version_right_after_it_fail_nothin
     cluster.version_ready(MODEL, "v2", 3, START_LIMIT).await?;
     assert_eq!(load.ledger()?.served_in("loading", "v2").count, 0, "a version that no route names");
     load.phase("switching");
-    let switched = admin.set_route(MODEL, &[("v2", WHOLE_PPM)]).await?;
+    let switched = admin.set_route(MODEL, &[("v2", TOTAL_PPM)]).await?;
     admin.delete_version(MODEL, "v1").await?;
     for index in 0..3 {
         cluster.applied(index, switched.log_index, SETTLE_LIMIT).await?;
@@ -107,7 +107,7 @@ async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_w
         let file = if new == "v2" { site.digits_v2() } else { site.digits_v1() };
         admin.push(MODEL, new, &file).await?;
         cluster.version_ready(MODEL, new, 1, START_LIMIT).await?;
-        admin.set_route(MODEL, &[(new, WHOLE_PPM)]).await?;
+        admin.set_route(MODEL, &[(new, TOTAL_PPM)]).await?;
         admin.delete_version(MODEL, old).await?;
         answers_more(&load, 200).await?;
         std::mem::swap(&mut old, &mut new);
@@ -149,7 +149,7 @@ async fn a_version_that_does_not_work_never_gets_traffic() -> Result<()> {
     let gpu = wire::VersionSettings { device: wire::DeviceKind::Gpu.into(), ..Default::default() };
     let bytes = Bytes::from(std::fs::read(site.digits_v2())?);
     admin.push_with(MODEL, "v3", bytes, Some(gpu)).await?;
-    let refused = admin.set_route(MODEL, &[("v3", WHOLE_PPM)]).await.expect_err("it is not ready");
+    let refused = admin.set_route(MODEL, &[("v3", TOTAL_PPM)]).await.expect_err("it is not ready");
     assert!(format!("{refused:?}").contains("is not ready"), "{refused:?}");
     wait::until("v3 to fail", SETTLE_LIMIT, || async {
         let versions = admin.versions(MODEL).await?;

@@ -19,7 +19,7 @@ const ENDLESS: &str = "to: broken, strategy: { canary: { steps: [{ weight: 50%, 
 type Seen = (u64, u64);
 
 /// Sends 40 images to a node, and adds what the client saw.
-async fn ask(cluster: &TestCluster, node: usize, seen: &mut Seen) -> Result<()> {
+async fn send_request(cluster: &TestCluster, node: usize, seen: &mut Seen) -> Result<()> {
     let mut client = GrpcInferenceServiceClient::new(channel(&cluster.nodes()[node].grpc())?);
     for image in digits::read(&cluster.site().models)?.iter().take(40) {
         let has_failed = client.model_infer(image.request()).await.is_err();
@@ -46,10 +46,10 @@ async fn counted(cluster: &mut TestCluster, seen: Seen) -> Result<()> {
         let manifest = cluster.folder().join("alert.yaml");
         let head = "apiVersion: starling/v1\nkind: Alert\nmetadata: { name: errors }";
         std::fs::write(&manifest, format!("{head}\nspec: {{ when: {{ {when} }} }}"))?;
-        let said = starling(cluster, &["alert", "test", "-f", &manifest.display().to_string()]).await?;
+        let output = starling(cluster, &["alert", "test", "-f", &manifest.display().to_string()]).await?;
         ensure!(
-            said.contains(&format!("of {} requests", seen.0)) && !said.contains("missing"),
-            "{seen:?}: {said}"
+            output.contains(&format!("of {} requests", seen.0)) && !output.contains("missing"),
+            "{seen:?}: {output}"
         );
     }
     Ok(())
@@ -74,7 +74,7 @@ async fn the_last_requests_of_a_node_that_is_scaled_in_stay_counted_when_they_ar
     // Only the report at its stop can have its counts.
     let extra = add(&mut cluster, &["--non-voting", "--traffic-report-interval", "1m"]).await?;
     let mut seen = (0, 0);
-    ask(&cluster, extra, &mut seen).await?;
+    send_request(&cluster, extra, &mut seen).await?;
     stop(&mut cluster, extra).await?;
     assert_eq!(cluster.admin_of(0)?.nodes().await?.len(), 1);
     counted(&mut cluster, seen).await
@@ -85,7 +85,7 @@ async fn a_single_node_keeps_its_counts_through_a_restart_and_writes_nothing_whi
     let mut cluster = serving(&[("broken", "broken")]).await?;
     begin(&mut cluster, "endless", ENDLESS).await?;
     let mut seen = (0, 0);
-    ask(&cluster, 0, &mut seen).await?;
+    send_request(&cluster, 0, &mut seen).await?;
     stop(&mut cluster, 0).await?;
     cluster.restart(0).await?;
     counted(&mut cluster, seen).await?;
@@ -111,7 +111,7 @@ async fn counts_outlive_a_killed_leader_and_the_replacement_of_every_voter() -> 
     begin(&mut cluster, "endless", ENDLESS).await?;
     let mut seen = (0, 0);
     for node in 0..3 {
-        ask(&cluster, node, &mut seen).await?;
+        send_request(&cluster, node, &mut seen).await?;
     }
     // The stop of a follower returns when a majority has all counts so far.
     counted(&mut cluster, seen).await?;
@@ -123,8 +123,8 @@ async fn counts_outlive_a_killed_leader_and_the_replacement_of_every_voter() -> 
     cluster.restart(leader).await?;
     for old in 0..3 {
         let new = add(&mut cluster, &[]).await?;
-        ask(&cluster, new, &mut seen).await?;
-        ask(&cluster, old, &mut seen).await?;
+        send_request(&cluster, new, &mut seen).await?;
+        send_request(&cluster, old, &mut seen).await?;
         let id = cluster.node(old).node_id().context("a node without an id")?;
         stop(&mut cluster, old).await?;
         cluster.admin()?.remove(id).await?;

@@ -10,7 +10,7 @@ use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, STOP_LIMIT};
 use starling_chaos::wait;
 use starling_proto::feedback::FeedbackVerdict;
 
-use crate::feedback::{counted, counts, decide, experiment, successes, tell};
+use crate::feedback::{counted, counts, decide, experiment, send_feedback, successes};
 use crate::site;
 
 /// Adds a node and waits until it is ready.
@@ -111,9 +111,9 @@ async fn feedback_that_a_non_voting_node_has_acknowledged_counts_once_after_it_h
     let of_down = decide(&cluster, down, 10).await?;
     cluster.node(down).kill().await?;
     let address = cluster.nodes()[leaving].grpc();
-    let told = tell(address, successes(&[&own[..20], &of_down[..]].concat()), false).await?;
+    let result = send_feedback(address, successes(&[&own[..20], &of_down[..]].concat()), false).await?;
     assert_eq!(
-        counts(&told),
+        counts(&result),
         BTreeMap::from([(FeedbackVerdict::Recorded, 20), (FeedbackVerdict::Stored, 10)])
     );
 
@@ -121,7 +121,7 @@ async fn feedback_that_a_non_voting_node_has_acknowledged_counts_once_after_it_h
     assert_eq!(cluster.admin()?.nodes().await?.len(), 3, "{}", cluster.node(leaving).log_tail());
     counted(&mut cluster, 20).await?;
     // Half of these are repeated, and half are late.
-    tell(cluster.nodes()[leader].grpc(), successes(&own), false).await?;
+    send_feedback(cluster.nodes()[leader].grpc(), successes(&own), false).await?;
     cluster.restart(down).await?;
     counted(&mut cluster, 50).await
 }

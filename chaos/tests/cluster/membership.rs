@@ -44,7 +44,7 @@ async fn a_drained_node_does_not_lead_keeps_its_seat_and_comes_back() -> Result<
     let drained = cluster.node(leader).node_id().context("a leader without an id")?;
 
     assert!(admin.drain(drained).await?.changed);
-    let begun = Instant::now();
+    let started = Instant::now();
     wait::until("leadership to move away", FAILOVER_LIMIT, || async {
         for index in 0..3 {
             let status = cluster.status_of(index).await?;
@@ -54,7 +54,7 @@ async fn a_drained_node_does_not_lead_keeps_its_seat_and_comes_back() -> Result<
         Ok(())
     })
     .await
-    .with_context(|| format!("{:?} after the drain", begun.elapsed()))?;
+    .with_context(|| format!("{:?} after the drain", started.elapsed()))?;
     let listed = admin.nodes().await?;
     let node = listed.iter().find(|node| node.node_id == drained).context("it is not listed")?;
     assert!(node.draining);

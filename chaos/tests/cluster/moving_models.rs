@@ -17,9 +17,9 @@ async fn version_at(cluster: &TestCluster, node: usize) -> Result<wire::Version>
 }
 
 /// Waits until a node sees exactly one holder, and returns the index of that holder.
-async fn only_holder(cluster: &TestCluster, asked: usize) -> Result<usize> {
+async fn only_holder(cluster: &TestCluster, entry_node: usize) -> Result<usize> {
     wait::until("one node to hold the version", HANG_LIMIT, || async {
-        let loaded_on = version_at(cluster, asked).await?.loaded_on;
+        let loaded_on = version_at(cluster, entry_node).await?.loaded_on;
         ensure!(loaded_on.len() == 1, "it is on {loaded_on:?}");
         cluster.nodes().iter().position(|node| node.node_id() == Some(loaded_on[0])).context("it is no node")
     })
@@ -82,8 +82,8 @@ async fn a_model_with_one_replica_answers_while_its_node_stops_returns_and_freez
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
     cluster.admin()?.set_placement(HEALTHY, 1).await?;
     let holder = only_holder(&cluster, 0).await?;
-    let asked = (holder + 1) % 3;
-    let client = InferClient::new(cluster.nodes()[asked].grpc())?;
+    let entry_node = (holder + 1) % 3;
+    let client = InferClient::new(cluster.nodes()[entry_node].grpc())?;
 
     // No request is sent during the stop, so only the hand-over can have had the version loaded.
     let before = loads(&cluster);
@@ -101,7 +101,7 @@ async fn a_model_with_one_replica_answers_while_its_node_stops_returns_and_freez
         }
     };
     let is_back = wait::until("the node to have its version back", START_LIMIT, || async {
-        ensure!(only_holder(&cluster, asked).await? == holder, "another node still holds it");
+        ensure!(only_holder(&cluster, entry_node).await? == holder, "another node still holds it");
         Ok(())
     });
     tokio::select! {

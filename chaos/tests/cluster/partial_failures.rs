@@ -43,9 +43,9 @@ async fn deploy(cluster: &TestCluster, index: usize, label: &str) -> Result<()> 
     .await
 }
 
-async fn another_leader(cluster: &TestCluster, asked: usize, former: usize) -> Result<()> {
+async fn another_leader(cluster: &TestCluster, entry_node: usize, former: usize) -> Result<()> {
     wait::until("another node to lead", START_LIMIT, || async {
-        let status = cluster.status_of(asked).await?;
+        let status = cluster.status_of(entry_node).await?;
         ensure!(status.quorum && status.leader_id != id(cluster, former), "node {} leads", status.leader_id);
         Ok(())
     })

@@ -22,9 +22,9 @@ const FREE_PORTS: [&str; 8] =
 
 /// Starts a node that must exit with this code, and returns its output.
 async fn refused(site: &TestPaths, expected: i32, args: &[&str]) -> Result<String> {
-    let (code, said) = run_to_end(site, &[&["serve"], args].concat(), REFUSAL_LIMIT).await?;
-    assert_eq!(code, Some(expected), "it said: {said}");
-    Ok(said)
+    let (code, output) = run_to_end(site, &[&["serve"], args].concat(), REFUSAL_LIMIT).await?;
+    assert_eq!(code, Some(expected), "it said: {output}");
+    Ok(output)
 }
 
 #[tokio::test]
@@ -32,8 +32,8 @@ async fn an_unknown_key_is_refused_with_the_nearest_right_one() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("starling.toml");
     std::fs::write(&file, "grcp_port = 9001\n")?;
-    let said = refused(&site()?, CHANGE_SETTINGS, &["--config", file.to_str().unwrap()]).await?;
-    assert!(said.contains("grcp_port") && said.contains("grpc_port"), "{said}");
+    let output = refused(&site()?, CHANGE_SETTINGS, &["--config", file.to_str().unwrap()]).await?;
+    assert!(output.contains("grcp_port") && output.contains("grpc_port"), "{output}");
     Ok(())
 }
 
@@ -44,10 +44,10 @@ async fn a_port_in_use_is_named() -> Result<()> {
     let port = taken.local_addr()?.port().to_string();
     let data = folder.path().join("data");
     let args = ["--data-dir", data.to_str().unwrap(), "--rest-port", "0", "--grpc-port", &port];
-    let said =
+    let output =
         refused(&site()?, TRY_AGAIN, &[&args[..], &["--metrics-port", "0", "--peer-port", "0"]].concat())
             .await?;
-    assert!(said.contains(&port) && said.contains("grpc"), "{said}");
+    assert!(output.contains(&port) && output.contains("grpc"), "{output}");
     Ok(())
 }
 
@@ -56,10 +56,10 @@ async fn a_second_process_on_one_data_directory_is_refused() -> Result<()> {
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let data = cluster.node(0).spec().home.join("data");
-    let said =
+    let output =
         refused(&site, TRY_AGAIN, &[&["--data-dir", data.to_str().unwrap()], &FREE_PORTS[..]].concat())
             .await?;
-    assert!(said.contains(data.to_str().unwrap()) && said.contains("in use"), "{said}");
+    assert!(output.contains(data.to_str().unwrap()) && output.contains("in use"), "{output}");
     assert!(cluster.node(0).is_running());
     assert!(!cluster.status_of(0).await?.cluster_id.is_empty());
     Ok(())
@@ -70,10 +70,10 @@ async fn a_data_directory_that_cannot_be_used_is_named() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("file");
     std::fs::write(&file, "in the way")?;
-    let said =
+    let output =
         refused(&site()?, TRY_AGAIN, &[&["--data-dir", file.to_str().unwrap()], &FREE_PORTS[..]].concat())
             .await?;
-    assert!(said.contains(file.to_str().unwrap()), "{said}");
+    assert!(output.contains(file.to_str().unwrap()), "{output}");
     Ok(())
 }
 
@@ -82,13 +82,13 @@ async fn without_onnx_runtime_it_lists_where_it_looked() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let nowhere = TestPaths { onnxruntime: Some(folder.path().join("missing.so")), ..site()? };
     let data = folder.path().join("data");
-    let said = refused(
+    let output = refused(
         &nowhere,
         CHANGE_SETTINGS,
         &[&["--data-dir", data.to_str().unwrap()], &FREE_PORTS[..]].concat(),
     )
     .await?;
-    assert!(said.contains("ORT_DYLIB_PATH") && said.contains("missing.so"), "{said}");
+    assert!(output.contains("ORT_DYLIB_PATH") && output.contains("missing.so"), "{output}");
     Ok(())
 }
 
@@ -98,8 +98,8 @@ async fn a_node_that_others_reach_joins_them_by_their_secret() -> Result<()> {
     let data = folder.path().join("data");
     let here = ["--data-dir", data.to_str().unwrap(), "--host", "0.0.0.0", "--advertise", "192.0.2.1"];
     let args = [&here[..], &["--join", "127.0.0.1:1"], &FREE_PORTS[..]].concat();
-    let said = refused(&site()?, CHANGE_SETTINGS, &args).await?;
-    assert!(said.contains("--secret-file") && said.contains("--insecure"), "{said}");
+    let output = refused(&site()?, CHANGE_SETTINGS, &args).await?;
+    assert!(output.contains("--secret-file") && output.contains("--insecure"), "{output}");
     Ok(())
 }
 

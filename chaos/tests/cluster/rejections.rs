@@ -18,17 +18,17 @@ async fn a_file_that_is_no_whole_onnx_model_is_refused_with_the_runtimes_reason(
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let admin = cluster.admin()?;
-    let whole = Bytes::from(std::fs::read(site.digits_v2())?);
+    let complete = Bytes::from(std::fs::read(site.digits_v2())?);
 
     for (what, file) in
-        [("truncated", whole.slice(..whole.len() / 2)), ("text", Bytes::from_static(b"not a model"))]
+        [("truncated", complete.slice(..complete.len() / 2)), ("text", Bytes::from_static(b"not a model"))]
     {
         let status = refusal(&admin, file).await;
         assert_eq!(status.code(), Code::InvalidArgument, "{what}: {status:?}");
         assert!(status.message().len() > 20, "{what}: the reason is missing in {:?}", status.message());
     }
     // The file has the same length but another operator, `Xoftmax`, which ONNX Runtime does not know.
-    let unknown: Vec<u8> = whole.to_vec();
+    let unknown: Vec<u8> = complete.to_vec();
     let position = unknown.windows(7).position(|word| word == b"Softmax").expect("the model has a Softmax");
     let mut unknown = unknown;
     unknown[position] = b'X';
@@ -38,6 +38,6 @@ async fn a_file_that_is_no_whole_onnx_model_is_refused_with_the_runtimes_reason(
 
     let names = admin.versions("").await?;
     assert!(names.is_empty(), "{names:?}");
-    admin.push_bytes("whole", "v1", whole).await?;
+    admin.push_bytes("whole", "v1", complete).await?;
     Ok(())
 }

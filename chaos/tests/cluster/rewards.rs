@@ -14,7 +14,7 @@ use starling_proto::admin::RouteRule;
 use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, FeedbackVerdict};
 
-use crate::feedback::tell;
+use crate::feedback::send_feedback;
 use crate::gates::{begin, serving};
 
 const DECISIONS_PER_ROUND: usize = 50;
@@ -25,7 +25,7 @@ const EPOCHS_KNOWN: usize = 256;
 type Opinion = fn(version: &str, nth: u64) -> Option<FeedbackItem>;
 
 /// Requests predictions and sends feedback, without end.
-async fn ask_and_tell(node: SocketAddr, image: Digit, opinion: Opinion) -> Result<Infallible> {
+async fn predict_and_reward(node: SocketAddr, image: Digit, opinion: Opinion) -> Result<Infallible> {
     let mut client = RetryingClient::new(Targets::new(vec![node]), 0);
     let mut answered: BTreeMap<String, u64> = BTreeMap::new();
     loop {
@@ -38,7 +38,7 @@ async fn ask_and_tell(node: SocketAddr, image: Digit, opinion: Opinion) -> Resul
             items.extend(opinion(&version, *nth).map(|item| FeedbackItem { decision, ..item }));
             *nth += 1;
         }
-        tell(node, items, false).await?;
+        send_feedback(node, items, false).await?;
     }
 }
 
@@ -48,7 +48,7 @@ async fn end_of(cluster: &mut TestCluster, name: &str, opinion: Opinion) -> Resu
     let node = cluster.nodes()[0].grpc();
     let happenings = tokio::select! {
         happenings = over(cluster, name, HANG_LIMIT) => happenings?,
-        stopped = ask_and_tell(node, image, opinion) => match stopped? {},
+        stopped = predict_and_reward(node, image, opinion) => match stopped? {},
     };
     happenings.into_iter().last().context("an end")
 }
@@ -65,9 +65,9 @@ async fn a_bandit_that_hears_of_clicks_alone_finds_the_arm_that_is_clicked_more(
         (nth % one_in == 0).then(|| FeedbackItem { said: Some(Said::Flag(true)), ..FeedbackItem::default() })
     };
     let last = end_of(&mut cluster, "clicks", clicks).await?;
-    assert_eq!(last.said.ending.as_deref(), Some("promoted"));
-    assert_eq!(last.said.weights.len(), 1, "one version has everything");
-    let means = last.said.evidence.iter().filter(|measure| measure.what == "rewardMean");
+    assert_eq!(last.fields.ending.as_deref(), Some("promoted"));
+    assert_eq!(last.fields.weights.len(), 1, "one version has everything");
+    let means = last.fields.evidence.iter().filter(|measure| measure.what == "rewardMean");
     let means: Vec<i64> = means.map(|measure| measure.value).collect();
     assert!((80_000..=120_000).contains(&means[0]) && (300_000..=370_000).contains(&means[1]), "{means:?}");
     Ok(())
@@ -83,10 +83,10 @@ async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_
     let mut client = RetryingClient::new(Targets::new(vec![cluster.nodes()[0].grpc()]), 0);
     let response = client.infer(&image.request(), |_| {}).await.map_err(|miss| anyhow!(miss.message))?;
     let decision = DigitPrediction::read(&response)?.decision;
-    let says = ["feedback", &decision, "--value", "1.5", "--metric"];
-    let wait = starling(&mut cluster, &[&says[..], &["wait"]].concat()).await?;
+    let args = ["feedback", &decision, "--value", "1.5", "--metric"];
+    let wait = starling(&mut cluster, &[&args[..], &["wait"]].concat()).await?;
     ensure!(wait.starts_with("recorded"), "{wait}");
-    let (code, unknown) = starling_exit(&mut cluster, &[&says[..], &["basket"]].concat()).await?;
+    let (code, unknown) = starling_exit(&mut cluster, &[&args[..], &["basket"]].concat()).await?;
     ensure!(
         code == Some(1) && unknown.contains("none of those that rollout 'waits' names: wait"),
         "{unknown}"
@@ -94,13 +94,13 @@ async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_
 
     let seconds: Opinion = |version, nth| {
         let usual = if version == "v2" { 1.0 } else { 2.0 };
-        let said = Some(Said::Value(usual + (nth % 5) as f64 / 10.0));
+        let reward_input = Some(Said::Value(usual + (nth % 5) as f64 / 10.0));
         let metric = "wait".to_owned();
-        Some(FeedbackItem { said, metric, ..FeedbackItem::default() })
+        Some(FeedbackItem { said: reward_input, metric, ..FeedbackItem::default() })
     };
     let last = end_of(&mut cluster, "waits", seconds).await?;
-    assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
-    let reason = &last.said.why;
+    assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
+    let reason = &last.fields.why;
     assert!(
         reason.starts_with("guardrail wait: v3 is ") && reason.contains(" worse than the control ("),
         "{reason}"
@@ -125,7 +125,7 @@ async fn a_bandit_takes_a_reward_however_often_its_route_has_changed_since() -> 
         admin.set_rules(MODEL, vec![nobody]).await?;
     }
     let item = FeedbackItem { decision, said: Some(Said::Flag(true)), ..FeedbackItem::default() };
-    let answers = tell(node, vec![item], true).await?;
+    let answers = send_feedback(node, vec![item], true).await?;
     ensure!(answers.len() == 1 && answers[0].verdict() == FeedbackVerdict::Recorded, "{answers:?}");
     let status = starling(&mut cluster, &["rollout", "status", "labels", "-o", "json"]).await?;
     let status: serde_json::Value = serde_json::from_str(&status)?;

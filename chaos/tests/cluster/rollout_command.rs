@@ -45,7 +45,7 @@ impl Scene {
     }
 
     /// Runs a command that must exit with this code, and whose output must contain `part`.
-    async fn says(&mut self, words: &[&str], code: i32, part: &str) -> Result<String> {
+    async fn expect_output(&mut self, words: &[&str], code: i32, part: &str) -> Result<String> {
         let (found, text) = starling_exit(&mut self.cluster, words).await?;
         ensure!(found == Some(code), "starling {} exited with {found:?}: {text}", words.join(" "));
         ensure!(text.contains(part), "starling {} does not say '{part}': {text}", words.join(" "));
@@ -53,7 +53,7 @@ impl Scene {
     }
 
     async fn status(&mut self, name: &str) -> Result<Value> {
-        let text = self.says(&["rollout", "status", name, "-o", "json"], 0, "{").await?;
+        let text = self.expect_output(&["rollout", "status", name, "-o", "json"], 0, "{").await?;
         Ok(serde_json::from_str(&text)?)
     }
 
@@ -83,66 +83,70 @@ async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<(
     let apply = ["apply", "-f", text(&manifest)];
 
     scene
-        .says(
+        .expect_output(
             &["apply", "--dry-run", "-f", text(&manifest)],
             0,
             "rollout byhand of model digits would go through 2 stages",
         )
         .await?;
-    scene.says(&["rollout", "status", "byhand"], 4, "rollout 'byhand' is not found").await?;
-    scene.says(&apply, 0, "rollout byhand: started (log index ").await?;
-    scene.says(&apply, 0, "rollout byhand: nothing changed, it is under way").await?;
+    scene.expect_output(&["rollout", "status", "byhand"], 4, "rollout 'byhand' is not found").await?;
+    scene.expect_output(&apply, 0, "rollout byhand: started (log index ").await?;
+    scene.expect_output(&apply, 0, "rollout byhand: nothing changed, it is under way").await?;
 
     let owned = "the weights of model 'digits' belong to rollout 'byhand' until it is over";
-    scene.says(&["route", "set", "digits", "v2=100"], 5, owned).await?;
+    scene.expect_output(&["route", "set", "digits", "v2=100"], 5, owned).await?;
     let second = scene.manifest("second", &spec)?;
-    scene.says(&["apply", "-f", text(&second)], 5, owned).await?;
-    scene.says(&["get", "routes"], 0, "rollout byhand").await?;
+    scene.expect_output(&["apply", "-f", text(&second)], 5, owned).await?;
+    scene.expect_output(&["get", "routes"], 0, "rollout byhand").await?;
     let status = scene.status("byhand").await?;
     assert_eq!(status["phase"], "running");
     assert_eq!(status["weights"][1], serde_json::json!({ "version": "v2", "weight_ppm": 100_000 }));
 
-    scene.says(&["rollout", "pause", "byhand"], 0, "rollout byhand is paused").await?;
+    scene.expect_output(&["rollout", "pause", "byhand"], 0, "rollout byhand is paused").await?;
     scene
-        .says(&["rollout", "status", "byhand", "--wait"], 8, "rollout byhand is paused: paused by local")
+        .expect_output(
+            &["rollout", "status", "byhand", "--wait"],
+            8,
+            "rollout byhand is paused: paused by local",
+        )
         .await?;
-    scene.says(&["rollout", "resume", "byhand"], 0, "rollout byhand is resumed").await?;
+    scene.expect_output(&["rollout", "resume", "byhand"], 0, "rollout byhand is resumed").await?;
     let waiting = ["rollout", "status", "byhand", "--wait", "--timeout", "1s"];
-    scene.says(&waiting, 6, "rollout byhand still runs: waits for approval").await?;
+    scene.expect_output(&waiting, 6, "rollout byhand still runs: waits for approval").await?;
 
     let approved = "rollout byhand is approved: stage 1 ends once its gates pass";
-    scene.says(&["rollout", "promote", "byhand"], 0, approved).await?;
+    scene.expect_output(&["rollout", "promote", "byhand"], 0, approved).await?;
     scene.stage("byhand", 1).await?;
     let over = "rollout byhand has finished: the candidate gets all traffic";
-    scene.says(&["rollout", "promote", "byhand"], 0, over).await?;
+    scene.expect_output(&["rollout", "promote", "byhand"], 0, over).await?;
     scene
-        .says(
+        .expect_output(
             &["rollout", "status", "byhand", "--wait"],
             0,
             "canary of digits, v1 -> v2, promoted, stage 2 of 2",
         )
         .await?;
-    scene.says(&["rollout", "watch", "byhand"], 0, "promoted, stage 2 of 2 (shift)").await?;
+    scene.expect_output(&["rollout", "watch", "byhand"], 0, "promoted, stage 2 of 2 (shift)").await?;
     scene
-        .says(
+        .expect_output(
             &apply,
             0,
             "nothing changed, it has finished (promoted); to run it again, rename it or use `starling rollout start -f FILE --again`",
         )
         .await?;
     let ran = "nothing would change, it has finished (promoted)";
-    scene.says(&["apply", "--dry-run", "-f", text(&manifest)], 0, ran).await?;
-    scene.says(&["rollout", "pause", "byhand"], 5, "rollout 'byhand' is over").await?;
+    scene.expect_output(&["apply", "--dry-run", "-f", text(&manifest)], 0, ran).await?;
+    scene.expect_output(&["rollout", "pause", "byhand"], 5, "rollout 'byhand' is over").await?;
 
     scene
-        .says(
+        .expect_output(
             &["rollout", "undo", "byhand"],
             0,
             "rollout byhand undone: the previous traffic split is restored",
         )
         .await?;
-    scene.says(&["rollout", "status", "byhand", "--wait"], 7, "rollout byhand was undone").await?;
-    let history = scene.says(&["rollout", "history", "byhand"], 0, "started").await?;
+    scene.expect_output(&["rollout", "status", "byhand", "--wait"], 7, "rollout byhand was undone").await?;
+    let history = scene.expect_output(&["rollout", "history", "byhand"], 0, "started").await?;
     let events: Vec<&str> = history
         .lines()
         .skip(1)
@@ -150,12 +154,20 @@ async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<(
         .collect();
     assert_eq!(events, ["started", "paused", "resumed", "approved", "stage 2", "promoted", "undone"]);
 
-    scene.says(&["rollout", "start", "byhand", "--again"], 0, "rollout byhand started again").await?;
-    scene.says(&["rollout", "abort", "byhand", "--why", "seen enough"], 0, "rollout byhand aborted").await?;
     scene
-        .says(&["rollout", "status", "byhand", "--wait"], 7, "rollout byhand was aborted: seen enough")
+        .expect_output(&["rollout", "start", "byhand", "--again"], 0, "rollout byhand started again")
         .await?;
-    scene.says(&["rollout", "list"], 0, "aborted").await?;
+    scene
+        .expect_output(&["rollout", "abort", "byhand", "--why", "seen enough"], 0, "rollout byhand aborted")
+        .await?;
+    scene
+        .expect_output(
+            &["rollout", "status", "byhand", "--wait"],
+            7,
+            "rollout byhand was aborted: seen enough",
+        )
+        .await?;
+    scene.expect_output(&["rollout", "list"], 0, "aborted").await?;
     Ok(())
 }
 
@@ -165,15 +177,15 @@ async fn a_canary_without_gates_goes_to_its_end_by_itself_once_it_has_traffic() 
     let steps = "[{ weight: 50%, pause: 1s }, { weight: 100%, pause: 1s }]";
     let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 200ms");
     let manifest = scene.manifest("alone", &spec)?;
-    scene.says(&["rollout", "start", "-f", text(&manifest)], 0, "rollout alone: started").await?;
-    let unheard = "waits for 0 of 1 requests answered by the candidate";
-    scene.says(&["rollout", "status", "alone", "--wait", "--timeout", "3s"], 6, unheard).await?;
+    scene.expect_output(&["rollout", "start", "-f", text(&manifest)], 0, "rollout alone: started").await?;
+    let unanswered = "waits for 0 of 1 requests answered by the candidate";
+    scene.expect_output(&["rollout", "status", "alone", "--wait", "--timeout", "3s"], 6, unanswered).await?;
     let load = scene.load()?;
-    scene.says(&["rollout", "status", "alone", "--wait", "--timeout", "30s"], 0, "promoted").await?;
+    scene.expect_output(&["rollout", "status", "alone", "--wait", "--timeout", "30s"], 0, "promoted").await?;
     assert_eq!(load.stop().await?.failures(), 0);
     let routes = scene.cluster.admin()?.routes(MODEL).await?;
     assert_eq!(routes[0].weights[0].version, "v2");
-    scene.says(&["rollout", "history", "alone"], 0, "stage 1 is over and has no gates").await?;
+    scene.expect_output(&["rollout", "history", "alone"], 0, "stage 1 is over and has no gates").await?;
     Ok(())
 }
 
@@ -183,7 +195,7 @@ async fn a_rollout_that_is_asked_about_all_the_time_goes_on_and_answers() -> Res
     let steps = "[{ weight: 30%, pause: 2s }, { weight: 60%, pause: 2s }, { weight: 100%, pause: 2s }]";
     let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 100ms");
     let manifest = scene.manifest("asked", &spec)?;
-    scene.says(&["rollout", "start", "-f", text(&manifest)], 0, "rollout asked: started").await?;
+    scene.expect_output(&["rollout", "start", "-f", text(&manifest)], 0, "rollout asked: started").await?;
     let load = scene.load()?;
     let channel = starling_chaos::admin::channel(&scene.cluster.nodes()[0].grpc())?;
     let askers: Vec<_> = (0..8)
@@ -200,10 +212,10 @@ async fn a_rollout_that_is_asked_about_all_the_time_goes_on_and_answers() -> Res
             })
         })
         .collect();
-    for asker in askers {
-        asker.await??;
+    for caller in askers {
+        caller.await??;
     }
-    scene.says(&["rollout", "status", "asked", "--wait"], 0, "promoted").await?;
+    scene.expect_output(&["rollout", "status", "asked", "--wait"], 0, "promoted").await?;
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
 }
@@ -213,32 +225,38 @@ async fn arms_of_a_bandit_are_set_and_its_winner_is_named() -> Result<()> {
     let mut scene = Scene::set().await?;
     let spec = "strategy: { bandit: { arms: { v1: 50%, v2: 50% }, policy: { thompson: {} } } }";
     let manifest = scene.manifest("arms", spec)?;
-    scene.says(&["apply", "-f", text(&manifest)], 0, "rollout arms: started").await?;
+    scene.expect_output(&["apply", "-f", text(&manifest)], 0, "rollout arms: started").await?;
     let set = ["rollout", "arms", "set", "arms", "v1=80%", "v2=20%"];
-    scene.says(&set, 0, "rollout arms has the arms v1=80% v2=20%").await?;
-    scene.says(&set, 0, "rollout arms already had the arms v1=80% v2=20%").await?;
+    scene.expect_output(&set, 0, "rollout arms has the arms v1=80% v2=20%").await?;
+    scene.expect_output(&set, 0, "rollout arms already had the arms v1=80% v2=20%").await?;
     scene
-        .says(
+        .expect_output(
             &["rollout", "arms", "set", "arms", "v1=80%", "v2=10%"],
             5,
             "arms: weights sum to 90.0000 % instead of 100 %",
         )
         .await?;
-    let before_it_began = ["rollout", "drop-learning", "arms", "--from", "3h ago", "--to", "2h ago"];
-    scene.says(&before_it_began, 0, "rollout arms has no rewards of ").await?;
+    let before_it_started = ["rollout", "drop-learning", "arms", "--from", "3h ago", "--to", "2h ago"];
+    scene.expect_output(&before_it_started, 0, "rollout arms has no rewards of ").await?;
     let drop = ["rollout", "drop-learning", "arms", "--from", "1h ago", "--to", "now"];
-    scene.says(&drop, 0, "rollout arms has discarded the rewards of ").await?;
+    scene.expect_output(&drop, 0, "rollout arms has discarded the rewards of ").await?;
     scene
-        .says(&["rollout", "promote", "arms"], 5, "say which version gets everything with `--winner VERSION`")
+        .expect_output(
+            &["rollout", "promote", "arms"],
+            5,
+            "say which version gets everything with `--winner VERSION`",
+        )
         .await?;
     scene
-        .says(
+        .expect_output(
             &["rollout", "promote", "arms", "--winner", "v2"],
             0,
             "rollout arms has finished: v2 gets all traffic",
         )
         .await?;
-    scene.says(&["rollout", "status", "arms", "--wait"], 0, "bandit of digits, v1 | v2, promoted").await?;
+    scene
+        .expect_output(&["rollout", "status", "arms", "--wait"], 0, "bandit of digits, v1 | v2, promoted")
+        .await?;
     Ok(())
 }
 
@@ -297,10 +315,10 @@ async fn plans_that_cannot_be_carried_out_are_refused_with_the_fields_path() -> 
     ];
     for (spec, code, part) in cases {
         let manifest = scene.manifest("wrong", spec)?;
-        scene.says(&["apply", "-f", text(&manifest)], code, part).await?;
-        scene.says(&["rollout", "start", "-f", text(&manifest)], code, part).await?;
+        scene.expect_output(&["apply", "-f", text(&manifest)], code, part).await?;
+        scene.expect_output(&["rollout", "start", "-f", text(&manifest)], code, part).await?;
     }
-    scene.says(&["rollout", "list"], 0, "ROLLOUT").await?;
+    scene.expect_output(&["rollout", "list"], 0, "ROLLOUT").await?;
     Ok(())
 }
 
@@ -318,20 +336,22 @@ async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() 
     scene.manifest("onwards", &spec)?;
     let folder = scene.folder.path().to_owned();
     let apply = ["apply", "-f", text(&folder)];
-    scene.says(&apply, 0, "rollout onwards: started").await?;
+    scene.expect_output(&apply, 0, "rollout onwards: started").await?;
     let left = "model digits: the traffic split is left as it is, because rollout onwards started from it and has changed it";
-    scene.says(&apply, 0, left).await?;
+    scene.expect_output(&apply, 0, left).await?;
     let owned = "the weights of model 'digits' belong to rollout 'onwards' until it is over";
     let model = folder.join("model.yaml");
-    scene.says(&["apply", "-f", text(&model)], 0, "the traffic split is left as it is").await?;
+    scene.expect_output(&["apply", "-f", text(&model)], 0, "the traffic split is left as it is").await?;
     let unchanged = std::fs::read_to_string(&model)?;
     std::fs::write(&model, unchanged.replace("{ v1: 100% }", "{ v2: 100% }"))?;
-    scene.says(&["apply", "-f", text(&model)], 5, owned).await?;
+    scene.expect_output(&["apply", "-f", text(&model)], 5, owned).await?;
     std::fs::write(&model, unchanged)?;
-    scene.says(&["rollout", "promote", "onwards", "--full"], 0, "rollout onwards went on to stage 2").await?;
-    scene.says(&["rollout", "promote", "onwards"], 0, "rollout onwards has finished").await?;
-    scene.says(&apply, 0, left).await?;
-    scene.says(&["route", "show", "digits"], 0, "weights v2=100%").await?;
+    scene
+        .expect_output(&["rollout", "promote", "onwards", "--full"], 0, "rollout onwards went on to stage 2")
+        .await?;
+    scene.expect_output(&["rollout", "promote", "onwards"], 0, "rollout onwards has finished").await?;
+    scene.expect_output(&apply, 0, left).await?;
+    scene.expect_output(&["route", "show", "digits"], 0, "weights v2=100%").await?;
     Ok(())
 }
 
@@ -341,18 +361,20 @@ async fn versions_that_cannot_answer_the_same_requests_share_no_route() -> Resul
     let other = scene.cluster.site().models.join("../testdata/matmul.onnx");
     scene.cluster.add_version(MODEL, "other", &other, 1).await?;
     let refused = "version 'other' cannot serve the requests of 'v1'";
-    scene.says(&["route", "set", "digits", "v1=50", "other=50"], 5, refused).await?;
-    scene.says(&["route", "set", "digits", "v1=50", "other=50"], 5, "--force").await?;
+    scene.expect_output(&["route", "set", "digits", "v1=50", "other=50"], 5, refused).await?;
+    scene.expect_output(&["route", "set", "digits", "v1=50", "other=50"], 5, "--force").await?;
     let shadowed = scene.folder.path().join("shadowed.yaml");
     let head = "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\n";
     let versions = format!("versions: {{ v1: {{ artefact: {} }} }}", text(&scene.cluster.site().digits_v1()));
     std::fs::write(&shadowed, format!("{head}spec: {{ {versions}, shadows: [{{ version: other }}] }}\n"))?;
     let no_copies = format!("shadows[0].version: {refused}");
-    scene.says(&["apply", "-f", text(&shadowed)], 5, &no_copies).await?;
+    scene.expect_output(&["apply", "-f", text(&shadowed)], 5, &no_copies).await?;
     // Switching the whole route to an incompatible version is allowed, since no request can reach the wrong
     // version by chance.
     let differs = "warning: route of digits: 'other' has different inputs or outputs from 'v1': input 'x' ";
-    scene.says(&["route", "set", "digits", "other=100"], 0, differs).await?;
-    scene.says(&["route", "set", "digits", "v1=90", "other=10", "--force"], 0, "v1=90% other=10%").await?;
+    scene.expect_output(&["route", "set", "digits", "other=100"], 0, differs).await?;
+    scene
+        .expect_output(&["route", "set", "digits", "v1=90", "other=10", "--force"], 0, "v1=90% other=10%")
+        .await?;
     Ok(())
 }

@@ -92,9 +92,9 @@ async fn a_candidate_that_fails_every_image_is_rolled_back_and_nobody_notices() 
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let first = happenings.first().context("a start")?;
     let last = happenings.last().context("an end")?;
-    assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
+    assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
     let error_rate = last
-        .said
+        .fields
         .evidence
         .iter()
         .find(|measure| measure.what == "errorRate")
@@ -154,8 +154,8 @@ async fn a_candidate_that_is_much_slower_is_rolled_back() -> Result<()> {
     apply(&mut cluster, &manifest).await?;
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
-    assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
-    assert!(last.said.evidence.iter().any(|measure| measure.what.starts_with("latency")), "{last:?}");
+    assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
+    assert!(last.fields.evidence.iter().any(|measure| measure.what.starts_with("latency")), "{last:?}");
     assert_eq!(weights(&mut cluster).await?, [("v2".to_owned(), 1_000_000)]);
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
@@ -174,7 +174,7 @@ async fn a_green_whose_copies_give_way_is_validated_and_promoted() -> Result<()>
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
     let last = happenings.last().context("an end")?;
-    assert_eq!(last.said.ending.as_deref(), Some("promoted"), "{last:?}");
+    assert_eq!(last.fields.ending.as_deref(), Some("promoted"), "{last:?}");
     assert_eq!(weights(&mut cluster).await?, [("v3".to_owned(), 1_000_000)]);
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
@@ -185,7 +185,7 @@ async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Res
     let mut cluster = serving(3, "v3").await?;
     cluster.add_version(MODEL, "wrong", &cluster.site().digits("wrong"), 3).await?;
     let (rewards, received) = tokio::sync::mpsc::channel(10_000);
-    let telling = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
+    let sending = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&cluster.site().models)?;
     let load = Load::start_with_rewards(&cluster.targets(), images, LOAD, "all", Some(rewards));
     let steps = "{ weight: 50%, pause: 1s }, { weight: 100%, pause: 1s }";
@@ -195,10 +195,10 @@ async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Res
         starling(&mut cluster, &["rollout", "start", "--again", "-f", path_of(&manifest)?]).await?;
         let happenings = happened(&mut cluster, "try", "RolloutFinished", run + 1, HANG_LIMIT).await?;
         let last = happenings.last().context("an end")?;
-        assert_eq!(last.said.ending.as_deref(), Some(ending), "{last:?}");
+        assert_eq!(last.fields.ending.as_deref(), Some(ending), "{last:?}");
     }
     assert_eq!(load.stop().await?.failures(), 0);
-    assert!(telling.await?? > 0);
+    assert!(sending.await?? > 0);
     Ok(())
 }
 
@@ -226,8 +226,8 @@ async fn a_candidate_that_kills_the_node_it_runs_on_is_rolled_back_and_nobody_no
     assert!(!status.success(), "the candidate has ended it");
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
-    assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
-    assert!(last.said.why.starts_with("no live node has crashing loaded any more"), "{}", last.said.why);
+    assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
+    assert!(last.fields.why.starts_with("no live node has crashing loaded any more"), "{}", last.fields.why);
     assert_eq!(weights(&mut cluster).await?, [("v2".to_owned(), 1_000_000)]);
     answers_more(&load, 100).await?;
     let ledger = load.stop().await?;
@@ -253,14 +253,14 @@ async fn a_candidate_that_cannot_be_loaded_again_is_rolled_back_with_the_reason(
     let folder = tempfile::tempdir()?;
     let mut cluster = needing_an_operator(folder.path()).await?;
     let mut spec = cluster.node(0).spec().clone();
-    let place = spec.args.iter().position(|arg| arg == OPERATORS_FLAG).context("the flag")?;
-    spec.args.drain(place..place + 2);
+    let index = spec.args.iter().position(|arg| arg == OPERATORS_FLAG).context("the flag")?;
+    spec.args.drain(index..index + 2);
     cluster.node(0).terminate(SETTLE_LIMIT).await?;
     cluster.start_as(0, spec).await?;
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
-    assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
-    assert!(last.said.why.contains("CrashOnLight"), "the operator is named: {}", last.said.why);
+    assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
+    assert!(last.fields.why.contains("CrashOnLight"), "the operator is named: {}", last.fields.why);
     assert_eq!(weights(&mut cluster).await?, [("v2".to_owned(), 1_000_000)]);
     Ok(())
 }
@@ -321,7 +321,7 @@ async fn without_traffic_a_rollout_waits_says_what_for_and_goes_on_once_there_is
     let load = load_of(&cluster, &cluster.targets())?;
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
-    assert_eq!(happenings.last().context("an end")?.said.ending.as_deref(), Some("promoted"));
+    assert_eq!(happenings.last().context("an end")?.fields.ending.as_deref(), Some("promoted"));
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
 }
@@ -347,7 +347,7 @@ async fn a_leader_that_is_killed_again_and_again_takes_each_step_once_and_none_t
     }
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
-    assert_eq!(happenings.last().context("an end")?.said.ending.as_deref(), Some("promoted"));
+    assert_eq!(happenings.last().context("an end")?.fields.ending.as_deref(), Some("promoted"));
     let steps = happenings.iter().filter(|step| step.kind != "RolloutPaused");
     let times: Vec<u64> = steps.map(|step| step.log_time_us).collect();
     for pair in times.windows(2) {
@@ -371,7 +371,7 @@ async fn traffic_that_reaches_followers_only_decides_as_well() -> Result<()> {
     let manifest = canary(&cluster, "broken", steps, rest)?;
     apply(&mut cluster, &manifest).await?;
     let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
-    assert_eq!(happenings.last().context("an end")?.said.ending.as_deref(), Some("rolledBack"));
+    assert_eq!(happenings.last().context("an end")?.fields.ending.as_deref(), Some("rolledBack"));
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
 }

@@ -43,10 +43,10 @@ async fn with_rules() -> Result<TestCluster> {
     cluster.add_version(MODEL, "v2", &site.digits_v2(), 2).await?;
     let manifest = cluster.folder().join("rules.yaml");
     std::fs::write(&manifest, MANIFEST)?;
-    let said = rollouts::apply(&mut cluster, &manifest).await?;
-    assert!(said.contains("route has 4 rules"), "{said}");
-    let said = rollouts::apply(&mut cluster, &manifest).await?;
-    assert!(said.contains("model digits: nothing changed"), "{said}");
+    let output = rollouts::apply(&mut cluster, &manifest).await?;
+    assert!(output.contains("route has 4 rules"), "{output}");
+    let output = rollouts::apply(&mut cluster, &manifest).await?;
+    assert!(output.contains("model digits: nothing changed"), "{output}");
     let epoch = cluster.admin()?.routes(MODEL).await?.first().context("a route")?.epoch;
     for index in 0..2 {
         cluster.applied(index, epoch, SETTLE_LIMIT).await?;
@@ -64,7 +64,7 @@ fn request(cluster: &TestCluster, parameters: &[(&str, ParameterChoice)]) -> Res
 }
 
 /// Sends a request over gRPC. Returns the version and the decision.
-async fn ask(
+async fn send_request(
     node: SocketAddr,
     request: ModelInferRequest,
     country: Option<&'static str>,
@@ -116,8 +116,8 @@ async fn what_a_request_says_of_itself_chooses_its_version_on_every_node_and_por
             (vec![("vip", ParameterChoice::BoolParam(true))], None, "v1"),
             (vec![], Some("at"), "v2"),
         ] {
-            let asked = request(&cluster, &parameters)?;
-            let (version, _) = ask(node.grpc(), asked, country).await?;
+            let requested = request(&cluster, &parameters)?;
+            let (version, _) = send_request(node.grpc(), requested, country).await?;
             assert_eq!(version, expected, "{parameters:?} {country:?}");
         }
         for (parameters, country, expected) in [
@@ -142,10 +142,10 @@ async fn any_node_explains_a_decision_also_after_the_route_has_moved_on() -> Res
     let text = |text: &str| ParameterChoice::StringParam(text.to_owned());
     let home = cluster.nodes()[1].grpc();
     let gold = request(&cluster, &[("tier", text("gold")), ("routing_key", text("ada"))])?;
-    let (version, by_rule) = ask(home, gold, None).await?;
+    let (version, by_rule) = send_request(home, gold, None).await?;
     assert_eq!(version, "v2");
     let plain = request(&cluster, &[("routing_key", text("ada"))])?;
-    let (version, by_weight) = ask(home, plain, None).await?;
+    let (version, by_weight) = send_request(home, plain, None).await?;
     assert_eq!(version, "v1");
     let moved = cluster.admin()?.set_route(MODEL, &[("v2", 1_000_000)]).await?.log_index;
 
@@ -171,16 +171,16 @@ async fn any_node_explains_a_decision_also_after_the_route_has_moved_on() -> Res
         explain(&mut cluster, &[&of_key[..], &["--at", &at, "--parameter", "tier=gold"]].concat()).await?;
     assert_eq!(gold["version"], json!("v2"));
 
-    let (code, said) = rollouts::starling_exit(&mut cluster, &["explain", "nonsense"]).await?;
-    assert_eq!(code, Some(5), "{said}");
-    assert!(said.contains("is not a decision id"), "{said}");
+    let (code, output) = rollouts::starling_exit(&mut cluster, &["explain", "nonsense"]).await?;
+    assert_eq!(code, Some(5), "{output}");
+    assert!(output.contains("is not a decision id"), "{output}");
     Ok(())
 }
 
 /// A rule of 128 KiB that matches no request.
 fn long_rule(number: usize) -> wire::RouteRule {
-    let condition = |place: usize| {
-        let text = |text: usize| format!("{number}-{place}-{text}-{}", "x".repeat(230));
+    let condition = |index: usize| {
+        let text = |text: usize| format!("{number}-{index}-{text}-{}", "x".repeat(230));
         wire::RequestCondition {
             attribute: Some(Attribute::Parameter("unheard-of".to_owned())),
             test: Some(Test::In(wire::TextList { texts: (0..64).map(text).collect() })),

@@ -21,7 +21,7 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use crate::site;
 
 const HOLD_LIMIT: Duration = Duration::from_secs(60);
-const ASKED_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 const MANIFEST: &str = "\
 apiVersion: starling/v1
 kind: Rollout
@@ -49,12 +49,12 @@ async fn units(admin: &Admin, numbers: std::ops::Range<usize>) -> Result<Vec<Uni
         let bucket = drawn.bucket.context("an arm is drawn by a bucket")?;
         anyhow::Ok(Unit { key, version: explained.version, bucket })
     };
-    futures::stream::iter(numbers.map(unit)).buffered(ASKED_AT_ONCE).try_collect().await
+    futures::stream::iter(numbers.map(unit)).buffered(CONCURRENT_REQUESTS).try_collect().await
 }
 
 /// Sends a request of each unit to each of these nodes. If `is_staff` returns true, the request says so, and
 /// a rule sends it to v1.
-async fn ask(
+async fn send_request(
     cluster: &TestCluster,
     nodes: &[usize],
     units: &[Unit],
@@ -63,7 +63,7 @@ async fn ask(
     let image = digits::read(&cluster.site().models)?.remove(0).request();
     let text =
         |text: &str| InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text.to_owned())) };
-    let asked = nodes.iter().map(|node| async {
+    let calls = nodes.iter().map(|node| async {
         let mut caller = RetryingClient::new(cluster.targets(), *node);
         for unit in units {
             let mut request = image.clone();
@@ -75,7 +75,7 @@ async fn ask(
         }
         anyhow::Ok(())
     });
-    futures::future::try_join_all(asked).await?;
+    futures::future::try_join_all(calls).await?;
     Ok(())
 }
 
@@ -101,7 +101,7 @@ async fn an_arm_that_loses_units_holds_the_test_and_before_that_there_is_no_alar
 
     let all = units(&admin, 0..4_000).await?;
     let (first, others) = all.split_at(1_500);
-    ask(&cluster, &[0, 1], first, |_| false).await?;
+    send_request(&cluster, &[0, 1], first, |_| false).await?;
     let mut buckets: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
     for unit in first {
         buckets.entry(&unit.version).or_default().insert(unit.bucket);
@@ -117,10 +117,10 @@ async fn an_arm_that_loses_units_holds_the_test_and_before_that_there_is_no_alar
     assert_eq!(counted.phase(), wire::RolloutPhase::Running, "{}", counted.why);
 
     // A rule sends half of the second arm's units to another version.
-    ask(&cluster, &[2], others, |unit| unit.version == "v2" && unit.bucket % 2 == 0).await?;
+    send_request(&cluster, &[2], others, |unit| unit.version == "v2" && unit.bucket % 2 == 0).await?;
     let happenings = happened(&mut cluster, "shares", "RolloutHeld", 1, HOLD_LIMIT).await?;
     let held = happenings.last().context("it was held")?;
-    let named = |what: &str| held.said.evidence.iter().find(|measure| measure.what == what).cloned();
+    let named = |what: &str| held.fields.evidence.iter().find(|measure| measure.what == what).cloned();
     let p_value = named("sampleRatioPValue").context("the number behind it")?;
     assert!(p_value.value < 1_000 && p_value.samples > 1_500, "{held:?}");
     assert!(named("shareOfUnits").context("the shares")?.value > 500_000, "{held:?}");

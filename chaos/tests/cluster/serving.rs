@@ -194,7 +194,7 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
     for client in &clients {
         client.infer(healthy_request()).await?;
     }
-    let asked_at = Instant::now();
+    let requested_at = Instant::now();
     let hanging = clients[..2].iter().cloned().map(|client| {
         tokio::spawn(async move { (client.infer(loop_request(FOR_EVER)).await, Instant::now()) })
     });
@@ -213,7 +213,7 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
         let status = outcome.expect_err("it cannot end");
         assert_eq!(status.code(), Code::Internal, "{status}");
         assert!(status.message().contains("max_run_time of 8s"), "{status}");
-        assert!(answered_at - asked_at >= MAX_RUN_TIME, "{:?}", answered_at - asked_at);
+        assert!(answered_at - requested_at >= MAX_RUN_TIME, "{:?}", answered_at - requested_at);
     }
     assert!(cluster.node(0).log().contains("no longer run on the cores that receive its requests"));
     clients[0].infer(loop_request(1)).await.context("the instance that replaced it")?;
@@ -227,7 +227,7 @@ async fn a_push_says_why_requests_will_run_one_by_one_and_takes_the_word_of_who_
     let server = cluster.node(0).grpc().to_string();
     let file = test_model("offset_lookup");
     let push = ["--server", &server, "model", "push", "lookup", &file.to_string_lossy()].map(str::to_owned);
-    for (further, said) in [
+    for (further, reported) in [
         (
             ["--label", "v1"].as_slice(),
             "warning: lookup v1: requests run one by one, because no trial could show",
@@ -237,7 +237,7 @@ async fn a_push_says_why_requests_will_run_one_by_one_and_takes_the_word_of_who_
         let args: Vec<&str> = push.iter().map(String::as_str).chain(further.iter().copied()).collect();
         let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
         assert_eq!(code, Some(0), "{text}");
-        assert!(text.contains(said), "{text}");
+        assert!(text.contains(reported), "{text}");
     }
     Ok(())
 }
@@ -300,12 +300,12 @@ async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() ->
         async move { join_all((0..5).map(|_| client.infer(loop_request(FOR_EVER)))).await }
     });
     wait::until("it to say so everywhere", HANG_LIMIT, || async {
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         // The node still serves all its other models.
-        let said = (client.model_ready(HANGING).await?, client.server_ready().await?);
-        let rest_said = (get(rest, "/v2/models/hanging/ready")?, get(metrics, "/readyz")?);
-        ensure!(asked_at.elapsed() < Duration::from_secs(5), "health took {:?}", asked_at.elapsed());
-        ensure!(said == (false, true) && rest_said == (503, 200), "{said:?} {rest_said:?}");
+        let reported = (client.model_ready(HANGING).await?, client.server_ready().await?);
+        let rest_reported = (get(rest, "/v2/models/hanging/ready")?, get(metrics, "/readyz")?);
+        ensure!(requested_at.elapsed() < Duration::from_secs(5), "health took {:?}", requested_at.elapsed());
+        ensure!(reported == (false, true) && rest_reported == (503, 200), "{reported:?} {rest_reported:?}");
         Ok(())
     })
     .await?;
@@ -332,10 +332,10 @@ async fn more_than_can_be_done_is_refused_at_once_with_advice_and_the_rest_is_an
     for _ in 0..5 {
         client.infer(loop_request(trips)).await?;
     }
-    let asked = (0..300).map(|_| client.infer(loop_request(trips)));
+    let calls = (0..300).map(|_| client.infer(loop_request(trips)));
     let mut answered = 0;
     let mut refused = 0;
-    for outcome in join_all(asked).await {
+    for outcome in join_all(calls).await {
         match outcome {
             Ok(_) => answered += 1,
             Err(status) if status.code() == Code::ResourceExhausted => {

@@ -106,8 +106,8 @@ async fn what_a_shadow_sees_on_all_nodes_is_compared_counted_and_shown() -> Resu
 
     // The command returns examples from all nodes, whichever node it asks.
     let server = cluster.nodes()[2].grpc().to_string();
-    let asked = ["--server", &server, "rollout", "examples", MODEL, "--version", "wrong", "-o", "json"];
-    let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
+    let args = ["--server", &server, "rollout", "examples", MODEL, "--version", "wrong", "-o", "json"];
+    let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
     assert_eq!(code, Some(0), "{text}");
     let answer: Value = serde_json::from_str(&text)?;
     let examples = answer["examples"].as_array().context("examples")?;
@@ -122,11 +122,11 @@ async fn what_a_shadow_sees_on_all_nodes_is_compared_counted_and_shown() -> Resu
         assert_ne!(difference["live_value"], difference["shadow_value"]);
         assert!(example["inputs"][0]["values"].as_array().is_some_and(|values| !values.is_empty()));
     }
-    let asked = ["--server", &server, "rollout", "examples", MODEL, "--version", "same", "-o", "json"];
-    let (_, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
+    let args = ["--server", &server, "rollout", "examples", MODEL, "--version", "same", "-o", "json"];
+    let (_, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
     assert_eq!(serde_json::from_str::<Value>(&text)?["examples"], Value::Array(Vec::new()));
-    let asked = ["--server", &server, "rollout", "examples", "nobody"];
-    let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
+    let args = ["--server", &server, "rollout", "examples", "nobody"];
+    let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
     assert_eq!(code, Some(4), "{text}");
 
     let metrics = metrics_of(&cluster.nodes()[0].metrics().to_string()).await?;
@@ -214,10 +214,13 @@ async fn a_shadow_that_fails_and_one_that_hangs_trouble_nobody_and_their_copies_
     assert!(ledger.served.keys().all(|(_, version)| version == "v1"), "a shadow answers nobody");
     let alone = p99(&ledger, "alone")?;
     for phase in ["beside one that fails", "beside one that hangs"] {
-        let beside = p99(&ledger, phase)?;
+        let with_shadow = p99(&ledger, phase)?;
         // The limit allows for busy machines, but is far below the latency that waiting for a copy would
         // cause.
-        assert!(beside < alone * 3 + COPY_DEADLINE / 5, "p99 {phase} is {beside:?}, alone {alone:?}");
+        assert!(
+            with_shadow < alone * 3 + COPY_DEADLINE / 5,
+            "p99 {phase} is {with_shadow:?}, alone {alone:?}"
+        );
     }
     Ok(())
 }

@@ -35,8 +35,8 @@ async fn every_node_names_what_is_wrong_and_one_without_a_quorum_shows_what_it_k
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     found(&cluster, 0, &[]).await?;
-    let said = starling(&mut cluster, &["status"]).await?;
-    assert!(said.starts_with("nothing is wrong: 3 of 3 nodes alive, 1 model, "), "{said}");
+    let output = starling(&mut cluster, &["status"]).await?;
+    assert!(output.starts_with("nothing is wrong: 3 of 3 nodes alive, 1 model, "), "{output}");
 
     cluster.add_version("digits", "v2", &site.digits_v2(), 3).await?;
     let strategy = "{ canary: { steps: [{ weight: 10%, pause: 1h }, { weight: 100% }] } }";

@@ -8,7 +8,9 @@ use starling_chaos::cluster::{START_LIMIT, TestCluster};
 use starling_chaos::{rollouts, wait};
 use starling_proto::feedback::FeedbackVerdict;
 
-use crate::feedback::{COUNT_LIMIT, counted, counts, decide, experiment, in_the_log, successes, tell};
+use crate::feedback::{
+    COUNT_LIMIT, counted, counts, decide, experiment, in_the_log, send_feedback, successes,
+};
 
 /// Kills a node, and removes it from the cluster.
 async fn lose(cluster: &mut TestCluster, node: usize) -> Result<()> {
@@ -18,14 +20,14 @@ async fn lose(cluster: &mut TestCluster, node: usize) -> Result<()> {
 }
 
 /// Sends all rewards to each of these nodes twice, until all of them are counted.
-async fn tell_all(cluster: &TestCluster, nodes: &[usize], decisions: &[String]) -> Result<()> {
+async fn send_to_all(cluster: &TestCluster, nodes: &[usize], decisions: &[String]) -> Result<()> {
     for node in [nodes, nodes].concat() {
-        tell(cluster.nodes()[node].grpc(), successes(decisions), false).await?;
+        send_feedback(cluster.nodes()[node].grpc(), successes(decisions), false).await?;
     }
     let all_known = BTreeMap::from([(FeedbackVerdict::Duplicate, decisions.len())]);
     for node in nodes {
         wait::until("every reward to be known", COUNT_LIMIT, || async {
-            let results = tell(cluster.nodes()[*node].grpc(), successes(decisions), true).await?;
+            let results = send_feedback(cluster.nodes()[*node].grpc(), successes(decisions), true).await?;
             let found = counts(&results);
             ensure!(found == all_known, "{found:?}, such as {:?}", results.last());
             ensure!(results.iter().all(|result| result.counted), "not all are counted");
@@ -48,19 +50,19 @@ async fn rewards_of_a_removed_node_count_once_also_after_its_successor_was_remov
     let [second, first, home, other] = by_age[..] else { unreachable!("there are four") };
 
     let decisions = decide(&cluster, home, 90).await?;
-    let told = tell(cluster.nodes()[other].grpc(), successes(&decisions[..30]), true).await?;
-    assert_eq!(counts(&told), BTreeMap::from([(FeedbackVerdict::Recorded, 30)]));
+    let result = send_feedback(cluster.nodes()[other].grpc(), successes(&decisions[..30]), true).await?;
+    assert_eq!(counts(&result), BTreeMap::from([(FeedbackVerdict::Recorded, 30)]));
     lose(&mut cluster, home).await?;
-    tell_all(&cluster, &[first, second, other], &decisions[..60]).await?;
+    send_to_all(&cluster, &[first, second, other], &decisions[..60]).await?;
     counted(&mut cluster, 60).await?;
     // The records of the successor survive its restart.
     cluster.node(first).kill().await?;
     cluster.restart(first).await?;
     cluster.settled(COUNT_LIMIT).await?;
-    tell_all(&cluster, &[first, other], &decisions[..60]).await?;
+    send_to_all(&cluster, &[first, other], &decisions[..60]).await?;
 
     lose(&mut cluster, first).await?;
-    tell_all(&cluster, &[second, other], &decisions).await?;
+    send_to_all(&cluster, &[second, other], &decisions).await?;
     counted(&mut cluster, 90).await?;
     assert_eq!(in_the_log(&cluster.admin()?).await?, (90, 90));
     assert!(cluster.admin()?.verify().await?.equal);

@@ -37,12 +37,12 @@ async fn metric(node: SocketAddr, name: &str) -> Result<f64> {
     Ok(value.unwrap_or("0").parse()?)
 }
 
-/// Waits until the number of requests that are queued or running on a node satisfies `is_meant`.
-async fn in_flight(metrics: SocketAddr, is_meant: impl Fn(f64) -> bool) -> Result<()> {
+/// Waits until the number of requests that are queued or running on a node satisfies `is_match`.
+async fn in_flight(metrics: SocketAddr, is_match: impl Fn(f64) -> bool) -> Result<()> {
     let name = format!("starling_inference_in_flight{{model=\"{HANGING}\",version=\"1\"}}");
     wait::until("the expected number of requests in flight", HANG_LIMIT, || async {
         let now = metric(metrics, &name).await?;
-        ensure!(is_meant(now), "{now} are in flight");
+        ensure!(is_match(now), "{now} are in flight");
         Ok(())
     })
     .await
@@ -64,14 +64,14 @@ async fn who_gives_up_over_either_protocol_leaves_the_queue_and_is_not_run() -> 
     let client = InferClient::new(cluster.node(0).grpc())?;
 
     // The request runs for longer than this test.
-    let ask = |trips| {
+    let query = |trips| {
         let client = client.clone();
         async move { client.infer(loop_request(trips)).await }
     };
-    let running = tokio::spawn(ask(i64::MAX));
+    let running = tokio::spawn(query(i64::MAX));
     in_flight(metrics, |now| now == 1.0).await?;
     let mut over_grpc = JoinSet::new();
-    (0..3).for_each(|_| drop(over_grpc.spawn(ask(1))));
+    (0..3).for_each(|_| drop(over_grpc.spawn(query(1))));
     let body = r#"{"inputs":[{"name":"trips","datatype":"INT64","shape":[1,1],"data":[1]}]}"#;
     let length = body.len();
     let post = format!(
@@ -114,8 +114,8 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
     let holder = nodes.iter().position(|node| node.node_id() == Some(holder)).context("it is a node")?;
     let metrics = nodes[holder].metrics();
 
-    for asked in [holder, 1 - holder] {
-        let client = InferClient::new(cluster.nodes()[asked].grpc())?;
+    for entry_node in [holder, 1 - holder] {
+        let client = InferClient::new(cluster.nodes()[entry_node].grpc())?;
         let trips = trips_for(&client, RUN).await?;
         let answered = Arc::new(AtomicUsize::new(0));
         let mut patient = JoinSet::new();
@@ -137,7 +137,7 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
         // The running request may be answered first, and two more may begin or end at the same time. Without
         // priorities, the urgent one would have been the last.
         let went_first = answered.load(Ordering::SeqCst) - answered_before;
-        assert!(went_first <= 3, "{went_first} went first; asked of node {asked}, held by {holder}");
+        assert!(went_first <= 3, "{went_first} went first; asked of node {entry_node}, held by {holder}");
         for answer in patient.join_all().await {
             answer?;
         }
@@ -151,7 +151,7 @@ async fn what_one_node_has_no_room_for_is_answered_by_those_that_are_idle() -> R
     serve(&mut cluster, HANGING, "slow_loop", with_queue(5)).await?;
     let client = InferClient::new(cluster.node(0).grpc())?;
     let trips = trips_for(&client, RUN).await?;
-    let ask_at_once = async |requests: usize| -> Result<(BTreeMap<i64, usize>, usize)> {
+    let query_at_once = async |requests: usize| -> Result<(BTreeMap<i64, usize>, usize)> {
         let mut answered = BTreeMap::new();
         let mut refused = 0;
         for answer in join_all((0..requests).map(|_| client.infer(loop_request(trips)))).await {
@@ -168,14 +168,14 @@ async fn what_one_node_has_no_room_for_is_answered_by_those_that_are_idle() -> R
     };
 
     // One request runs and five wait on each node.
-    let (answered, refused) = ask_at_once(15).await?;
+    let (answered, refused) = query_at_once(15).await?;
     assert_eq!(refused, 0, "{answered:?}");
     let members: BTreeSet<i64> =
         cluster.nodes().iter().filter_map(|node| node.node_id()).map(|id| id as i64).collect();
     assert_eq!(answered.keys().copied().collect::<BTreeSet<_>>(), members, "{answered:?}");
 
     // If all nodes are full, the first refusal is returned.
-    let (answered, refused) = ask_at_once(200).await?;
+    let (answered, refused) = query_at_once(200).await?;
     assert!(refused >= 100 && answered.len() == 3, "{refused} refused, {answered:?} answered");
     Ok(())
 }

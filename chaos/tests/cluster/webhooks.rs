@@ -19,18 +19,18 @@ use crate::site;
 
 /// Waits for `count` notifications. Returns the rollout, event and id of each, in the order in which they
 /// first arrived.
-async fn told(receiver: &WebhookReceiver, count: usize) -> Result<Vec<(String, String, u64)>> {
+async fn received(receiver: &WebhookReceiver, count: usize) -> Result<Vec<(String, String, u64)>> {
     wait::until("all notifications to arrive", SETTLE_LIMIT, || async {
-        let mut told: Vec<(String, String, u64)> = Vec::new();
-        for said in &receiver.received() {
-            let word = |name: &str| said[name].as_str().unwrap_or_default().to_owned();
-            let one = (word("rollout"), word("event"), said["id"].as_u64().context("an id")?);
-            if !told.contains(&one) {
-                told.push(one);
+        let mut received: Vec<(String, String, u64)> = Vec::new();
+        for body in &receiver.received() {
+            let word = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
+            let one = (word("rollout"), word("event"), body["id"].as_u64().context("an id")?);
+            if !received.contains(&one) {
+                received.push(one);
             }
         }
-        ensure!(told.len() >= count, "{told:?}");
-        Ok(told)
+        ensure!(received.len() >= count, "{received:?}");
+        Ok(received)
     })
     .await
 }
@@ -54,7 +54,7 @@ async fn start(cluster: &mut TestCluster, name: &str, spec: &str, notify: &str) 
 }
 
 /// Waits until a rollout has this event, and returns its log index.
-async fn place_of(cluster: &mut TestCluster, name: &str, event: &str) -> Result<u64> {
+async fn position_of(cluster: &mut TestCluster, name: &str, event: &str) -> Result<u64> {
     let happenings = happened(cluster, name, event, 1, HANG_LIMIT).await?;
     Ok(happenings.last().context("it has happened")?.log_index)
 }
@@ -79,7 +79,7 @@ async fn each_ending_is_told_once_though_the_leader_dies_while_it_tells() -> Res
     start(&mut cluster, "first", "to: v3, strategy: { canary: { steps: [{ weight: 100% }] } }", &notify)
         .await?;
     starling(&mut cluster, &["rollout", "promote", "first", "--full"]).await?;
-    let promoted = place_of(&mut cluster, "first", "RolloutFinished").await?;
+    let promoted = position_of(&mut cluster, "first", "RolloutFinished").await?;
     plain.has_refused().await?;
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
     let gone = cluster.node(leader).node_id().context("a leader without an id")?;
@@ -87,22 +87,22 @@ async fn each_ending_is_told_once_though_the_leader_dies_while_it_tells() -> Res
     let others = cluster.running();
     time_without_leader(&cluster, &others, gone, std::time::Instant::now()).await?;
     plain.set_refusing(false);
-    told(&plain, 1).await?;
+    received(&plain, 1).await?;
 
     // Without requests, a gate is inconclusive.
     let silent = "strategy: { canary: { steps: [{ weight: 100% }] } }, gates: [{ errorRate: { max: 1% } }], inconclusiveAfter: 1s";
     start(&mut cluster, "second", &format!("to: v2, {silent}, onInconclusive: rollback"), &notify).await?;
-    let rolled_back = place_of(&mut cluster, "second", "RolloutFinished").await?;
+    let rolled_back = position_of(&mut cluster, "second", "RolloutFinished").await?;
     start(&mut cluster, "third", &format!("to: v2, {silent}, onInconclusive: hold"), &notify).await?;
-    let held = place_of(&mut cluster, "third", "RolloutHeld").await?;
+    let held = position_of(&mut cluster, "third", "RolloutHeld").await?;
 
     let expected = [
         ("first".to_owned(), "promoted".to_owned(), promoted),
         ("second".to_owned(), "rolled back".to_owned(), rolled_back),
         ("third".to_owned(), "held".to_owned(), held),
     ];
-    assert_eq!(told(&plain, 3).await?, expected);
-    assert_eq!(told(&encrypted, 3).await?, expected);
+    assert_eq!(received(&plain, 3).await?, expected);
+    assert_eq!(received(&encrypted, 3).await?, expected);
     Ok(())
 }
 
@@ -130,6 +130,6 @@ async fn an_ending_is_told_though_the_rollout_is_started_again_before_that() -> 
     let endings = endings.iter().filter(|happening| happening.kind == "RolloutFinished");
     let expected: Vec<(String, String, u64)> =
         endings.map(|ending| ("again".to_owned(), "aborted".to_owned(), ending.log_index)).collect();
-    assert_eq!(told(&receiver, 2).await?, expected);
+    assert_eq!(received(&receiver, 2).await?, expected);
     Ok(())
 }

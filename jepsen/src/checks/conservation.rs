@@ -29,7 +29,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         })
     };
     let must_count = |outcome| {
-        history.asked.iter().filter(|request| request.outcome == outcome && !may_be_lost(request)).count()
+        history.requests.iter().filter(|request| request.outcome == outcome && !may_be_lost(request)).count()
             as u64
     };
     let least_errors = must_count(RequestOutcome::Failed);
@@ -42,7 +42,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
             invalid(format!("could not be read: {error}"));
             continue;
         }
-        let sent = || history.asked.iter().filter(|request| request.called_ns <= *at_ns);
+        let sent = || history.requests.iter().filter(|request| request.called_ns <= *at_ns);
         let most_errors = sent().filter(|request| request.outcome != RequestOutcome::Answered).count() as u64;
         let bounds = [
             ("requests", Some(*requests), least, sent().count() as u64),
@@ -66,7 +66,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         .collect();
     let summary = format!(
         "of {} requests, {least} with {least_errors} errors must count; {}",
-        history.asked.len(),
+        history.requests.len(),
         last.join(", ")
     );
     CheckResult::new(TITLE, !last.is_empty() && least > 0, summary, violations)
@@ -74,12 +74,12 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
 
 /// Nodes that are killed, removed while they run, or stopped together with all others.
 fn nodes_without_last_report(fault: &FaultEvent) -> Vec<usize> {
-    let is_whole_cluster =
+    let is_complete_cluster =
         fault.members.iter().all(|node| fault.down.contains(node) || fault.non_voting.contains(node));
     match fault.kind.as_str() {
         "kill" => fault.down.clone(),
         "leave" => fault.removed.clone(),
-        "sigterm" if is_whole_cluster => fault.down.clone(),
+        "sigterm" if is_complete_cluster => fault.down.clone(),
         _ => Vec::new(),
     }
 }
@@ -111,10 +111,10 @@ mod tests {
             is_final,
             ..CountReading::default()
         };
-        let asked = (0..10).map(request).collect();
+        let requested = (0..10).map(request).collect();
         let faults = vec![fault];
         let counts = vec![reading];
-        check(&RunHistory { asked, faults, counts, ..RunHistory::default() }).outcome
+        check(&RunHistory { requests: requested, faults, counts, ..RunHistory::default() }).outcome
     }
 
     #[test]

@@ -85,9 +85,9 @@ fn obstacle(history: &RunHistory, fault: &FaultEvent) -> String {
     let members = fault.members_afterwards();
     let in_time = |called_ns: u64| (ended_ns..ended_ns.saturating_add(HEAL_BOUND_NS)).contains(&called_ns);
     for node in &members {
-        let said = || statuses(history, *node, ended_ns).filter(|status| in_time(status.called_ns));
-        if !said().any(StatusEvent::is_clean) {
-            let last = said().last().map_or_else(|| "nothing".to_owned(), StatusEvent::summary);
+        let reported = || statuses(history, *node, ended_ns).filter(|status| in_time(status.called_ns));
+        if !reported().any(StatusEvent::is_clean) {
+            let last = reported().last().map_or_else(|| "nothing".to_owned(), StatusEvent::summary);
             return format!("{} said: {last}", node_name(*node));
         }
     }

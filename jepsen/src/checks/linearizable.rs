@@ -66,7 +66,7 @@ struct State<'a> {
     /// The state began at this time or earlier, because a result had shown it or a later state by then.
     latest_ns: u64,
     /// The epoch that this result showed.
-    shown_epoch: u64,
+    observed_epoch: u64,
 }
 
 fn check_route(operations: &[&Operation]) -> Result<(), Violation> {
@@ -125,11 +125,11 @@ fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Vio
     }
     for index in (1..states.len()).rev() {
         let latest_ns = states[index].latest_ns;
-        let shown_epoch = states[index].shown_epoch;
+        let observed_epoch = states[index].observed_epoch;
         let before = &mut states[index - 1];
         if latest_ns < before.latest_ns {
             before.latest_ns = latest_ns;
-            before.shown_epoch = shown_epoch;
+            before.observed_epoch = observed_epoch;
         }
     }
     Ok(states)
@@ -142,7 +142,7 @@ fn note<'a, 'b>(
     value: Option<u32>,
     operation: &Operation,
 ) -> Result<&'b mut State<'a>, Violation> {
-    let new = || State { epoch, latest_ns: u64::MAX, shown_epoch: epoch, ..State::default() };
+    let new = || State { epoch, latest_ns: u64::MAX, observed_epoch: epoch, ..State::default() };
     let state = states.entry(epoch).or_insert_with(new);
     if let Some((one, other)) = state.value.zip(value).filter(|(one, other)| one != other) {
         return violation(operation.called_ns, format!("epoch {epoch} has the values {one} and {other}"));
@@ -191,15 +191,15 @@ fn order_in_time(states: &mut [State<'_>]) -> Result<(), Violation> {
     for index in 1..states.len() {
         let State { epoch, lasted_until_ns, earliest_ns, .. } = states[index - 1];
         let state = &mut states[index];
-        let shown = state.shown_epoch;
+        let observed = state.observed_epoch;
         if lasted_until_ns > state.latest_ns {
             let what =
-                format!("a call found epoch {epoch} after another one had returned with epoch {shown}");
+                format!("a call found epoch {epoch} after another one had returned with epoch {observed}");
             return violation(lasted_until_ns, what);
         }
         if state.earliest_ns > state.latest_ns {
             let what =
-                format!("epoch {} was written after a call had returned with epoch {shown}", state.epoch);
+                format!("epoch {} was written after a call had returned with epoch {observed}", state.epoch);
             return violation(state.earliest_ns, what);
         }
         state.earliest_ns = state.earliest_ns.max(earliest_ns).max(lasted_until_ns);

@@ -17,7 +17,7 @@ use crate::duration::seconds;
 use crate::history::RunHistory;
 
 /// Maximum number of violations of one check that are printed. The history has all of them.
-pub const SHOWN_MAX: usize = 5;
+pub const DISPLAYED_MAX: usize = 5;
 const UNKNOWN_FAULTS: &str = "the history does not list the faults";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,11 +168,11 @@ impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for CheckResult { title, outcome, summary, violations } in self.verdicts() {
             writeln!(f, "{outcome:<11}{title}\n{:<15}{summary}", "")?;
-            for violation in violations.iter().take(SHOWN_MAX) {
+            for violation in violations.iter().take(DISPLAYED_MAX) {
                 writeln!(f, "{:<15}{violation}", "")?;
             }
-            if violations.len() > SHOWN_MAX {
-                writeln!(f, "{:<15}and {} more", "", violations.len() - SHOWN_MAX)?;
+            if violations.len() > DISPLAYED_MAX {
+                writeln!(f, "{:<15}and {} more", "", violations.len() - DISPLAYED_MAX)?;
             }
         }
         write!(f, "{}", self.headline())

@@ -5,7 +5,7 @@ mod timeline;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::checks::healing::healed_ns;
-use crate::checks::{CheckOutcome, CheckReport, CheckResult, Conclusion, SHOWN_MAX};
+use crate::checks::{CheckOutcome, CheckReport, CheckResult, Conclusion, DISPLAYED_MAX};
 use crate::duration::seconds;
 use crate::fault::FaultEvent;
 use crate::history::RunHistory;
@@ -56,14 +56,14 @@ fn verdict_row(verdict: &CheckResult) -> Markup {
         CheckOutcome::NotJudged => "warn",
         CheckOutcome::Failed => "bad",
     };
-    let more = verdict.violations.len().saturating_sub(SHOWN_MAX);
+    let more = verdict.violations.len().saturating_sub(DISPLAYED_MAX);
     html! {
         tr {
             td class={ "outcome " (colour) } { (verdict.outcome.to_string()) }
             td.number { (verdict.title) }
             td {
                 span.muted { (verdict.summary) }
-                @for violation in verdict.violations.iter().take(SHOWN_MAX) { p.bad { (violation.to_string()) } }
+                @for violation in verdict.violations.iter().take(DISPLAYED_MAX) { p.bad { (violation.to_string()) } }
                 @if more > 0 { p.bad { "and " (more) " more" } }
             }
         }

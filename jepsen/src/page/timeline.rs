@@ -17,7 +17,7 @@ const WIDTH: f64 = 1_120.0;
 /// The labels of the rows are left of this.
 const LEFT: f64 = 146.0;
 const PLOT_WIDTH: f64 = WIDTH - LEFT - 16.0;
-const LANE_HEIGHT: f64 = 22.0;
+const ROW_HEIGHT: f64 = 22.0;
 const CHART_HEIGHT: f64 = 64.0;
 const CHARACTER_WIDTH: f64 = 6.0;
 /// Maximum number of points of a chart.
@@ -47,12 +47,12 @@ pub(super) fn render(history: &RunHistory, judgement: &CheckReport) -> Markup {
     let timeline = Timeline { history, end_ns, bucket_ns };
 
     let mut rows = vec![
-        ("Faults".to_owned(), LANE_HEIGHT, timeline.faults()),
-        ("Violations".to_owned(), LANE_HEIGHT, timeline.violations(judgement)),
-        ("Deploys".to_owned(), LANE_HEIGHT, timeline.deploys()),
+        ("Faults".to_owned(), ROW_HEIGHT, timeline.faults()),
+        ("Violations".to_owned(), ROW_HEIGHT, timeline.violations(judgement)),
+        ("Deploys".to_owned(), ROW_HEIGHT, timeline.deploys()),
     ];
     let nodes: BTreeSet<usize> = history.views.iter().map(|view| view.node).collect();
-    rows.extend(nodes.into_iter().map(|node| (node_name(node), LANE_HEIGHT, timeline.node(node))));
+    rows.extend(nodes.into_iter().map(|node| (node_name(node), ROW_HEIGHT, timeline.node(node))));
     for (label, series) in timeline.traffic() {
         rows.push((label.to_owned(), CHART_HEIGHT + 12.0, timeline.chart(&series, label == LATENCY)));
     }
@@ -114,8 +114,8 @@ impl Timeline<'_> {
                 @if let Some(healed_ns) = healed_ns(self.history, fault) {
                     (self.bar("good light", (ended_ns, healed_ns), (2.0, 17.0), "healing"))
                 }
-                @let room = faults.get(index + 1).map_or(WIDTH, |next| self.x(next.began_ns)) - self.x(fault.began_ns);
-                @if room > fault.kind.len() as f64 * CHARACTER_WIDTH {
+                @let capacity = faults.get(index + 1).map_or(WIDTH, |next| self.x(next.began_ns)) - self.x(fault.began_ns);
+                @if capacity > fault.kind.len() as f64 * CHARACTER_WIDTH {
                     text.strong x=(self.x(fault.began_ns) + 3.0) y="14" pointer-events="none" { (fault.kind) }
                 }
             }

@@ -43,7 +43,7 @@ pub(super) async fn create(shared: &Shared) -> Result<()> {
 }
 
 /// Sends requests to one node. The last one is completed, because the history must have all that were sent.
-pub(super) async fn ask(shared: Arc<Shared>, node: Arc<TargetNode>) {
+pub(super) async fn send_request(shared: Arc<Shared>, node: Arc<TargetNode>) {
     let input = InferInputTensor {
         name: "x".to_owned(),
         datatype: "INT64".to_owned(),

@@ -192,7 +192,7 @@ impl Workload {
             ));
         }
         if self.shared.settings.counts_requests {
-            self.writers.spawn(counts::ask(shared(), Arc::clone(node)));
+            self.writers.spawn(counts::send_request(shared(), Arc::clone(node)));
         }
         self.others.spawn(observers::watch_status(shared(), Arc::clone(node)));
         self.others.spawn(observers::watch_view(shared(), Arc::clone(node)));

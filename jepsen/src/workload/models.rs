@@ -19,7 +19,7 @@ use super::nodes::{CALL_LIMIT, request_id};
 use super::{Shared, rollouts};
 use crate::event::{HistoryEvent, ModelRole, RoutedVersions};
 
-pub(super) const WHOLE_PPM: u32 = 1_000_000;
+pub(super) const TOTAL_PPM: u32 = 1_000_000;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const CHUNK_BYTES: usize = 256 * 1024;
 /// A push gets one more second for each this many bytes.
@@ -117,7 +117,7 @@ pub(super) async fn create(shared: &Shared) -> Result<String> {
         shared.nodes.call_any(CALL_LIMIT, request, set).await?;
         let digest = push(shared, &model, "placed").await?;
         wait_until_ready(shared, &model, "placed").await?;
-        let weights = vec![WeightedVersion { version: "placed".to_owned(), weight_ppm: WHOLE_PPM }];
+        let weights = vec![WeightedVersion { version: "placed".to_owned(), weight_ppm: TOTAL_PPM }];
         record_route(shared, &model, set_route(shared, &model, weights).await?, &["placed"]);
         anyhow::Ok(digest)
     };

@@ -21,9 +21,9 @@ const STATUS_LIMIT: Duration = Duration::from_secs(6);
 pub(super) async fn watch_status(shared: Arc<Shared>, node: Arc<TargetNode>) {
     while node.is_active() {
         let called_ns = shared.recorder.now_ns();
-        let ask =
+        let query =
             |service| async move { AdminClient::new(service).overview(OverviewRequest::default()).await };
-        let (findings, error) = match node.client.call(STATUS_LIMIT, ask).await {
+        let (findings, error) = match node.client.call(STATUS_LIMIT, query).await {
             Ok(overview) => (overview.findings.into_iter().map(finding).collect(), String::new()),
             Err(status) => (Vec::new(), describe(&status)),
         };
@@ -42,10 +42,10 @@ fn finding(wire::Finding { signal, about, why: reason, .. }: wire::Finding) -> S
 pub(super) async fn watch_view(shared: Arc<Shared>, node: Arc<TargetNode>) {
     let mut last = None;
     while node.is_active() {
-        let ask = |service| async move {
+        let query = |service| async move {
             AdminClient::new(service).cluster_status(ClusterStatusRequest::default()).await
         };
-        if let Ok(status) = node.client.call(CALL_LIMIT, ask).await {
+        if let Ok(status) = node.client.call(CALL_LIMIT, query).await {
             let view = LeaderView {
                 node: node.index,
                 at_ns: 0,
@@ -71,10 +71,10 @@ pub(super) async fn watch_view(shared: Arc<Shared>, node: Arc<TargetNode>) {
 pub(super) async fn verify(shared: &Shared) {
     let Some(node) = shared.nodes.best() else { return };
     let called_ns = shared.recorder.now_ns();
-    let ask = |service| async move {
+    let query = |service| async move {
         AdminClient::new(service).cluster_verify(ClusterVerifyRequest::default()).await
     };
-    let (digests, error) = match node.client.call(STATUS_LIMIT, ask).await {
+    let (digests, error) = match node.client.call(STATUS_LIMIT, query).await {
         Ok(answer) => {
             (answer.digests.into_iter().map(|one| (one.node_id, one.digest)).collect(), String::new())
         }

@@ -11,7 +11,7 @@ use starling_proto::admin::{
 use tonic::Code;
 
 use super::Shared;
-use super::models::WHOLE_PPM;
+use super::models::TOTAL_PPM;
 use super::nodes::{CALL_LIMIT, request_id};
 
 const CANARY_STEP_MS: u64 = 500;
@@ -31,7 +31,7 @@ pub(super) async fn start_endless_canary(shared: &Shared, model: &str, label: &s
 
 async fn canary(shared: &Shared, model: &str, label: &str, pause_ms: u64) -> Result<()> {
     let step = |weight_ppm| CanaryStep { weight_ppm, pause_ms, ..CanaryStep::default() };
-    let canary = CanaryStrategy { to: label.to_owned(), steps: vec![step(WHOLE_PPM / 2), step(WHOLE_PPM)] };
+    let canary = CanaryStrategy { to: label.to_owned(), steps: vec![step(TOTAL_PPM / 2), step(TOTAL_PPM)] };
     start(shared, model, Strategy::Canary(canary), CANARY_STEP_MS).await
 }
 
@@ -39,14 +39,14 @@ async fn canary(shared: &Shared, model: &str, label: &str, pause_ms: u64) -> Res
 pub(super) async fn start_bandit(shared: &Shared, model: &str, labels: [&str; 2]) -> Result<()> {
     let arm = |label: &str| RolloutArm {
         version: label.to_owned(),
-        weight_ppm: WHOLE_PPM / 2,
+        weight_ppm: TOTAL_PPM / 2,
         ..RolloutArm::default()
     };
     let bandit = BanditStrategy {
         arms: labels.map(arm).to_vec(),
-        floor_ppm: WHOLE_PPM / 10,
+        floor_ppm: TOTAL_PPM / 10,
         publish_every_ms: BANDIT_INTERVAL_MS,
-        enrolment_ppm: WHOLE_PPM,
+        enrolment_ppm: TOTAL_PPM,
         ..BanditStrategy::default()
     };
     start(shared, model, Strategy::Bandit(bandit), BANDIT_INTERVAL_MS).await

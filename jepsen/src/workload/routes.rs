@@ -12,12 +12,12 @@ use starling_proto::admin::{Route, SetRouteRequest, WeightedVersion};
 use tonic::{Code, Status};
 
 use super::Shared;
-use super::models::{self, WHOLE_PPM};
+use super::models::{self, TOTAL_PPM};
 use super::nodes::{CALL_LIMIT, TargetNode, request_id};
 use crate::client::was_never_sent;
 use crate::operation::{Call, CallResult, Operation};
 
-/// Distance between two written values. It has no common factor with `WHOLE_PPM - 1`, so no value repeats
+/// Distance between two written values. It has no common factor with `TOTAL_PPM - 1`, so no value repeats
 /// before all others were used, and each state of a route identifies the write that made it.
 const VALUE_STEP: u64 = 618_031;
 
@@ -60,7 +60,7 @@ impl Register {
 
     fn next_value(&self) -> u32 {
         let count = u64::from(self.writes.fetch_add(1, Ordering::Relaxed));
-        1 + (count * VALUE_STEP % u64::from(WHOLE_PPM - 1)) as u32
+        1 + (count * VALUE_STEP % u64::from(TOTAL_PPM - 1)) as u32
     }
 
     fn value_of(&self, route: &Route) -> CallResult {
@@ -83,7 +83,7 @@ impl Register {
             |version: &String, weight_ppm| WeightedVersion { version: version.clone(), weight_ppm };
         let request = SetRouteRequest {
             model: self.model.clone(),
-            weights: vec![weighted(&self.versions[0], value), weighted(&self.versions[1], WHOLE_PPM - value)],
+            weights: vec![weighted(&self.versions[0], value), weighted(&self.versions[1], TOTAL_PPM - value)],
             request_id: request_id(),
             expected_epoch,
             ..SetRouteRequest::default()

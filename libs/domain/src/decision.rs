@@ -91,7 +91,7 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 const BYTES_MAX: usize = 1 + 6 * 10 + 5 + 3 + 2 * 3 + 1;
 const TEXT_BYTES_MAX: usize = (BYTES_MAX * 4).div_ceil(3);
 /// Maximum number of characters of an invalid id that an error repeats.
-const SHOWN_CHARACTERS_MAX: usize = 100;
+const DISPLAYED_CHARACTERS_MAX: usize = 100;
 
 impl Decision {
     pub fn number(&self) -> DecisionNumber {
@@ -138,7 +138,7 @@ impl FromStr for Decision {
 
     fn from_str(text: &str) -> Result<Self, InvalidDecision> {
         parse(text.as_bytes())
-            .ok_or_else(|| InvalidDecision(text.chars().take(SHOWN_CHARACTERS_MAX).collect()))
+            .ok_or_else(|| InvalidDecision(text.chars().take(DISPLAYED_CHARACTERS_MAX).collect()))
     }
 }
 
@@ -260,13 +260,13 @@ fn decode_base64<'a>(text: &[u8], buffer: &'a mut [u8; BYTES_MAX]) -> Option<&'a
         for (digit, character) in group.iter().enumerate() {
             bits |= u32::from(sextet(*character)?) << (18 - 6 * digit);
         }
-        let whole_bytes = group.len() - 1;
-        if bits & (0xff_ffff >> (8 * whole_bytes)) != 0 {
+        let complete_bytes = group.len() - 1;
+        if bits & (0xff_ffff >> (8 * complete_bytes)) != 0 {
             return None;
         }
         let [_, decoded @ ..] = bits.to_be_bytes();
-        buffer.get_mut(length..length + whole_bytes)?.copy_from_slice(&decoded[..whole_bytes]);
-        length += whole_bytes;
+        buffer.get_mut(length..length + complete_bytes)?.copy_from_slice(&decoded[..complete_bytes]);
+        length += complete_bytes;
     }
     Some(&buffer[..length])
 }

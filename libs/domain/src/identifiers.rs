@@ -369,11 +369,11 @@ impl Serialize for ArtifactDigest {
 pub struct PartsPerMillion(u32);
 
 impl PartsPerMillion {
-    pub const WHOLE: Self = Self(1_000_000);
+    pub const ALL: Self = Self(1_000_000);
 
     /// Refuses values above 100%.
     pub fn new(value: u32) -> Result<Self, InvalidName> {
-        if value > Self::WHOLE.0 {
+        if value > Self::ALL.0 {
             return Err(InvalidName::PartsPerMillion(value));
         }
         Ok(Self(value))
@@ -385,6 +385,6 @@ impl PartsPerMillion {
 
     /// The complement: 100% minus this value.
     pub const fn rest(self) -> Self {
-        Self(Self::WHOLE.0 - self.0)
+        Self(Self::ALL.0 - self.0)
     }
 }

@@ -334,10 +334,10 @@ pub(super) fn decide(
             check_removal(state, *node_id)?;
             vec![MemberEvent::NodeRemoved { node_id: *node_id }]
         }
-        &MemberCommand::RemoveLost { node_id, is_non_voting, last_heard } => {
+        &MemberCommand::RemoveLost { node_id, is_non_voting, last_heard: last_seen } => {
             check_removal(state, node_id)?;
             vec![
-                MemberEvent::NodeLost { node_id, is_non_voting, last_heard },
+                MemberEvent::NodeLost { node_id, is_non_voting, last_heard: last_seen },
                 MemberEvent::NodeRemoved { node_id },
             ]
         }
@@ -401,8 +401,8 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &MemberEv
             members.update(*node_id, |member| member.labels = labels.clone());
         }
         MemberEvent::NodeHandedOver { node_id, stamp } => members.handovers.set_stamp(*node_id, *stamp),
-        &MemberEvent::NodeLost { node_id, is_non_voting, last_heard } => {
-            add_loss(state, context, node_id, is_non_voting, (None, last_heard));
+        &MemberEvent::NodeLost { node_id, is_non_voting, last_heard: last_seen } => {
+            add_loss(state, context, node_id, is_non_voting, (None, last_seen));
         }
         &MemberEvent::NodeDiskRestored { node_id, since, until } => {
             add_loss(state, context, node_id, false, (Some(since), until));
@@ -426,11 +426,12 @@ fn add_loss(
     context: &EntryContext,
     node_id: NodeId,
     is_non_voting: bool,
-    (restored_to, last_heard): (Option<WallTime>, WallTime),
+    (restored_to, last_seen): (Option<WallTime>, WallTime),
 ) {
     let last_handover = state.members.last_handover(|member| member != node_id);
     let index = context.log_index;
-    let loss = Loss { node_id, is_non_voting, last_heard, restored_to, last_handover, index, merged: 0 };
+    let loss =
+        Loss { node_id, is_non_voting, last_heard: last_seen, restored_to, last_handover, index, merged: 0 };
     state.members.handovers.note_logging_models(&state.resources);
     state.members.handovers.add_loss(loss);
 }

@@ -83,8 +83,8 @@ impl OwnershipTable {
                     kept.len() - 1
                 }
             };
-            let room = target(interval.owner) - kept[position].1;
-            let keep = room.min(interval.end - interval.start);
+            let capacity = target(interval.owner) - kept[position].1;
+            let keep = capacity.min(interval.end - interval.start);
             kept[position].1 += keep;
             let cut = interval.start + keep;
             intervals.push(BucketRange { start: interval.start, end: cut, owner: interval.owner });

@@ -309,7 +309,7 @@ pub(super) fn decide(state: &State, command: &ResourceCommand) -> Result<Vec<Eve
             if !is_expected {
                 return Err(Rejection::ResourceChanged { key: key.clone(), found });
             }
-            require_room(resources, known.map_or(0, |known| known.document.len()), document)?;
+            require_space(resources, known.map_or(0, |known| known.document.len()), document)?;
             if found.is_none() && resources.by_key.len() >= RESOURCES_MAX {
                 return Err(limit("the number of resources", RESOURCES_MAX));
             }
@@ -322,13 +322,13 @@ pub(super) fn decide(state: &State, command: &ResourceCommand) -> Result<Vec<Eve
             if statuses.iter().any(|update| update.status.len() > STATUS_BYTES_MAX) {
                 return Err(limit("the length of a status, in bytes,", STATUS_BYTES_MAX));
             }
-            let is_news = |update: &&StatusUpdate| {
+            let is_changed = |update: &&StatusUpdate| {
                 resources.get(&update.key).is_some_and(|known| {
                     (known.uid, known.revision) == (update.uid, update.revision)
                         && known.status.as_ref() != Some(&update.status)
                 })
             };
-            let statuses: Vec<StatusUpdate> = statuses.iter().filter(is_news).cloned().collect();
+            let statuses: Vec<StatusUpdate> = statuses.iter().filter(is_changed).cloned().collect();
             if statuses.is_empty() {
                 return Ok(vec![]);
             }
@@ -365,27 +365,27 @@ fn decide_details(resources: &Resources, details: &[DetailUpdate]) -> Result<Vec
         return Err(limit("the length of a detail, in bytes,", STATUS_BYTES_MAX));
     }
     let mut details_now = resources.details;
-    let mut news = Vec::new();
+    let mut updates = Vec::new();
     for update in details {
         let Some(known) = resources.as_seen(update) else { continue };
         let before = known.details.get(&update.about);
-        let is_news = match (before, update.is_last) {
+        let is_changed = match (before, update.is_last) {
             (None, is_last) => !is_last,
             (Some(_), true) => true,
             (Some(before), false) => before.text != update.text,
         };
-        if is_news {
+        if is_changed {
             details_now += usize::from(before.is_none());
-            news.push(update.clone());
+            updates.push(update.clone());
         }
     }
     if details_now > DETAILS_MAX {
         return Err(limit("the number of details of all resources together", DETAILS_MAX));
     }
-    if news.is_empty() {
+    if updates.is_empty() {
         return Ok(vec![]);
     }
-    Ok(vec![Event::Resource(ResourceEvent::ResourceDetailsSet { details: news })])
+    Ok(vec![Event::Resource(ResourceEvent::ResourceDetailsSet { details: updates })])
 }
 
 pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &ResourceEvent) {
@@ -424,7 +424,7 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &Resource
     }
 }
 
-fn require_room(resources: &Resources, replaced_bytes: usize, document: &str) -> Result<(), Rejection> {
+fn require_space(resources: &Resources, replaced_bytes: usize, document: &str) -> Result<(), Rejection> {
     if document.len() > DOCUMENT_BYTES_MAX {
         return Err(limit("the length of a resource, in bytes,", DOCUMENT_BYTES_MAX));
     }

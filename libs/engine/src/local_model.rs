@@ -116,7 +116,7 @@ impl LocalModel {
         runs: usize,
         max_batch: Option<u32>,
     ) -> Result<Self, LoadError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let kind = ModelKind::new(path).ok();
         let is_chain = kind.is_some_and(ModelKind::is_chain);
         let python = if kind.is_some_and(ModelKind::needs_python) { runtime.python() } else { None };
@@ -160,7 +160,7 @@ impl LocalModel {
                         process_bytes,
                         crate::memory::memory_bytes(),
                     ),
-                    one_until: Instant::now() + begun.elapsed(),
+                    one_until: Instant::now() + started.elapsed(),
                 };
                 (options, first, Some(processes))
             }
@@ -399,16 +399,16 @@ impl LocalModel {
         let mut run = |rows: CheckedRequest| {
             let rows = Arc::new(rows);
             let started = Instant::now();
-            Ok((respond(&self.signature, &rows, &self.run_whole(&rows)?, None), started.elapsed()))
+            Ok((respond(&self.signature, &rows, &self.run_unsplit(&rows)?, None), started.elapsed()))
         };
         let mut runner = ModelRunner { rows_max, call_time_max: Duration::MAX, run: &mut run };
         explainer.explain(request, seed, &mut runner)
     }
 
-    fn run_in_parts(&self, whole: &CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
-        let rounds = whole.rows.div_ceil(self.sessions_per_batch * PART_ROWS_MAX).max(1);
-        let max_rows = whole.rows.div_ceil(self.sessions_per_batch * rounds).max(1);
-        let parts: Vec<_> = SplitRequest::new(whole, &self.native).parts(max_rows).map(Arc::new).collect();
+    fn run_in_parts(&self, complete: &CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
+        let rounds = complete.rows.div_ceil(self.sessions_per_batch * PART_ROWS_MAX).max(1);
+        let max_rows = complete.rows.div_ceil(self.sessions_per_batch * rounds).max(1);
+        let parts: Vec<_> = SplitRequest::new(complete, &self.native).parts(max_rows).map(Arc::new).collect();
         let answers = thread::scope(|scope| {
             let running: Vec<_> =
                 parts.iter().map(|part| scope.spawn(move || self.run_alone(part))).collect();
@@ -469,20 +469,20 @@ impl LocalModel {
 
     /// Returns the outputs of the signature, and then the scores that the request wants.
     fn run_alone(&self, request: &Arc<CheckedRequest>) -> Result<Vec<OutputColumn>, InferError> {
-        let RunOutput { mut columns, mut extras, .. } = self.run_whole(request)?;
+        let RunOutput { mut columns, mut extras, .. } = self.run_unsplit(request)?;
         for name in scores::wanted(&self.signature, request) {
             let found = extras.iter().position(|(known, _)| known == name);
             columns.extend(found.map(|at| extras.remove(at).1));
         }
         if !extras.is_empty() {
             let mut left_out = self.left_out.lock();
-            let room = LEFT_OUT_MAX.saturating_sub(left_out.len());
-            left_out.extend(extras.into_iter().map(|(name, _)| name).take(room));
+            let remaining = LEFT_OUT_MAX.saturating_sub(left_out.len());
+            left_out.extend(extras.into_iter().map(|(name, _)| name).take(remaining));
         }
         Ok(columns)
     }
 
-    fn run_whole(&self, request: &Arc<CheckedRequest>) -> Result<RunOutput, InferError> {
+    fn run_unsplit(&self, request: &Arc<CheckedRequest>) -> Result<RunOutput, InferError> {
         self.run(std::slice::from_ref(request)).ok_or(InferError::Cancelled)?.map_err(as_answer)
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct OwnOutput<'a> {
 }
 
 /// Has an entry for each matrix, and each other output that has classes. Blocking.
-pub(crate) fn of_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: &Path) -> Vec<OutputClasses> {
+pub(crate) fn for_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: &Path) -> Vec<OutputClasses> {
     let graph = LazyCell::new(|| {
         matches!(ModelKind::new(path), Ok(ModelKind::Onnx)).then(|| graph_of(path)).flatten()
     });
@@ -44,8 +44,8 @@ pub(crate) fn of_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: &
         let is_in_responses = classes.is_some() || is_zip_map;
         let classes = match classes {
             Some(classes) => Some(class_names(&classes)),
-            None if is_zip_map => graph.as_ref().and_then(|graph| of_zip_map(graph, &spec.name)),
-            None if is_probability(&spec.name) => graph.as_ref().and_then(of_classifier),
+            None if is_zip_map => graph.as_ref().and_then(|graph| from_zip_map(graph, &spec.name)),
+            None if is_probability(&spec.name) => graph.as_ref().and_then(from_classifier),
             None => None,
         };
         let declared =
@@ -80,7 +80,7 @@ fn names_in(list: &AttributeProto) -> Vec<String> {
 }
 
 /// The classes of a graph's only classifier. A `ZipMap` would have a list too.
-fn of_classifier(graph: &GraphProto) -> Option<Vec<String>> {
+fn from_classifier(graph: &GraphProto) -> Option<Vec<String>> {
     let has_zip_map = graph.node.iter().any(|node| node.op_type == "ZipMap");
     if has_zip_map {
         return None;
@@ -89,7 +89,7 @@ fn of_classifier(graph: &GraphProto) -> Option<Vec<String>> {
 }
 
 /// The classes of a `ZipMap`, sorted like the columns of its matrix.
-fn of_zip_map(graph: &GraphProto, output: &str) -> Option<Vec<String>> {
+fn from_zip_map(graph: &GraphProto, output: &str) -> Option<Vec<String>> {
     let zip_maps = Vec::from_iter(graph.node.iter().filter(|node| node.op_type == "ZipMap"));
     let own =
         zip_maps.iter().find(|node| zip_maps.len() == 1 || node.output.iter().any(|name| name == output))?;
@@ -164,13 +164,13 @@ pub fn to_keep(all: &[OutputClasses]) -> Vec<OutputClasses> {
     kept
 }
 
-pub fn of_output<'a>(all: &'a [OutputClasses], output: &str) -> Option<&'a OutputClasses> {
+pub fn for_output<'a>(all: &'a [OutputClasses], output: &str) -> Option<&'a OutputClasses> {
     all.iter().find(|it| it.output == output)
 }
 
 /// The classes of the columns that the output itself has. Empty for a picked element.
-pub fn of_columns<'a>(all: &'a [OutputClasses], output: &str) -> &'a [String] {
-    of_output(all, output).filter(|it| it.pick.is_none()).map_or(&[], |it| &it.classes)
+pub fn for_columns<'a>(all: &'a [OutputClasses], output: &str) -> &'a [String] {
+    for_output(all, output).filter(|it| it.pick.is_none()).map_or(&[], |it| &it.classes)
 }
 
 /// The matrix with named classes that most likely has the probabilities. A text classifier names its logits too.

@@ -14,7 +14,7 @@ use starling_tensors::{Scalar, TensorBuilder, coercion};
 
 use crate::LoadError;
 use crate::bundle::OPTIONS_FILE;
-use crate::output_classes::{of_columns, of_output};
+use crate::output_classes::{for_columns, for_output};
 use crate::output_ref::{Element, OutputRef};
 use crate::tensor::columns_out::OutputColumn;
 
@@ -101,7 +101,7 @@ impl OutputMap {
             if is_by_name && !is_output(reference.output) {
                 continue;
             }
-            let column = reference.column(of_columns(own, reference.output));
+            let column = reference.column(for_columns(own, reference.output));
             mapped.element = column.map_err(|error| format!("outputs.{}: {error}", mapped.name))?;
             mapped.is_by_name = is_by_name;
             mapped.from = reference.output.to_owned();
@@ -117,7 +117,7 @@ impl OutputMap {
                     .element
                     .map(|_| OutputClasses { source: mapped.from.clone(), ..OutputClasses::default() })
             };
-            let source = of_output(own, &mapped.from).cloned().or_else(unknown)?;
+            let source = for_output(own, &mapped.from).cloned().or_else(unknown)?;
             let pick = mapped.element.map(|column| Pick {
                 column: column as u32,
                 class: source.classes.get(column).cloned(),
@@ -131,11 +131,11 @@ impl OutputMap {
     /// Returns the index of each source among the model's own outputs, and the mapped outputs.
     pub(crate) fn specs(&self, own: &[TensorSpec]) -> Result<(Vec<usize>, Vec<TensorSpec>), String> {
         let of = |mapped: &MappedOutput| {
-            let place = own.iter().position(|spec| spec.name == mapped.from).ok_or_else(|| {
+            let index = own.iter().position(|spec| spec.name == mapped.from).ok_or_else(|| {
                 let names = Vec::from_iter(own.iter().map(|spec| spec.name.as_str())).join(", ");
                 format!("outputs.{}: the model has no output '{}'; it has {names}", mapped.name, mapped.from)
             })?;
-            Ok((place, mapped.spec(&own[place])?))
+            Ok((index, mapped.spec(&own[index])?))
         };
         self.0.iter().map(of).collect()
     }
@@ -289,9 +289,9 @@ mod tests {
 
     #[test]
     fn an_element_is_picked_and_converted_only_if_no_value_changes() {
-        let whole = column_of(DataType::Int64, vec![2], [1, 2].map(Scalar::Integer).into_iter());
-        assert_eq!(mapped(json!({ "from": "p[2]", "type": "INT64" })).ok(), whole);
-        assert_eq!(mapped(json!({ "from": "p[yes]", "type": "INT64" })).ok(), whole);
+        let complete = column_of(DataType::Int64, vec![2], [1, 2].map(Scalar::Integer).into_iter());
+        assert_eq!(mapped(json!({ "from": "p[2]", "type": "INT64" })).ok(), complete);
+        assert_eq!(mapped(json!({ "from": "p[yes]", "type": "INT64" })).ok(), complete);
         for (written, expected) in [
             (json!("p[maybe]"), "outputs.new: 'p' has no class 'maybe'; its classes are no, yes"),
             (json!({ "from": "p[1]", "type": "INT64" }), "has a value that is not a valid INT64"),

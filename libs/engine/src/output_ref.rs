@@ -34,14 +34,14 @@ pub enum ElementError {
 impl<'a> OutputRef<'a> {
     /// An output with exactly the written name wins. Both names may contain brackets.
     pub fn parse(written: &'a str, is_output: impl Fn(&str) -> bool) -> Self {
-        let whole = Self { output: written, element: None };
-        let Some(rest) = written.strip_suffix(']') else { return whole };
+        let complete = Self { output: written, element: None };
+        let Some(rest) = written.strip_suffix(']') else { return complete };
         if is_output(written) {
-            return whole;
+            return complete;
         }
         let mut brackets = rest.rmatch_indices('[').map(|(at, _)| at);
         let Some(at) = brackets.clone().find(|at| is_output(&rest[..*at])).or_else(|| brackets.next()) else {
-            return whole;
+            return complete;
         };
         let inside = &rest[at + 1..];
         let class = Element::Class(inside.strip_prefix(CLASS_PREFIX).unwrap_or(inside));
@@ -100,9 +100,9 @@ pub fn are_numbered(classes: &[String]) -> bool {
 }
 
 pub fn listed(names: &[String]) -> String {
-    let shown = Vec::from_iter(names.iter().take(LISTED_MAX).map(|name| name.escape_debug().to_string()));
-    let more = names.len() - shown.len();
-    if more == 0 { shown.join(", ") } else { format!("{} and {more} more", shown.join(", ")) }
+    let formatted = Vec::from_iter(names.iter().take(LISTED_MAX).map(|name| name.escape_debug().to_string()));
+    let more = names.len() - formatted.len();
+    if more == 0 { formatted.join(", ") } else { format!("{} and {more} more", formatted.join(", ")) }
 }
 
 #[cfg(test)]

@@ -116,7 +116,8 @@ impl RunError {
         // If operators are nested, the innermost one has failed.
         let operator = text.rsplit_once(OPERATOR_FAILED).map(|(_, operator)| operator);
         let reason = |text| Reason::quoting("ONNX Runtime has reported an error", readable(text));
-        let Some((operator, why)) = operator.and_then(|operator| operator.split_once(ITS_REASON)) else {
+        let Some((operator, explanation)) = operator.and_then(|operator| operator.split_once(ITS_REASON))
+        else {
             return match code {
                 ErrorCode::InvalidArgument => Self::Invalid(reason(text)),
                 _ => Self::Failed(reason(text)),
@@ -124,9 +125,9 @@ impl RunError {
         };
         let guard = operator.split_once(GUARD_NAME).and_then(|(_, name)| name.trim_end().strip_suffix('\''));
         let operator = operator.split_whitespace().next().unwrap_or("?");
-        let quoted = Reason::quoting("an operator has failed", readable(why));
+        let quoted = Reason::quoting("an operator has failed", readable(explanation));
         let quoted = quoted.map(|text| format!("{text} (operator {operator})"));
-        if BEYOND_THE_REQUEST.iter().any(|cause| why.contains(cause)) {
+        if BEYOND_THE_REQUEST.iter().any(|cause| explanation.contains(cause)) {
             return Self::Failed(quoted);
         }
         Self::Invalid(guard.map_or(quoted, Reason::from))

@@ -86,7 +86,7 @@ pub struct EngineOptions {
     pub custom_op_libraries: Vec<PathBuf>,
     /// Whether a model file may refer to data files next to it, because the user chose the folder. In a node
     /// this is false, because one folder holds the files of all models.
-    pub has_data_beside: bool,
+    pub has_external_data: bool,
     /// Folder for the engines of TensorRT; `None` if they are not kept.
     pub engine_cache: Option<PathBuf>,
     /// `None` if no Python model may run here.
@@ -104,7 +104,7 @@ impl Default for EngineOptions {
             devices: vec![Device::Cpu],
             cuda_tf32: false,
             custom_op_libraries,
-            has_data_beside: false,
+            has_external_data: false,
             engine_cache: None,
             python: None,
             registered: None,
@@ -218,7 +218,7 @@ impl EngineContext {
     /// For a part of a chain other than the pickles. An ONNX file's external data is in the version's folder.
     pub(super) fn for_step(self, text_options: Arc<StepOptions>) -> Self {
         let runtime_options =
-            Arc::new(EngineOptions { has_data_beside: true, ..(*self.runtime_options).clone() });
+            Arc::new(EngineOptions { has_external_data: true, ..(*self.runtime_options).clone() });
         Self { runtime_options, compilation: None, text_options: Some(text_options), ..self }
     }
 
@@ -323,8 +323,8 @@ impl EngineContext {
         self.runtime_options.tries_own_code
     }
 
-    pub(crate) fn has_data_beside(&self) -> bool {
-        self.runtime_options.has_data_beside
+    pub(crate) fn has_external_data(&self) -> bool {
+        self.runtime_options.has_external_data
     }
 
     /// Returns the version of the library, and its path.
@@ -379,7 +379,9 @@ fn load_first(candidates: Candidates) -> Result<EngineContext, RuntimeNotFound> 
     for path in candidates.found {
         match load(&path) {
             Ok(runtime) => return Ok(runtime),
-            Err(why) if reason.is_empty() => reason = format!(". {} was found, but: {why}", path.display()),
+            Err(cause) if reason.is_empty() => {
+                reason = format!(". {} was found, but: {cause}", path.display())
+            }
             Err(_) => {}
         }
     }

@@ -2,7 +2,7 @@
 
 use starling_domain::models::{OutputClasses, TensorSpec};
 
-use crate::output_classes::{named_matrix, of_columns, of_output};
+use crate::output_classes::{for_columns, for_output, named_matrix};
 use crate::output_ref::{ElementError, OutputRef, is_same_class, listed, position_of};
 
 /// An output, or one column of it.
@@ -83,7 +83,7 @@ pub fn find_output(
         let known = if floats.is_empty() { "none".to_owned() } else { listed(&floats) };
         return Err(ScoreError::NotFloat { wanted: wanted.to_owned(), known });
     };
-    Ok(Score::compute(outputs, classes, output, reference.column(of_columns(classes, reference.output))?))
+    Ok(Score::compute(outputs, classes, output, reference.column(for_columns(classes, reference.output))?))
 }
 
 impl Score {
@@ -95,8 +95,8 @@ impl Score {
     ) -> Self {
         let name = &outputs[output].name;
         let class = match column {
-            Some(column) => of_columns(classes, name).get(column).map(String::as_str),
-            None => of_output(classes, name).and_then(OutputClasses::picked_class),
+            Some(column) => for_columns(classes, name).get(column).map(String::as_str),
+            None => for_output(classes, name).and_then(OutputClasses::picked_class),
         };
         Self { output, column, class: class.map(str::to_owned) }
     }
@@ -113,7 +113,7 @@ fn to_measure(
     let positive = if let Purpose::Classification { positive } = purpose { positive } else { None };
     let rank = |spec: &TensorSpec| {
         let is_named_matrix = named_matrix(classes).is_some_and(|named| named.output == spec.name);
-        let picked = of_output(classes, &spec.name).and_then(OutputClasses::picked_class);
+        let picked = for_output(classes, &spec.name).and_then(OutputClasses::picked_class);
         let is_positive =
             picked.zip(positive).is_some_and(|(picked, positive)| is_same_class(picked, positive));
         let has_columns = matches!(spec.shape[..], [_, width] if width != 1);
@@ -133,7 +133,7 @@ fn to_measure(
 /// the second of two could be `skip`.
 fn to_rank_by(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score, ScoreError> {
     let is_by_class = |spec: &TensorSpec| {
-        let is_named = is_probability(&spec.name) || !of_columns(classes, &spec.name).is_empty();
+        let is_named = is_probability(&spec.name) || !for_columns(classes, &spec.name).is_empty();
         spec.data_type.is_float() && matches!(spec.shape[..], [_, width] if width != 1) && is_named
     };
     let is_classifier = outputs.iter().any(is_by_class) || classes.iter().any(|it| it.pick.is_some());
@@ -146,7 +146,7 @@ fn to_rank_by(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score
     let Some((output, spec)) = matrices.min_by_key(|(_, spec)| score_rank(&spec.name, true)) else {
         return singles;
     };
-    let named = of_columns(classes, &spec.name);
+    let named = for_columns(classes, &spec.name);
     let column = match named {
         [] => (spec.shape[1] == 2 && outputs.iter().any(is_single)).then_some(1),
         [_, _] => position_of(named, "0").and_then(|_| position_of(named, "1")),

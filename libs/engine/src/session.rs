@@ -42,7 +42,7 @@ pub struct RunOutput {
     pub extras: Vec<(String, OutputColumn)>,
     /// Replaces `columns` if the caller gets a service's response as it is.
     pub relayed: Option<Box<RemoteAnswer>>,
-    pub began: Instant,
+    pub started: Instant,
     pub ended: Instant,
 }
 
@@ -67,7 +67,7 @@ struct SeenOutput {
 struct MappedOutputs {
     map: OutputMap,
     /// The index of each source among the engine's outputs.
-    places: Vec<usize>,
+    indexes: Vec<usize>,
     declared: Signature,
     kinds: Vec<OutputKind>,
 }
@@ -138,10 +138,10 @@ impl ModelSession {
         if runtime.lowest_level < CLASSES_SINCE && map.names_classes() {
             return too_early("outputs that are picked by their class");
         }
-        let (places, outputs) = map.specs(&session.declared().outputs)?;
-        let kinds = places.iter().map(|place| session.output_kinds()[*place]).collect();
+        let (indexes, outputs) = map.specs(&session.declared().outputs)?;
+        let kinds = indexes.iter().map(|index| session.output_kinds()[*index]).collect();
         let declared = Signature { outputs, ..session.declared().clone() };
-        Ok(Self { mapped: Some(Arc::new(MappedOutputs { map, places, declared, kinds })), ..session })
+        Ok(Self { mapped: Some(Arc::new(MappedOutputs { map, indexes, declared, kinds })), ..session })
     }
 
     /// Falls back to CUDA on the GPU with this number, unless the version needs TensorRT.
@@ -409,12 +409,12 @@ impl ModelSession {
             Engine::Trees(session) => session.classes(),
         };
         let outputs = self.own_signature().outputs.iter().zip(self.own_kinds()).enumerate();
-        let outputs = outputs.map(|(place, (spec, kind))| {
-            let seen = self.first_run.get().and_then(|all| all.get(place));
-            let classes = described.get(place).cloned().flatten().or_else(|| seen?.classes.clone());
+        let outputs = outputs.map(|(index, (spec, kind))| {
+            let seen = self.first_run.get().and_then(|all| all.get(index));
+            let classes = described.get(index).cloned().flatten().or_else(|| seen?.classes.clone());
             OwnOutput { spec, kind: *kind, width: seen.and_then(|seen| seen.width), classes }
         });
-        output_classes::of_model(outputs, path)
+        output_classes::for_model(outputs, path)
     }
 
     /// Whether a run uses only the thread that calls it.
@@ -736,8 +736,12 @@ impl ModelSession {
         };
         self.first_run.get_or_init(|| ran.columns.iter().map(seen).collect());
         let Some(mapped) = &self.mapped else { return Ok(ran) };
-        let columns =
-            mapped.map.0.iter().zip(&mapped.places).map(|(output, place)| output.apply(&ran.columns[*place]));
+        let columns = mapped
+            .map
+            .0
+            .iter()
+            .zip(&mapped.indexes)
+            .map(|(output, index)| output.apply(&ran.columns[*index]));
         let columns =
             columns.collect::<Result<_, _>>().map_err(|problem| RunError::Failed(problem.into()))?;
         // The option lists all outputs, so the fields that a sample did not produce are left out.

@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn tf32_is_switched_off_unless_it_is_asked_for() {
-        let asked_for =
+        let requested =
             runtime().with_options(EngineOptions { cuda_tf32: true, ..EngineOptions::default() }).unwrap();
-        for (runtime, option) in [(runtime(), r#""use_tf32": "false""#), (asked_for, r#""use_tf32": "true""#)]
+        for (runtime, option) in [(runtime(), r#""use_tf32": "false""#), (requested, r#""use_tf32": "true""#)]
         {
             let options = format!("{:?}", cuda(&runtime, 3, runtime.cuda_tf32()));
             assert!(options.contains(option) && options.contains(r#""device_id": "3""#), "{options}");

@@ -94,13 +94,13 @@ pub(crate) fn int64_values(raw: &[u8]) -> Vec<i64> {
 }
 
 /// Longest time that a test waits for a condition.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Polls until the condition holds; fails after [`PATIENCE`].
+/// Polls until the condition holds; fails after [`WAIT_TIMEOUT`].
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let give_up_at = Instant::now() + PATIENCE;
+    let give_up_at = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < give_up_at, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < give_up_at, "not within {WAIT_TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

@@ -35,7 +35,7 @@ pub(crate) fn run(
     });
     let made_up = match made_up.influence {
         RowInfluence::Absent if large_numbers_allowed => {
-            TrialResult { influence: of_large_numbers(session), ..made_up }
+            TrialResult { influence: for_large_numbers(session), ..made_up }
         }
         _ => made_up,
     };
@@ -50,7 +50,7 @@ pub(crate) fn run(
 
 /// Influence of rows with far larger numbers on another row. A model may derive the range of the numbers from
 /// all rows together. If the model does not take such numbers, the result is `Absent`.
-fn of_large_numbers(session: &mut ModelSession) -> RowInfluence {
+fn for_large_numbers(session: &mut ModelSession) -> RowInfluence {
     let mut influence = RowInfluence::Absent;
     with_time_limit(LARGE_TIME_MAX, |stop| {
         let mut run = |rows: [SyntheticRow; 1 + LARGE_ROWS]| {
@@ -58,10 +58,10 @@ fn of_large_numbers(session: &mut ModelSession) -> RowInfluence {
             session.run(stop).ok().map(|ran| ran.columns)
         };
         let usual = SyntheticRow::Usual(0);
-        let beside_itself = run([usual; 1 + LARGE_ROWS]);
-        let beside_large = run([usual, SyntheticRow::Large(0), SyntheticRow::Large(1)]);
-        if let (Some(beside_itself), Some(beside_large)) = (beside_itself, beside_large) {
-            influence = RowInfluence::on_row_beside_large(0, &beside_itself, &beside_large);
+        let with_itself = run([usual; 1 + LARGE_ROWS]);
+        let with_large = run([usual, SyntheticRow::Large(0), SyntheticRow::Large(1)]);
+        if let (Some(with_itself), Some(with_large)) = (with_itself, with_large) {
+            influence = RowInfluence::on_row_with_large(0, &with_itself, &with_large);
         }
     });
     influence
@@ -96,8 +96,8 @@ fn try_rows(
         let together = run(&(0..count).collect::<Vec<_>>());
         for (row, alone) in alone.iter().enumerate() {
             influence = match (&together, run(&vec![row; count])) {
-                (Some(beside_others), Some(beside_itself)) => {
-                    influence.worse(RowInfluence::on(row, alone, &beside_itself, beside_others))
+                (Some(with_others), Some(with_itself)) => {
+                    influence.worse(RowInfluence::on(row, alone, &with_itself, with_others))
                 }
                 _ if Instant::now() >= give_up_at => return,
                 _ => RowInfluence::Gross,

@@ -50,9 +50,9 @@ impl Reason {
 
     /// Keeps only the end of a long traceback, which has the exception.
     pub fn with_short_traceback(mut self) -> Self {
-        if let Some(whole) = self.traceback.take_if(|whole| whole.len() > TRACEBACK_BYTES_MAX) {
-            let start = whole.ceil_char_boundary(whole.len() - TRACEBACK_BYTES_MAX);
-            self.traceback = Some(format!("…{}", &whole[start..]).into());
+        if let Some(complete) = self.traceback.take_if(|complete| complete.len() > TRACEBACK_BYTES_MAX) {
+            let start = complete.ceil_char_boundary(complete.len() - TRACEBACK_BYTES_MAX);
+            self.traceback = Some(format!("…{}", &complete[start..]).into());
         }
         self
     }

@@ -116,8 +116,8 @@ impl EnclosingTable {
             .rev()
             .take(levels)
             .flat_map(|depth| kinds.iter().map(move |kind| (depth, *kind)));
-        let asked = candidates.clone().map(|(depth, kind)| kind.is_in(&bucket, &segments[..depth]));
-        let found = futures::future::try_join_all(asked).await?;
+        let requested = candidates.clone().map(|(depth, kind)| kind.is_in(&bucket, &segments[..depth]));
+        let found = futures::future::try_join_all(requested).await?;
         Ok(candidates.zip(found).find(|(_, is_table)| *is_table).map(|((depth, kind), _)| Self {
             kind,
             root: format!("{}{}", bucket.url, segments[..depth].join("/")),
@@ -172,7 +172,7 @@ pub(crate) fn partition_value(segment: &str) -> Option<PartitionValue> {
 }
 
 /// Readers ignore the case of a column, and infer integers.
-pub(crate) fn read_alike((column, value): &PartitionValue, (other_column, other): &PartitionValue) -> bool {
+pub(crate) fn parse_equal((column, value): &PartitionValue, (other_column, other): &PartitionValue) -> bool {
     let number = |value: &Option<String>| value.as_ref()?.parse::<i64>().ok();
     column.eq_ignore_ascii_case(other_column)
         && (value == other || number(value).is_some_and(|it| Some(it) == number(other)))
@@ -205,7 +205,7 @@ impl Partition {
         }
     }
 
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -230,7 +230,7 @@ impl Partition {
             Some(text) => format!("{} = {}", quoted(name), literal(text)),
             None => format!("{} IS NULL", quoted(name)),
         };
-        (!self.is_whole()).then(|| Vec::from_iter(self.0.iter().map(one)).join(" AND "))
+        (!self.is_complete()).then(|| Vec::from_iter(self.0.iter().map(one)).join(" AND "))
     }
 }
 

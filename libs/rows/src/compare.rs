@@ -35,10 +35,10 @@ pub struct ModelPair {
     inputs: Vec<ColumnSpec>,
     outputs: Vec<ColumnSpec>,
     /// Each model has inputs of its own.
-    is_apart: bool,
+    is_separate: bool,
 }
 
-/// The name that a model has for an input of [`ModelPair::apart`].
+/// The name that a model has for an input of [`ModelPair::separate`].
 pub(crate) fn own_input_name(name: &str) -> &str {
     name.strip_suffix(OF_OTHER).unwrap_or(name)
 }
@@ -56,7 +56,7 @@ impl ModelPair {
     }
 
     /// For a replay, which reads each model's inputs from the log in its own spellings and types.
-    pub fn apart(one: Model, other: Model) -> Self {
+    pub fn separate(one: Model, other: Model) -> Self {
         let of_other = other.inputs().iter().filter_map(|input| {
             if input.name == PARAMETERS_INPUT {
                 (!by_name(&one).contains_key(PARAMETERS_INPUT)).then(|| input.clone())
@@ -65,11 +65,11 @@ impl ModelPair {
             }
         });
         let inputs = one.inputs().iter().cloned().chain(of_other).collect();
-        Self { outputs: outputs_of(&one, &other), one, other, inputs, is_apart: true }
+        Self { outputs: outputs_of(&one, &other), one, other, inputs, is_separate: true }
     }
 
     /// Whether the models need the same inputs, apart from spellings and types of numbers.
-    pub fn are_alike(one: &Model, other: &Model) -> bool {
+    pub fn are_compatible(one: &Model, other: &Model) -> bool {
         let needs = |model: &Model| {
             let required = model.inputs().iter().filter(|input| !input.optional);
             BTreeSet::from_iter(required.map(|input| (letters(&input.name), input.element == Element::Bytes)))
@@ -124,7 +124,7 @@ impl ModelPair {
             .filter(|input| !input.optional || input.name == PARAMETERS_INPUT)
             .filter(|input| !of_one.contains_key(input.name.as_str()));
         let inputs = one.inputs().iter().map(of_both).chain(added.cloned()).collect();
-        Ok(Self { outputs: outputs_of(&one, &other), one, other, inputs, is_apart: false })
+        Ok(Self { outputs: outputs_of(&one, &other), one, other, inputs, is_separate: false })
     }
 }
 
@@ -189,7 +189,7 @@ impl RowModel for ModelPair {
             };
             model.run(inputs.iter().filter_map(own).collect())
         };
-        let suffix = if self.is_apart { OF_OTHER } else { "" };
+        let suffix = if self.is_separate { OF_OTHER } else { "" };
         Ok([named(run(&self.one, "")?, ONE), named(run(&self.other, suffix)?, OTHER)].concat())
     }
 }

@@ -24,8 +24,8 @@ pub(crate) fn on_all<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sy
         let mut done = Vec::new();
         loop {
             let next = items.lock().next();
-            let Some((place, item)) = next else { return done };
-            done.push((place, work(item)));
+            let Some((index, item)) = next else { return done };
+            done.push((index, work(item)));
         }
     };
     let mut done = thread::scope(|scope| {
@@ -36,7 +36,7 @@ pub(crate) fn on_all<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sy
         }
         done
     });
-    done.sort_unstable_by_key(|(place, _)| *place);
+    done.sort_unstable_by_key(|(index, _)| *index);
     done.into_iter().map(|(_, result)| result).collect()
 }
 

@@ -67,7 +67,7 @@ pub enum RowsError {
     },
     /// The destination is a table that does not have a column of the output.
     #[error("{path}: the table has no column '{column}'; leave it out with --keep, or write elsewhere")]
-    NoPlace { path: String, column: String },
+    NoSuchColumn { path: String, column: String },
     /// No file matches the address.
     #[error("{path}: no file matches")]
     NoFile {
@@ -81,10 +81,10 @@ pub enum RowsError {
         path: String,
     },
     /// More rows were bad than the user allows.
-    #[error("{}", .said.with_quotation())]
+    #[error("{}", .message.with_quotation())]
     TooManyBadRows {
         /// Number of bad rows allowed, and the problem with the last one.
-        said: Reason,
+        message: Reason,
     },
     /// The model fails for all rows.
     #[error("the model failed: {0}")]
@@ -101,7 +101,7 @@ impl RowsError {
     /// Lets the description name a column, unless it may be a value of a file without a header.
     pub fn naming_column(self, may_be_value: impl Fn(&String) -> bool) -> Self {
         match &self {
-            Self::NoPlace { column, .. } if !may_be_value(column) => Self::Refused(self.to_string()),
+            Self::NoSuchColumn { column, .. } if !may_be_value(column) => Self::Refused(self.to_string()),
             _ => self,
         }
     }
@@ -109,11 +109,11 @@ impl RowsError {
     /// Separates the description from the data that the message quotes.
     pub fn reason(&self) -> Reason {
         match self {
-            Self::Unusable(reason) | Self::TooManyBadRows { said: reason } => reason.clone(),
+            Self::Unusable(reason) | Self::TooManyBadRows { message: reason } => reason.clone(),
             Self::File { path, reason } | Self::Storage { path, reason } => {
                 reason.clone().map(|text| format!("{path}: {text}"))
             }
-            Self::NoPlace { path, .. } => {
+            Self::NoSuchColumn { path, .. } => {
                 Reason::quoting(format!("{path}: the table is missing a column of the output"), self)
             }
             Self::Model(_) => Reason::quoting("the model failed", self),
@@ -187,8 +187,8 @@ pub(crate) fn is_transient(error: &(dyn Error + 'static)) -> bool {
             if !matches!(stored, object_store::Error::Generic { .. }) {
                 return false;
             }
-            let said = stored.to_string();
-            if BUSY.iter().any(|busy| said.contains(busy)) {
+            let message = stored.to_string();
+            if BUSY.iter().any(|busy| message.contains(busy)) {
                 return true;
             }
         }
@@ -282,11 +282,11 @@ mod tests {
             (io::Error::other("Unknown frame descriptor").into(), false),
         ];
         for (cause, is_transient) in cases {
-            let said = cause.to_string();
+            let message = cause.to_string();
             let read = DataFusionError::ParquetError(Box::new(ParquetError::External(cause)));
             let error = RowsError::from(read.context("part 3"));
-            assert_eq!(matches!(error, RowsError::Storage { .. }), is_transient, "{said}");
-            assert!(error.to_string().contains(&said), "{error}");
+            assert_eq!(matches!(error, RowsError::Storage { .. }), is_transient, "{message}");
+            assert!(error.to_string().contains(&message), "{error}");
         }
     }
 
@@ -311,12 +311,15 @@ mod tests {
 
     #[test]
     fn a_bucket_that_is_not_there_is_not_asked_again() {
-        let said = |code: &str| {
+        let message = |code: &str| {
             format!("404 Not Found: <Error>\n<Code>{code}</Code><RequestId>7</RequestId></Error>")
         };
-        let missing = RowsError::storage("s3://lkae/in/", said("NoSuchBucket"));
+        let missing = RowsError::storage("s3://lkae/in/", message("NoSuchBucket"));
         assert!(matches!(missing, RowsError::File { .. }));
         assert_eq!(missing.to_string(), "s3://lkae/in/: there is no such bucket");
-        assert!(matches!(RowsError::storage("s3://lake/in/", said("SlowDown")), RowsError::Storage { .. }));
+        assert!(matches!(
+            RowsError::storage("s3://lake/in/", message("SlowDown")),
+            RowsError::Storage { .. }
+        ));
     }
 }

@@ -153,8 +153,8 @@ impl FeatureSet {
                     self.left_out.insert(name.to_owned(), reason);
                 }
                 let elements = cast(&list.slice(0, list.len().min(ELEMENTS_MAX)), &DataType::Float64)?;
-                for (place, number) in elements.as_primitive::<Float64Type>().iter().enumerate() {
-                    push(&mut self.by_name, format!("{name}[{}]", place + 1), number);
+                for (index, number) in elements.as_primitive::<Float64Type>().iter().enumerate() {
+                    push(&mut self.by_name, format!("{name}[{}]", index + 1), number);
                 }
             }
             return Ok(());

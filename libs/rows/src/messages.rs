@@ -13,7 +13,7 @@ use crate::source::as_json;
 pub fn object(message: &[u8]) -> Result<Json<'_>, String> {
     let reason = match (Json::parse(message), message) {
         (Ok(json), _) if json.kind() == JsonKind::Object => return Ok(json),
-        (Ok(json), _) => format!(", but {}", json.kind().in_words()),
+        (Ok(json), _) => format!(", but {}", json.kind().describe()),
         // Confluent's serializers write a magic byte and the id of the schema first.
         (Err(_), [0 | 1, _, _, _, _, ..]) => ", and seems to begin with the id of a schema; for Avro, Protobuf or JSON Schema, set schema.registry.url in the Kafka properties".to_owned(),
         (Err(SyntaxError::NotUtf8(error)), _) => format!(": {error}"),

@@ -33,13 +33,13 @@ impl DecimalMark {
             Some(digits) => ("-", digits),
             None => text.strip_prefix('+').map_or(("", text), |digits| ("+", digits)),
         };
-        let (whole, fraction) = digits.split_once(self.symbol()).unwrap_or((digits, ""));
-        let separator = whole.chars().find(|one| *one == self.other().symbol() || SEPARATORS.contains(one));
+        let (integer, fraction) = digits.split_once(self.symbol()).unwrap_or((digits, ""));
+        let separator = integer.chars().find(|one| *one == self.other().symbol() || SEPARATORS.contains(one));
         let mut plain = sign.to_owned();
         match separator {
-            Some(separator) if is_grouped(whole, separator) => plain.extend(whole.split(separator)),
+            Some(separator) if is_grouped(integer, separator) => plain.extend(integer.split(separator)),
             Some(_) => return None,
-            None => plain.push_str(whole),
+            None => plain.push_str(integer),
         }
         if !fraction.is_empty() {
             plain.extend([".", fraction]);
@@ -49,8 +49,8 @@ impl DecimalMark {
 }
 
 /// Whether the digits are in groups of three, or with commas in the Indian way, as in `12,34,567`.
-fn is_grouped(whole: &str, separator: char) -> bool {
-    let groups: Vec<&str> = whole.split(separator).collect();
+fn is_grouped(integer: &str, separator: char) -> bool {
+    let groups: Vec<&str> = integer.split(separator).collect();
     let [first, middle @ .., last] = &groups[..] else { return false };
     let have = |digits: usize| middle.iter().all(|group| group.len() == digits);
     groups.iter().all(|group| group.bytes().all(|byte| byte.is_ascii_digit()))

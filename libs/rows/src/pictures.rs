@@ -51,8 +51,8 @@ impl Picture {
         let is_from_bottom = [3, 4, 6, 7].contains(&orientation);
         let swapped = |(one, other): Size| if is_swapped { (other, one) } else { (one, other) };
         let thumbnail_size = swapped(self.thumbnail_size);
-        let pixel = |place: usize| {
-            let (x, y) = swapped((place % thumbnail_size.0, place / thumbnail_size.0));
+        let pixel = |index: usize| {
+            let (x, y) = swapped((index % thumbnail_size.0, index / thumbnail_size.0));
             let x = if is_from_right { width - 1 - x } else { x };
             let y = if is_from_bottom { height - 1 - y } else { y };
             self.thumbnail[y * width + x]

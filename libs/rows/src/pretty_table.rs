@@ -13,7 +13,7 @@ use crate::RowsError;
 const CHARACTERS_MAX: usize = 60;
 
 /// Formats the rows as a table with a frame.
-pub fn shown(rows: &[RecordBatch]) -> Result<String, RowsError> {
+pub fn render(rows: &[RecordBatch]) -> Result<String, RowsError> {
     let rows = rows.iter().map(in_short).collect::<Result<Vec<_>, _>>()?;
     Ok(pretty_format_batches(&rows)?.to_string())
 }
@@ -59,6 +59,6 @@ mod tests {
 | a  | [0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.5,… |
 |    | [1.0, ]                                                       |
 +----+---------------------------------------------------------------+";
-        assert_eq!(shown(&[rows]).unwrap(), expected);
+        assert_eq!(render(&[rows]).unwrap(), expected);
     }
 }

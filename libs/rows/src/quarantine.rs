@@ -94,12 +94,12 @@ impl RowWarnings {
 
     /// One sentence for each count that is not 0.
     pub fn notes(&self) -> Vec<String> {
-        let said = [
+        let message = [
             (&self.empty_rows, "rows without any value, skipped"),
             (&self.short_rows, "rows that end early; their last columns are missing"),
             (&self.missing, "values such as '?' or '-', read as missing numbers"),
         ];
-        let counted = said.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
+        let counted = message.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
         let counts = counted.filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}"));
         let keys = Vec::from_iter(self.lost_keys.lock().iter().cloned());
         let lost = (!keys.is_empty()).then(|| {
@@ -154,13 +154,13 @@ impl Quarantine {
 
     /// Position and reason of the first bad row.
     pub fn first(&self) -> Option<String> {
-        self.taken.lock().first.as_ref().map(|(_, said)| said.clone())
+        self.taken.lock().first.as_ref().map(|(_, message)| message.clone())
     }
 
     /// Like [`Self::first`], without the position.
     pub(crate) fn first_reason(&self) -> Option<String> {
-        let (origin, said) = self.taken.lock().first.clone()?;
-        Some(said.strip_prefix(&origin.to_string())?.trim_start_matches([':', ',', ' ']).to_owned())
+        let (origin, message) = self.taken.lock().first.clone()?;
+        Some(message.strip_prefix(&origin.to_string())?.trim_start_matches([':', ',', ' ']).to_owned())
     }
 
     /// Adds a bad row. Fails if there are more than the maximum, which ends the run.
@@ -170,7 +170,7 @@ impl Quarantine {
             return Err(RowsError::Refused("the run was aborted".to_owned()));
         }
         taken.count += 1;
-        let said = match &row.column {
+        let message = match &row.column {
             Some(column) => format!("{}, column '{column}': {}", row.origin, row.reason),
             None => format!("{}: {}", row.origin, row.reason),
         };
@@ -184,7 +184,7 @@ impl Quarantine {
             });
             let written = match &mut taken.file {
                 Some(file) => writeln!(file, "{line}"),
-                None => beside(path).and_then(|file| {
+                None => temp_file_next_to(path).and_then(|file| {
                     let mut file = BufWriter::new(file);
                     writeln!(file, "{line}")?;
                     taken.file = Some(file);
@@ -200,16 +200,16 @@ impl Quarantine {
                 }
                 None => format!("{}: the row cannot be read, or the model refuses it", row.origin),
             };
-            let said = Reason::quoting(description, said).map(|said| match self.max {
-                0 => said,
-                max => format!("more than {max} rows could not be scored; the last one: {said}"),
+            let message = Reason::quoting(description, message).map(|message| match self.max {
+                0 => message,
+                max => format!("more than {max} rows could not be scored; the last one: {message}"),
             });
-            return Err(RowsError::TooManyBadRows { said });
+            return Err(RowsError::TooManyBadRows { message });
         }
         // Several threads read and score the rows of a file.
         let is_before = |first: &RowOrigin| row.origin.file == first.file && row.origin.number < first.number;
         if taken.first.as_ref().is_none_or(|(first, _)| is_before(first)) {
-            taken.first = Some((row.origin, said));
+            taken.first = Some((row.origin, message));
         }
         Ok(())
     }
@@ -243,7 +243,7 @@ impl Quarantine {
 }
 
 /// A temporary file next to `path`, which is deleted on drop unless it is renamed.
-pub(crate) fn beside(path: &Path) -> std::io::Result<NamedTempFile> {
+pub(crate) fn temp_file_next_to(path: &Path) -> std::io::Result<NamedTempFile> {
     let folder =
         path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -260,7 +260,7 @@ pub(crate) fn values_of(batch: &RecordBatch, row: usize) -> Map<String, Value> {
     let builder = WriterBuilder::new().with_encoder_factory(Arc::new(WrittenNumbers));
     let mut writer = builder.build::<_, JsonArray>(&mut text);
     let fields = batch.schema_ref().fields();
-    let listed: Vec<usize> = (0..fields.len()).filter(|place| !holds_images(&fields[*place])).collect();
+    let listed: Vec<usize> = (0..fields.len()).filter(|index| !holds_images(&fields[*index])).collect();
     let row = batch.slice(row, 1).project(&listed);
     let written = row.and_then(|row| writer.write(&row)).and_then(|()| writer.finish());
     let rows = written.ok().and_then(|()| serde_json::from_slice::<Vec<Map<String, Value>>>(&text).ok());

@@ -191,16 +191,17 @@ impl RowScorer {
         while begin < left.len() {
             if begin == end {
                 // The rows from here to `end` can share their tensors.
-                let alike = converted.iter().map(|values| values.alike_from(begin, left.len())).min();
-                end = begin + alike.unwrap_or(1);
+                let same_shape =
+                    converted.iter().map(|values| values.same_shape_from(begin, left.len())).min();
+                end = begin + same_shape.unwrap_or(1);
                 row_bytes = tensors(begin, 1).iter().map(|tensor| tensor.raw.len()).sum();
             }
             let count = self.rows_at_once(row_bytes).min(end - begin);
             let mut spans = vec![(begin, count)];
             while let Some((from, count)) = spans.pop() {
                 if let Some(watch) = &self.watch {
-                    let place = |index: usize| placed.position(left[index] as usize);
-                    watch(place(from)..place(from + count - 1) + 1);
+                    let position = |index: usize| placed.position(left[index] as usize);
+                    watch(position(from)..position(from + count - 1) + 1);
                 }
                 let columns = to_tensors::float_columns(&converted, from..from + count);
                 let outputs =
@@ -236,9 +237,9 @@ impl RowScorer {
         if answered.is_empty() {
             return Ok(None);
         }
-        let is_whole = answered.len() == placed.len() || kept.num_columns() == 0;
-        let kept = if is_whole { kept } else { take_record_batch(&kept, &UInt32Array::from(answered))? };
-        answers.beside(kept).map(Some)
+        let is_complete = answered.len() == placed.len() || kept.num_columns() == 0;
+        let kept = if is_complete { kept } else { take_record_batch(&kept, &UInt32Array::from(answered))? };
+        answers.with_columns(kept).map(Some)
     }
 
     /// Scores the rows of one request in a single run, and returns the predictions alone. Blocks the thread.
@@ -249,13 +250,14 @@ impl RowScorer {
         let count = rows.num_rows();
         let refused = |reason| Ok(Err(RequestFailure::Refused(reason)));
         // If the inputs of a request differ in length, the log has each complete input in a single row.
-        let is_whole = |(input, feed): (&ColumnSpec, &InputColumns)| {
+        let is_complete = |(input, feed): (&ColumnSpec, &InputColumns)| {
             let column = feed.columns().first().and_then(|name| rows.column_by_name(name));
             count == 1
                 && input.shape.first() == Some(&-1)
                 && column.is_some_and(|it| depth(it.data_type()) == input.shape.len())
         };
-        let are_whole = Vec::from_iter(self.model.inputs().iter().zip(&self.mapping.feeds).map(is_whole));
+        let are_integers =
+            Vec::from_iter(self.model.inputs().iter().zip(&self.mapping.feeds).map(is_complete));
         // A ranker's input with a fixed number of candidates is logged with a row for each.
         let is_by_item = |input: &ColumnSpec, feed: &InputColumns| {
             let column = feed.columns().first().and_then(|name| rows.column_by_name(name));
@@ -263,16 +265,16 @@ impl RowScorer {
             let lists = if inner == [1] { 0 } else { inner.len() };
             count > 1 && *first == count as i64 && column.is_some_and(|it| depth(it.data_type()) == lists)
         };
-        let as_logged = |((input, feed), is_whole): ((&ColumnSpec, &InputColumns), &bool)| {
+        let as_logged = |((input, feed), is_complete): ((&ColumnSpec, &InputColumns), &bool)| {
             let shape = if is_by_item(input, feed) {
                 [&[-1], &input.shape[1..]].concat()
             } else {
-                [&[1][..usize::from(*is_whole)], &input.shape].concat()
+                [&[1][..usize::from(*is_complete)], &input.shape].concat()
             };
             ColumnSpec { shape, ..input.clone() }
         };
         let inputs = Vec::from_iter(
-            self.model.inputs().iter().zip(&self.mapping.feeds).zip(&are_whole).map(as_logged),
+            self.model.inputs().iter().zip(&self.mapping.feeds).zip(&are_integers).map(as_logged),
         );
         let converted = match to_tensors::convert(rows, &inputs, &self.mapping.feeds, &mut 0)? {
             Ok(converted) => converted,
@@ -281,13 +283,17 @@ impl RowScorer {
                 return refused(format!("column '{column}': {reason}"));
             }
         };
-        if converted.iter().any(|values| values.alike_from(0, count) < count) {
+        if converted.iter().any(|values| values.same_shape_from(0, count) < count) {
             return Ok(Err(RequestFailure::Ragged));
         }
         // The log repeats a value of the entire request in each row.
         let tensor = |values: &InputValues<'_>| {
             let mut first = values.tensor(0..1);
-            if inputs.iter().zip(&are_whole).any(|(input, is_whole)| *is_whole && input.name == first.name) {
+            if inputs
+                .iter()
+                .zip(&are_integers)
+                .any(|(input, is_complete)| *is_complete && input.name == first.name)
+            {
                 first.shape.remove(0);
             }
             let is_shared = values.spec.shape.first() != Some(&-1)
@@ -301,7 +307,7 @@ impl RowScorer {
         };
         let mut answers = Answers::new(&self.mapping.kept, self.lists());
         answers.add(&outputs, count)?;
-        answers.beside(RecordBatch::new_empty(Arc::new(Schema::empty()))).map(Ok)
+        answers.with_columns(RecordBatch::new_empty(Arc::new(Schema::empty()))).map(Ok)
     }
 
     /// Number of rows for a run, if each has this size. The runtime plans its memory once for each number, so
@@ -327,7 +333,7 @@ impl RowScorer {
         let outputs: Vec<Tensor> = self.model.outputs().iter().map(output).collect();
         let mut answers = Answers::new(&self.mapping.kept, self.lists());
         answers.add(&outputs, 0)?;
-        answers.beside(kept)
+        answers.with_columns(kept)
     }
 
     /// Outputs whose number of values may differ from row to row, because that of the inputs may, and those
@@ -390,20 +396,20 @@ impl<'a> Answers<'a> {
             self.fields = columns.iter().map(|(field, _)| Arc::clone(field)).collect();
             self.columns = vec![Vec::new(); columns.len()];
         }
-        for (place, (field, values)) in columns.into_iter().enumerate() {
-            if self.fields.get(place) != Some(&field) {
+        for (index, (field, values)) in columns.into_iter().enumerate() {
+            if self.fields.get(index) != Some(&field) {
                 let reason = format!(
                     "output '{}' has a different type or shape for some rows than for others",
                     field.name()
                 );
                 return Err(RowsError::Model(reason));
             }
-            self.columns[place].push(values);
+            self.columns[index].push(values);
         }
         Ok(())
     }
 
-    fn beside(self, kept: RecordBatch) -> Result<RecordBatch, RowsError> {
+    fn with_columns(self, kept: RecordBatch) -> Result<RecordBatch, RowsError> {
         let fields: Vec<FieldRef> = kept.schema_ref().fields().iter().cloned().chain(self.fields).collect();
         let mut columns = kept.columns().to_vec();
         for parts in self.columns {

@@ -99,7 +99,7 @@ pub async fn read(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result
         let (row, (column, reason)) = invalid.into_iter().next().unwrap_or_default();
         RowsError::Refused(format!("{}, column '{column}': {reason}", first.origin(row)))
     })?;
-    if values.iter().any(|values| values.alike_from(0, batch.num_rows()) < batch.num_rows()) {
+    if values.iter().any(|values| values.same_shape_from(0, batch.num_rows()) < batch.num_rows()) {
         let reason = "its rows have lists of different lengths, or missing values together with integers beyond 2^53; `starling run` scores them";
         return Err(RowsError::file(name, reason));
     }

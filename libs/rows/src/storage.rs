@@ -26,7 +26,7 @@ use url::{Position, Url};
 
 use crate::RowsError;
 use crate::error::is_transient;
-use crate::quarantine::beside;
+use crate::quarantine::temp_file_next_to;
 
 const LOCK_WAIT_MAX: Duration = Duration::from_mins(1);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
@@ -86,7 +86,7 @@ impl ObjectBucket {
         overrides: &[(String, String)],
     ) -> Result<(Self, &'a str), RowsError> {
         let invalid = |reason: &dyn ToString| RowsError::file(address, reason.to_string());
-        let begin = address.find("://").map_or(0, |place| place + 3);
+        let begin = address.find("://").map_or(0, |offset| offset + 3);
         let (name, path) = address[begin..].split_once('/').unwrap_or_else(|| (&address[begin..], ""));
         let url = Url::parse(&format!("{}{name}/", &address[..begin])).map_err(|error| invalid(&error))?;
         let store = cached_store(&url, overrides).map_err(|error| invalid(&error))?;
@@ -111,12 +111,12 @@ fn cached_store(
     if let Some(store) = stores.get(&bucket) {
         return Ok(Arc::clone(store));
     }
-    let is_meant = |(name, _): &(String, String)| VARIABLES.iter().any(|begin| name.starts_with(begin));
+    let is_match = |(name, _): &(String, String)| VARIABLES.iter().any(|begin| name.starts_with(begin));
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
     let options: Vec<_> =
-        std::env::vars_os().filter_map(text).filter(is_meant).chain(overrides.iter().cloned()).collect();
+        std::env::vars_os().filter_map(text).filter(is_match).chain(overrides.iter().cloned()).collect();
     let store = store_with(url, &options)?;
     stores.insert(bucket, Arc::clone(&store));
     Ok(store)
@@ -314,7 +314,7 @@ impl Folder {
     /// Address of a file in the form that the engine needs. A Delta table may name files outside of its
     /// folder.
     pub(crate) fn address_of(&self, name: &str) -> Result<String, RowsError> {
-        let url = self.url.join(name).map_err(|error| self.wrong(name, &error))?;
+        let url = self.url.join(name).map_err(|error| self.error(name, &error))?;
         Ok(url.to_string())
     }
 
@@ -326,7 +326,7 @@ impl Folder {
         }
     }
 
-    fn wrong(&self, name: &str, error: &dyn ToString) -> RowsError {
+    fn error(&self, name: &str, error: &dyn ToString) -> RowsError {
         RowsError::storage(format!("{}/{name}", self.name), error.to_string())
     }
 
@@ -336,11 +336,11 @@ impl Folder {
         let file = match &self.local {
             Some(folder) => {
                 let path = folder.join(name);
-                fs::create_dir_all(path.parent().unwrap_or(folder)).and_then(|()| beside(&path))
+                fs::create_dir_all(path.parent().unwrap_or(folder)).and_then(|()| temp_file_next_to(&path))
             }
             None => NamedTempFile::new(),
         };
-        file.map_err(|error| self.wrong(name, &error))
+        file.map_err(|error| self.error(name, &error))
     }
 
     /// Stores the complete file or nothing.
@@ -352,29 +352,29 @@ impl Folder {
                 fs::create_dir_all(path.parent().unwrap_or(folder))?;
                 file.persist(&path).map_err(|error| error.error)
             };
-            return tokio::task::block_in_place(put).map(drop).map_err(|error| self.wrong(name, &error));
+            return tokio::task::block_in_place(put).map(drop).map_err(|error| self.error(name, &error));
         }
-        let mut source = file.reopen().map_err(|error| self.wrong(name, &error))?;
+        let mut source = file.reopen().map_err(|error| self.error(name, &error))?;
         let upload = self.store.put_multipart(&path_of(name)).await;
         let mut upload = WriteMultipart::new_with_chunk_size(
-            upload.map_err(|error| self.wrong(name, &error))?,
+            upload.map_err(|error| self.error(name, &error))?,
             CHUNK_BYTES as usize,
         );
         loop {
             let mut chunk = Vec::new();
             let read = source.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk);
-            if read.map_err(|error| self.wrong(name, &error))? == 0 {
+            if read.map_err(|error| self.error(name, &error))? == 0 {
                 break;
             }
-            upload.wait_for_capacity(UPLOADS_AT_ONCE).await.map_err(|error| self.wrong(name, &error))?;
+            upload.wait_for_capacity(UPLOADS_AT_ONCE).await.map_err(|error| self.error(name, &error))?;
             upload.put(chunk.into());
         }
-        upload.finish().await.map(drop).map_err(|error| self.wrong(name, &error))
+        upload.finish().await.map(drop).map_err(|error| self.error(name, &error))
     }
 
     pub(crate) async fn put(&self, name: &str, content: impl Into<PutPayload>) -> Result<(), RowsError> {
         let put = self.store.put(&path_of(name), content.into()).await;
-        put.map(drop).map_err(|error| self.wrong(name, &error))
+        put.map(drop).map_err(|error| self.error(name, &error))
     }
 
     /// Creates the file unless it exists. If several processes try, the first one succeeds and the others
@@ -383,7 +383,7 @@ impl Folder {
         let options = PutOptions::from(PutMode::Create);
         match self.store.put_opts(&path_of(name), content.into(), options).await {
             Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
-            Err(error) => Err(self.wrong(name, &error)),
+            Err(error) => Err(self.error(name, &error)),
         }
     }
 
@@ -397,7 +397,7 @@ impl Folder {
                 self.store.get_range(&path_of(name), size.saturating_sub(bytes)..size).await
             }
         };
-        read.await.map_err(|error| self.wrong(name, &error))
+        read.await.map_err(|error| self.error(name, &error))
     }
 
     /// `None` if the file does not exist.
@@ -406,7 +406,7 @@ impl Folder {
         match read.await {
             Ok(content) => Ok(Some(content)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.wrong(name, &error)),
+            Err(error) => Err(self.error(name, &error)),
         }
     }
 
@@ -414,7 +414,7 @@ impl Folder {
         match self.store.get_opts(&path_of(name), GetOptions::new().with_head(true)).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.wrong(name, &error)),
+            Err(error) => Err(self.error(name, &error)),
         }
     }
 
@@ -423,7 +423,7 @@ impl Folder {
         match self.store.rename(&path_of(from), &path_of(to)).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.wrong(from, &error)),
+            Err(error) => Err(self.error(from, &error)),
         }
     }
 
@@ -432,7 +432,7 @@ impl Folder {
         for name in names {
             match self.store.delete(&path_of(&name)).await {
                 Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.wrong(&name, &error)),
+                Err(error) => return Err(self.error(&name, &error)),
             }
         }
         Ok(())
@@ -443,7 +443,7 @@ impl Folder {
         match &self.local {
             None => self.remove(self.below(name).await?).await,
             Some(folder) => match fs::remove_dir_all(folder.join(name)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.wrong(name, &error)),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.error(name, &error)),
                 _ => Ok(()),
             },
         }
@@ -453,14 +453,14 @@ impl Folder {
     pub(crate) async fn below(&self, name: &str) -> Result<Vec<String>, RowsError> {
         let found = self.store.list(Some(&path_of(name)));
         let names = found.map_ok(|found| found.location.to_string()).try_collect::<Vec<_>>().await;
-        let mut names = names.map_err(|error| self.wrong(name, &error))?;
+        let mut names = names.map_err(|error| self.error(name, &error))?;
         names.sort();
         Ok(names)
     }
 
     /// Files that readers of the folder would treat as data.
     pub(crate) async fn answers(&self) -> Result<Vec<String>, RowsError> {
-        let found = self.store.list_with_delimiter(None).await.map_err(|error| self.wrong("", &error))?;
+        let found = self.store.list_with_delimiter(None).await.map_err(|error| self.error("", &error))?;
         let names = found.objects.into_iter().map(|found| found.location.to_string());
         // The console of S3 marks a new folder with an empty object, whose name is that of the folder.
         Ok(names.filter(|name| !name.is_empty() && !name.starts_with(['_', '.'])).collect())
@@ -469,21 +469,21 @@ impl Folder {
     /// The files and folders directly in `name`; `None` if the listing is denied.
     pub(crate) async fn entries(&self, name: &str) -> Result<Option<ListResult>, RowsError> {
         match self.store.list_with_delimiter(Some(&path_of(name))).await {
-            Err(error) if is_transient(&error) => Err(self.wrong(name, &error)),
+            Err(error) if is_transient(&error) => Err(self.error(name, &error)),
             listed => Ok(listed.ok()),
         }
     }
 
     /// The folders such as `dt=2026-12-26` in this one.
     pub(crate) async fn partition_folders(&self) -> Result<Vec<String>, RowsError> {
-        let found = self.store.list_with_delimiter(None).await.map_err(|error| self.wrong("", &error))?;
+        let found = self.store.list_with_delimiter(None).await.map_err(|error| self.error("", &error))?;
         Ok(found.common_prefixes.iter().map(ToString::to_string).filter(|name| name.contains('=')).collect())
     }
 
     /// One of the Parquet files that readers find, at any depth.
     pub(crate) async fn any_parquet_file(&self) -> Result<Option<String>, RowsError> {
         let mut listed = self.store.list(None);
-        while let Some(found) = listed.try_next().await.map_err(|error| self.wrong("", &error))? {
+        while let Some(found) = listed.try_next().await.map_err(|error| self.error("", &error))? {
             let name = found.location.to_string();
             if name.ends_with(".parquet") && !name.split('/').any(crate::address::is_hidden) {
                 return Ok(Some(name));
@@ -497,7 +497,7 @@ impl Folder {
         let mut log = self.store.list(Some(&folder));
         while let Some(found) = log.next().await {
             // The marker of an empty folder does not count.
-            if found.map_err(|error| self.wrong("_delta_log", &error))?.location != folder {
+            if found.map_err(|error| self.error("_delta_log", &error))?.location != folder {
                 return Ok(true);
             }
         }
@@ -508,14 +508,14 @@ impl Folder {
     /// dropped. `None` where there are no locks: in a bucket, and on some network file systems.
     pub(crate) async fn lock(&self) -> Result<Option<File>, RowsError> {
         let Some(folder) = &self.local else { return Ok(None) };
-        let folder = File::open(folder).map_err(|error| self.wrong("", &error))?;
+        let folder = File::open(folder).map_err(|error| self.error("", &error))?;
         let started = Instant::now();
         loop {
             match folder.try_lock() {
                 Ok(()) => return Ok(Some(folder)),
                 Err(TryLockError::Error(_)) => return Ok(None),
                 Err(TryLockError::WouldBlock) if started.elapsed() > LOCK_WAIT_MAX => {
-                    return Err(self.wrong("", &"another run is still putting its files into this folder"));
+                    return Err(self.error("", &"another run is still putting its files into this folder"));
                 }
                 Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_PAUSE).await,
             }
@@ -525,7 +525,7 @@ impl Folder {
     /// Syncs the folder, so that renamed files survive a loss of power.
     pub(crate) fn settle(&self) -> Result<(), RowsError> {
         let Some(folder) = &self.local else { return Ok(()) };
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| self.wrong("", &error))
+        File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| self.error("", &error))
     }
 
     pub(crate) fn remove_if_empty(&self) {
@@ -578,9 +578,10 @@ mod tests {
                 let mut head = BufReader::new(connection.try_clone().unwrap()).lines().map(Result::unwrap);
                 let request = head.next().unwrap();
                 head.take_while(|line| !line.is_empty()).for_each(drop);
-                let asked = Url::parse("http://lake").unwrap();
-                let asked = asked.join(request.split(' ').nth(1).unwrap()).unwrap();
-                let folder = asked.query_pairs().find(|(name, _)| name == "prefix").unwrap().1.into_owned();
+                let requested = Url::parse("http://lake").unwrap();
+                let requested = requested.join(request.split(' ').nth(1).unwrap()).unwrap();
+                let folder =
+                    requested.query_pairs().find(|(name, _)| name == "prefix").unwrap().1.into_owned();
                 let found = format!(
                     "<ListBucketResult><Contents><Key>{folder}</Key><Size>0</Size><ETag>0</ETag>\
                      <LastModified>2026-12-01T08:00:00.000Z</LastModified></Contents></ListBucketResult>"

@@ -8,7 +8,7 @@ use starling_tensors::decimals::short_decimal;
 pub(crate) use starling_tensors::table_cells::is_missing_number;
 
 /// Number of digits of the largest integer.
-const DIGITS_OF_WHOLE: usize = 19;
+const INTEGER_DIGITS_MAX: usize = 19;
 
 /// Types from narrow to wide. A value that fits one type also fits the wider ones, except for flags among
 /// numbers.
@@ -155,8 +155,8 @@ pub(crate) fn is_name_in_digits(text: &str) -> bool {
 
 fn is_too_long(text: &str) -> bool {
     let text = text.trim();
-    let is_whole = || text.trim_start_matches(['-', '+']).bytes().all(|byte| byte.is_ascii_digit());
-    text.len() >= DIGITS_OF_WHOLE && is_whole() && text.parse::<i64>().is_err()
+    let is_integer = || text.trim_start_matches(['-', '+']).bytes().all(|byte| byte.is_ascii_digit());
+    text.len() >= INTEGER_DIGITS_MAX && is_integer() && text.parse::<i64>().is_err()
 }
 
 pub(crate) fn has_leading_zeros(text: &str) -> bool {

@@ -39,14 +39,14 @@ pub fn apportion(weights: &[f64], parts: u32) -> Result<Vec<u32>, ApportionError
         return Err(ApportionError::Nothing);
     }
     let integers: Vec<u128> = weights.iter().map(|weight| integer(*weight, heaviest)).collect();
-    let whole: u128 = integers.iter().sum();
+    let total: u128 = integers.iter().sum();
 
     let mut remainders = Vec::with_capacity(weights.len());
     let mut shares = Vec::with_capacity(weights.len());
     for (position, weight) in integers.iter().enumerate() {
         let quota = weight * u128::from(parts);
-        shares.push((quota / whole) as u32);
-        remainders.push((quota % whole, position));
+        shares.push((quota / total) as u32);
+        remainders.push((quota % total, position));
     }
     let given: u32 = shares.iter().sum();
     remainders.sort_by(|(one, first), (other, second)| other.cmp(one).then(first.cmp(second)));
@@ -105,9 +105,9 @@ mod tests {
             prop_assume!(weights.iter().any(|weight| *weight > 0.0));
             let shares = apportion(&weights, parts).unwrap();
             prop_assert_eq!(shares.iter().sum::<u32>(), parts);
-            let whole: f64 = weights.iter().sum();
+            let total: f64 = weights.iter().sum();
             for (weight, share) in weights.iter().zip(shares) {
-                let quota = weight / whole * f64::from(parts);
+                let quota = weight / total * f64::from(parts);
                 prop_assert!((f64::from(share) - quota).abs() < 1.0 + 1e-6);
             }
         }

@@ -18,12 +18,12 @@ use crate::distribution::chi_squared_upper_tail;
 const SMALL_MAX: usize = 1_000;
 const SIGNIFICANCE_LEVEL: f64 = 0.05;
 /// The Jensen–Shannon distance from which categories have drifted.
-const CATEGORIES_APART: f64 = 0.1;
+const CATEGORY_DISTANCE_THRESHOLD: f64 = 0.1;
 /// The Kolmogorov–Smirnov distance from which numbers have drifted. A normal distribution reaches it when it moves by
 /// an eighth of its standard deviation.
 const KS_DISTANCE_THRESHOLD: f64 = 0.05;
 /// The distance from which the mean vectors of embeddings have drifted.
-const MEANS_APART: f64 = 0.03;
+const MEAN_DISTANCE_THRESHOLD: f64 = 0.03;
 /// A column with at most this many distinct numbers is treated as categorical.
 const WORDS_MAX: usize = 5;
 /// An alarm is reported only if chance alone would raise it less than once in this many evaluations.
@@ -97,8 +97,8 @@ impl DriftMethod {
         let threshold = match self {
             Self::KolmogorovSmirnov | Self::ChiSquared => SIGNIFICANCE_LEVEL,
             Self::KolmogorovSmirnovDistance => KS_DISTANCE_THRESHOLD,
-            Self::JensenShannon => CATEGORIES_APART,
-            Self::MeanDistance => MEANS_APART,
+            Self::JensenShannon => CATEGORY_DISTANCE_THRESHOLD,
+            Self::MeanDistance => MEAN_DISTANCE_THRESHOLD,
             Self::OtherLength => 1.0,
         };
         let has_drifted = if self.is_test() { score < threshold } else { score >= threshold };

@@ -235,8 +235,8 @@ impl TensorBuilder {
 
     fn push_float_as_integer(&mut self, number: f64) -> Result<(), ValueError> {
         if number.fract() == 0.0 {
-            let whole = (number.abs() < EXACT_BELOW).then_some(number as i64);
-            return self.push_integer(whole.ok_or(ValueError::Inexact)?.into());
+            let integer = (number.abs() < EXACT_BELOW).then_some(number as i64);
+            return self.push_integer(integer.ok_or(ValueError::Inexact)?.into());
         }
         if number.is_nan() {
             return self.push_null();

@@ -8,7 +8,7 @@ use super::bytes_elements::{self, LENGTH_BYTES};
 use crate::{DataType, Scalar};
 
 /// Maximum number of bytes of a text that a message shows.
-const SHOWN_BYTES_MAX: usize = 64;
+const DISPLAYED_BYTES_MAX: usize = 64;
 
 pub struct Elements<'a> {
     raw: &'a [u8],
@@ -128,7 +128,7 @@ pub fn text(data_type: DataType, element: &[u8]) -> Cow<'_, [u8]> {
 pub fn show(data_type: DataType, element: &[u8]) -> String {
     match read(data_type, element) {
         Scalar::Bytes(bytes) => {
-            format!("{:?}", String::from_utf8_lossy(&bytes[..bytes.len().min(SHOWN_BYTES_MAX)]))
+            format!("{:?}", String::from_utf8_lossy(&bytes[..bytes.len().min(DISPLAYED_BYTES_MAX)]))
         }
         Scalar::Float(number) if data_type.is_half() => number.to_string(),
         _ => String::from_utf8_lossy(&text(data_type, element)).into_owned(),

@@ -115,10 +115,10 @@ impl<'s> JsonColumn<'s> {
         let is_single = self.row_shape.is_empty() && self.expected == [-1];
         if is_first && !is_single && self.shape_of_rows().is_none() {
             let given = match &self.row_shape[..] {
-                [] => value.kind().in_words().to_owned(),
-                lengths => in_words(lengths, "values"),
+                [] => value.kind().describe().to_owned(),
+                lengths => describe(lengths, "values"),
             };
-            return Err(ColumnError::Unexpected(self.expected_in_words(), given));
+            return Err(ColumnError::Unexpected(self.describe_expected(), given));
         }
         Ok(())
     }
@@ -212,7 +212,9 @@ impl<'s> JsonColumn<'s> {
                 shape[0] = self.rows as i64;
                 Some(shape)
             }
-            whole if !self.has_row_axis() && self.rows == 1 && fits(given, whole) => Some(given.to_vec()),
+            complete if !self.has_row_axis() && self.rows == 1 && fits(given, complete) => {
+                Some(given.to_vec())
+            }
             _ => None,
         }
     }
@@ -296,7 +298,7 @@ impl<'s> JsonColumn<'s> {
         };
         if depth >= depth_max {
             let given = if depth == 0 { "a list" } else { "lists that are nested more deeply" };
-            return Err(ColumnError::Unexpected(self.expected_in_words(), given.to_owned()));
+            return Err(ColumnError::Unexpected(self.describe_expected(), given.to_owned()));
         }
         if self.element_depth.is_some_and(|element_depth| depth >= element_depth) {
             return Err(ColumnError::Uneven);
@@ -364,8 +366,8 @@ impl<'s> JsonColumn<'s> {
         }
         pushed.map_err(|error| match error {
             ValueError::WrongKind => ColumnError::Unexpected(
-                self.element_in_words().0.to_owned(),
-                value.kind().in_words().to_owned(),
+                self.describe_element().0.to_owned(),
+                value.kind().describe().to_owned(),
             ),
             ValueError::TooLong => ColumnError::TooLong,
             _ => ColumnError::OutOfRange(data_type.name()),
@@ -373,7 +375,7 @@ impl<'s> JsonColumn<'s> {
     }
 
     /// Names one element and several.
-    fn element_in_words(&self) -> (&'static str, &'static str) {
+    fn describe_element(&self) -> (&'static str, &'static str) {
         match self.data_type {
             DataType::Bool => ("true or false", "booleans"),
             DataType::Bytes => ("a string or {\"b64\": …}", "strings"),
@@ -382,11 +384,11 @@ impl<'s> JsonColumn<'s> {
         }
     }
 
-    fn expected_in_words(&self) -> String {
-        let (one, several) = self.element_in_words();
+    fn describe_expected(&self) -> String {
+        let (one, several) = self.describe_element();
         match if self.has_row_axis() { self.expected_row() } else { self.expected } {
             [] | [1] => one.to_owned(),
-            lengths => in_words(lengths, several),
+            lengths => describe(lengths, several),
         }
     }
 }
@@ -396,7 +398,7 @@ fn fits(shape: &[i64], expected: &[i64]) -> bool {
         && shape.iter().zip(expected).all(|(has, wanted)| *wanted == -1 || has == wanted)
 }
 
-fn in_words(lengths: &[i64], elements: &str) -> String {
+fn describe(lengths: &[i64], elements: &str) -> String {
     match lengths {
         [-1] => format!("a list of {elements}"),
         [length] => format!("a list of {length} {elements}"),
@@ -418,7 +420,7 @@ pub fn base64_bytes(object: Json<'_>) -> Result<Option<Vec<u8>>, ColumnError> {
 }
 
 /// Reads a number such as `17.0`, as pandas writes the integers of a column with missing values.
-pub fn whole_with_point(value: Json<'_>) -> Option<i64> {
+pub fn integer_with_point(value: Json<'_>) -> Option<i64> {
     let number: f64 = value.text().parse().ok()?;
     if value.is_integer() {
         return None;
@@ -447,8 +449,8 @@ pub fn untyped(values: &[Json<'_>], is_key: bool) -> Result<Option<Contents>, Co
         let pushed = match value.kind() {
             JsonKind::Null => builder.push(Scalar::Null),
             JsonKind::String => builder.push(Scalar::Text(&string(*value)?)),
-            _ => match whole_with_point(*value) {
-                Some(whole) if is_key => builder.push(Scalar::Integer(whole.into())),
+            _ => match integer_with_point(*value) {
+                Some(complete) if is_key => builder.push(Scalar::Integer(complete.into())),
                 _ => builder.push(Scalar::Text(value.text())),
             },
         };

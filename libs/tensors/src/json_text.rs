@@ -30,7 +30,7 @@ pub enum JsonKind {
 }
 
 impl JsonKind {
-    pub fn in_words(self) -> &'static str {
+    pub fn describe(self) -> &'static str {
         match self {
             Self::Null => "null",
             Self::Boolean => "a boolean",

@@ -13,9 +13,9 @@ pub struct NameIndex {
 impl<'a> FromIterator<&'a str> for NameIndex {
     fn from_iter<T: IntoIterator<Item = &'a str>>(names: T) -> Self {
         let mut index = Self::default();
-        for (place, name) in names.into_iter().enumerate() {
+        for (position, name) in names.into_iter().enumerate() {
             for (known, form) in index.by_form.iter_mut().zip(forms(name)) {
-                known.entry(form).and_modify(|only| *only = None).or_insert(Some(place));
+                known.entry(form).and_modify(|only| *only = None).or_insert(Some(position));
             }
         }
         index
@@ -43,12 +43,12 @@ pub fn letters(name: &str) -> String {
 
 /// Whether two names are spellings of one.
 pub fn are_one(name: &str, other: &str) -> bool {
-    fn of_ascii(name: &str) -> impl Iterator<Item = u8> {
+    fn from_ascii(name: &str) -> impl Iterator<Item = u8> {
         name.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase())
     }
     // Wide tables compare many names, and this needs no memory.
-    if name.is_ascii() && other.is_ascii() && of_ascii(name).next().is_some() {
-        of_ascii(name).eq(of_ascii(other))
+    if name.is_ascii() && other.is_ascii() && from_ascii(name).next().is_some() {
+        from_ascii(name).eq(from_ascii(other))
     } else {
         letters(name) == letters(other)
     }

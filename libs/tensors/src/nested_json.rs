@@ -172,8 +172,8 @@ mod tests {
         let bf16s: Vec<u8> = values.iter().flat_map(|value| bf16::from_f32(*value).to_le_bytes()).collect();
         for (datatype, bytes) in [("FP32", singles), ("FP64", doubles), ("FP16", f16s), ("BF16", bf16s)] {
             assert_eq!(to_json_with_names(&bytes, datatype, &[2, 2]).unwrap(), named, "{datatype}");
-            let shown = json!([[null, null], [null, 1.5]]);
-            assert_eq!(to_json(&bytes, datatype, &[2, 2]).unwrap(), shown, "{datatype}");
+            let formatted = json!([[null, null], [null, 1.5]]);
+            assert_eq!(to_json(&bytes, datatype, &[2, 2]).unwrap(), formatted, "{datatype}");
         }
         assert_eq!(to_json_with_names(&[7, 8], "UINT8", &[2]).unwrap(), json!([7, 8]));
     }

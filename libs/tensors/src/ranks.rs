@@ -71,10 +71,11 @@ impl<'a> ItemId<'a> {
 /// The id that a written number represents. Digits are kept at any length. `None` unless the number is
 /// finite.
 pub fn number_text(written: &str) -> Option<Cow<'_, str>> {
-    let (whole, fraction) = written.split_once('.').unwrap_or((written, ""));
-    let has_only_digits = whole.strip_prefix('-').unwrap_or(whole).bytes().all(|byte| byte.is_ascii_digit());
+    let (integer, fraction) = written.split_once('.').unwrap_or((written, ""));
+    let has_only_digits =
+        integer.strip_prefix('-').unwrap_or(integer).bytes().all(|byte| byte.is_ascii_digit());
     if has_only_digits && fraction.bytes().all(|byte| byte == b'0') {
-        return Some(if whole == "-0" { "0" } else { whole }.into());
+        return Some(if integer == "-0" { "0" } else { integer }.into());
     }
     written.parse::<f64>().ok().filter(|number| number.is_finite()).map(|it| (it + 0.0).to_string().into())
 }

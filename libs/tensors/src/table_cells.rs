@@ -23,7 +23,7 @@ pub fn written_list(text: &str) -> Option<Vec<f64>> {
 pub fn row_axes(shape: &[i64]) -> &[i64] {
     match shape {
         [-1 | 1, inner @ ..] => inner,
-        whole => whole,
+        complete => complete,
     }
 }
 

@@ -35,23 +35,25 @@ impl Deliveries {
         declared: &BTreeSet<String>,
     ) -> (Vec<String>, Vec<String>) {
         let (names, thread) = notified(&change.json, change.log_index).unwrap_or_default();
-        let mut told = Vec::new();
-        let mut not_told = Vec::new();
+        let mut reported = Vec::new();
+        let mut not_notified = Vec::new();
         for name in names {
             let answer = self.0.get(&(name.clone(), change.log_index, thread.clone()));
             if answer.is_some_and(|delivery| {
                 matches!(delivery.state, DeliveryResult::Told | DeliveryResult::PartlyTold)
             }) {
-                told.push(name.clone());
+                reported.push(name.clone());
             }
             match answer {
                 Some(delivery) if delivery.state == DeliveryResult::Told => {}
-                Some(delivery) => not_told.push(format!("{name} ({})", delivery.why)),
-                None if declared.contains(&name) => not_told.push(format!("{name} (no result was recorded)")),
-                None => not_told.push(format!("{name} (there is no such contact)")),
+                Some(delivery) => not_notified.push(format!("{name} ({})", delivery.why)),
+                None if declared.contains(&name) => {
+                    not_notified.push(format!("{name} (no result was recorded)"))
+                }
+                None => not_notified.push(format!("{name} (there is no such contact)")),
             }
         }
-        (told, not_told)
+        (reported, not_notified)
     }
 }
 
@@ -93,9 +95,10 @@ mod tests {
 
     #[test]
     fn an_event_says_whether_a_message_was_delivered() {
-        let shown = event_text("contact told, last message: told; contact ml, last message: notTold: 403");
+        let formatted =
+            event_text("contact told, last message: told; contact ml, last message: notTold: 403");
         assert_eq!(
-            shown,
+            formatted,
             "contact told, last message: delivered; contact ml, last message: not delivered: 403"
         );
     }
@@ -106,10 +109,10 @@ mod tests {
         let episode = json!({
             "state": "firing", "since": "then", "why": "diskFree is 4%", "notify": notify, "tell": "stillFires", "told": 7,
         });
-        let delivery = |name: &str, entry: u64, state: &str, why: &str| {
+        let delivery = |name: &str, entry: u64, state: &str, reason: &str| {
             let thread = "alert/7/works+refuses+list+silent+typo";
             let delivery =
-                json!({ "state": state, "why": why, "revision": 1, "entry": entry, "thread": thread });
+                json!({ "state": state, "why": reason, "revision": 1, "entry": entry, "thread": thread });
             detail(name, LAST_MESSAGE, entry + 1, &delivery)
         };
         let answers = Deliveries::new(&[
@@ -120,10 +123,11 @@ mod tests {
             delivery("silent", 8, "told", ""),
         ]);
         let declared = ["works", "refuses", "list", "silent"].map(str::to_owned).into();
-        let (told, not_told) = answers.recipients(&detail("full", "node 1000", 9, &episode), &declared);
-        assert_eq!(told, ["works", "list"]);
+        let (notified, not_notified) =
+            answers.recipients(&detail("full", "node 1000", 9, &episode), &declared);
+        assert_eq!(notified, ["works", "list"]);
         assert_eq!(
-            not_told,
+            not_notified,
             [
                 "refuses (it answered with 403 Forbidden)",
                 "list (gone@example.org was not notified: 550)",

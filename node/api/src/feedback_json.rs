@@ -56,13 +56,13 @@ pub struct ItemDefaults {
 impl ItemDefaults {
     /// Reads one object. An error describes the mistake.
     pub fn item_of_text(&self, text: &str) -> Result<FeedbackItem, RequestError> {
-        let item = python_json::from_slice::<Item>(text.as_bytes()).map_err(|error| in_words(&error))?;
+        let item = python_json::from_slice::<Item>(text.as_bytes()).map_err(|error| describe(&error))?;
         Ok(item_of(item, self)?)
     }
 
     /// Reads one object that is parsed already.
     pub fn item_of_value(&self, value: Value) -> Result<FeedbackItem, RequestError> {
-        Ok(item_of(Item::deserialize(value).map_err(|error| in_words(&error))?, self)?)
+        Ok(item_of(Item::deserialize(value).map_err(|error| describe(&error))?, self)?)
     }
 }
 
@@ -142,7 +142,7 @@ fn item_id(written: &RawValue) -> Option<String> {
     String::from_utf8(ItemId::from_json(value).text()?.to_vec()).ok()
 }
 
-fn in_words(error: &serde_json::Error) -> String {
+fn describe(error: &serde_json::Error) -> String {
     match error.classify() {
         serde_json::error::Category::Data => python_json::without_value(error),
         _ => format!("it is not a JSON object: {error}"),
@@ -155,13 +155,13 @@ mod tests {
 
     #[test]
     fn values_flags_and_labels_are_read() {
-        let said = |rest: &str| item_of_text(&format!("{{\"decision\": \"A\", {rest}}}")).unwrap().said;
-        assert_eq!(said("\"value\": 0.5"), Some(Said::Value(0.5)));
-        assert_eq!(said("\"value\": -3"), Some(Said::Value(-3.0)));
-        assert_eq!(said("\"value\": true"), Some(Said::Flag(true)));
-        assert_eq!(said("\"flag\": false"), Some(Said::Flag(false)));
-        assert_eq!(said("\"label\": \"cat\""), Some(Said::Label("cat".into())));
-        assert_eq!(said("\"retract\": true"), None);
+        let parsed = |rest: &str| item_of_text(&format!("{{\"decision\": \"A\", {rest}}}")).unwrap().said;
+        assert_eq!(parsed("\"value\": 0.5"), Some(Said::Value(0.5)));
+        assert_eq!(parsed("\"value\": -3"), Some(Said::Value(-3.0)));
+        assert_eq!(parsed("\"value\": true"), Some(Said::Flag(true)));
+        assert_eq!(parsed("\"flag\": false"), Some(Said::Flag(false)));
+        assert_eq!(parsed("\"label\": \"cat\""), Some(Said::Label("cat".into())));
+        assert_eq!(parsed("\"retract\": true"), None);
         let item = item_of_text(
             "{\"decision\": \"A\", \"flag\": true, \"unit\": \"u\", \"observed_at\": \"1970-01-01T00:00:01Z\"}",
         );

@@ -197,14 +197,14 @@ pub fn event(happening: &RolloutHappening) -> String {
 pub fn measure(measure: &RolloutMeasure) -> String {
     const SHARES: [&str; 5] =
         ["errorRate", "errorRateDifference", "agreement", "probabilityBest", "shareOfUnits"];
-    let shown = |millionths: i64| {
+    let formatted = |millionths: i64| {
         if SHARES.contains(&measure.what.as_str()) {
             format!("{}%", number(millionths as f64 / 1e4))
         } else {
             micro(millionths)
         }
     };
-    let bounds = match (measure.lower_micro.map(shown), measure.upper_micro.map(shown)) {
+    let bounds = match (measure.lower_micro.map(formatted), measure.upper_micro.map(formatted)) {
         (Some(lower), Some(upper)) => Some(format!("{lower} to {upper}")),
         (Some(lower), None) => Some(format!("at least {lower}")),
         (None, Some(upper)) => Some(format!("at most {upper}")),
@@ -212,11 +212,11 @@ pub fn measure(measure: &RolloutMeasure) -> String {
     };
     let details = [
         bounds,
-        measure.threshold_micro.map(|threshold| format!("threshold {}", shown(threshold))),
+        measure.threshold_micro.map(|threshold| format!("threshold {}", formatted(threshold))),
         measure.alpha_ppm.map(|alpha| format!("alpha {}", percent(alpha))),
         Some(format!("{} samples", measure.samples)),
     ];
     let details: Vec<String> = details.into_iter().flatten().collect();
     let of = if measure.version.is_empty() { String::new() } else { format!(" of {}", measure.version) };
-    format!("{}{of} is {} ({})", measure.what, shown(measure.value_micro), details.join("; "))
+    format!("{}{of} is {} ({})", measure.what, formatted(measure.value_micro), details.join("; "))
 }

@@ -27,16 +27,16 @@ pub fn configuration(request: &ConfigureRouteRequest) -> Result<Configuration, S
 
 fn rule(path: &str, wire: &RouteRule) -> Result<Rule<VersionRef>, Status> {
     Ok(Rule {
-        name: wire.name.parse().map_err(|error| wrong(&format!("{path}.name"), error))?,
+        name: wire.name.parse().map_err(|error| invalid(&format!("{path}.name"), error))?,
         when: conditions(&format!("{path}.when"), &wire.when)?,
         portion: portion(&format!("{path}.portion_ppm"), wire.portion_ppm)?,
-        version: wire.version.parse().map_err(|error| wrong(&format!("{path}.version"), error))?,
+        version: wire.version.parse().map_err(|error| invalid(&format!("{path}.version"), error))?,
     })
 }
 
 fn shadow(path: &str, wire: &RouteShadow) -> Result<Shadow<VersionRef>, Status> {
     Ok(Shadow {
-        version: wire.version.parse().map_err(|error| wrong(&format!("{path}.version"), error))?,
+        version: wire.version.parse().map_err(|error| invalid(&format!("{path}.version"), error))?,
         portion: portion(&format!("{path}.portion_ppm"), wire.portion_ppm)?,
         when: conditions(&format!("{path}.when"), &wire.when)?,
         comparison: comparison(&format!("{path}.comparison"), wire.comparison.as_ref())?,
@@ -55,7 +55,7 @@ pub(crate) fn conditions(path: &str, wire: &[RequestCondition]) -> Result<Vec<Co
 fn attribute(path: &str, wire: Option<&AttributeWire>) -> Result<Attribute, Status> {
     match wire {
         Some(AttributeWire::Parameter(name)) if name.is_empty() => {
-            Err(wrong(&format!("{path}.parameter"), "is empty and must name a request parameter"))
+            Err(invalid(&format!("{path}.parameter"), "is empty and must name a request parameter"))
         }
         Some(AttributeWire::Parameter(name)) => {
             Ok(Attribute::Parameter(bounded(&format!("{path}.parameter"), name)?))
@@ -65,13 +65,13 @@ fn attribute(path: &str, wire: Option<&AttributeWire>) -> Result<Attribute, Stat
             let name = bounded(&path, name)?.to_lowercase();
             match http::HeaderName::from_bytes(name.as_bytes()) {
                 Ok(_) => Ok(Attribute::Metadata(name)),
-                Err(_) => Err(wrong(
+                Err(_) => Err(invalid(
                     &path,
                     format!("'{name}' is not a metadata name, such as x-country or user-agent"),
                 )),
             }
         }
-        None => Err(wrong(path, "names neither a `parameter` nor `metadata` of the request")),
+        None => Err(invalid(path, "names neither a `parameter` nor `metadata` of the request")),
     }
 }
 
@@ -82,16 +82,16 @@ fn test(path: &str, wire: Option<&TestWire>) -> Result<Test, Status> {
             let path = format!("{path}.in");
             if list.texts.is_empty() || list.texts.len() > TEXTS_MAX {
                 let count = list.texts.len();
-                return Err(wrong(&path, format!("has {count} values and must have 1 to {TEXTS_MAX}")));
+                return Err(invalid(&path, format!("has {count} values and must have 1 to {TEXTS_MAX}")));
             }
             Ok(Test::In(each(&path, &list.texts, |path, text| bounded(path, text))?))
         }
         Some(TestWire::Matches(pattern)) => {
             let path = format!("{path}.matches");
-            compile_pattern(pattern).map_err(|error| wrong(&path, error))?;
+            compile_pattern(pattern).map_err(|error| invalid(&path, error))?;
             Ok(Test::Matches(bounded(&path, pattern)?))
         }
-        None => Err(wrong(path, "has no test: one of `equals`, `in` and `matches`")),
+        None => Err(invalid(path, "has no test: one of `equals`, `in` and `matches`")),
     }
 }
 
@@ -102,14 +102,14 @@ pub(crate) fn comparison(path: &str, wire: Option<&AnswerComparison>) -> Result<
     };
     let mut outputs = each(&format!("{path}.outputs"), &wire.outputs, |path, output| {
         if output.output.is_empty() {
-            return Err(wrong(&format!("{path}.output"), "is empty and must name an output of the model"));
+            return Err(invalid(&format!("{path}.output"), "is empty and must name an output of the model"));
         }
         let how = agreement(&format!("{path}.agreement"), output.agreement.as_ref())?;
         Ok((bounded(&format!("{path}.output"), &output.output)?, how))
     })?;
     outputs.sort_by(|(one, _), (other, _)| one.cmp(other));
     if let Some((name, _)) = outputs.windows(2).find(|pair| pair[0].0 == pair[1].0).map(|pair| &pair[0]) {
-        return Err(wrong(&format!("{path}.outputs"), format!("name output '{name}' twice")));
+        return Err(invalid(&format!("{path}.outputs"), format!("name output '{name}' twice")));
     }
     let others = match &wire.others {
         Some(_) => agreement(&format!("{path}.others"), wire.others.as_ref())?,
@@ -130,20 +130,20 @@ fn agreement(path: &str, wire: Option<&AgreementWire>) -> Result<Agreement, Stat
         Some(Kind::Distance(distance)) => {
             Ok(Agreement::Distance { max: portion(&format!("{path}.distance.max_ppm"), distance.max_ppm)? })
         }
-        None => Err(wrong(path, "is none of `exact`, `top_one`, `tolerance`, `distance` and `ignore`")),
+        None => Err(invalid(path, "is none of `exact`, `top_one`, `tolerance`, `distance` and `ignore`")),
     }
 }
 
 /// Reads a portion, which must not exceed 100%.
 fn portion(path: &str, ppm: u32) -> Result<PartsPerMillion, Status> {
     PartsPerMillion::new(ppm)
-        .map_err(|_| wrong(path, format!("is {}% and must be from 0% to 100%", f64::from(ppm) / 10_000.0)))
+        .map_err(|_| invalid(path, format!("is {}% and must be from 0% to 100%", f64::from(ppm) / 10_000.0)))
 }
 
 fn bounded(path: &str, text: &str) -> Result<String, Status> {
     if text.len() > TEXT_BYTES_MAX {
         let bytes = text.len();
-        return Err(wrong(path, format!("has {bytes} bytes and may have {TEXT_BYTES_MAX}")));
+        return Err(invalid(path, format!("has {bytes} bytes and may have {TEXT_BYTES_MAX}")));
     }
     Ok(text.to_owned())
 }
@@ -156,7 +156,7 @@ fn each<W, T>(
     list.iter().enumerate().map(|(index, wire)| read(&format!("{path}[{index}]"), wire)).collect()
 }
 
-fn wrong(path: &str, problem: impl Display) -> Status {
+fn invalid(path: &str, problem: impl Display) -> Status {
     Status::invalid_argument(format!("{path}: {problem}"))
 }
 

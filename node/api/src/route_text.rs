@@ -30,11 +30,11 @@ fn fence_lines(of_route: &RouteFence) -> Vec<String> {
 
 /// Formats weights as `v1=90% v2=10%`.
 pub fn weights(weights: &[WeightedVersion]) -> String {
-    let shown: Vec<String> = weights
+    let formatted: Vec<String> = weights
         .iter()
         .map(|weighted| format!("{}={}", weighted.version, percent(weighted.weight_ppm)))
         .collect();
-    shown.join(" ")
+    formatted.join(" ")
 }
 
 /// Returns lines such as `node 1003: it has not applied entry 57 yet`.

@@ -99,11 +99,14 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
     let mut client = resources(server).await?;
     let mut named = BTreeSet::new();
     for document in documents {
-        let said: Value = serde_json::from_str(document).unwrap_or_default();
-        let notify = said["spec"]["notify"].as_array().into_iter().flatten();
+        let fields: Value = serde_json::from_str(document).unwrap_or_default();
+        let notify = fields["spec"]["notify"].as_array().into_iter().flatten();
         named.extend(notify.filter_map(Value::as_str).map(str::to_owned));
         if documents.len() > 1 {
-            output::print_done(&format!("alert {}:", said["metadata"]["name"].as_str().unwrap_or_default()))?;
+            output::print_done(&format!(
+                "alert {}:",
+                fields["metadata"]["name"].as_str().unwrap_or_default()
+            ))?;
         }
         let request = TestAlertRequest { document: document.clone() };
         let TestAlertResponse { readings, problem } = client.test_alert(request).await?.into_inner();
@@ -129,8 +132,8 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
     if contacts {
         for name in named {
             let answer = client.test_contact(TestContactRequest { name: name.clone() }).await;
-            let problem =
-                answer.map_or_else(|status| status.message().to_owned(), |told| told.into_inner().problem);
+            let problem = answer
+                .map_or_else(|status| status.message().to_owned(), |result| result.into_inner().problem);
             match problem.as_str() {
                 "" => output::print_done(&format!("contact {name}: notified"))?,
                 problem => failed.push(format!("contact {name} was not notified: {problem}")),
@@ -161,7 +164,7 @@ pub(super) async fn warn_about(server: &str, documents: &[Document]) -> Result<(
         // The check is refused for an unchanged document that the caller may not write.
         let notice = answer.map(|answer| answer.into_inner().notice).unwrap_or_default();
         if !notice.is_empty() {
-            output::remark(&format!("warning: {notice}"));
+            output::note(&format!("warning: {notice}"));
         }
     }
     Ok(())

@@ -132,7 +132,7 @@ impl LocalArtifact {
         if declared == Declared::Nothing
             && let Some(name) = nested_model::find(path)?
         {
-            let choice = nested_model::remark(&name);
+            let choice = nested_model::note(&name);
             let options = ModelOptions::from_steps(Some(vec![name]));
             return Ok(Self {
                 choice: Some(choice),
@@ -277,15 +277,15 @@ impl LocalArtifact {
     pub fn save(&self, path: &Path) -> Result<(), CliError> {
         let file =
             File::create(path).map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
-        self.choice.iter().for_each(|line| super::output::remark(line));
+        self.choice.iter().for_each(|line| super::output::note(line));
         self.write_to(file)
     }
 
     /// Lines that tell the user what is packed; none for a file that is sent as it is. Blocks the thread.
-    pub fn remarks(&self) -> Vec<String> {
+    pub fn notes(&self) -> Vec<String> {
         match &self.source {
             Source::Bundle(contents) => {
-                let packed = packed_files::remarks(contents.files(), contents.left_out());
+                let packed = packed_files::notes(contents.files(), contents.left_out());
                 self.choice.iter().cloned().chain(packed).collect()
             }
             Source::File(_) | Source::InCluster => Vec::new(),
@@ -538,8 +538,8 @@ mod tests {
         let mut bytes = Vec::new();
         LocalArtifact::read(&testdata("external"), &[]).unwrap().write_to(&mut bytes).unwrap();
         std::fs::write(&tar, &bytes).unwrap();
-        let whole = LocalArtifact::read(&tar, &[]).unwrap();
-        assert_eq!(whole.size_bytes, bytes.len() as u64);
+        let complete = LocalArtifact::read(&tar, &[]).unwrap();
+        assert_eq!(complete.size_bytes, bytes.len() as u64);
         assert!(refusal(&tar, std::slice::from_ref(&tar)).contains("is a bundle already"));
     }
 }

@@ -57,9 +57,9 @@ pub async fn run(server: &str, command: AutomationCommand) -> Result<(), CliErro
         dry_run,
     };
     let answer = resources(server).await?.steer_automation(request).await?.into_inner();
-    let SteerAutomationResponse { run, log_index, says } = answer;
+    let SteerAutomationResponse { run, log_index, says: description } = answer;
     let done = match action {
-        Action::Run if dry_run => says,
+        Action::Run if dry_run => description,
         Action::Run => format!("run {run} starts; `starling automation history {name}` shows it"),
         Action::Pause | Action::Resume if log_index == 0 => "nothing changed".to_owned(),
         Action::Pause => "is paused".to_owned(),

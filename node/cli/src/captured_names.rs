@@ -34,8 +34,8 @@ pub fn unknown(capture: &str, model: &Model, fields: &[String]) -> Vec<String> {
     let mut lines = Vec::new();
     for field in ["drop", "hash"] {
         for name in declared(field) {
-            let ends_so = |whole: &&str| {
-                whole.rsplit_once('.').is_some_and(|(_, last)| names::is_match(&[name.to_owned()], last))
+            let ends_so = |complete: &&str| {
+                complete.rsplit_once('.').is_some_and(|(_, last)| names::is_match(&[name.to_owned()], last))
             };
             if let Some(nested) =
                 known.iter().copied().filter(ends_so).find(|it| !names::is_match(&hidden, it))
@@ -45,9 +45,9 @@ pub fn unknown(capture: &str, model: &Model, fields: &[String]) -> Vec<String> {
                     model.name
                 ));
             } else if names::matching(&[name.to_owned()], known.iter().copied()).is_empty() {
-                let meant = did_you_mean(name, known.iter().copied());
+                let suggestion = did_you_mean(name, known.iter().copied());
                 lines.push(format!(
-                    "`{field}: [{name}]` fits no input or output of model {}, only parameters of that name and what later versions have{meant}",
+                    "`{field}: [{name}]` fits no input or output of model {}, only parameters of that name and what later versions have{suggestion}",
                     model.name
                 ));
             }

@@ -77,10 +77,10 @@ async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), Cl
         return Err(ClientError::Lost("the node's response has no header".to_owned()).into());
     };
     for missing in &header.missing {
-        output::remark(&format!("warning: no node that can be reached has the file of {missing}"));
+        output::note(&format!("warning: no node that can be reached has the file of {missing}"));
     }
     for lost in &header.lost {
-        output::remark(&format!("warning: {lost}"));
+        output::note(&format!("warning: {lost}"));
     }
     let bar = progress_bar(header.size_bytes, "backup");
     while let Some(message) = parts.message().await? {

@@ -66,7 +66,8 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let second = open(&other).await?;
     let first = Arc::new(first.in_form_of(&second));
     let second = Arc::new(second);
-    let both = Arc::new(ModelPair::apart(Arc::clone(&first).for_replay(), Arc::clone(&second).for_replay()));
+    let both =
+        Arc::new(ModelPair::separate(Arc::clone(&first).for_replay(), Arc::clone(&second).for_replay()));
     let versions = [first, second];
     let dropped = dropped_names(server, &model, &versions).await?.unwrap_or_default();
     let logged =
@@ -86,10 +87,10 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     if versions.iter().any(|version| version.model().has_compiled_code()) {
         for (label, version) in [&one, &other].into_iter().zip(&versions) {
             let usual = if version.model().runs_in_python() { "Python" } else { "ONNX Runtime" };
-            output::remark(&format!("{label}: {}", version.model().engine_note().unwrap_or(usual)));
+            output::note(&format!("{label}: {}", version.model().engine_note().unwrap_or(usual)));
         }
     }
-    notes.iter().for_each(|note| output::remark(note));
+    notes.iter().for_each(|note| output::note(note));
     Ok(())
 }
 

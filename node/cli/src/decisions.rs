@@ -43,13 +43,13 @@ pub async fn run(
             Some(text.parse::<Decision>().map_err(|error| CliError::Local(error.to_string()))?.node.get())
         }
     };
-    let asked =
+    let request =
         ListDecisionsRequest { model, decision: decision.clone(), limit, node_id: 0, all_nodes: true };
-    let answer = admin(server).await?.list_decisions(asked).await?.into_inner();
+    let answer = admin(server).await?.list_decisions(request).await?.into_inner();
     let ListDecisionsResponse { records, silent } = answer;
     for SilentNode { node_id, why: reason } in silent {
         if home.is_none_or(|home| home == node_id) {
-            output::remark(&format!("warning: node {node_id}: {reason}"));
+            output::note(&format!("warning: node {node_id}: {reason}"));
         }
     }
     if records.is_empty() && !decision.is_empty() {
@@ -62,9 +62,9 @@ pub async fn run(
         OutputFormat::Table => {
             let narrow = |record| {
                 let row = row(record);
-                NARROW.map(|place| row[place].clone()).to_vec()
+                NARROW.map(|index| row[index].clone()).to_vec()
             };
-            output::print_table(&NARROW.map(|place| COLUMNS[place]), records.iter().map(narrow).collect())
+            output::print_table(&NARROW.map(|index| COLUMNS[index]), records.iter().map(narrow).collect())
         }
         OutputFormat::Wide => output::print_table(COLUMNS, records.iter().map(row).collect()),
         OutputFormat::Json | OutputFormat::Yaml => {

@@ -28,9 +28,9 @@ mod tests {
             let words = argument.get_possible_values();
             assert!(words.len() > 2, "{name}");
             for word in words {
-                let said = format!("--{name}={}", word.get_name());
-                let read = Cli::try_parse_from(begin.iter().copied().chain([said.as_str()]));
-                assert!(read.is_ok(), "{said}");
+                let message = format!("--{name}={}", word.get_name());
+                let read = Cli::try_parse_from(begin.iter().copied().chain([message.as_str()]));
+                assert!(read.is_ok(), "{message}");
             }
         }
     }

@@ -85,13 +85,13 @@ pub async fn run(server: &str, args: EventsArgs) -> Result<(), CliError> {
             continue;
         }
         let is_table = matches!(args.output, OutputFormat::Table | OutputFormat::Wide);
-        let line = if args.newest > 0 && is_table { in_words(&event) } else { render(&event, args.output)? };
+        let line = if args.newest > 0 && is_table { describe(&event) } else { render(&event, args.output)? };
         output::print_line(&line)?;
     }
     Ok(())
 }
 
-fn in_words(event: &EventRecord) -> String {
+fn describe(event: &EventRecord) -> String {
     let EventRecord { log_index, wall_time_us, principal, words, .. } = event;
     let words = event_text(words);
     format!("{log_index:>8}  {}  {principal:<12}  {words}", wall_time(*wall_time_us))
@@ -164,7 +164,7 @@ mod tests {
         let set =
             EventRecord { words: "eta: v5 gets 100%, before v4".into(), ..event("RouteSet", "{}".into()) };
         assert_eq!(
-            in_words(&set),
+            describe(&set),
             "       7  1970-01-01T00:00:00.000Z  alice         eta: v5 gets 100%, before v4"
         );
     }

@@ -47,7 +47,7 @@ fn parse_pair(text: &str) -> Result<(String, String), String> {
 
 pub async fn run(server: &str, args: ExplainArgs) -> Result<(), CliError> {
     if args.factors {
-        return factors::of_decision(server, args.decision.unwrap_or_default(), args.output).await;
+        return factors::for_decision(server, args.decision.unwrap_or_default(), args.output).await;
     }
     let request = ExplainRequest {
         decision: args.decision.unwrap_or_default(),
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn an_explanation_begins_with_the_answer_and_counts_its_steps() {
-        let step = |says: &str| ExplainStep { says: says.to_owned(), ..ExplainStep::default() };
+        let step = |description: &str| ExplainStep { says: description.to_owned(), ..ExplainStep::default() };
         let answer = Explanation {
             model: "digits".into(),
             epoch: 12,

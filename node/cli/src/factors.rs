@@ -40,7 +40,7 @@ pub async fn run(server: &str, args: FactorsArgs) -> Result<(), CliError> {
     let columns = [&["input"][..], &labels].concat();
     output::print(args.output, &answer, &columns, means)?;
     for version in answer.versions.iter().filter(|version| !version.without.is_empty()) {
-        output::remark(&without(&version.without));
+        output::note(&without(&version.without));
     }
     Ok(())
 }
@@ -48,10 +48,10 @@ pub async fn run(server: &str, args: FactorsArgs) -> Result<(), CliError> {
 /// The inputs, with a column for each version. The order is that of the last one.
 fn means(answer: &ModelFactorsResponse) -> Vec<Vec<String>> {
     let mut by_input: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
-    for (place, version) in answer.versions.iter().enumerate() {
+    for (index, version) in answer.versions.iter().enumerate() {
         for factor in &version.means {
             let means = by_input.entry(&factor.input).or_insert_with(|| vec![0.0; answer.versions.len()]);
-            means[place] = factor.value;
+            means[index] = factor.value;
         }
     }
     let mut rows: Vec<(&str, Vec<f64>)> = by_input.into_iter().collect();
@@ -65,7 +65,7 @@ fn means(answer: &ModelFactorsResponse) -> Vec<Vec<String>> {
 }
 
 /// Prints the SHAP values of a logged prediction.
-pub async fn of_decision(server: &str, decision: String, format: OutputFormat) -> Result<(), CliError> {
+pub async fn for_decision(server: &str, decision: String, format: OutputFormat) -> Result<(), CliError> {
     let request = DecisionFactorsRequest { decision, top: 0 };
     let answer = admin(server).await?.decision_factors(request).await?.into_inner();
     match format {
@@ -81,7 +81,7 @@ fn lines(answer: &DecisionFactorsResponse) -> Vec<String> {
         if factors.rows.len() > 1 {
             lines.extend([String::new(), format!("row {number} of {}", factors.rows.len())]);
         }
-        lines.extend(of_row(row));
+        lines.extend(for_row(row));
     }
     if !factors.without.is_empty() {
         lines.push(without(&factors.without));
@@ -90,7 +90,7 @@ fn lines(answer: &DecisionFactorsResponse) -> Vec<String> {
     lines
 }
 
-fn of_row(row: &RowFactors) -> Vec<String> {
+fn for_row(row: &RowFactors) -> Vec<String> {
     let RowFactors { output, scale, base, factors, others, error, class, .. } = row;
     let sum = base + others + factors.iter().map(|factor| factor.value).sum::<f64>();
     let on_scale = match scale.as_str() {
@@ -99,14 +99,14 @@ fn of_row(row: &RowFactors) -> Vec<String> {
         _ => "",
     };
     let named = factors.iter().map(|factor| vec![factor.input.clone(), format!("{:+.4}", factor.value)]);
-    let beside = [("other inputs", *others), ("base value", *base)];
-    let beside = beside.map(|(name, value)| vec![name.to_owned(), format!("{value:+.4}")]);
+    let extra = [("other inputs", *others), ("base value", *base)];
+    let extra = extra.map(|(name, value)| vec![name.to_owned(), format!("{value:+.4}")]);
     let mut lines = vec![format!("{output}{on_scale} is {sum:.4}")];
     lines.extend(class.iter().map(|class| format!("explained class: {class}")));
     if FactorSign::named(&row.direction).is_some_and(|direction| direction != FactorSign::Both) {
         lines.push(format!("only {} SHAP values are listed", row.direction));
     }
-    lines.extend(output::table_lines(&["input", "shap value"], named.chain(beside).collect()));
+    lines.extend(output::table_lines(&["input", "shap value"], named.chain(extra).collect()));
     lines.extend(error.map(|error| format!("each is exact to about {error:.4}")));
     lines
 }

@@ -12,7 +12,7 @@ use tonic::{Code, Response, Status};
 
 use super::{CliError, output};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Repeats the write with the same request id while a fence delays it, for `timeout` at most.
 pub async fn write<F>(
@@ -27,7 +27,7 @@ where
     let deadline = Instant::now() + timeout;
     loop {
         let answer =
-            with_news(async { Some((client.clone(), model.to_owned())) }, call(client.clone())).await;
+            with_progress(async { Some((client.clone(), model.to_owned())) }, call(client.clone())).await;
         match answer {
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) if status.code() == Code::DeadlineExceeded && Instant::now() < deadline => {
@@ -42,26 +42,26 @@ where
 
 /// Prints to standard error which nodes and versions the call waits for, whenever they change. `model` is only awaited
 /// if the call takes a while.
-pub async fn with_news<T>(
+pub async fn with_progress<T>(
     model: impl Future<Output = Option<(AdminClient<Channel>, String)>>,
     call: impl Future<Output = T>,
 ) -> T {
-    let news = async {
-        tokio::time::sleep(LOOK_EVERY).await;
+    let progress = async {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Some((client, name)) = model.await else { return std::future::pending().await };
-        let mut said = Vec::new();
+        let mut message = Vec::new();
         loop {
             let now = stale_model(&client, &name).await.as_ref().map(awaited).unwrap_or_default();
-            if now != said {
-                now.iter().for_each(|line| output::remark(&format!("model {name}: waits for {line}")));
-                said = now;
+            if now != message {
+                now.iter().for_each(|line| output::note(&format!("model {name}: waits for {line}")));
+                message = now;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
         answer = Box::pin(call) => answer,
-        never = Box::pin(news) => never,
+        never = Box::pin(progress) => never,
     }
 }
 

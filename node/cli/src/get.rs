@@ -114,7 +114,7 @@ pub async fn run(server: &str, args: GetArgs) -> Result<(), CliError> {
             let rows = if wide { route_rows_wide } else { route_rows };
             output::print(format, &answer.routes, columns, |routes| routes.iter().flat_map(rows).collect())?;
             if matches!(format, OutputFormat::Table | OutputFormat::Wide) {
-                print_beside_weights(&answer.routes)?;
+                print_route_extras(&answer.routes)?;
             }
             Ok(())
         }
@@ -357,7 +357,7 @@ fn route_rows_wide(route: &Route) -> Vec<Vec<String>> {
 }
 
 /// Prints owners, rules and shadows below the table.
-fn print_beside_weights(routes: &[Route]) -> Result<(), CliError> {
+fn print_route_extras(routes: &[Route]) -> Result<(), CliError> {
     for route in routes {
         if !route.owner.is_empty() {
             output::print_line(&format!("{}: rollout {} owns the weights", route.model, route.owner))?;
@@ -406,8 +406,8 @@ pub(super) fn micros(micros: f64) -> String {
 }
 
 fn joined(ids: &[u64]) -> String {
-    let shown: Vec<String> = ids.iter().map(u64::to_string).collect();
-    shown.join(",")
+    let formatted: Vec<String> = ids.iter().map(u64::to_string).collect();
+    formatted.join(",")
 }
 
 #[cfg(test)]

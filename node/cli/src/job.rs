@@ -14,7 +14,7 @@ use super::output::OutputFormat;
 use super::resource::resources;
 use super::{CliError, output};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub enum JobCommand {
@@ -66,7 +66,7 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
             let request = StartJobRunRequest { name: name.clone(), time, run_id };
             let started = resources(server).await?.start_job_run(request).await?.into_inner();
             if !started.warning.is_empty() {
-                output::remark(&format!("warning: {}", started.warning));
+                output::note(&format!("warning: {}", started.warning));
             }
             (started.run, name, wait, output, if started.joined { "was started before" } else { "starts" })
         }
@@ -112,10 +112,10 @@ pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> 
 
 /// Describes a run, as an error if it has failed or was cancelled.
 fn result(name: &str, seen: &RunView) -> Result<String, CliError> {
-    let said = format!("job {name}: {}", summary(seen, jiff::Timestamp::now()));
+    let message = format!("job {name}: {}", summary(seen, jiff::Timestamp::now()));
     match seen.run.state {
-        RunStage::Failed | RunStage::Cancelled => Err(CliError::No(said)),
-        _ => Ok(said),
+        RunStage::Failed | RunStage::Cancelled => Err(CliError::No(message)),
+        _ => Ok(message),
     }
 }
 
@@ -125,7 +125,7 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
     bar.enable_steady_tick(Duration::from_millis(200));
     let request = GetResourceRequest { kind: "Job".to_owned(), name: name.to_owned(), stale: false };
     let mut client = resources(server).await?;
-    let mut said = String::new();
+    let mut message = String::new();
     let mut id = id.to_owned();
     let ended = loop {
         let job = match client.get_resource(request.clone()).await {
@@ -136,7 +136,7 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
                     || std::error::Error::source(&status).is_some() =>
             {
                 bar.set_message(format!("{}; trying again", status.message()));
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 client = resources(server).await.unwrap_or(client);
                 continue;
             }
@@ -148,7 +148,7 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
             )));
         };
         if wait && !seen.run.replaced_by.is_empty() {
-            bar.suspend(|| output::remark(&format!("job {name}: {}", seen.run.why)));
+            bar.suspend(|| output::note(&format!("job {name}: {}", seen.run.why)));
             id = seen.run.replaced_by;
             continue;
         }
@@ -158,12 +158,12 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
         let status: serde_json::Value = serde_json::from_str(&job.status).unwrap_or_default();
         let reason = status["reason"].as_str().unwrap_or_default();
         // The reason is shown only while the job waits. After a run, it describes how the run ended.
-        if status["state"] == "waiting" && !reason.is_empty() && reason != said {
-            bar.suspend(|| output::remark(&format!("job {name} waits: {reason}")));
-            said = reason.to_owned();
+        if status["state"] == "waiting" && !reason.is_empty() && reason != message {
+            bar.suspend(|| output::note(&format!("job {name} waits: {reason}")));
+            message = reason.to_owned();
         }
         bar.set_message(summary(&seen, jiff::Timestamp::now()));
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     bar.finish_and_clear();
     Ok(ended)

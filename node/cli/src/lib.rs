@@ -270,7 +270,7 @@ impl Cli {
     pub fn run(self, serve: fn(ServeArgs) -> u8) -> u8 {
         #[cfg(feature = "tables")]
         starling_engine::set_sample_reader(starling_rows::sample::columns);
-        let _ = starling_api::client::ON_WARNING.set(output::remark);
+        let _ = starling_api::client::ON_WARNING.set(output::note);
         let server = self.server.unwrap_or_else(starling_api::client::credentials::default_server);
         let outcome = match self.command {
             CliCommand::Serve(args) => return serve(*args),
@@ -332,7 +332,7 @@ impl Cli {
             Ok(()) => exit::SUCCESS,
             Err(error) => {
                 if !matches!(error, CliError::NobodyReads) {
-                    output::remark(&format!("error: {error}"));
+                    output::note(&format!("error: {error}"));
                 }
                 error.code()
             }

@@ -65,7 +65,7 @@ pub async fn run(server: &str, args: LogsArgs) -> Result<(), CliError> {
         match problem.as_str() {
             "" if args.all_nodes => output::print_line(&format!("{node_id} {line}"))?,
             "" => output::print_line(&line)?,
-            problem => output::remark(&format!("warning: node {node_id}: {problem}")),
+            problem => output::note(&format!("warning: node {node_id}: {problem}")),
         }
     }
     Ok(())

@@ -38,7 +38,7 @@ pub async fn run(server: &str, args: LookupArgs) -> Result<(), CliError> {
     let rows = |stored: &ReadLookupResponse| stored.fields.iter().map(row).collect();
     output::print(format, &stored, &["field", "value", "updated"][..width], rows)?;
     if stored.left_out > 0 {
-        output::remark(&format!("{} more fields are not shown", stored.left_out));
+        output::note(&format!("{} more fields are not shown", stored.left_out));
     }
     Ok(())
 }

@@ -179,7 +179,7 @@ async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Res
     {
         let model = &args.model;
         output::print_done(&format!("{model} {label} (ordinal {ordinal}) is {} already", resolved.source))?;
-        return wait_and_say(server, &mut client, args, label).await;
+        return wait_and_report(server, &mut client, args, label).await;
     }
     let fetched = push_from::fetch(source, resolved, args.trust_code).await?;
     push_file(server, args, &fetched).await.map_err(|error| fetched.name_source(error))
@@ -204,7 +204,7 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
             let label = push_from::label_for(&versions, source, &file.sha256, &settings);
             if label != source.default_label {
                 let taken = &source.default_label;
-                output::remark(&format!(
+                output::note(&format!(
                     "{model} {taken} has other files or settings, so this version is {label}"
                 ));
             }
@@ -226,7 +226,7 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
         // The same files may have been resolved to newer packages.
         let now = self::versions(&mut client, model).await.unwrap_or_default();
         let packages = |label: &str| now.iter().find(|it| it.label == label).map(|it| &it.locked_packages);
-        output::remark(&if packages(&label) == packages(&same) {
+        output::note(&if packages(&label) == packages(&same) {
             format!(
                 "warning: {label} has the bytes and settings of {same}; if one is enough: `starling model delete {model} --version {label}`"
             )
@@ -236,10 +236,10 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
             )
         });
     }
-    wait_and_say(server, &mut client, args, &label).await
+    wait_and_report(server, &mut client, args, &label).await
 }
 
-async fn wait_and_say(
+async fn wait_and_report(
     server: &str,
     client: &mut AdminClient<Channel>,
     args: &PushArgs,
@@ -286,10 +286,10 @@ pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(),
     // speed.
     let is_of_python =
         engine.starts_with("native") || engine.starts_with("Python") || engine.starts_with(CHAIN_NOTE);
-    let shown = if is_of_python { format!(": {engine}") } else { String::new() };
-    output::print_done(&format!("{model} {label} is ready{shown}"))?;
+    let formatted = if is_of_python { format!(": {engine}") } else { String::new() };
+    output::print_done(&format!("{model} {label} is ready{formatted}"))?;
     if engine.starts_with("native engine (equal to") && !engine.contains(EQUALS_TRAINING) {
-        output::remark("to compare it with your training run too, pass --sample-predictions");
+        output::note("to compare it with your training run too, pass --sample-predictions");
     }
     Ok(())
 }
@@ -312,8 +312,9 @@ pub async fn print_traffic_hint(
 ) -> Result<(), CliError> {
     let request = ListRequest { model: model.to_owned(), stale: false };
     let models = client.list_models(request).await?.into_inner().models;
-    let said = models.iter().find(|known| known.name == model).and_then(|model| traffic_hint(model, label));
-    said.map_or(Ok(()), |said| output::print_done(&said))
+    let message =
+        models.iter().find(|known| known.name == model).and_then(|model| traffic_hint(model, label));
+    message.map_or(Ok(()), |message| output::print_done(&message))
 }
 
 /// Deletes a model with all its versions, for `starling delete model`.
@@ -364,13 +365,13 @@ pub async fn upload(
         let subject = "samplePredictions (--sample-predictions)";
         require_level(client, SAMPLE_PREDICTIONS_SINCE, subject, "training predictions").await?;
     }
-    artifact.remarks().iter().for_each(|line| output::remark(line));
+    artifact.notes().iter().for_each(|line| output::note(line));
     let answer = send(model, label, settings, artifact, |parts| client.push_version(parts)).await?;
     if let Some(unused) = artifact.unused {
-        output::remark(&format!("warning: {model} {}: {unused}", answer.label));
+        output::note(&format!("warning: {model} {}: {unused}", answer.label));
     }
     if !answer.notice.is_empty() {
-        output::remark(&format!("warning: {model} {}: {}", answer.label, answer.notice));
+        output::note(&format!("warning: {model} {}: {}", answer.label, answer.notice));
     }
     Ok(answer)
 }

@@ -38,7 +38,7 @@ pub async fn begin(server: &str, model: &str, label: &str, table: Option<&str>) 
     Box::pin(set_reference(server, model, label, table)).await?;
     if !exists(server, Capture::NAME, model).await? {
         add_capture(server, model, false).await?;
-        output::remark(&format!(
+        output::note(&format!(
             "note: the requests of {model} are now stored in the inference log, until you delete them; the model's setting `capture.retention` limits that"
         ));
     }
@@ -55,7 +55,7 @@ pub async fn warn_of_lost_reference(
     let has_one =
         async |label| exists(server, DriftReference::NAME, &DriftReference::name_of(model, label)).await;
     if has_one(live).await? && !has_one(new).await? {
-        output::remark(&format!(
+        output::note(&format!(
             "warning: {model} {live} has a drift reference, and {new} has none; give it one with --monitor TABLE, or `starling drift {model} --version {new} --reference TABLE`"
         ));
     }

@@ -17,7 +17,7 @@ pub(super) fn find(path: &Path) -> Result<Option<String>, CliError> {
     choose(path, &found)
 }
 
-pub(super) fn remark(name: &str) -> String {
+pub(super) fn note(name: &str) -> String {
     format!("the model is {name}, the only one in the folder")
 }
 

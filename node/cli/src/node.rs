@@ -64,7 +64,7 @@ pub async fn run(server: &str, command: NodeCommand) -> Result<(), CliError> {
     };
     let WriteResponse { changed, log_index, notice } = answer.into_inner();
     if !notice.is_empty() {
-        output::remark(&format!("warning: {notice}"));
+        output::note(&format!("warning: {notice}"));
     }
     let what = if changed { done } else { already };
     output::print_done(&format!("node {node_id} {what} (log index {log_index})"))
@@ -75,9 +75,9 @@ async fn remove(
     args: &RemoveArgs,
 ) -> Result<Response<WriteResponse>, CliError> {
     let node_id = args.node.node_id;
-    let may_ask = !args.if_safe && !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal();
+    let may_prompt = !args.if_safe && !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal();
     // An older node would ignore the flag.
-    let can_check = (args.if_safe || may_ask)
+    let can_check = (args.if_safe || may_prompt)
         && client.cluster_status(ClusterStatusRequest::default()).await?.into_inner().feature_level
             >= HANDOVER_SINCE.get();
     if args.if_safe && !can_check {
@@ -86,8 +86,8 @@ async fn remove(
         )));
     }
     match request_removal(client, node_id, can_check).await {
-        Err(refusal) if may_ask && is_removal(&refusal, REMOVAL_LOSES_DATA) => {
-            output::remark(&format!("{}.", refusal.message().trim_end_matches(REMOVAL_WITHOUT_FLAG)));
+        Err(refusal) if may_prompt && is_removal(&refusal, REMOVAL_LOSES_DATA) => {
+            output::note(&format!("{}.", refusal.message().trim_end_matches(REMOVAL_WITHOUT_FLAG)));
             if !confirms(&format!("Remove node {node_id} anyway?")) {
                 return Err(CliError::No(format!("node {node_id} was not removed")));
             }
@@ -117,6 +117,7 @@ async fn request_removal(
 
 fn confirms(question: &str) -> bool {
     let mut answer = String::new();
-    let asked = write!(io::stderr(), "{question} [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));
-    asked.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+    let prompted =
+        write!(io::stderr(), "{question} [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));
+    prompted.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }

@@ -139,8 +139,8 @@ fn ours(known: &Command, typed: impl Iterator<Item = String>) -> Option<&'static
             command = next;
             before = next.get_name().to_owned();
         } else if !word.starts_with('-') {
-            let is_meant = |(parent, theirs, _): &&Row| *parent == before && theirs.contains(&word.as_str());
-            return ROWS.iter().find(is_meant).map(|(.., ours)| *ours);
+            let is_match = |(parent, theirs, _): &&Row| *parent == before && theirs.contains(&word.as_str());
+            return ROWS.iter().find(is_match).map(|(.., ours)| *ours);
         }
     }
     None

@@ -139,16 +139,16 @@ fn broken(line: &str, characters_max: usize) -> String {
     text
 }
 
-/// Truncates the cells of one column, so that the table fits a terminal. `place` is the index of the column.
-pub fn shorten_column(columns: &[&str], rows: &mut [Vec<String>], place: usize) {
+/// Truncates the cells of one column, so that the table fits a terminal. `index` is the index of the column.
+pub fn shorten_column(columns: &[&str], rows: &mut [Vec<String>], index: usize) {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
         cells.max().unwrap_or_default().max(columns[column].len())
     };
-    let others = (0..columns.len()).filter(|column| *column != place);
+    let others = (0..columns.len()).filter(|column| *column != index);
     let taken: usize = others.map(|column| width(column) + GAP).sum();
     let left = TERMINAL_CHARACTERS.saturating_sub(taken).max(SHORTENED_CHARACTERS_MIN);
-    for cell in rows.iter_mut().filter_map(|row| row.get_mut(place)) {
+    for cell in rows.iter_mut().filter_map(|row| row.get_mut(index)) {
         if cell.chars().count() > left {
             *cell = cell.chars().take(left - 1).chain(['…']).collect();
         }
@@ -164,7 +164,7 @@ pub fn print_line(line: &str) -> Result<(), CliError> {
 /// Like [`print_line`], for a text that already has its line ends.
 pub fn print_text(text: &str) -> Result<(), CliError> {
     if IS_STDOUT_RESERVED.load(Ordering::Relaxed) {
-        remark(text.trim_end_matches('\n'));
+        note(text.trim_end_matches('\n'));
         return Ok(());
     }
     let mut stdout = std::io::stdout().lock();
@@ -198,7 +198,7 @@ pub fn require_replaceable(path: &Path) -> Result<(), CliError> {
 }
 
 /// Prints a line to stderr. Ignores errors, on which `eprintln!` would panic.
-pub fn remark(line: &str) {
+pub fn note(line: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{line}");
 }
 

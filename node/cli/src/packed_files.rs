@@ -9,7 +9,7 @@ use indicatif::HumanBytes;
 use starling_engine::bundle::{IGNORE_FILE, LeftOut};
 
 /// Maximum number of files that a warning names.
-const NAMES_SHOWN_MAX: usize = 10;
+const NAMES_DISPLAYED_MAX: usize = 10;
 /// Maximum number of lines about top-level folders, and also about excluded files.
 const LINES_MAX: usize = 12;
 /// The header of a private key appears within this many bytes, also after a certificate or inside JSON.
@@ -28,10 +28,7 @@ const CREDENTIALS: [&str; 8] = [
 const CREDENTIAL_FOLDERS: [&str; 5] = [".ssh", ".aws", ".azure", ".kube", ".docker"];
 
 /// Returns the lines to print. `files` are by their names in the bundle. Blocking.
-pub(super) fn remarks(
-    files: &BTreeMap<String, PathBuf>,
-    left_out: &BTreeMap<String, LeftOut>,
-) -> Vec<String> {
+pub(super) fn notes(files: &BTreeMap<String, PathBuf>, left_out: &BTreeMap<String, LeftOut>) -> Vec<String> {
     let mut lines = packed(files);
     lines.extend(
         left_out.iter().take(LINES_MAX).map(|(name, what)| format!("left out {name}, which is {what}")),
@@ -40,8 +37,8 @@ pub(super) fn remarks(
         lines.push(format!("left out {} more such folders", left_out.len() - LINES_MAX));
     }
     let mut warn = |names: &[&str], problem: &str| {
-        let more = if names.len() > NAMES_SHOWN_MAX { ", …" } else { "" };
-        let names = names[..names.len().min(NAMES_SHOWN_MAX)].join(", ");
+        let more = if names.len() > NAMES_DISPLAYED_MAX { ", …" } else { "" };
+        let names = names[..names.len().min(NAMES_DISPLAYED_MAX)].join(", ");
         lines.push(format!(
             "warning: {names}{more} {problem}; list such files in {IGNORE_FILE} to leave them out"
         ));
@@ -92,9 +89,9 @@ fn packed(files: &BTreeMap<String, PathBuf>) -> Vec<String> {
     folders.sort_by_key(|(_, amount)| std::cmp::Reverse(amount.bytes));
     let mut lines = vec![format!("packed {}", sum(&folders))];
     if folders.iter().any(|(name, _)| *name != ".") {
-        let (shown, others) =
+        let (visible, others) =
             folders.split_at(if folders.len() > LINES_MAX { LINES_MAX - 1 } else { folders.len() });
-        lines.extend(shown.iter().map(|(name, amount)| format!("  {name}/: {amount}")));
+        lines.extend(visible.iter().map(|(name, amount)| format!("  {name}/: {amount}")));
         lines.extend(
             (!others.is_empty()).then(|| format!("  {} other folders: {}", others.len(), sum(others))),
         );
@@ -141,7 +138,7 @@ mod tests {
             std::fs::write(&file, text).unwrap();
             (name.to_owned(), file)
         });
-        let lines = remarks(&written.collect(), &[("venv/".to_owned(), LeftOut::Environment)].into());
+        let lines = notes(&written.collect(), &[("venv/".to_owned(), LeftOut::Environment)].into());
         let listed = [
             "packed 6 files (58 B)",
             "  ./: 4 files (31 B)",

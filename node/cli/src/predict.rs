@@ -116,11 +116,11 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
         request.metadata_mut().insert("x-starling-key", value);
     }
     let response = client.model_infer(request).await?.into_inner();
-    let shown = show(&response).map_err(CliError::No)?;
+    let formatted = show(&response).map_err(CliError::No)?;
     match args.output {
-        OutputFormat::Json | OutputFormat::Yaml => output::print_document(args.output, &shown),
+        OutputFormat::Json | OutputFormat::Yaml => output::print_document(args.output, &formatted),
         OutputFormat::Table | OutputFormat::Wide => {
-            let (names, rows) = table(&shown);
+            let (names, rows) = table(&formatted);
             output::print_table(&names.iter().map(String::as_str).collect::<Vec<_>>(), rows)
         }
     }
@@ -134,15 +134,15 @@ async fn request_schema(server: &str, model: &str, version: &str) -> Option<Requ
 }
 
 /// Returns a column for each output, or for each of its classes, and a line for each row.
-fn table(shown: &Value) -> (Vec<String>, Vec<Vec<String>>) {
+fn table(formatted: &Value) -> (Vec<String>, Vec<Vec<String>>) {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut columns: Vec<(String, Vec<String>)> = Vec::new();
-    for (name, answers) in shown["outputs"].as_object().into_iter().flatten() {
+    for (name, answers) in formatted["outputs"].as_object().into_iter().flatten() {
         let answers = answers.as_array().map_or_else(|| std::slice::from_ref(answers), Vec::as_slice);
-        let classes = shown["output_parameters"][name]["classes"].as_str();
+        let classes = formatted["output_parameters"][name]["classes"].as_str();
         match classes.and_then(|classes| serde_json::from_str::<Vec<Value>>(classes).ok()) {
-            Some(classes) => columns.extend(classes.iter().enumerate().map(|(place, class)| {
-                (format!("{name}_{}", text(class)), answers.iter().map(|row| text(&row[place])).collect())
+            Some(classes) => columns.extend(classes.iter().enumerate().map(|(index, class)| {
+                (format!("{name}_{}", text(class)), answers.iter().map(|row| text(&row[index])).collect())
             })),
             None => columns.push((name.clone(), answers.iter().map(text).collect())),
         }
@@ -170,7 +170,7 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
             output_parameters.insert(output.name.clone(), by_name(&output.parameters));
         }
     }
-    let mut shown = json!({
+    let mut formatted = json!({
         "model": response.model_name,
         "version": response.model_version,
         "outputs": outputs,
@@ -178,12 +178,12 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
     });
     // These may name the classes of an output's columns.
     if !output_parameters.is_empty() {
-        shown["output_parameters"] = output_parameters.into();
+        formatted["output_parameters"] = output_parameters.into();
     }
     if !response.id.is_empty() {
-        shown["id"] = json!(response.id);
+        formatted["id"] = json!(response.id);
     }
-    Ok(shown)
+    Ok(formatted)
 }
 
 fn by_name(parameters: &HashMap<String, InferParameter>) -> Value {
@@ -213,11 +213,11 @@ mod tests {
 
     #[test]
     fn a_table_has_a_line_for_each_row() {
-        let shown = json!({
+        let formatted = json!({
             "outputs": { "label": ["a", "b"], "p": [[0.25, 0.75], [1.0, 0.0]], "mean": 0.5 },
             "output_parameters": { "p": { "classes": "[\"no\", 1]" } },
         });
-        let (names, rows) = table(&shown);
+        let (names, rows) = table(&formatted);
         assert_eq!(names, ["label", "mean", "p_no", "p_1"]);
         assert_eq!(rows, [["a", "0.5", "0.25", "0.75"], ["b", "", "1.0", "0.0"]]);
     }
@@ -234,7 +234,11 @@ mod tests {
         let plain =
             json!({ "model": "spam", "version": "1", "outputs": { "a": [[1, 0]] }, "parameters": {} });
         assert_eq!(show(&answer(vec![output("a", &[])])).unwrap(), plain);
-        let shown = show(&answer(vec![output("a", &[]), output("b", &[("classes", r#"["ham","spam"]"#)])]));
-        assert_eq!(shown.unwrap()["output_parameters"], json!({ "b": { "classes": r#"["ham","spam"]"# } }));
+        let formatted =
+            show(&answer(vec![output("a", &[]), output("b", &[("classes", r#"["ham","spam"]"#)])]));
+        assert_eq!(
+            formatted.unwrap()["output_parameters"],
+            json!({ "b": { "classes": r#"["ham","spam"]"# } })
+        );
     }
 }

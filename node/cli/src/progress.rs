@@ -25,6 +25,6 @@ pub async fn with_progress<T>(work: impl Future<Output = T>, state: impl Fn() ->
             return done;
         }
         let line = format!("{} ({} s)", state(), started.elapsed().as_secs());
-        if is_terminal { spinner.set_message(line) } else { output::remark(&line) }
+        if is_terminal { spinner.set_message(line) } else { output::note(&line) }
     }
 }

@@ -97,7 +97,7 @@ pub async fn local_model_or_steps(
 pub async fn resolve(source: &ModelSource) -> Result<ResolvedSource, CliError> {
     let config = source_config::from_environment();
     for warning in source.warnings(&config) {
-        output::remark(&format!("warning: {warning}"));
+        output::note(&format!("warning: {warning}"));
     }
     Ok(source.resolve(&config).await?)
 }
@@ -116,7 +116,7 @@ pub async fn fetch(
     let config = source_config::from_environment();
     let folder = temporary()?;
     let scratch = temporary()?;
-    output::remark(&format!("fetching {}", first.source));
+    output::note(&format!("fetching {}", first.source));
     let mut poller = Poller::default();
     let resolved = Box::pin(poller.stable(source, first, &config, folder.path(), ("", QUIET))).await?;
     let so_far = || format!("fetching {}: {} so far", resolved.source, HumanBytes(bytes_in(folder.path())));

@@ -71,7 +71,7 @@ pub(super) async fn execute(
     while let Some(message) = parts.message().await? {
         match message.part {
             Some(Part::Header(header)) => {
-                header.notes.iter().for_each(|note| output::remark(&format!("note: {note}")))
+                header.notes.iter().for_each(|note| output::note(&format!("note: {note}")))
             }
             Some(Part::Chunk(chunk)) => take(&chunk)?,
             None => {}
@@ -107,6 +107,6 @@ pub async fn forget(server: &str, args: ForgetArgs) -> Result<(), CliError> {
     for store in stores {
         output::print_done(&format!("{}: {}", store.name, store.erased))?;
     }
-    output::remark(OUT_OF_REACH);
+    output::note(OUT_OF_REACH);
     Ok(())
 }

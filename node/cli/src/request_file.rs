@@ -293,9 +293,9 @@ mod tests {
         for document in [row.clone(), json!([row])] {
             let file = RequestFile { path: PathBuf::from("-"), text: document.to_string(), schema: None };
             let request = file.request("search", "", &model).unwrap();
-            let place = request.inputs.iter().position(|input| input.name == "prompt_name").unwrap();
-            assert_eq!(&request.raw_input_contents[place][..], b"\x05\0\0\0query");
-            assert_eq!((request.inputs.len(), &request.inputs[place].shape[..]), (2, &[1][..]));
+            let index = request.inputs.iter().position(|input| input.name == "prompt_name").unwrap();
+            assert_eq!(&request.raw_input_contents[index][..], b"\x05\0\0\0query");
+            assert_eq!((request.inputs.len(), &request.inputs[index].shape[..]), (2, &[1][..]));
         }
     }
 
@@ -344,13 +344,13 @@ mod tests {
     }
 
     /// Returns name, shape and contents of each input, sorted by name.
-    fn asked(text: &str, signature: &[TensorMetadata]) -> Result<Vec<(String, Vec<i64>, Bytes)>, String> {
+    fn requested(text: &str, signature: &[TensorMetadata]) -> Result<Vec<(String, Vec<i64>, Bytes)>, String> {
         let text = one_document(text.to_owned()).map_err(|error| error.to_string())?;
         let request = build_request(&text, signature, None)?;
         let inputs = request.inputs.into_iter().zip(request.raw_input_contents);
-        let mut asked: Vec<_> = inputs.map(|(input, raw)| (input.name, input.shape, raw)).collect();
-        asked.sort();
-        Ok(asked)
+        let mut requested: Vec<_> = inputs.map(|(input, raw)| (input.name, input.shape, raw)).collect();
+        requested.sort();
+        Ok(requested)
     }
 
     fn churn() -> Vec<TensorMetadata> {
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn rows_are_taken_as_a_table_has_them() {
-        let one = asked(r#"{"tenure": 12, "contract": "month", "paid": true}"#, &churn()).unwrap();
+        let one = requested(r#"{"tenure": 12, "contract": "month", "paid": true}"#, &churn()).unwrap();
         let expected = |shape: &[i64], raw: Vec<u8>| (shape.to_vec(), Bytes::from(raw));
         let (shape, raw) = expected(&[1, 1], b"\x05\0\0\0month".to_vec());
         assert_eq!(one[0], ("Contract".to_owned(), shape, raw));
@@ -373,7 +373,7 @@ mod tests {
         let lines = "{\"tenure\": 12, \"contract\": \"month\", \"paid\": true}\r\n\
                      {\"tenure\": NaN, \"contract\": \"year\", \"paid\": false}\r\n";
         for text in [list, lines] {
-            let two = asked(text, &churn()).unwrap();
+            let two = requested(text, &churn()).unwrap();
             let (shape, raw) = expected(&[2, 1], singles(&[12.0, f32::NAN]));
             assert_eq!(two[1], ("Tenure".to_owned(), shape, raw), "{text}");
             assert_eq!((&two[0].1, &two[2].1), (&vec![2, 1], &vec![2]), "{text}");
@@ -383,11 +383,11 @@ mod tests {
     #[test]
     fn a_row_may_hold_lists() {
         let wide = signature(&[("x", "FP32", &[-1, 2])]);
-        let rows = asked(r#"[{"x": [1, 2]}, {"x": [3, 4]}, {"x": [5, 6]}]"#, &wide).unwrap();
+        let rows = requested(r#"[{"x": [1, 2]}, {"x": [3, 4]}, {"x": [5, 6]}]"#, &wide).unwrap();
         let values = singles(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0]);
         assert_eq!(rows, [("x".to_owned(), vec![3, 2], values.clone().into())]);
         // An object with one list is one input with all its rows.
-        let column = asked(r#"{"x": [1, 2, 3, 4, 5, 6]}"#, &wide).unwrap();
+        let column = requested(r#"{"x": [1, 2, 3, 4, 5, 6]}"#, &wide).unwrap();
         assert_eq!(column, [("x".to_owned(), vec![3, 2], values.into())]);
     }
 
@@ -407,7 +407,7 @@ mod tests {
                 "field 'sepal': the model has no such field; it has x; 'x' takes each row as a list of 4 values",
             ),
         ] {
-            let refused = asked(text, &known).unwrap_err();
+            let refused = requested(text, &known).unwrap_err();
             assert!(refused.starts_with(reason), "{text}: {refused}");
         }
     }
@@ -416,8 +416,11 @@ mod tests {
     fn an_input_may_be_called_inputs() {
         let signature = signature(&[("inputs", "FP32", &[-1])]);
         let values = [("inputs".to_owned(), vec![2], singles(&[1.0, 2.0]).into())];
-        assert_eq!(asked(r#"{"inputs": [1, 2]}"#, &signature).unwrap(), values);
-        assert_eq!(asked(r#"{"inputs": [{"name": "inputs", "data": [1, 2]}]}"#, &signature).unwrap(), values);
+        assert_eq!(requested(r#"{"inputs": [1, 2]}"#, &signature).unwrap(), values);
+        assert_eq!(
+            requested(r#"{"inputs": [{"name": "inputs", "data": [1, 2]}]}"#, &signature).unwrap(),
+            values
+        );
     }
 
     #[test]
@@ -429,14 +432,19 @@ mod tests {
             r#"{"x": [1.5, NaN, "NaN", null]}"#,
             r#"{"inputs": [{"name": "x", "shape": [4], "data": [1.5, NaN, "NaN", null]}], "parameters": {"age": null}}"#,
         ] {
-            assert_eq!(asked(text, &known).unwrap(), [("x".to_owned(), vec![4], values.clone())], "{text}");
+            assert_eq!(
+                requested(text, &known).unwrap(),
+                [("x".to_owned(), vec![4], values.clone())],
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn a_whole_request_needs_no_signature() {
-        let whole = json!({"inputs": [{"name": "x", "datatype": "INT64", "shape": [1, 2], "data": [7, 8]}]});
-        let request = build(whole, &[]).unwrap();
+        let complete =
+            json!({"inputs": [{"name": "x", "datatype": "INT64", "shape": [1, 2], "data": [7, 8]}]});
+        let request = build(complete, &[]).unwrap();
         assert_eq!((&request.inputs[0].name[..], &request.inputs[0].shape[..]), ("x", &[1, 2][..]));
         for document in [json!([1]), json!({"x": [1]}), json!({"inputs": [{"name": "x", "data": [1]}]})] {
             let refused = build(document, &[]).unwrap_err();

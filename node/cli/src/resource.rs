@@ -54,7 +54,7 @@ pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
     };
     let notice = resources(server).await?.delete_resource(request).await?.into_inner().notice;
     if !notice.is_empty() {
-        output::remark(&format!("warning: {notice}"));
+        output::note(&format!("warning: {notice}"));
     }
     output::print_done(&format!("{what}: {}", if dry_run { "would be deleted" } else { "deleted" }))
 }
@@ -143,7 +143,7 @@ pub async fn watch(server: &str, kind: &KindInfo, name: Option<String>) -> Resul
             "status" => state(&parsed(&change.json)),
             "detail" => format!("{}: {}", change.about, state(&parsed(&change.json))),
             "lost" => {
-                output::remark(&format!("warning: {}", change.about));
+                output::note(&format!("warning: {}", change.about));
                 continue;
             }
             other => other.to_owned(),

@@ -125,7 +125,7 @@ async fn show(server: &str, args: ShowArgs) -> Result<(), CliError> {
 
 async fn set(server: &str, args: SetArgs) -> Result<(), CliError> {
     let SetArgs { model, weights, expected_epoch, force, allow_unavailable, timeout } = args;
-    let shown: Vec<String> =
+    let formatted: Vec<String> =
         weights.iter().map(|(version, percent)| format!("{version}={percent}")).collect();
     let request = SetRouteRequest {
         model: model.clone(),
@@ -142,11 +142,14 @@ async fn set(server: &str, args: SetArgs) -> Result<(), CliError> {
     });
     let answer = answer.await?;
     print_notice(&model, &answer);
-    let shown = shown.join(" ");
+    let formatted = formatted.join(" ");
     if answer.changed {
-        return output::print_done(&format!("route of {model} is {shown} (revision {})", answer.log_index));
+        return output::print_done(&format!(
+            "route of {model} is {formatted} (revision {})",
+            answer.log_index
+        ));
     }
-    output::print_done(&format!("route of {model} already was {shown}"))
+    output::print_done(&format!("route of {model} already was {formatted}"))
 }
 
 async fn fence(server: &str, args: FenceArgs) -> Result<(), CliError> {
@@ -185,7 +188,7 @@ pub async fn set_fence(
 /// Warns on standard error about effects of new weights that clients will notice.
 pub fn print_notice(model: &str, answer: &WriteResponse) {
     if !answer.notice.is_empty() {
-        output::remark(&format!("warning: route of {model}: {}", answer.notice));
+        output::note(&format!("warning: route of {model}: {}", answer.notice));
     }
 }
 

@@ -34,9 +34,9 @@ fn schema(only: Option<&str>) -> Result<Value, CliError> {
         Some(name) => known.iter().copied().filter(|kind| kind.eq_ignore_ascii_case(name)).collect(),
     };
     if let (true, Some(name)) = (wanted.is_empty(), only) {
-        let meant = did_you_mean(name, known.iter().copied());
+        let suggestion = did_you_mean(name, known.iter().copied());
         return Err(CliError::Local(format!(
-            "there is no kind '{name}'; known are {}{meant}",
+            "there is no kind '{name}'; known are {}{suggestion}",
             known.join(", ")
         )));
     }

@@ -13,7 +13,7 @@ use super::output::{self, OutputFormat};
 use super::{CliError, duration};
 
 /// Maximum number of findings that are shown for each signal. `-o wide` shows all of them in full.
-const SHOWN_MAX: usize = 5;
+const DISPLAYED_MAX: usize = 5;
 const CHARACTERS_MAX: usize = 240;
 
 /// Options of `starling status`.
@@ -45,16 +45,16 @@ pub async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> {
         return wait_until_healthy(server, &args).await;
     }
     if !args.watch {
-        let answer = ask(server).await?;
+        let answer = fetch_status(server).await?;
         print(&answer, args.output)?;
         let fails = args.exit_code && !answer.findings.is_empty();
         return if fails { Err(CliError::No("the cluster has findings".to_owned())) } else { Ok(()) };
     }
     loop {
-        let asked = ask(server).await;
+        let call = fetch_status(server).await;
         // Moves the cursor to the corner and clears the screen.
         output::print_text("\x1b[H\x1b[J")?;
-        match asked {
+        match call {
             Ok(answer) => print(&answer, args.output)?,
             Err(error) => output::print_line(&format!("{error}; trying again"))?,
         }
@@ -66,7 +66,7 @@ async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliEr
     let mut last = Err(CliError::TimedOut("the node has not responded".to_owned()));
     let poll = async {
         loop {
-            match ask(server).await {
+            match fetch_status(server).await {
                 Ok(answer) if answer.findings.is_empty() && answer.nodes_alive == answer.nodes => {
                     return Ok(answer);
                 }
@@ -91,13 +91,13 @@ async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliEr
     Err(CliError::TimedOut(format!("--timeout has passed: {problem}")))
 }
 
-async fn ask(server: &str) -> Result<OverviewResponse, CliError> {
+async fn fetch_status(server: &str) -> Result<OverviewResponse, CliError> {
     Ok(admin(server).await?.overview(OverviewRequest::default()).await?.into_inner())
 }
 
 /// Current time by the leader's clock, which evaluates alerts and ends silences.
 pub(super) async fn leaders_time(server: &str) -> Result<Timestamp, CliError> {
-    Ok(time_of(&ask(server).await?))
+    Ok(time_of(&fetch_status(server).await?))
 }
 
 /// The leader's time, or that of this machine if it is not known.
@@ -125,12 +125,12 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
     if answer.findings.is_empty() {
         return vec![format!("nothing is wrong: {traffic}")];
     }
-    let (shown_max, characters_max) =
-        if is_wide { (usize::MAX, usize::MAX) } else { (SHOWN_MAX, CHARACTERS_MAX) };
+    let (displayed_max, characters_max) =
+        if is_wide { (usize::MAX, usize::MAX) } else { (DISPLAYED_MAX, CHARACTERS_MAX) };
     let mut rows = Vec::new();
     let mut reasons = Vec::new();
-    for alike in answer.findings.chunk_by(|one, other| one.signal == other.signal) {
-        for finding in alike.iter().take(shown_max) {
+    for group in answer.findings.chunk_by(|one, other| one.signal == other.signal) {
+        for finding in group.iter().take(displayed_max) {
             let Finding { signal, about, why: reason, command, .. } = finding;
             let cut = reason.char_indices().nth(characters_max);
             let reason = cut.map_or_else(|| reason.clone(), |(end, _)| format!("{}…", &reason[..end]));
@@ -138,10 +138,10 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
             rows.push(vec![Signal::present_name(signal).to_owned(), about.clone(), command.clone()]);
             reasons.push(reason);
         }
-        if alike.len() > shown_max {
-            let more = format!("{} more", alike.len() - shown_max);
+        if group.len() > displayed_max {
+            let more = format!("{} more", group.len() - displayed_max);
             rows.push(vec![
-                Signal::present_name(&alike[0].signal).to_owned(),
+                Signal::present_name(&group[0].signal).to_owned(),
                 more,
                 "starling status -o wide".to_owned(),
             ]);
@@ -223,11 +223,11 @@ mod tests {
         let mut findings: Vec<Finding> = (0..1_000).map(|number| finding("errorRatio", number)).collect();
         findings.push(finding("refusedRatio", 7));
         let answer = OverviewResponse { findings, ..OverviewResponse::default() };
-        let shown = lines(&answer, false, 0);
-        assert_eq!(shown.len(), 16);
-        assert_eq!(shown[11], "errorRatio       995 more  starling status -o wide");
-        assert_eq!(shown[12], "turnedAwayRatio  model m7  c");
-        assert_eq!(shown[13], format!("  {}…", "x".repeat(240)));
+        let formatted = lines(&answer, false, 0);
+        assert_eq!(formatted.len(), 16);
+        assert_eq!(formatted[11], "errorRatio       995 more  starling status -o wide");
+        assert_eq!(formatted[12], "turnedAwayRatio  model m7  c");
+        assert_eq!(formatted[13], format!("  {}…", "x".repeat(240)));
         assert_eq!(lines(&answer, true, 0).len(), 2_005);
     }
 }

@@ -145,7 +145,7 @@ fn files_of(path: &Path, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, BundleEr
             .map(|(inner, file)| (Path::new(name).join(inner), file))
             .collect(),
         Some(ModelKind::Onnx) => {
-            let files = ModelFiles::beside(path)?;
+            let files = ModelFiles::next_to(path)?;
             files.external.iter().cloned().chain([name.into()]).zip(files.paths()).collect()
         }
         _ if path.is_dir() => {

@@ -93,11 +93,11 @@ pub async fn run(server: &str, command: TokenCommand) -> Result<(), CliError> {
         _ => status,
     })?;
     if code {
-        output::remark(&format!(
+        output::note(&format!(
             "token {name} equals an administrator's: code that is pushed with it can do whatever the node's user can, and read the cluster's secret"
         ));
     }
-    output::remark(&format!(
+    output::note(&format!(
         "token {name}: {role}; it is shown only now, and `starling delete token {name}` revokes it"
     ));
     output::print_line(&token)

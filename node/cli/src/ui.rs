@@ -30,16 +30,16 @@ pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
     if let Some(address) = direct_address(&server, &at, &page) {
         show(&address, args)?;
         if !page.code.is_empty() {
-            output::remark("this address signs one browser in, within a minute");
+            output::note("this address signs one browser in, within a minute");
         }
         return Ok(());
     }
-    let door = LoopbackProxy::open(at, &UserAuth::new(&server)?).await?;
-    show(&door.first_address(), args)?;
-    output::remark(
+    let proxy = LoopbackProxy::open(at, &UserAuth::new(&server)?).await?;
+    show(&proxy.first_address(), args)?;
+    output::note(
         "browsers do not trust the certificate of this cluster, so this command proxies the web UI until Ctrl-C; the address signs one browser in",
     );
-    door.serve().await
+    proxy.serve().await
 }
 
 /// HOST:PORT of the web UI: the host that the user reaches, and the port that the node names.
@@ -76,7 +76,7 @@ fn show(address: &str, args: &UiArgs) -> Result<(), CliError> {
     browser.arg(address).process_group(0);
     browser.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     if let Err(error) = browser.spawn() {
-        output::remark(&format!("no browser was opened: {program}: {error}"));
+        output::note(&format!("no browser was opened: {program}: {error}"));
     }
     Ok(())
 }

@@ -30,7 +30,7 @@ pub async fn wait_until_ready(
     if let Some(missing) = missing(&ready)
         && ready.phase == "ready"
     {
-        output::remark(&format!("warning: {model} {missing}"));
+        output::note(&format!("warning: {model} {missing}"));
     }
     Ok(ready)
 }
@@ -52,8 +52,8 @@ async fn poll(
             Some(version) if version.phase == "retired" => return Ok(version.clone()),
             Some(version) if version.phase == "ready" => {
                 let since = ready_at.get_or_insert_with(Instant::now).elapsed();
-                let all_said = version.missing_on.iter().all(|absence| !absence.reason.is_empty());
-                if all_said || since >= REASONS_TAKE_MAX {
+                let all_reported = version.missing_on.iter().all(|absence| !absence.reason.is_empty());
+                if all_reported || since >= REASONS_TAKE_MAX {
                     return Ok(version.clone());
                 }
             }

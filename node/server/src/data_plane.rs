@@ -39,7 +39,7 @@ use tokio_util::task::TaskTracker;
 pub use connection::{HttpVersions, Port};
 
 use connection::{AcceptedConnection, ConnectionState, serve_connection};
-use idle_reaper::{IdleReaper, LOOK_EVERY};
+use idle_reaper::{IdleReaper, POLL_INTERVAL};
 use write_coalescing::send_when_turns_end;
 
 use crate::config::Settings;
@@ -104,14 +104,14 @@ impl DataPlane {
         let desks: Arc<[CoreQueue]> = desks.into();
         if let Some(forwarding) = forwarding {
             // Peers have a distributor of their own, so that the connections of clients are spread evenly.
-            let dealer = Distributor::new(Arc::clone(&desks));
-            acceptors.spawn_on(take_forwarding(forwarding, dealer, close_ports.clone()), control);
+            let distributor = Distributor::new(Arc::clone(&desks));
+            acceptors.spawn_on(take_forwarding(forwarding, distributor, close_ports.clone()), control);
         }
-        let dealer = Arc::new(Distributor::new(desks));
+        let distributor = Arc::new(Distributor::new(desks));
         let _entered = control.enter();
         for (listener, port) in ports {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            let acceptor = accept(listener, port, dealer.clone(), close_ports.clone());
+            let acceptor = accept(listener, port, distributor.clone(), close_ports.clone());
             acceptors.spawn_on(acceptor, control);
         }
         Ok(Self { cores, runtimes, acceptors, close_ports, end_connections })
@@ -122,11 +122,11 @@ impl DataPlane {
         let end_connections = CancellationToken::new();
         let close_ports = CancellationToken::new();
         let (sender, receiver) = mpsc::channel(CONNECTIONS_WAITING_MAX);
-        let dealer = Arc::new(Distributor::new(Arc::new([CoreQueue::new(sender)])));
+        let distributor = Arc::new(Distributor::new(Arc::new([CoreQueue::new(sender)])));
         let _entered = control.enter();
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let mut acceptors = JoinSet::new();
-        acceptors.spawn_on(accept(listener, port, dealer, close_ports.clone()), control);
+        acceptors.spawn_on(accept(listener, port, distributor, close_ports.clone()), control);
         // This task ends once its acceptor has ended.
         control.spawn(serve_core(receiver, end_connections.clone()));
         Ok(Self { cores: Vec::new(), runtimes: Vec::new(), acceptors, close_ports, end_connections })
@@ -230,7 +230,7 @@ impl CoreQueue {
         let since = Duration::from_micros(self.since_micros.load(Ordering::Relaxed));
         match self.line.capacity() {
             0 => CoreState::Full,
-            room if room == self.line.max_capacity() => CoreState::Free,
+            capacity if capacity == self.line.max_capacity() => CoreState::Free,
             _ if self.opened.elapsed().saturating_sub(since) < HELD_UP => CoreState::Free,
             _ => CoreState::HeldUp,
         }
@@ -245,7 +245,7 @@ fn next_core(turn: usize, cores: usize, state: impl Fn(usize) -> CoreState) -> u
 }
 
 /// Stops taking connections once the ports are closed. Peers then forward by gRPC calls.
-async fn take_forwarding(forwarding: Forwarding, dealer: Distributor, close: CancellationToken) {
+async fn take_forwarding(forwarding: Forwarding, distributor: Distributor, close: CancellationToken) {
     let Forwarding { mut connections, service } = forwarding;
     loop {
         let taken = tokio::select! {
@@ -253,14 +253,14 @@ async fn take_forwarding(forwarding: Forwarding, dealer: Distributor, close: Can
             () = close.cancelled() => return,
         };
         let Some(stream) = taken else { return };
-        dealer.deal(Connection::Peer(stream, service.clone())).await;
+        distributor.deal(Connection::Peer(stream, service.clone())).await;
     }
 }
 
 async fn accept(
     listener: tokio::net::TcpListener,
     port: Arc<Port>,
-    dealer: Arc<Distributor>,
+    distributor: Arc<Distributor>,
     close: CancellationToken,
 ) {
     loop {
@@ -268,11 +268,11 @@ async fn accept(
             accepted = listener.accept() => accepted,
             () = close.cancelled() => break,
         };
-        take(accepted, &port, &dealer).await;
+        take(accepted, &port, &distributor).await;
     }
     // Clients whose connections are already established would see a reset, so they are served.
     while let Some(accepted) = waiting(&listener).await {
-        take(accepted, &port, &dealer).await;
+        take(accepted, &port, &distributor).await;
     }
 }
 
@@ -286,11 +286,11 @@ async fn waiting(
 async fn take(
     accepted: io::Result<(tokio::net::TcpStream, SocketAddr)>,
     port: &Arc<Port>,
-    dealer: &Distributor,
+    distributor: &Distributor,
 ) {
     let connection = accepted.and_then(|(stream, peer)| {
         stream.set_nodelay(true)?;
-        notice_silence(&stream, port.patience.write_stall)?;
+        notice_silence(&stream, port.timeout.write_stall)?;
         Ok((stream.into_std()?, peer))
     });
     let (stream, peer) = match connection {
@@ -302,7 +302,7 @@ async fn take(
         }
     };
     if let Some(permit) = port.try_acquire() {
-        dealer
+        distributor
             .deal(Connection::Client(AcceptedConnection { stream, peer, port: port.clone(), permit }))
             .await;
     }
@@ -339,7 +339,7 @@ fn start_core(
 async fn serve_core(mut connections: mpsc::Receiver<Connection>, end: CancellationToken) {
     let open = TaskTracker::new();
     let mut watch = IdleReaper::default();
-    let mut look = tokio::time::interval(LOOK_EVERY);
+    let mut look = tokio::time::interval(POLL_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let connection = tokio::select! {
@@ -415,7 +415,7 @@ mod tests {
         (plane.unwrap(), address)
     }
 
-    fn ask(address: SocketAddr) -> TcpStream {
+    fn send_request(address: SocketAddr) -> TcpStream {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
         stream.write_all(b"GET /livez HTTP/1.1\r\nhost: test\r\n\r\n").unwrap();
@@ -434,7 +434,7 @@ mod tests {
             "answered"
         };
         let (plane, address) = start(handler, settings(&[]));
-        let mut stream = ask(address);
+        let mut stream = send_request(address);
         arrived.acquire().await.unwrap().forget();
 
         let stopped = tokio::spawn(plane.stop(WAIT_MAX));
@@ -489,7 +489,7 @@ mod tests {
             std::future::pending::<&'static str>().await
         };
         let (plane, address) = start(handler, settings(&[]));
-        let _stream = ask(address);
+        let _stream = send_request(address);
         arrived.acquire().await.unwrap().forget();
         let stopped = plane.stop(Duration::from_millis(50));
         tokio::time::timeout(WAIT_MAX, stopped).await.expect("it must stop all the same");
@@ -498,11 +498,11 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_connection_over_the_limit_is_closed_at_once() {
         let (_plane, address) = start(|| async { "answered" }, settings(&[("max_connections", "1")]));
-        let mut first = ask(address);
+        let mut first = send_request(address);
         let mut head = [0; 12];
         first.read_exact(&mut head).unwrap();
         assert_eq!(&head, b"HTTP/1.1 200");
-        let mut second = ask(address);
+        let mut second = send_request(address);
         let mut rest = Vec::new();
         // The connection may be closed or reset. In both cases the request is not served.
         let _ = second.read_to_end(&mut rest);

@@ -15,7 +15,7 @@ const SOON_SECONDS: u64 = 7 * 86_400;
 const HOUR_MILLIS: u64 = 3_600_000;
 const MINUTE_MILLIS: u64 = 60_000;
 /// Pause between two log lines about the same problem.
-const SAY_EVERY: Duration = Duration::from_hours(24);
+const REPORT_EVERY: Duration = Duration::from_hours(24);
 
 /// State shared by the task that reads the certificate and the tasks that report it.
 #[derive(Debug, Clone, Default)]
@@ -39,9 +39,9 @@ impl CertificateHealth {
     /// reason is new.
     pub(super) fn is_refused(&self, reason: &str) -> bool {
         let mut known = self.0.lock();
-        let is_news = known.refused.as_deref() != Some(reason);
+        let is_changed = known.refused.as_deref() != Some(reason);
         known.refused = Some(reason.to_owned());
-        is_news
+        is_changed
     }
 
     /// Whether the files could not be used when they were last read.
@@ -68,7 +68,7 @@ impl DailyWarning {
         let Certificate { problem, .. } = health.report();
         if problem.is_empty() {
             self.0 = None;
-        } else if self.0.is_none_or(|said| said.elapsed() >= SAY_EVERY) {
+        } else if self.0.is_none_or(|last_logged| last_logged.elapsed() >= REPORT_EVERY) {
             tracing::warn!(problem, "the certificate of this node needs attention");
             self.0 = Some(Instant::now());
         }
@@ -113,23 +113,23 @@ mod tests {
 
     #[test]
     fn a_certificate_is_told_of_before_it_ends_and_afterwards() {
-        let lives = |days: u64| Some(Validity { begins: 1_000 * DAY, ends: (1_000 + days) * DAY });
+        let valid_for = |days: u64| Some(Validity { begins: 1_000 * DAY, ends: (1_000 + days) * DAY });
         let at = |days: u64, hours: u64| (1_000 + days) * DAY + hours * HOUR;
         for (validity, now, expected) in [
             (None, at(0, 0), None),
-            (lives(90), at(80, 0), None),
-            (lives(90), at(84, 5), Some("its certificate expires in 5d 19h")),
-            (lives(90), at(89, 23), Some("its certificate expires in 1h")),
-            (lives(90), at(90, 0), Some("its certificate expired 0s ago, and clients refuse it")),
-            (lives(90), at(93, 0), Some("its certificate expired 3d ago, and clients refuse it")),
-            (lives(90), 999 * DAY, Some("its certificate is not valid yet, but in 1d")),
+            (valid_for(90), at(80, 0), None),
+            (valid_for(90), at(84, 5), Some("its certificate expires in 5d 19h")),
+            (valid_for(90), at(89, 23), Some("its certificate expires in 1h")),
+            (valid_for(90), at(90, 0), Some("its certificate expired 0s ago, and clients refuse it")),
+            (valid_for(90), at(93, 0), Some("its certificate expired 3d ago, and clients refuse it")),
+            (valid_for(90), 999 * DAY, Some("its certificate is not valid yet, but in 1d")),
             // A certificate for one day, which is renewed every few hours.
-            (lives(1), at(0, 17), None),
-            (lives(1), at(0, 19), Some("its certificate expires in 5h")),
+            (valid_for(1), at(0, 17), None),
+            (valid_for(1), at(0, 19), Some("its certificate expires in 5h")),
         ] {
             assert_eq!(problem(validity, None, now).as_deref(), expected, "{validity:?} at {now}");
         }
-        let both = problem(lives(90), Some("x holds no certificate"), at(88, 0));
+        let both = problem(valid_for(90), Some("x holds no certificate"), at(88, 0));
         assert_eq!(
             both.as_deref(),
             Some(

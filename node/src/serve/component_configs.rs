@@ -134,7 +134,7 @@ pub(super) fn feedback_config(settings: &Settings) -> FeedbackConfig {
 
 pub(super) fn record_config(settings: &Settings) -> InferenceLogConfig {
     InferenceLogConfig {
-        place: settings.record_place.clone(),
+        location: settings.record_location.clone(),
         interval: settings.record_interval,
         is_non_voting: settings.non_voting,
         batch_judge: starling_control::jobs::batch_fate,
@@ -150,8 +150,10 @@ pub(super) fn runner_config(
     if !cfg!(feature = "tables") {
         // Without the feature `tables` the runner could only fail each part.
         let settings = &node.settings;
-        let keys =
-            [("job_places", !settings.job_places.is_empty()), ("databases", !settings.databases.is_empty())];
+        let keys = [
+            ("job_places", !settings.job_locations.is_empty()),
+            ("databases", !settings.databases.is_empty()),
+        ];
         for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
             tracing::warn!(
                 key,
@@ -161,7 +163,7 @@ pub(super) fn runner_config(
         return JobsConfig::default();
     }
     JobsConfig {
-        places: node.settings.job_places.clone(),
+        places: node.settings.job_locations.clone(),
         kafka_properties: node.settings.kafka_properties.clone(),
         server: own_address(&node.settings, host, &addresses.grpc, secret_file.is_some()),
         secret_file,
@@ -212,12 +214,12 @@ mod tests {
     #[test]
     fn a_node_is_asked_by_its_own_processes_where_it_listens() {
         let settings = Settings::default();
-        let asked = |host: &str, is_locked: bool| {
+        let requested = |host: &str, is_locked: bool| {
             own_address(&settings, host.parse().unwrap(), "starling-0.example:8001", is_locked)
         };
-        assert_eq!(asked("0.0.0.0", true), "127.0.0.1:8001");
-        assert_eq!(asked("::", true), "[::1]:8001");
-        assert_eq!(asked("10.0.0.1", false), "10.0.0.1:8001");
-        assert_eq!(asked("10.0.0.1", true), "https://10.0.0.1:8001");
+        assert_eq!(requested("0.0.0.0", true), "127.0.0.1:8001");
+        assert_eq!(requested("::", true), "[::1]:8001");
+        assert_eq!(requested("10.0.0.1", false), "10.0.0.1:8001");
+        assert_eq!(requested("10.0.0.1", true), "https://10.0.0.1:8001");
     }
 }

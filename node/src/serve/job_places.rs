@@ -5,19 +5,19 @@ use std::io;
 use std::path::Path;
 
 /// Blocks for as long as a file system does not respond.
-pub(super) fn check(places: &[String]) {
-    for (place, error) in not_writable(places) {
+pub(super) fn check(locations: &[String]) {
+    for (location, error) in not_writable(locations) {
         tracing::info!(
-            place,
+            place = location,
             %error,
             "jobs cannot write into this folder; under systemd, ReadWritePaths= of the unit allows it"
         );
     }
 }
 
-fn not_writable(places: &[String]) -> impl Iterator<Item = (&str, io::Error)> {
-    let folders = places.iter().map(String::as_str).filter(|place| Path::new(place).is_absolute());
-    folders.filter_map(|place| tempfile::tempfile_in(place).err().map(|error| (place, error)))
+fn not_writable(locations: &[String]) -> impl Iterator<Item = (&str, io::Error)> {
+    let folders = locations.iter().map(String::as_str).filter(|location| Path::new(location).is_absolute());
+    folders.filter_map(|location| tempfile::tempfile_in(location).err().map(|error| (location, error)))
 }
 
 #[cfg(test)]
@@ -27,8 +27,8 @@ mod tests {
     #[test]
     fn folders_are_tried_and_buckets_are_not() {
         let folder = tempfile::tempdir().unwrap();
-        let places = [folder.path().display().to_string(), "/proc/self".into(), "s3://lake".into()];
-        let found: Vec<&str> = not_writable(&places).map(|(place, _)| place).collect();
+        let locations = [folder.path().display().to_string(), "/proc/self".into(), "s3://lake".into()];
+        let found: Vec<&str> = not_writable(&locations).map(|(location, _)| location).collect();
         assert_eq!(found, ["/proc/self"]);
     }
 }

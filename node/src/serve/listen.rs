@@ -226,24 +226,24 @@ mod tests {
         // This address is reserved for documentation, so no machine has it.
         let unreachable = refusal(&[("join", "127.0.0.1:8003,192.0.2.1:8003")]);
         assert!(unreachable.starts_with("192.0.2.1:8003 is another machine"), "{unreachable}");
-        let told =
+        let configured =
             Listeners::bind(&settings(&[("host", "0.0.0.0"), ("insecure", "true"), ("advertise", "a.b")]));
-        assert!(told.unwrap().addresses.peer.starts_with("a.b:"));
+        assert!(configured.unwrap().addresses.peer.starts_with("a.b:"));
     }
 
     #[test]
     fn a_node_on_all_addresses_starts_alone_and_says_one_that_can_be_dialled() {
         let alone = [("host", "0.0.0.0"), ("insecure", "true")];
-        let told = Listeners::bind(&settings(&alone)).unwrap().addresses.peer;
-        let told: SocketAddr = told.parse().unwrap();
-        assert!(!told.ip().is_unspecified(), "{told}");
-        assert!(TcpListener::bind((told.ip(), 0)).is_ok(), "{told} is none of this machine");
+        let configured = Listeners::bind(&settings(&alone)).unwrap().addresses.peer;
+        let configured: SocketAddr = configured.parse().unwrap();
+        assert!(!configured.ip().is_unspecified(), "{configured}");
+        assert!(TcpListener::bind((configured.ip(), 0)).is_ok(), "{configured} is none of this machine");
 
         let joining = [&alone[..], &[("join", "127.0.0.1:8003")]].concat();
         match address_of_this_machine(Ipv4Addr::UNSPECIFIED.into()) {
             Some(address) => {
-                let told = Listeners::bind(&settings(&joining)).unwrap().addresses.peer;
-                assert!(told.starts_with(&address.to_string()), "{told}");
+                let configured = Listeners::bind(&settings(&joining)).unwrap().addresses.peer;
+                assert!(configured.starts_with(&address.to_string()), "{configured}");
             }
             None => assert!(refusal(&joining).contains("--advertise HOST")),
         }

@@ -103,7 +103,7 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
     // The locale is set before any thread starts, and is in a folder that other users cannot read.
     let locale = make_data_dir(&settings.data_dir)
         .and_then(|()| text_locale::ensure(&settings.data_dir.join("locale")));
-    let scratch = scratch::of_node(&settings.data_dir);
+    let scratch = scratch::from_node(&settings.data_dir);
     let gpus = Gpus::find();
     let visible = starling_engine::gpu::gpus::visible(&gpus.as_ref().map(Gpus::uuids).unwrap_or_default());
     let LoadedRuntime { onnx, unusable_gpus } = load(&settings, listeners.host, visible.len() as u32)?;

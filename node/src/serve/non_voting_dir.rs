@@ -46,11 +46,12 @@ pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, Startup
     if !non_voting && !mark_file.exists() {
         return Ok(false);
     }
-    let shown = data_dir.display();
+    let formatted = data_dir.display();
     let unusable = |error: io::Error| {
-        StartupError::AsThingsAre(format!("data directory {shown} cannot be used: {error}"))
+        StartupError::AsThingsAre(format!("data directory {formatted} cannot be used: {error}"))
     };
-    let refuse = |problem: &str| Err(StartupError::AsItIsSet(format!("data directory {shown} {problem}")));
+    let refuse =
+        |problem: &str| Err(StartupError::AsItIsSet(format!("data directory {formatted} {problem}")));
     let _lock = lock_data_dir(data_dir).map_err(|error| StartupError::AsThingsAre(error.to_string()))?;
     let mark = read::<Mark>(&mark_file).map_err(unusable)?;
     let identity = node_uuid(data_dir).map_err(unusable)?;

@@ -61,12 +61,12 @@ pub(super) async fn run(
         registered.map_err(|error| StartupError::AsThingsAre(format!("metrics of the GPUs: {error}")))?;
     }
     let Listeners { rest, grpc, metrics: metrics_listener, peer, addresses, host } = listeners;
-    let (door, connections) = mpsc::channel(FORWARDING_CONNECTIONS_WAITING_MAX);
+    let (acceptor, connections) = mpsc::channel(FORWARDING_CONNECTIONS_WAITING_MAX);
     let cluster_node_config = cluster_node_config(
         &settings,
         peer,
         addresses.clone(),
-        door,
+        acceptor,
         tls.peers.clone(),
         onnx.gpu_numbers().len(),
     )?;
@@ -89,7 +89,7 @@ pub(super) async fn run(
     let rest_port =
         port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, starling_ui::web_ui(&node)));
     let metrics_port = port("metrics", HttpVersions::Http1OrHttp2, servers::metrics(&node));
-    let beside =
+    let metrics_plane =
         DataPlane::start_on_control(metrics_listener, metrics_port, &node.control).map_err(|error| {
             StartupError::AsThingsAre(format!("the metrics server cannot be started: {error}"))
         })?;
@@ -126,7 +126,7 @@ pub(super) async fn run(
     sayers.spawn(servers::follow_readiness(health.clone(), node.clone()));
 
     let reason = tokio::select! {
-        told = stop_signal.recv() => Reason::Told(told),
+        signal = stop_signal.recv() => Reason::Signalled(signal),
         loss = gpu_loss(&node) => Reason::GpuLost(loss),
         () = node.was_not_removed.cancelled() => {
             tracing::warn!("the removal of this node has not happened; it restarts");
@@ -142,13 +142,13 @@ pub(super) async fn run(
     node.leave();
     let grace = grace(&node.settings);
     let mut deadline = Instant::now() + grace;
-    let told = match &reason {
-        Reason::Told(told) => Some(*told),
+    let signal = match &reason {
+        Reason::Signalled(signal) => Some(*signal),
         Reason::GpuLost(_) => Some(StopSignal::Terminate),
         Reason::Unsupported(_) | Reason::Removed | Reason::NotRemoved => None,
     };
-    if let Some(told) = told {
-        let delay = told.delay(node.settings.shutdown_delay);
+    if let Some(signal) = signal {
+        let delay = signal.delay(node.settings.shutdown_delay);
         deadline += delay;
         tracing::info!(
             ?delay,
@@ -169,14 +169,14 @@ pub(super) async fn run(
         _ => Some(Departure::Stop),
     };
     tokio::select! {
-        () = Box::pin(stop(&node, plane, beside, health, deadline, departure)) => {}
+        () = Box::pin(stop(&node, plane, metrics_plane, health, deadline, departure)) => {}
         _ = stop_signal.recv() => {
             tracing::warn!("stop requested again; ending at once");
             return Ok(Ending::Exit(exit::FAILED));
         }
     }
     match reason {
-        Reason::Told(_) => Ok(Ending::Exit(exit::SUCCESS)),
+        Reason::Signalled(_) => Ok(Ending::Exit(exit::SUCCESS)),
         Reason::GpuLost(loss) => {
             telemetry::write_stderr(&format!("starling: {loss}; start the node again"));
             Ok(Ending::Exit(exit::FAILED))
@@ -188,7 +188,7 @@ pub(super) async fn run(
 
 /// The reason for a graceful shutdown.
 enum Reason {
-    Told(StopSignal),
+    Signalled(StopSignal),
     /// Only a new process can use the GPU again.
     GpuLost(&'static str),
     /// The node is non-voting, and a member is too old for that.
@@ -226,12 +226,12 @@ async fn join(
         non_voting_dir::mark_joined(&node.settings.data_dir);
     }
     let data_dir = node.settings.data_dir.clone();
-    let places = node.settings.job_places.clone();
+    let locations = node.settings.job_locations.clone();
     tokio::task::spawn_blocking(move || {
         if let Err(error) = scratch::remove_leftovers(&data_dir) {
             tracing::warn!(%error, "temporary files of an earlier run cannot be removed");
         }
-        job_places::check(&places);
+        job_places::check(&locations);
     });
     let node_id = cluster.consensus.node_id();
     let (_, onnx_runtime) = node.onnx.describe();
@@ -382,7 +382,7 @@ async fn follow_readiness(node: Arc<Node>, announcer: Announcer) {
     announcer.announce(false, node_id);
     while !node.stopping.is_cancelled() {
         node.update_readiness();
-        tell_others(&node).await;
+        notify_others(&node).await;
         if ready.has_changed().unwrap_or(false) {
             let ready = *ready.borrow_and_update();
             tracing::info!(ready, "readiness changed");
@@ -395,7 +395,7 @@ async fn follow_readiness(node: Arc<Node>, announcer: Announcer) {
 
 /// Reports load and readiness to the other nodes. They prefer less busy nodes and skip those that cannot
 /// serve requests.
-async fn tell_others(node: &Node) {
+async fn notify_others(node: &Node) {
     let Ok(running) = node.running() else { return };
     let load = u32::try_from(running.inference.in_flight()).unwrap_or(u32::MAX);
     if let Some(cluster) = running.cluster.read().await.as_ref() {

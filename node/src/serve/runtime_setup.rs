@@ -27,7 +27,7 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
             .map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
     }
     let onnx = EngineContext::find_and_load().map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
-    let mut devices = asked_for(&settings.devices)?;
+    let mut devices = requested(&settings.devices)?;
     let mut unusable_gpus = Vec::new();
     let mut python_devices = devices.clone();
     if devices.is_empty() {
@@ -76,7 +76,7 @@ fn python_for(settings: &Settings, host: IpAddr) -> Result<Option<PythonSettings
     }))
 }
 
-fn asked_for(names: &[String]) -> Result<Vec<Device>, StartupError> {
+fn requested(names: &[String]) -> Result<Vec<Device>, StartupError> {
     let mut devices: Vec<Device> = Vec::with_capacity(names.len());
     for name in names {
         let device =
@@ -116,13 +116,13 @@ mod tests {
     #[test]
     fn others_reach_no_python_that_nobody_has_asked_for() {
         let outer = "192.0.2.1".parse().unwrap();
-        let nothing_said = Settings::default();
-        assert_eq!(python_for(&nothing_said, outer), Ok(None));
-        assert_eq!(python_for(&nothing_said, "0.0.0.0".parse().unwrap()), Ok(None));
-        let here = python_for(&nothing_said, HERE).unwrap().map(|python| python.interpreter);
+        let unspecified = Settings::default();
+        assert_eq!(python_for(&unspecified, outer), Ok(None));
+        assert_eq!(python_for(&unspecified, "0.0.0.0".parse().unwrap()), Ok(None));
+        let here = python_for(&unspecified, HERE).unwrap().map(|python| python.interpreter);
         assert_eq!(here, python::usual());
 
-        let asked_for = Settings {
+        let requested = Settings {
             python: Some("/bin/sh".into()),
             python_packages: "install".to_owned(),
             python_env: vec!["HF_HOME".to_owned()],
@@ -138,7 +138,7 @@ mod tests {
             is_node: true,
             ..PythonSettings::new("/bin/sh".into())
         };
-        assert_eq!(python_for(&asked_for, outer), Ok(Some(expected)));
+        assert_eq!(python_for(&requested, outer), Ok(Some(expected)));
         let missing = Settings { python: Some("/no/python".into()), ..Settings::default() };
         let refused = python_for(&missing, HERE).unwrap_err().to_string();
         assert_eq!(refused, "key 'python': '/no/python' is not an executable program on this machine");
@@ -147,15 +147,15 @@ mod tests {
     #[test]
     fn devices_are_taken_in_the_order_of_the_configuration() {
         let names = ["cuda:1".to_owned(), "cpu".to_owned()];
-        assert_eq!(asked_for(&names), Ok(vec![Device::Cuda(1), Device::Cpu]));
-        assert_eq!(asked_for(&[]), Ok(vec![]));
+        assert_eq!(requested(&names), Ok(vec![Device::Cuda(1), Device::Cpu]));
+        assert_eq!(requested(&[]), Ok(vec![]));
     }
 
     #[test]
     fn what_is_no_device_or_there_twice_stops_the_start() {
         let refused = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            asked_for(&names).unwrap_err().to_string()
+            requested(&names).unwrap_err().to_string()
         };
         assert_eq!(
             refused(&["gpu"]),
@@ -176,8 +176,8 @@ mod tests {
         let reason = unusable_gpus.last().expect("the last GPU cannot be used");
         assert!(reason.starts_with("device cuda:63 cannot be used: "), "{reason}");
 
-        let asked_for = Settings { devices: vec!["cuda:63".to_owned()], ..Settings::default() };
-        let refused = load(&asked_for, HERE, GPUS).err().expect("what was asked for stops the start");
+        let requested = Settings { devices: vec!["cuda:63".to_owned()], ..Settings::default() };
+        let refused = load(&requested, HERE, GPUS).err().expect("what was asked for stops the start");
         assert!(refused.to_string().contains("config keys `devices`"), "{refused}");
     }
 

@@ -84,7 +84,7 @@ pub(super) async fn hand_over(node: &Node, delay: Duration) {
 pub(super) async fn stop(
     node: &Arc<Node>,
     plane: DataPlane,
-    beside: DataPlane,
+    metrics_plane: DataPlane,
     health: HealthReporter,
     deadline: Instant,
     departure: Option<Departure>,
@@ -122,7 +122,7 @@ pub(super) async fn stop(
     if let Some(cluster) = cluster {
         cluster.shutdown(time_left(Duration::ZERO)).await;
     }
-    beside.stop(METRICS_GRACE).await;
+    metrics_plane.stop(METRICS_GRACE).await;
     tracing::info!("stopped");
 }
 

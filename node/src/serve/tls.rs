@@ -22,7 +22,7 @@ use starling_server::servers::Security;
 use super::StartupError;
 use super::certificate_health::{CertificateHealth, DailyWarning};
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Secret and certificates of this node.
 pub(super) struct NodeTls {
@@ -96,7 +96,7 @@ impl NodeTls {
         let mut warning = DailyWarning::default();
         loop {
             warning.warn(&self.health);
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let now = self.changed_at();
             if now == seen && !self.health.has_refused() {
                 continue;
@@ -308,8 +308,8 @@ mod tests {
         assert!(refusal(&joins).contains("--secret-file"));
         let weak = folder.path().join("weak");
         fs::write(&weak, "hunter2").unwrap();
-        let said = refusal(&Settings { secret_file: Some(weak.clone()), ..joins });
-        assert!(said.contains("`starling secret new`") && !said.contains("hunter2"), "{said}");
+        let message = refusal(&Settings { secret_file: Some(weak.clone()), ..joins });
+        assert!(message.contains("`starling secret new`") && !message.contains("hunter2"), "{message}");
         let half = Settings { tls_cert: Some(weak), ..settings(folder.path()) };
         assert!(refusal(&half).contains("belong together"));
     }

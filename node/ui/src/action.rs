@@ -110,21 +110,21 @@ mod tests {
 
     #[test]
     fn who_may_gets_a_question_with_the_epoch_that_they_saw() {
-        let shown = offered(Role::Deployer);
+        let html = offered(Role::Deployer);
         for part in [
             r#"popovertarget="back-1842">Roll back to v4</button><div class="ask" id="back-1842" popover>"#,
             r#"<form method="post" action="eta/route">"#,
             r#"<input type="hidden" name="epoch" value="1842">"#,
             "Give v4 of &lt;b&gt;&amp;&quot; all",
         ] {
-            assert!(shown.contains(part), "{shown}");
+            assert!(html.contains(part), "{html}");
         }
     }
 
     #[test]
     fn who_may_not_is_told_who_may() {
-        let shown = offered(Role::Viewer);
-        assert!(shown.contains("Roll back to v4 requires the role deployer."), "{shown}");
-        assert!(shown.contains("starling route set eta v4=100") && !shown.contains("<form"), "{shown}");
+        let html = offered(Role::Viewer);
+        assert!(html.contains("Roll back to v4 requires the role deployer."), "{html}");
+        assert!(html.contains("starling route set eta v4=100") && !html.contains("<form"), "{html}");
     }
 }

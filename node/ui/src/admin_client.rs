@@ -39,14 +39,14 @@ use super::rollout::RolloutHistoryCache;
 
 /// TTL of cached leader responses, which the users of this node share. Pages refresh every five seconds, so a
 /// single user always gets fresh data.
-const LEADER_ANSWER_LASTS: Duration = Duration::from_secs(4);
+const LEADER_ANSWER_TTL: Duration = Duration::from_secs(4);
 /// Timeout for the leader's response. `page.js` gives up after ten seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of recent events that are searched for notable ones.
 const NEWEST_EVENTS: u32 = 50;
 /// The events of some models may be very old. The search for them is short, and not repeated for a while.
 const SEARCH_MAX: Duration = Duration::from_millis(500);
-const SEARCH_LASTS: Duration = Duration::from_secs(30);
+const SEARCH_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of sets of models whose responses are kept.
 const SETS_MAX: usize = 100;
 
@@ -121,8 +121,8 @@ impl AdminApi {
     /// Findings about the cluster.
     pub(crate) async fn overview(&self) -> Result<Arc<OverviewResponse>, Status> {
         self.check("Overview")?;
-        let asked = Admin::overview(&self.service, self.shared(OverviewRequest::default()));
-        self.leader.overview.newest(LEADER_ANSWER_LASTS, asked).await
+        let request = Admin::overview(&self.service, self.shared(OverviewRequest::default()));
+        self.leader.overview.newest(LEADER_ANSWER_TTL, request).await
     }
 
     /// Only the findings about a model and its versions.
@@ -148,9 +148,9 @@ impl AdminApi {
     /// All routes with their traffic. Without a leader, the routes that this node knows.
     pub(crate) async fn list_routes(&self) -> Result<Arc<ListRoutesResponse>, Status> {
         self.check("ListRoutes")?;
-        let asked = Admin::list_routes(&self.service, self.shared(ListRequest::default()));
+        let request = Admin::list_routes(&self.service, self.shared(ListRequest::default()));
         if !self.is_cut_off
-            && let Ok(answer) = self.leader.routes.newest(LEADER_ANSWER_LASTS, asked).await
+            && let Ok(answer) = self.leader.routes.newest(LEADER_ANSWER_TTL, request).await
         {
             return Ok(answer);
         }
@@ -163,8 +163,8 @@ impl AdminApi {
     pub(crate) async fn all_models(&self) -> Result<Arc<ListModelsResponse>, Status> {
         self.check("ListModels")?;
         let known = ListRequest { stale: true, ..ListRequest::default() };
-        let asked = Admin::list_models(&self.service, self.shared(known));
-        self.leader.models.newest(LEADER_ANSWER_LASTS, asked).await
+        let request = Admin::list_models(&self.service, self.shared(known));
+        self.leader.models.newest(LEADER_ANSWER_TTL, request).await
     }
 
     /// Tries an alert on the current signals, which only the leader has.
@@ -183,27 +183,27 @@ impl AdminApi {
     /// The signals of all models over the last minute.
     pub(crate) async fn signals_of_models(&self) -> Result<Arc<SignalsResponse>, Status> {
         let about = "model".to_owned();
-        let asked = Admin::signals(&self.service, self.shared(SignalsRequest { about }));
-        self.for_leader("Signals", &self.leader.signals, asked).await
+        let request = Admin::signals(&self.service, self.shared(SignalsRequest { about }));
+        self.for_leader("Signals", &self.leader.signals, request).await
     }
 
     /// All nodes with their load. Their other fields may be some seconds old.
     pub(crate) async fn loaded_nodes(&self) -> Result<Arc<ListNodesResponse>, Status> {
-        let asked = Admin::list_nodes(&self.service, self.shared(ListRequest::default()));
-        self.for_leader("ListNodes", &self.leader.nodes, asked).await
+        let request = Admin::list_nodes(&self.service, self.shared(ListRequest::default()));
+        self.for_leader("ListNodes", &self.leader.nodes, request).await
     }
 
     /// The newest events, from new to old.
     pub(crate) async fn newest_events(&self) -> Result<Arc<Vec<EventRecord>>, Status> {
         self.check("Events")?;
         let (timeout, duration) = if self.auth.models.are_all() {
-            (LEADER_TIMEOUT, LEADER_ANSWER_LASTS)
+            (LEADER_TIMEOUT, LEADER_ANSWER_TTL)
         } else {
-            (SEARCH_MAX, SEARCH_LASTS)
+            (SEARCH_MAX, SEARCH_TTL)
         };
         // Only newer ones are read, since their file may be long.
         let known = self.leader.events.last().await.unwrap_or_default();
-        let asked = async {
+        let request = async {
             let from_index = known.first().map_or(0, |newest| newest.log_index + 1);
             let question = EventsRequest { newest: NEWEST_EVENTS, from_index, ..EventsRequest::default() };
             let mut question = self.shared(question);
@@ -222,20 +222,20 @@ impl AdminApi {
             newest.truncate(NEWEST_EVENTS as usize);
             Ok(Response::new(newest))
         };
-        self.leader.events.newest(duration, asked).await
+        self.leader.events.newest(duration, request).await
     }
 
     async fn for_leader<T>(
         &self,
         call: &str,
         last: &LastAnswer<T>,
-        asked: impl Future<Output = Result<Response<T>, Status>>,
+        request: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Arc<T>, Status> {
         self.check(call)?;
         if self.is_cut_off {
             return Err(Status::unavailable("this node cannot reach a quorum"));
         }
-        last.newest(LEADER_ANSWER_LASTS, asked).await
+        last.newest(LEADER_ANSWER_TTL, request).await
     }
 
     /// Builds a request whose response is shared between users, so it depends only on the token's model
@@ -337,7 +337,7 @@ impl<T> LastAnswer<T> {
     async fn newest(
         &self,
         duration: Duration,
-        asked: impl Future<Output = Result<Response<T>, Status>>,
+        request: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Arc<T>, Status> {
         let mut last = self.0.lock().await;
         if let Some((at, answer)) = &*last
@@ -345,7 +345,7 @@ impl<T> LastAnswer<T> {
         {
             return answer.clone();
         }
-        let answer = asked.await.map(|answer| Arc::new(answer.into_inner()));
+        let answer = request.await.map(|answer| Arc::new(answer.into_inner()));
         *last = Some((Instant::now(), answer.clone()));
         answer
     }
@@ -367,7 +367,7 @@ mod tests {
     #[tokio::test]
     async fn everybody_gets_the_same_answer_until_it_is_old() {
         let shared = LastAnswer::default();
-        let duration = LEADER_ANSWER_LASTS;
+        let duration = LEADER_ANSWER_TTL;
         assert_eq!(*shared.newest(duration, ready(Ok(Response::new(1)))).await.unwrap(), 1);
         assert_eq!(*shared.newest(duration, pending()).await.unwrap(), 1);
         let answer = Ok(Arc::new(1));

@@ -24,7 +24,7 @@ use super::view::PageContext;
 use super::{declared, documents, subject};
 
 /// Maximum number of subjects that are listed.
-const SHOWN_MAX: usize = 50;
+const DISPLAYED_MAX: usize = 50;
 /// After this time the page is shown with the recorded values.
 const CURRENT_VALUES_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -71,7 +71,7 @@ const OF_EPISODES: [ColumnDef<Episode>; 4] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |episode, _| {
-            let look = if episode.state == "firing" { Tone::Wrong } else { Tone::Waits };
+            let look = if episode.state == "firing" { Tone::Error } else { Tone::Waits };
             Some(state(look, state_name(&episode.state)))
         },
     },
@@ -103,7 +103,7 @@ const OF_READINGS: [ColumnDef<Reading>; 3] = [
         cell: |reading, _| {
             let word = holds(reading);
             Some(match reading.holds {
-                Some(true) => state(Tone::Wrong, word),
+                Some(true) => state(Tone::Error, word),
                 _ => html! { span.soft { (word) } },
             })
         },
@@ -136,8 +136,8 @@ async fn gather(api: &AdminApi, name: String, now: Timestamp) -> Result<Alert, S
     // Only a read through the leader has the current values.
     let current = async {
         let is_needed = !alert.details.is_empty() && !api.is_cut_off;
-        let asked = is_needed.then(|| api.get_resource(GetResourceRequest { stale: false, ..question }))?;
-        tokio::time::timeout(CURRENT_VALUES_TIMEOUT, asked).await.ok()?.ok()
+        let call = is_needed.then(|| api.get_resource(GetResourceRequest { stale: false, ..question }))?;
+        tokio::time::timeout(CURRENT_VALUES_TIMEOUT, call).await.ok()?.ok()
     };
     let (current, silences, readings, history) = tokio::join!(
         current,
@@ -170,18 +170,18 @@ fn show(alert: &Alert, view: &PageContext) -> Markup {
             div {
                 p.way { a href=(view.link(&["alerts"])) { "Alerts" } " /" }
                 h1.long { (name) }
-                p { (resources::shown_state(&alert.resource)) }
+                p { (resources::render_state(&alert.resource)) }
                 p.long { "Condition: " (summary) }
-                @if let Some(spec) = &alert.spec { (tells(spec, view)) }
+                @if let Some(spec) = &alert.spec { (recipients(spec, view)) }
             }
             @if !is_terminating { div.actions { (silences::offer(name, subjects, view)) } }
         }
         @if !alert.episodes.is_empty() {
             section {
                 (heading("Active", &format!("starling describe alert {name}")))
-                (EPISODES.excerpt(&alert.episodes[..alert.episodes.len().min(SHOWN_MAX)], view))
-                @if alert.episodes.len() > SHOWN_MAX {
-                    p.more.soft { "And " (alert.episodes.len() - SHOWN_MAX) " more." }
+                (EPISODES.excerpt(&alert.episodes[..alert.episodes.len().min(DISPLAYED_MAX)], view))
+                @if alert.episodes.len() > DISPLAYED_MAX {
+                    p.more.soft { "And " (alert.episodes.len() - DISPLAYED_MAX) " more." }
                 }
             }
         }
@@ -196,13 +196,13 @@ fn show(alert: &Alert, view: &PageContext) -> Markup {
 }
 
 /// Shows the contacts, the severity and the runbook.
-fn tells(spec: &Spec, view: &PageContext) -> Markup {
+fn recipients(spec: &Spec, view: &PageContext) -> Markup {
     html! {
         p {
             "Severity " (spec.severity.name()) ", notifies "
             @if spec.notify.is_empty() { "nobody" }
-            @for (place, contact) in spec.notify.iter().enumerate() {
-                @if place > 0 { ", " }
+            @for (index, contact) in spec.notify.iter().enumerate() {
+                @if index > 0 { ", " }
                 a href=(documents::address("contacts", contact, view)) { (contact) }
             }
         }
@@ -241,7 +241,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(runbook: &str, readings: Result<Vec<Reading>, Status>) -> String {
+    fn render(runbook: &str, readings: Result<Vec<Reading>, Status>) -> String {
         let spec = json!({
             "when": { "signal": "errorRatio", "above": "1%" }, "severity": "critical",
             "notify": ["ops", "oncall"], "runbook": runbook,
@@ -275,7 +275,7 @@ mod tests {
             holds,
         };
         let readings = vec![reading("model <i>", Some(true)), reading("model b", None)];
-        let page = shown("https://wiki.example.org/errors?a=<b>&\"", Ok(readings));
+        let page = render("https://wiki.example.org/errors?a=<b>&\"", Ok(readings));
         for part in [
             "Condition: errorRatio above 1% over 1m",
             "Severity critical, notifies ",
@@ -298,10 +298,10 @@ mod tests {
     #[test]
     fn only_addresses_of_pages_become_links_and_a_missing_answer_leaves_the_rest() {
         for runbook in ["javascript:alert(1)", "data:text/html,x", "//example.org", "call Ann"] {
-            let page = shown(runbook, Err(Status::unavailable("there is no <b>leader")));
+            let page = render(runbook, Err(Status::unavailable("there is no <b>leader")));
             assert!(page.contains(&format!("Runbook: {runbook}<")), "{page}");
             assert!(page.contains("there is no &lt;b&gt;leader") && page.contains("Manifest"), "{page}");
         }
-        assert!(shown("HTTP://wiki", Ok(Vec::new())).contains("<a href=\"HTTP://wiki\">"));
+        assert!(render("HTTP://wiki", Ok(Vec::new())).contains("<a href=\"HTTP://wiki\">"));
     }
 }

@@ -38,10 +38,10 @@ pub(super) struct AlertChange {
     about: String,
     /// Such as `firing`.
     state: String,
-    why: String,
-    told: Vec<String>,
+    reason: String,
+    notified: Vec<String>,
     /// Contacts that were not notified, with the reasons.
-    not_told: Vec<String>,
+    not_notified: Vec<String>,
 }
 
 /// The newest changes first.
@@ -77,14 +77,14 @@ const COLUMNS: [ColumnDef<AlertChange>; 6] = [
         title: "Value at the time",
         class: "wide",
         key: |_| SortKey::Nothing,
-        cell: |happened, _| Some(html! { span.long { (happened.why) } }),
+        cell: |happened, _| Some(html! { span.long { (happened.reason) } }),
     },
     ColumnDef {
         title: "Notified",
         class: "",
         key: |_| SortKey::Nothing,
         cell: |happened, _| {
-            (!happened.told.is_empty()).then(|| html! { span.long { (happened.told.join(", ")) } })
+            (!happened.notified.is_empty()).then(|| html! { span.long { (happened.notified.join(", ")) } })
         },
     },
     ColumnDef {
@@ -92,8 +92,8 @@ const COLUMNS: [ColumnDef<AlertChange>; 6] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |happened, _| {
-            (!happened.not_told.is_empty())
-                .then(|| html! { span.wrong.long { (happened.not_told.join("; ")) } })
+            (!happened.not_notified.is_empty())
+                .then(|| html! { span.wrong.long { (happened.not_notified.join("; ")) } })
         },
     },
 ];
@@ -110,7 +110,7 @@ impl AlertHistoryCache {
 }
 
 impl AlertChange {
-    fn new(change: &ResourceChange, (told, not_told): (Vec<String>, Vec<String>)) -> Self {
+    fn new(change: &ResourceChange, (notified, not_notified): (Vec<String>, Vec<String>)) -> Self {
         let episode: Value = serde_json::from_str(&change.json).unwrap_or_default();
         let text = |field: &str| episode[field].as_str().unwrap_or_default().to_owned();
         Self {
@@ -118,9 +118,9 @@ impl AlertChange {
             at: at(change),
             about: change.about.clone(),
             state: state_name(&text("state")).to_owned(),
-            why: text("why"),
-            told,
-            not_told,
+            reason: text("why"),
+            notified,
+            not_notified,
         }
     }
 }
@@ -156,9 +156,9 @@ async fn with_answers(
 ) -> Result<Vec<AlertChange>, Status> {
     let kind = "Contact".to_owned();
     let name = String::new();
-    let (answers, is_whole) = newest_details(api, kind, name, after, ANSWERS_MAX).await?;
+    let (answers, is_complete) = newest_details(api, kind, name, after, ANSWERS_MAX).await?;
     let known_from = match answers.last() {
-        _ if is_whole => 0,
+        _ if is_complete => 0,
         Some(oldest) => oldest.log_index,
         None => u64::MAX,
     };
@@ -207,7 +207,7 @@ async fn newest_details(
 }
 
 pub(super) fn section(alert: &str, history: &Result<AlertHistory, Status>, view: &PageContext) -> Markup {
-    let shown = |history: &AlertHistory| {
+    let rendered = |history: &AlertHistory| {
         html! {
             @if history.is_empty() {
                 p.soft { "This alert has not fired yet." }
@@ -219,7 +219,7 @@ pub(super) fn section(alert: &str, history: &Result<AlertHistory, Status>, view:
     html! {
         section {
             (heading("History", &format!("starling alert history {alert}")))
-            (or_error(history, shown))
+            (or_error(history, rendered))
         }
     }
 }
@@ -244,24 +244,24 @@ mod tests {
             wall_time_us: 1_797_949_080_000_000,
             ..ResourceChange::default()
         };
-        let heard = json!({ "state": "told", "revision": 1, "entry": 9, "thread": "alert/9/ops+typo" });
+        let delivery = json!({ "state": "told", "revision": 1, "entry": 9, "thread": "alert/9/ops+typo" });
         let answer = ResourceChange {
             name: "ops".to_owned(),
             about: "last message".to_owned(),
-            json: heard.to_string(),
+            json: delivery.to_string(),
             ..ResourceChange::default()
         };
-        let told = Deliveries::new([&answer]).recipients(&change, &["ops".to_owned()].into());
-        let happened = AlertChange::new(&change, told);
+        let notified = Deliveries::new([&answer]).recipients(&change, &["ops".to_owned()].into());
+        let happened = AlertChange::new(&change, notified);
         let view = PageContext::for_test("/ui/alerts/errors", Role::Viewer);
-        let shown = section("errors", &Ok(Arc::new(vec![happened])), &view).into_string();
+        let html = section("errors", &Ok(Arc::new(vec![happened])), &view).into_string();
         for part in [
             "errorRatio is 2% &lt;b&gt;&amp;&quot;",
             "model &lt;b&gt;&amp;&quot;</a>",
             ">ops</span>",
             "typo (there is no such contact)",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
         let failed = section("errors", &Err(Status::unavailable("<b>gone")), &view).into_string();
         assert!(failed.contains("&lt;b&gt;gone"), "{failed}");

@@ -19,9 +19,9 @@ use super::view::PageContext;
 /// A page waits this long for a result, so that a quick one needs no second request.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 /// A result that has been shown is reused for this long after it was computed.
-const RESULT_LASTS: Duration = Duration::from_secs(30);
+const RESULT_TTL: Duration = Duration::from_secs(30);
 /// A result waits this long for a page in a hidden tab.
-const UNSEEN_RESULT_LASTS: Duration = Duration::from_mins(10);
+const UNSEEN_RESULT_TTL: Duration = Duration::from_mins(10);
 /// A running call is cancelled in favor of others if no page has asked for it for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(15);
 const CALLS_MAX: usize = 32;
@@ -45,8 +45,8 @@ type Outcome<T> = (Instant, Timestamp, Result<Arc<T>, Status>);
 
 struct Call<T> {
     since: Timestamp,
-    asked: Instant,
-    was_shown: bool,
+    requested_at: Instant,
+    was_displayed: bool,
     outcome: watch::Receiver<Option<Outcome<T>>>,
     _task: AbortOnDropHandle<()>,
 }
@@ -56,13 +56,13 @@ impl<T> Call<T> {
         match &*self.outcome.borrow() {
             None => false,
             // Reloading the page after an error tries again.
-            Some((_, _, Err(_))) if self.was_shown => true,
-            Some((at, ..)) => at.elapsed() > if self.was_shown { RESULT_LASTS } else { UNSEEN_RESULT_LASTS },
+            Some((_, _, Err(_))) if self.was_displayed => true,
+            Some((at, ..)) => at.elapsed() > if self.was_displayed { RESULT_TTL } else { UNSEEN_RESULT_TTL },
         }
     }
 
     fn is_abandoned(&self) -> bool {
-        self.outcome.borrow().is_none() && self.asked.elapsed() > ABANDONED_AFTER
+        self.outcome.borrow().is_none() && self.requested_at.elapsed() > ABANDONED_AFTER
     }
 }
 
@@ -80,7 +80,7 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
     pub(super) fn renew_on_reload(&self, key: &str, headers: &HeaderMap) {
         if headers.contains_key(header::CACHE_CONTROL) {
             let mut calls = self.0.lock();
-            calls.retain(|known, call| known != key || !call.was_shown);
+            calls.retain(|known, call| known != key || !call.was_displayed);
         }
     }
 
@@ -106,7 +106,7 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
             ));
         };
         if let Some(call) = calls.get_mut(&key).filter(|call| call.since == since) {
-            call.was_shown = true;
+            call.was_displayed = true;
         }
         result.map_or_else(CallProgress::Failed, |result| CallProgress::Done { at, result })
     }
@@ -121,7 +121,7 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
         calls.retain(|known, call| !call.is_obsolete() && (known == key || !call.is_abandoned()));
         if calls.len() >= CALLS_MAX && !calls.contains_key(key) {
             let ended = calls.iter().filter(|(_, call)| call.outcome.borrow().is_some());
-            let oldest = ended.min_by_key(|(_, call)| call.asked)?.0.clone();
+            let oldest = ended.min_by_key(|(_, call)| call.requested_at)?.0.clone();
             calls.remove(&oldest);
         }
         let known = calls.entry(key.to_owned()).or_insert_with(|| {
@@ -132,10 +132,10 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
                 sender.send_replace(Some((Instant::now(), Timestamp::now(), result)));
             });
             let since = Timestamp::now();
-            let asked = Instant::now();
-            Call { since, asked, was_shown: false, outcome, _task: AbortOnDropHandle::new(task) }
+            let requested_at = Instant::now();
+            Call { since, requested_at, was_displayed: false, outcome, _task: AbortOnDropHandle::new(task) }
         });
-        known.asked = Instant::now();
+        known.requested_at = Instant::now();
         Some((known.since, known.outcome.clone()))
     }
 }

@@ -34,7 +34,7 @@ const AROUND_US: u64 = 3_600_000_000;
 /// Each part has its own error, so the others can still be shown.
 struct Decided {
     id: String,
-    why: Result<Explanation, Status>,
+    reason: Result<Explanation, Status>,
     /// Empty if the node no longer has the decision.
     records: Result<Vec<DecisionRecord>, Status>,
     /// `None` if the user may not read the inference log, or has come from another site.
@@ -79,7 +79,7 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
     } else {
         (None, None)
     };
-    Ok(Decided { id, why: reason, records, recorded, factors })
+    Ok(Decided { id, reason, records, recorded, factors })
 }
 
 /// With the time of the request, the search leaves out most of the inference log.
@@ -97,7 +97,7 @@ fn question_of(columns: &str, model: &str, decision: &Decision, arrived_unix_us:
 }
 
 fn show(decided: &Decided, view: &PageContext) -> Markup {
-    let Decided { id, why: reason, records, recorded, factors } = decided;
+    let Decided { id, reason, records, recorded, factors } = decided;
     let values = recorded.as_ref().and_then(|rows| rows.as_deref().ok()).unwrap_or_default();
     let model = reason.as_ref().map_or("", |reason| reason.model.as_str());
     html! {
@@ -176,7 +176,7 @@ fn noted(record: &DecisionRecord, view: &PageContext) -> Markup {
                 " on node " a href=(view.link(&["nodes", &record.answered_by.to_string()])) { (record.answered_by) }
             } } }
             tr { th scope="row" { "Outcome" } td {
-                @if record.outcome == "OK" { "OK" } @else { (state(Tone::Wrong, &record.outcome)) }
+                @if record.outcome == "OK" { "OK" } @else { (state(Tone::Error, &record.outcome)) }
                 @if !record.retried_on.is_empty() { ", " (parts::name(&record.retried_on)) " served it instead" }
             } }
             @if let Some(arrived) = moment(record.arrived_unix_us) { tr { th scope="row" { "Arrived" } td { (view.exact_time(arrived)) } } }
@@ -272,13 +272,13 @@ mod tests {
     use super::*;
 
     fn decided() -> Decided {
-        let says = "rule <b>&\" is taken".to_owned();
+        let description = "rule <b>&\" is taken".to_owned();
         let reason = Explanation {
             model: "eta".to_owned(),
             version: "v5".to_owned(),
             epoch: 1842,
             propensity: 0.25,
-            steps: vec![ExplainStep { says, ..ExplainStep::default() }],
+            steps: vec![ExplainStep { says: description, ..ExplainStep::default() }],
             ..Explanation::default()
         };
         let value = Some(Variable::StringValue("<i>gold".to_owned()));
@@ -293,20 +293,20 @@ mod tests {
         };
         Decided {
             id: "AQHk3f".to_owned(),
-            why: Ok(reason),
+            reason: Ok(reason),
             records: Ok(vec![record]),
             recorded: None,
             factors: None,
         }
     }
 
-    fn shown(decided: &Decided, role: Role) -> String {
+    fn render(decided: &Decided, role: Role) -> String {
         show(decided, &PageContext::for_test("/ui/decisions/AQHk3f", role)).into_string()
     }
 
     #[test]
     fn a_decision_says_why_and_what_became_of_it() {
-        let page = shown(&decided(), Role::Deployer);
+        let page = render(&decided(), Role::Deployer);
         for part in [
             "<a href=\"../models/eta\">eta</a>",
             "<b>v5</b>, at route revision 1842, with the probability 0.25",
@@ -319,7 +319,7 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part}: {page}");
         }
-        assert!(shown(&decided(), Role::Viewer).contains("requires the role deployer"));
+        assert!(render(&decided(), Role::Viewer).contains("requires the role deployer"));
     }
 
     #[test]
@@ -331,7 +331,7 @@ mod tests {
             "error": null,
         });
         let recorded = Some(Ok(vec![row.as_object().unwrap().clone()]));
-        let page = shown(&Decided { recorded, ..decided() }, Role::Deployer);
+        let page = render(&Decided { recorded, ..decided() }, Role::Deployer);
         for part in ["<td class=\"long\">&lt;b&gt;&amp;&quot;</td>", ">14</td>", ">27.4</td>"] {
             assert!(page.contains(part), "{part}: {page}");
         }
@@ -341,8 +341,8 @@ mod tests {
     #[test]
     fn a_part_that_is_missing_leaves_the_others_alone() {
         let missing = || Status::not_found("no <b>such epoch");
-        let decided = Decided { why: Err(missing()), recorded: Some(Err(missing())), ..decided() };
-        let page = shown(&decided, Role::Deployer);
+        let decided = Decided { reason: Err(missing()), recorded: Some(Err(missing())), ..decided() };
+        let page = render(&decided, Role::Deployer);
         assert_eq!(page.matches("no &lt;b&gt;such epoch").count(), 2, "{page}");
         assert!(page.contains("on node"), "{page}");
     }

@@ -50,15 +50,15 @@ mod tests {
     #[test]
     fn a_document_is_text_in_the_form_that_the_address_asks_for() {
         let document = r#"{"kind":"Job","metadata":{"labels":{"a":"<b>&\""},"name":"nightly"}}"#;
-        let shown =
+        let html =
             |address| section("jobs", "nightly", document, &PageContext::for_test(address, Role::Viewer));
-        let yaml = shown("/ui/jobs/nightly").into_string();
+        let yaml = html("/ui/jobs/nightly").into_string();
         for part in
             ["kind: Job\n", "&lt;b&gt;&amp;", "starling get jobs nightly -o yaml", "href=\"?as=json\""]
         {
             assert!(yaml.contains(part), "{part}: {yaml}");
         }
-        let json = shown("/ui/jobs/nightly?as=json").into_string();
+        let json = html("/ui/jobs/nightly?as=json").into_string();
         assert!(json.contains("&quot;kind&quot;: &quot;Job&quot;") && json.contains("-o json"), "{json}");
         assert!(!yaml.contains("<b>") && !json.contains("<b>"));
     }
@@ -67,9 +67,9 @@ mod tests {
     fn the_hash_of_a_token_is_not_shown() {
         let document = r#"{"kind":"Token","spec":{"role":"viewer","sha256":"0a1b2c"}}"#;
         for is_json in [true, false] {
-            let shown = text(document, is_json);
-            assert!(shown.contains("viewer") && shown.contains("not shown"), "{shown}");
-            assert!(!shown.contains("0a1b2c"), "{shown}");
+            let html = text(document, is_json);
+            assert!(html.contains("viewer") && html.contains("not shown"), "{html}");
+            assert!(!html.contains("0a1b2c"), "{html}");
         }
     }
 }

@@ -37,8 +37,8 @@ const COLUMNS: [ColumnDef<Declared>; 4] = [
         class: "",
         key: |(resource, _)| SortKey::Text(resource.status.state.clone()),
         cell: |(resource, _), _| {
-            let says_something = resource.is_terminating || !resource.status.state.is_empty();
-            says_something.then(|| resources::shown_state(resource))
+            let has_status = resource.is_terminating || !resource.status.state.is_empty();
+            has_status.then(|| resources::render_state(resource))
         },
     },
     ColumnDef {
@@ -79,11 +79,11 @@ pub(super) fn is_part_of_model(plural: &str) -> bool {
 
 /// Tabs for the lists of the kinds that users write themselves. They are shown above a list, which may be
 /// long.
-pub(super) fn kinds(shown: &str, view: &PageContext) -> Markup {
+pub(super) fn kinds(formatted: &str, view: &PageContext) -> Markup {
     html! {
         nav.choice.after aria-label="Kinds of resources" {
-            @for kind in KINDS.iter().filter(|kind| kind.plural == shown || !is_part_of_model(kind.plural)) {
-                a href=(list_address(kind.plural, view)) aria-current=[(kind.plural == shown).then_some("page")] {
+            @for kind in KINDS.iter().filter(|kind| kind.plural == formatted || !is_part_of_model(kind.plural)) {
+                a href=(list_address(kind.plural, view)) aria-current=[(kind.plural == formatted).then_some("page")] {
                     (title(kind.plural))
                 }
             }
@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(kind: &str, spec: &serde_json::Value) -> String {
+    fn render(kind: &str, spec: &serde_json::Value) -> String {
         let kind = find_kind(kind).unwrap();
         let resource = admin::Resource {
             name: "<b>&\"".to_owned(),
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_resource_is_shown_with_its_document_and_without_secrets() {
-        let page = shown("tokens", &json!({ "role": "viewer", "sha256": "0a1b2c", "models": ["<b>&\""] }));
+        let page = render("tokens", &json!({ "role": "viewer", "sha256": "0a1b2c", "models": ["<b>&\""] }));
         for part in [
             "<h1>Tokens</h1>",
             "&lt;b&gt;&amp;&quot;</th>",
@@ -172,6 +172,6 @@ mod tests {
             let page = show(kind, &[], &view).into_string();
             assert!(page.contains(&format!("There are no {} yet.", kind.plural)), "{page}");
         }
-        assert!(shown("jobs", &json!({})).contains("<a href=\"../jobs/%3Cb%3E%26%22\">"));
+        assert!(render("jobs", &json!({})).contains("<a href=\"../jobs/%3Cb%3E%26%22\">"));
     }
 }

@@ -145,14 +145,14 @@ mod tests {
         }
     }
 
-    fn shown(events: &Events, address: &str) -> String {
+    fn render(events: &Events, address: &str) -> String {
         show(events, &PageContext::for_test(address, Role::Viewer)).into_string()
     }
 
     #[test]
     fn an_event_is_told_in_words_with_its_links_and_json() {
         let events = Events { records: vec![event(1842)], problem: None };
-        let page = shown(&events, "/ui/events?about=model/%3Cb%3E&page=1900");
+        let page = render(&events, "/ui/events?about=model/%3Cb%3E&page=1900");
         for part in [
             "name=\"about\" value=\"model/&lt;b&gt;\"",
             ">14:16:47</time>",
@@ -170,14 +170,14 @@ mod tests {
     #[test]
     fn a_full_page_leads_to_older_events() {
         let events = Events { records: (0..50).map(|back| event(1842 - back)).collect(), problem: None };
-        assert!(shown(&events, "/ui/events?kind=Route").contains("?kind=Route&amp;page=1793\">Older</a>"));
+        assert!(render(&events, "/ui/events?kind=Route").contains("?kind=Route&amp;page=1793\">Older</a>"));
     }
 
     #[test]
     fn what_was_found_before_a_problem_is_shown() {
         let problem = Some(Status::deadline_exceeded("5s were <enough>"));
-        let page = shown(&Events { records: vec![event(7)], problem }, "/ui/events");
+        let page = render(&Events { records: vec![event(7)], problem }, "/ui/events");
         assert!(page.contains("5s were &lt;enough&gt;") && page.contains("?page=7\">Older</a>"), "{page}");
-        assert!(shown(&Events::default(), "/ui/events?who=x").contains("No events match"));
+        assert!(render(&Events::default(), "/ui/events?who=x").contains("No events match"));
     }
 }

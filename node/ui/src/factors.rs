@@ -18,7 +18,7 @@ pub(super) async fn are_declared(api: &AdminApi, model: &str) -> bool {
 /// `recorded` has the values of the inputs, row by row.
 pub(super) fn show(factors: &AnswerFactors, recorded: &[LoggedRow]) -> Markup {
     html! {
-        @for (place, row) in factors.rows.iter().enumerate() { (of_row(row, recorded.get(place))) }
+        @for (index, row) in factors.rows.iter().enumerate() { (for_row(row, recorded.get(index))) }
         @if !factors.without.is_empty() {
             p.soft {
                 (factors.without.join(", ")) " has no SHAP value here, because it is excluded from the inference log."
@@ -28,7 +28,7 @@ pub(super) fn show(factors: &AnswerFactors, recorded: &[LoggedRow]) -> Markup {
     }
 }
 
-fn of_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Markup {
+fn for_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Markup {
     let RowFactors { output, scale, base, factors, others, error, class, direction } = row;
     let sum = base + others + factors.iter().map(|factor| factor.value).sum::<f64>();
     let largest = factors.iter().map(|factor| factor.value.abs()).fold(f64::MIN_POSITIVE, f64::max);
@@ -71,8 +71,8 @@ fn of_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Markup {
 fn given(row: &LoggedRow, input: &str) -> Option<String> {
     let inputs = row.get("inputs")?;
     let element = || {
-        let (name, place) = input.strip_suffix(']')?.rsplit_once('[')?;
-        inputs.get(name)?.get(place.parse::<usize>().ok()?.checked_sub(1)?)
+        let (name, index) = input.strip_suffix(']')?.rsplit_once('[')?;
+        inputs.get(name)?.get(index.parse::<usize>().ok()?.checked_sub(1)?)
     };
     let value = inputs.get(input).or_else(element)?;
     (!matches!(value, Value::Null)).then_some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
@@ -114,7 +114,7 @@ mod tests {
         let without = vec!["ssn".to_owned()];
         let factors = AnswerFactors { background: "ab12".to_owned(), without, rows: vec![row] };
         let recorded = json!({ "inputs": { "late <b>": 2, "x": [7, 8.5] } });
-        let shown = show(&factors, &[recorded.as_object().unwrap().clone()]).into_string();
+        let html = show(&factors, &[recorded.as_object().unwrap().clone()]).into_string();
         for part in [
             "<b>score</b> (log-odds) is 0.5000. The base value, its mean over the background data, is -0.5000",
             "late &lt;b&gt;</th><td class=\"long\">2</td>",
@@ -126,7 +126,7 @@ mod tests {
             "The explained class is <b>leaves</b>.",
             "ssn has no SHAP value here",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
     }
 }

@@ -14,8 +14,8 @@ pub(crate) fn count(number: u64) -> String {
         return digits;
     }
     let mut separated = String::with_capacity(digits.len() * 2);
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             separated.push(THIN_SPACE);
         }
         separated.push(digit);
@@ -81,14 +81,14 @@ mod tests {
 
     #[test]
     fn thousands_are_separated_from_ten_thousand_on() {
-        let shown = [0, 9_999, 10_000, 28_950, 1_812_400].map(count);
-        assert_eq!(shown, ["0", "9999", "10\u{202f}000", "28\u{202f}950", "1\u{202f}812\u{202f}400"]);
+        let formatted = [0, 9_999, 10_000, 28_950, 1_812_400].map(count);
+        assert_eq!(formatted, ["0", "9999", "10\u{202f}000", "28\u{202f}950", "1\u{202f}812\u{202f}400"]);
     }
 
     #[test]
     fn numbers_have_the_digits_that_matter() {
-        let shown = [0.0, 0.018, 0.4, 6.24, 96.54, 511.4, 12_345.6].map(number);
-        assert_eq!(shown, ["0", "0.02", "0.4", "6.2", "96.5", "511", "12\u{202f}346"]);
+        let formatted = [0.0, 0.018, 0.4, 6.24, 96.54, 511.4, 12_345.6].map(number);
+        assert_eq!(formatted, ["0", "0.02", "0.4", "6.2", "96.5", "511", "12\u{202f}346"]);
         assert_eq!([0.0, 0.0002, 0.023, 0.412, 1.0].map(percent), ["0%", "0.02%", "2.3%", "41%", "100%"]);
         assert_eq!([1_000_000, 125_000, 0].map(weight), ["100%", "12.5%", "0%"]);
         assert_eq!([850.0, 6_240.0, 24_000.0].map(latency), ["850 µs", "6.2 ms", "24.0 ms"]);
@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn times_are_as_exact_as_people_need_them() {
-        let shown = [-5, 59, 840, 10_800, 86_400, 300_000].map(SignedDuration::from_secs).map(duration);
-        assert_eq!(shown, ["0 s", "59 s", "14 min", "3 h", "1 day", "3 days"]);
+        let formatted = [-5, 59, 840, 10_800, 86_400, 300_000].map(SignedDuration::from_secs).map(duration);
+        assert_eq!(formatted, ["0 s", "59 s", "14 min", "3 h", "1 day", "3 days"]);
         assert_eq!([1, 3].map(|number| several(number, "node")), ["1 node", "3 nodes"]);
     }
 }

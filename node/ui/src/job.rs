@@ -57,8 +57,8 @@ const COLUMNS: [ColumnDef<RunView>; 7] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |seen, view| {
-            let began = [&seen.run.began, &seen.run.at].into_iter().find_map(|time| time.parse().ok())?;
-            Some(view.time(began))
+            let started = [&seen.run.began, &seen.run.at].into_iter().find_map(|time| time.parse().ok())?;
+            Some(view.time(started))
         },
     },
     ColumnDef {
@@ -109,7 +109,7 @@ fn stage(run: &Run) -> Markup {
     let word = run.state.name();
     html! {
         @match run.state {
-            RunStage::Failed => (state(Tone::Wrong, word)),
+            RunStage::Failed => (state(Tone::Error, word)),
             RunStage::Waiting => (state(Tone::Waits, word)),
             RunStage::Planning | RunStage::Scoring | RunStage::Committing => (state(Tone::Moves, word)),
             RunStage::Done | RunStage::Cancelled => span.soft { (word) },
@@ -236,7 +236,7 @@ fn show(job: &Job, view: &PageContext) -> Markup {
             div {
                 p.way { a href=(view.link(&["jobs"])) { "Jobs" } " /" }
                 h1.long { (name) }
-                p { (resources::shown_state(&job.resource)) }
+                p { (resources::render_state(&job.resource)) }
                 p.long { (summary(job, view)) }
                 @if let Some(next) = job.resource.status.next_run() {
                     p { "The next run starts at " (view.time(next)) "." }
@@ -387,7 +387,7 @@ mod tests {
         RunView { id: id.to_owned(), run, parts: Vec::new() }
     }
 
-    fn shown(job: &Job, role: Role) -> String {
+    fn render(job: &Job, role: Role) -> String {
         show(job, &PageContext::for_test("/ui/jobs/nightly", role)).into_string()
     }
 
@@ -423,7 +423,7 @@ mod tests {
             bad_rows: 41,
             ..done.run
         };
-        let page = shown(&batch(vec![failed, done]), Role::Deployer);
+        let page = render(&batch(vec![failed, done]), Role::Deployer);
         for part in [
             "<a href=\"../models/churn\">churn</a> from /in/&lt;b&gt;&amp;&quot; to /out/",
             "no file matches &lt;b&gt;&amp;&quot;",
@@ -436,7 +436,7 @@ mod tests {
             assert!(page.contains(part), "{part}: {page}");
         }
         assert!(page.find("runs-b") < page.find("runs-a"), "the newest run comes first: {page}");
-        assert!(shown(&batch(Vec::new()), Role::Viewer).contains("Run now requires the role deployer."));
+        assert!(render(&batch(Vec::new()), Role::Viewer).contains("Run now requires the role deployer."));
     }
 
     #[test]
@@ -447,7 +447,7 @@ mod tests {
         let mut going = run("a", RunStage::Scoring);
         going.parts = vec![("1001".to_owned(), part)];
         let stream = Job { series: Some(Err(Status::unavailable("no <b>peer"))), ..job(&spec, vec![going]) };
-        let page = shown(&stream, Role::Deployer);
+        let page = render(&stream, Role::Deployer);
         for part in [
             "3 of 1\u{202f}284\u{202f}090 messages",
             "the topic scores.dead-letters, with",

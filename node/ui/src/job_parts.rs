@@ -14,7 +14,7 @@ use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
 
 /// Maximum number of parts that are listed one by one.
-const SHOWN_MAX: usize = 20;
+const DISPLAYED_MAX: usize = 20;
 
 /// A part with its number. The part of a stream has the id of its node.
 type Numbered = (String, Partition);
@@ -104,11 +104,11 @@ const OF_NODES: [ColumnDef<Numbered>; 7] = [
         key: |_| SortKey::Nothing,
         cell: |(_, part), _| {
             // `part.why` is the reason why the last process ended. It does not apply to a running process.
-            let why = match (&part.on, &part.stream) {
+            let reason = match (&part.on, &part.stream) {
                 (None, _) => &part.why,
                 (Some(_), stream) => &stream.as_ref()?.why,
             };
-            (!why.is_empty()).then(|| html! { span.long { (why) } })
+            (!reason.is_empty()).then(|| html! { span.long { (reason) } })
         },
     },
 ];
@@ -184,7 +184,7 @@ fn scoring(seen: &RunView, view: &PageContext) -> Markup {
         (squares(seen))
         p.soft.small { "Done: " (done) ", being scored: " (scored) ", waiting: " (waiting) "." }
         @if !open.is_empty() {
-            div.after { (PARTS.excerpt(&open[..open.len().min(SHOWN_MAX)], view)) }
+            div.after { (PARTS.excerpt(&open[..open.len().min(DISPLAYED_MAX)], view)) }
         }
     }
 }
@@ -220,7 +220,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(run: Run, parts: &[Numbered]) -> String {
+    fn render(run: Run, parts: &[Numbered]) -> String {
         let seen = RunView { id: "20261222T143000Z".to_owned(), run, parts: parts.to_vec() };
         section("nightly", &seen, &PageContext::for_test("/ui/jobs/nightly", Role::Viewer)).into_string()
     }
@@ -247,7 +247,7 @@ mod tests {
             ("0002".to_owned(), held(1001, Partition { rows: 12_000, ..Partition::default() })),
             ("0003".to_owned(), again),
         ];
-        let page = shown(run, &parts);
+        let page = render(run, &parts);
         for part in [
             "<dt>of 48\u{202f}000 rows</dt><dd>50%</dd>",
             "<dt>left</dt><dd>2 min</dd>",
@@ -268,9 +268,9 @@ mod tests {
     #[test]
     fn a_run_says_which_node_plans_and_commits_it() {
         let run = |state| Run { state, on: Some(Assignee { node: 1002, boot: 3 }), ..Run::default() };
-        assert!(shown(run(RunStage::Planning), &[]).contains(">1002</a> inspects the input"));
-        assert!(shown(run(RunStage::Committing), &[]).contains(">1002</a> publishes the predictions"));
-        assert!(shown(Run::default(), &[]).contains("waits for a node"));
+        assert!(render(run(RunStage::Planning), &[]).contains(">1002</a> inspects the input"));
+        assert!(render(run(RunStage::Committing), &[]).contains(">1002</a> publishes the predictions"));
+        assert!(render(Run::default(), &[]).contains("waits for a node"));
     }
 
     #[test]
@@ -290,7 +290,7 @@ mod tests {
         };
         let parts =
             [("1001".to_owned(), held(1001, part(stream))), ("1002".to_owned(), held(1002, part(waits)))];
-        let page = shown(Run { state: RunStage::Scoring, ..Run::default() }, &parts);
+        let page = render(Run { state: RunStage::Scoring, ..Run::default() }, &parts);
         for part in [">0, 5, 10<", ">204<", ">31<", ">75 ms<", "the brokers &lt;b&gt;refuse"] {
             assert!(page.contains(part), "{part}: {page}");
         }

@@ -101,26 +101,26 @@ fn bottom(view: &PageContext) -> Markup {
 
 /// Offers times in UTC, or in the zone of the node.
 fn times(view: &PageContext) -> Markup {
-    let shown = zone_name(&view.zone);
+    let rendered = zone_name(&view.zone);
     let own = own_zone();
-    let other = if shown == "UTC" { zone_name(&own) } else { "UTC" };
+    let other = if rendered == "UTC" { zone_name(&own) } else { "UTC" };
     html! {
         form method="post" action=(view.link(&["preferences"])) {
             input type="hidden" name="back" value=(view.here);
-            span { "Times in " (shown) }
-            @if other != shown { " " button name="times" value=(other) { "Show " (other) } }
+            span { "Times in " (rendered) }
+            @if other != rendered { " " button name="times" value=(other) { "Show " (other) } }
         }
     }
 }
 
 fn colours(view: &PageContext) -> Markup {
     let others = [("system", "Your system's"), ("light", "Light"), ("dark", "Dark")];
-    let shown = view.colours.unwrap_or("system");
+    let rendered = view.colours.unwrap_or("system");
     html! {
         form method="post" action=(view.link(&["preferences"])) {
             input type="hidden" name="back" value=(view.here);
             span { "Colors" }
-            @for (value, words) in others.into_iter().filter(|(value, _)| *value != shown) {
+            @for (value, words) in others.into_iter().filter(|(value, _)| *value != rendered) {
                 " " button name="colours" value=(value) { (words) }
             }
         }
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn the_page_at_hand_is_marked_and_its_links_are_relative() {
         let view = PageContext::for_test("/ui/models/eta", Role::Deployer);
-        let Html(shown) = page(&view, "<b>&\"", true, &html! { p { "x" } });
+        let Html(rendered) = page(&view, "<b>&\"", true, &html! { p { "x" } });
         for part in [
             "<!DOCTYPE html><html lang=\"en\" data-zone=\"UTC\"><head>",
             "<title>&lt;b&gt;&amp;&quot; · Starling</title>",
@@ -161,15 +161,15 @@ mod tests {
             "<main id=\"main\" data-every=\"5\"><p>x</p></main>",
             "<time id=\"as-of\">14:32:07</time>",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(rendered.contains(part), "{part}: {rendered}");
         }
-        assert!(!shown.contains("href=\"/") && !shown.contains("style="), "{shown}");
+        assert!(!rendered.contains("href=\"/") && !rendered.contains("style="), "{rendered}");
     }
 
     #[test]
     fn who_is_unknown_sees_no_navigation() {
-        let Html(shown) =
+        let Html(rendered) =
             page(&PageContext::for_test("/ui/sign-in", Role::Anyone), "Sign in", false, &html! {});
-        assert!(!shown.contains("<nav") && !shown.contains("data-every"), "{shown}");
+        assert!(!rendered.contains("<nav") && !rendered.contains("data-every"), "{rendered}");
     }
 }

@@ -10,7 +10,7 @@
 //! 3. A line in `calls!` of `admin_client.rs` for each missing call. Read lists with `stale: true`: the
 //!    page is up to date five seconds later anyway, and the leader is left alone. Answers that only the
 //!    leader has are shared through `LeaderCache`.
-//!    A call that takes seconds goes through `BackgroundCalls`, as in `model/drift.rs`.
+//!    A call that takes seconds goes through `BackgroundCalls`, as in `model/drift/`.
 //!
 //! `view.link(&["models", name])` makes relative links. All texts are escaped; never use `PreEscaped` for
 //! them. Elements that come and go need an `id`, by which `page.js` finds them. `style=` attributes do not

@@ -76,7 +76,7 @@ fn read(line: &str) -> (&'static str, String) {
         None => ("", line),
     };
     let text = match serde_json::from_str::<Map<String, Value>>(line) {
-        Ok(fields) => of_fields(fields),
+        Ok(fields) => from_fields(fields),
         Err(_) => without_colours(rest).trim().to_owned(),
     };
     match text.char_indices().nth(CHARACTERS_MAX) {
@@ -86,14 +86,14 @@ fn read(line: &str) -> (&'static str, String) {
 }
 
 /// The message, followed by the line's other fields.
-fn of_fields(mut fields: Map<String, Value>) -> String {
+fn from_fields(mut fields: Map<String, Value>) -> String {
     let message = fields.remove("message").unwrap_or_default();
     let others = fields.into_iter().filter(|(name, _)| !["timestamp", "level"].contains(&name.as_str()));
-    let others = others.map(|(name, value)| format!(" {name}={}", in_words(&value)));
-    format!("{}{}", in_words(&message), others.collect::<String>()).trim().to_owned()
+    let others = others.map(|(name, value)| format!(" {name}={}", describe(&value)));
+    format!("{}{}", describe(&message), others.collect::<String>()).trim().to_owned()
 }
 
-fn in_words(value: &Value) -> String {
+fn describe(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
@@ -144,7 +144,7 @@ pub(super) async fn gather(
 
 /// The newest warnings and errors about a model, without those about requests. Empty if they cannot be read.
 /// With `version`, lines that name another version are left out.
-pub(super) async fn of_model(api: &AdminApi, model: &str, version: Option<&Version>) -> LogData {
+pub(super) async fn for_model(api: &AdminApi, model: &str, version: Option<&Version>) -> LogData {
     let request = LogsRequest {
         lines: LINES_MAX,
         // Older nodes know only `about`.
@@ -316,7 +316,7 @@ fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
 
 fn level(level: &str) -> Markup {
     match level {
-        "ERROR" => state(Tone::Wrong, "error"),
+        "ERROR" => state(Tone::Error, "error"),
         "WARN" => state(Tone::Waits, "warning"),
         other => html! { span.soft { (other.to_lowercase()) } },
     }

@@ -123,8 +123,8 @@ pub(super) async fn add_series(api: &AdminApi, view: &PageContext, models: &mut 
 fn answered_by(weights: &[(String, u32)]) -> Markup {
     html! {
         @if weights.is_empty() { span.soft { "no traffic" } }
-        @for (place, (version, ppm)) in weights.iter().enumerate() {
-            @if place > 0 { ", " }
+        @for (index, (version, ppm)) in weights.iter().enumerate() {
+            @if index > 0 { ", " }
             (parts::name(version))
             @if weights.len() > 1 { " " span.soft { (weight(*ppm)) } }
         }
@@ -192,7 +192,7 @@ mod tests {
             ..Route::default()
         };
         let view = PageContext::for_test("/ui/models", Role::Viewer);
-        let shown = show(&[ModelRow::from(&route)], &view).into_string();
+        let html = show(&[ModelRow::from(&route)], &view).into_string();
         for part in [
             "<a href=\"./models/%3Cb%3E%26%22\">&lt;b&gt;&amp;&quot;</a>",
             "v8 <span class=\"soft\">75%</span>, v9 <span class=\"soft\">25%</span>",
@@ -200,9 +200,9 @@ mod tests {
             "2.3%",
             "7.5 ms",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
-        assert!(!shown.contains("Requests/s"), "nobody says how many: {shown}");
+        assert!(!html.contains("Requests/s"), "nobody says how many: {html}");
         assert!(show(&[], &view).into_string().contains("starling model push"));
     }
 
@@ -223,9 +223,9 @@ mod tests {
         let mut models =
             [ModelRow { name: "eta".into(), failed: Some(0.001), series, ..ModelRow::default() }];
         add_signals(&mut models, &SignalsResponse { signals });
-        let shown = show(&models, &PageContext::for_test("/ui/models", Role::Viewer)).into_string();
+        let html = show(&models, &PageContext::for_test("/ui/models", Role::Viewer)).into_string();
         for part in [">96.5<", ">2.3%<", ">9.8 ms<", "<svg class=\"spark\" viewBox=\"0 0 1 16\""] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
     }
 }

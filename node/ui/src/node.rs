@@ -22,7 +22,7 @@ use super::admin_client::AdminApi;
 use super::frame::{Page, PageError, PageRequest};
 use super::layout;
 use super::logs::{self, LogData};
-use super::nodes::{NodeRow, drain_or_undrain, shown_state};
+use super::nodes::{NodeRow, drain_or_undrain, render_state};
 use super::parts::{Tone, command, heading, state};
 use super::plot::{self, Plot};
 use super::section::or_error;
@@ -73,8 +73,8 @@ const COLUMNS: [ColumnDef<Held>; 3] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |held, _| {
-            let why = held.missing.as_deref().filter(|why| !why.is_empty());
-            why.map(|why| html! { span.long { (why) } })
+            let reason = held.missing.as_deref().filter(|reason| !reason.is_empty());
+            reason.map(|reason| html! { span.long { (reason) } })
         },
     },
 ];
@@ -83,7 +83,7 @@ fn word(held: &Held) -> (Option<Tone>, &'static str) {
     match held.missing.as_deref() {
         None => (None, "loaded"),
         Some("") => (Some(Tone::Moves), "loading"),
-        Some(_) => (Some(Tone::Wrong), "missing"),
+        Some(_) => (Some(Tone::Error), "missing"),
     }
 }
 
@@ -127,7 +127,7 @@ fn show(page: &NodePage, view: &PageContext) -> Markup {
             div {
                 p.way { a href=(view.link(&["nodes"])) { "Nodes" } " /" }
                 h1 { "Node " (node.id) }
-                p { (shown_state(node)) }
+                p { (render_state(node)) }
                 p { (role) ", Starling " (node.version) ", peer address " (address) }
             }
             div.actions { (drain_or_undrain(node, view).offer(view)) (remove_action(node, view).offer(view)) }
@@ -315,13 +315,13 @@ mod tests {
         }
     }
 
-    fn shown(page: &NodePage, role: Role) -> String {
+    fn render(page: &NodePage, role: Role) -> String {
         show(page, &PageContext::for_test("/ui/nodes/7?span=6h", role)).into_string()
     }
 
     #[test]
     fn a_node_shows_its_load_and_what_is_missing_and_why() {
-        let page = shown(&node_page(), Role::Admin);
+        let page = render(&node_page(), Role::Admin);
         for part in [
             "<h1>Node 7</h1>",
             "aria-label=\"cpu of node 7: now 50.0%\"",
@@ -334,8 +334,8 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part}: {page}");
         }
-        let places = ["eta v5", "eta v6", "eta v4"].map(|name| page.find(&format!(">{name}</a>")));
-        assert!(places.is_sorted() && places[0].is_some(), "missing ones come first: {page}");
+        let positions = ["eta v5", "eta v6", "eta v4"].map(|name| page.find(&format!(">{name}</a>")));
+        assert!(positions.is_sorted() && positions[0].is_some(), "missing ones come first: {page}");
         assert!(!page.contains("eta v3"), "only another node has it: {page}");
     }
 
@@ -346,7 +346,7 @@ mod tests {
             log: Err(Status::permission_denied("this takes the role deployer")),
             ..node_page()
         };
-        let page = shown(&silent, Role::Viewer);
+        let page = render(&silent, Role::Viewer);
         for part in
             ["no &lt;answer&gt;", "this takes the role deployer", "eta v4", "Remove requires the role admin."]
         {

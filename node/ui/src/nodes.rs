@@ -49,7 +49,7 @@ const COLUMNS: [ColumnDef<NodeRow>; 9] = [
         title: "State",
         class: "",
         key: |node| SortKey::Text(word(node).1.to_owned()),
-        cell: |node, _| Some(shown_state(node)),
+        cell: |node, _| Some(render_state(node)),
     },
     ColumnDef {
         title: "CPU",
@@ -132,14 +132,14 @@ fn name(node: &NodeRow, view: &PageContext) -> Markup {
 
 fn word(node: &NodeRow) -> (Option<Tone>, &'static str) {
     match (node.is_alive, node.is_draining) {
-        (false, _) => (Some(Tone::Wrong), "unreachable"),
-        (true, _) if node.is_unhealthy => (Some(Tone::Wrong), "unhealthy"),
+        (false, _) => (Some(Tone::Error), "unreachable"),
+        (true, _) if node.is_unhealthy => (Some(Tone::Error), "unhealthy"),
         (true, true) => (Some(Tone::Waits), "draining"),
         (true, false) => (None, "alive"),
     }
 }
 
-pub(super) fn shown_state(node: &NodeRow) -> Markup {
+pub(super) fn render_state(node: &NodeRow) -> Markup {
     let (look, word) = word(node);
     look.map_or_else(|| html! { span.soft { (word) } }, |look| state(look, word))
 }
@@ -238,7 +238,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(role: Role) -> String {
+    fn render(role: Role) -> String {
         let node =
             |id: &str| NodeRow { id: id.to_owned(), votes: true, is_alive: true, ..NodeRow::default() };
         let nodes = [
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn an_administrator_drains_a_node_and_takes_it_back() {
-        let page = shown(Role::Admin);
+        let page = render(Role::Admin);
         for part in [
             "1001</a><span class=\"soft\"> leader</span>",
             "action=\"./nodes/1001/drain\"",
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn others_see_who_may() {
-        let page = shown(Role::Deployer);
+        let page = render(Role::Deployer);
         assert!(page.contains("Drain requires the role admin.") && !page.contains("<button type"), "{page}");
     }
 

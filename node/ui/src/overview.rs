@@ -20,7 +20,7 @@ use super::view::PageContext;
 use super::{models, nodes, resources, rollouts, subject};
 
 /// Maximum number of models, nodes and events on this page. Their own pages have all of them.
-const SHOWN_MAX: usize = 8;
+const DISPLAYED_MAX: usize = 8;
 /// Maximum number of findings on this page. `starling status -o wide` has all of them.
 const FINDINGS_MAX: usize = 20;
 
@@ -83,7 +83,7 @@ async fn gather(api: &AdminApi) -> Result<Overview, Status> {
         leaders_time: known.and_then(|known| known.leader_unix_us).and_then(moment),
         models_count: known.map_or(models.len(), |known| known.models as usize),
         per_second: known.and_then(|known| known.requests_per_second),
-        changes: events.iter().filter(|event| is_news(event)).take(SHOWN_MAX).cloned().collect(),
+        changes: events.iter().filter(|event| is_changed(event)).take(DISPLAYED_MAX).cloned().collect(),
         rollouts: rollouts.into_iter().filter(|rollout| !rollout.is_over()).collect(),
         jobs: jobs.into_iter().filter(|job| ["running", "waiting"].contains(&&*job.status.state)).collect(),
         drifted,
@@ -102,7 +102,7 @@ fn or_missing<T: Default>(missing: &mut Vec<String>, what: &str, answer: Result<
 }
 
 /// Whether the event is worth showing. Bandits and controllers change something all the time.
-fn is_news(event: &EventRecord) -> bool {
+fn is_changed(event: &EventRecord) -> bool {
     !["CheckpointTaken", "RolloutPublished"].contains(&event.kind.as_str()) && !event.is_internal
 }
 
@@ -165,11 +165,11 @@ fn drift_links(models: &[String], view: &PageContext) -> Markup {
     html! {
         p.long {
             "Drift in "
-            @for (index, model) in models.iter().take(SHOWN_MAX).enumerate() {
+            @for (index, model) in models.iter().take(DISPLAYED_MAX).enumerate() {
                 @if index > 0 { ", " }
                 a href=(address(model)) { (model) }
             }
-            @if models.len() > SHOWN_MAX { " and " (models.len() - SHOWN_MAX) " more" }
+            @if models.len() > DISPLAYED_MAX { " and " (models.len() - DISPLAYED_MAX) " more" }
         }
     }
 }
@@ -178,16 +178,16 @@ fn look(finding: &Finding) -> (Tone, &'static str) {
     match finding.signal.as_str() {
         "alert" if finding.is_pending => (Tone::Waits, "pending"),
         "alert" if finding.severity == "info" => (Tone::Waits, "firing"),
-        "alert" => (Tone::Wrong, "firing"),
-        "nodeDown" => (Tone::Wrong, "down"),
-        "linkDown" => (Tone::Wrong, "link down"),
-        "quorumLost" => (Tone::Wrong, "no quorum"),
+        "alert" => (Tone::Error, "firing"),
+        "nodeDown" => (Tone::Error, "down"),
+        "linkDown" => (Tone::Error, "link down"),
+        "quorumLost" => (Tone::Error, "no quorum"),
         "rolloutHeld" => (Tone::Waits, "waiting"),
         "alertCannotFire" => (Tone::Waits, "inactive"),
         "diskFree" | "memory" => (Tone::Full, "full"),
         "tokenExpiring" => (Tone::Waits, "expiring"),
         "jobLate" => (Tone::Waits, "late"),
-        _ => (Tone::Wrong, "failing"),
+        _ => (Tone::Error, "failing"),
     }
 }
 
@@ -228,17 +228,17 @@ fn finding(found: &Finding, now: Timestamp, view: &PageContext) -> Markup {
 
 fn parts(overview: &Overview, view: &PageContext) -> Markup {
     let is_busy = !overview.rollouts.is_empty() || !overview.jobs.is_empty();
-    let has_news = !overview.changes.is_empty();
-    let models = &overview.models[..overview.models.len().min(SHOWN_MAX)];
-    let nodes = &overview.nodes[..overview.nodes.len().min(SHOWN_MAX)];
+    let has_changes = !overview.changes.is_empty();
+    let models = &overview.models[..overview.models.len().min(DISPLAYED_MAX)];
+    let nodes = &overview.nodes[..overview.nodes.len().min(DISPLAYED_MAX)];
     html! {
-        div.split[is_busy || has_news] {
-            @if is_busy || has_news {
+        div.split[is_busy || has_changes] {
+            @if is_busy || has_changes {
                 aside {
-                    @if has_news {
+                    @if has_changes {
                         section {
                             (heading("Recent changes", "starling events --newest 20"))
-                            (news(&overview.changes, view))
+                            (recent_changes(&overview.changes, view))
                         }
                     }
                     @if is_busy { section { header { h2 { "In progress" } } (under_way(overview, view)) } }
@@ -255,7 +255,7 @@ fn parts(overview: &Overview, view: &PageContext) -> Markup {
                 section {
                     (heading("Nodes", "starling get nodes"))
                     (nodes::TABLE.excerpt(nodes, view))
-                    @if overview.nodes.len() > SHOWN_MAX {
+                    @if overview.nodes.len() > DISPLAYED_MAX {
                         p.more {
                             a href=(view.link(&["nodes"])) { "All " (several(overview.nodes.len(), "node")) }
                         }
@@ -266,7 +266,7 @@ fn parts(overview: &Overview, view: &PageContext) -> Markup {
     }
 }
 
-fn news(changes: &[EventRecord], view: &PageContext) -> Markup {
+fn recent_changes(changes: &[EventRecord], view: &PageContext) -> Markup {
     html! {
         ol.events {
             @for event in changes {
@@ -288,7 +288,7 @@ fn news(changes: &[EventRecord], view: &PageContext) -> Markup {
 fn under_way(overview: &Overview, view: &PageContext) -> Markup {
     html! {
         ul.under {
-            @for rollout in overview.rollouts.iter().take(SHOWN_MAX) {
+            @for rollout in overview.rollouts.iter().take(DISPLAYED_MAX) {
                 li id=(format!("rollout-{}", rollout.name)) {
                     div {
                         (rollouts::link(rollout, view))
@@ -300,7 +300,7 @@ fn under_way(overview: &Overview, view: &PageContext) -> Markup {
                     }
                 }
             }
-            @for job in overview.jobs.iter().take(SHOWN_MAX) {
+            @for job in overview.jobs.iter().take(DISPLAYED_MAX) {
                 li id=(format!("job-{}", job.name)) {
                     div { (resources::link(job, view)) span.soft { (job.status.state) } }
                     p.soft.small.long { (job.summary) }
@@ -341,8 +341,8 @@ fn first_steps(nodes: usize) -> Markup {
 
 pub(super) async fn page(visit: PageRequest) -> Page {
     let mut overview = gather(&visit.api).await?;
-    let shown = overview.models.len().min(SHOWN_MAX);
-    models::add_series(&visit.api, &visit.view, &mut overview.models[..shown]).await;
+    let visible = overview.models.len().min(DISPLAYED_MAX);
+    models::add_series(&visit.api, &visit.view, &mut overview.models[..visible]).await;
     visit.page(&verdict(&overview), &show(&overview, &visit.view))
 }
 
@@ -352,7 +352,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(overview: &Overview) -> String {
+    fn render(overview: &Overview) -> String {
         show(overview, &PageContext::for_test("/ui/", Role::Viewer)).into_string()
     }
 
@@ -386,7 +386,7 @@ mod tests {
             ..found("alert", "model", "<b>&\"")
         };
         let findings = vec![alert, found("versionNotServed", "version", "eta v5")];
-        let page = shown(&Overview { findings, models_count: 1, ..Overview::default() });
+        let page = render(&Overview { findings, models_count: 1, ..Overview::default() });
         for part in [
             "<h1>2 items need attention</h1>",
             "<a class=\"long\" href=\"./alerts/errors\">alert errors</a> for ",
@@ -421,8 +421,11 @@ mod tests {
                 ..event(6, "ResourceDetailsSet", "alert errors: notes of its controller", &["alert/errors"])
             },
         ];
-        assert_eq!(changes.iter().chain(&noise).map(is_news).collect::<Vec<_>>(), [true, true, false, false]);
-        let page = shown(&Overview { changes, models_count: 1, ..Overview::default() });
+        assert_eq!(
+            changes.iter().chain(&noise).map(is_changed).collect::<Vec<_>>(),
+            [true, true, false, false]
+        );
+        let page = render(&Overview { changes, models_count: 1, ..Overview::default() });
         for part in [
             "<li id=\"e-9\"><time datetime=\"2026-12-22T14:16:00Z\">14:16</time><span class=\"long\">",
             "<a class=\"long\" href=\"./rollouts/fraud-v9\">rollout fraud-v9: held</a> <span class=\"soft\">token:&lt;b&gt;</span>",
@@ -440,7 +443,7 @@ mod tests {
             nodes: vec![NodeRow { id: "1001".into(), is_alive: true, ..NodeRow::default() }],
             ..Overview::default()
         };
-        let page = shown(&overview);
+        let page = render(&overview);
         for part in [
             "The state of the cluster is unknown",
             "there is no leader",
@@ -455,9 +458,9 @@ mod tests {
     #[test]
     fn an_empty_cluster_shows_the_first_steps() {
         let overview = Overview { nodes: vec![NodeRow::default()], ..Overview::default() };
-        let page = shown(&overview);
+        let page = render(&overview);
         assert!(page.contains("no models yet") && page.contains("Add more nodes"), "{page}");
-        assert!(!shown(&Overview { models_count: 1, ..overview }).contains("Push a model"));
+        assert!(!render(&Overview { models_count: 1, ..overview }).contains("Push a model"));
     }
 
     #[test]

@@ -2,12 +2,12 @@
 
 use maud::{Markup, html};
 
-const WHOLE_NAME_BYTES_MAX: usize = 24;
+const FULL_NAME_BYTES_MAX: usize = 24;
 
 /// Shape and colour next to the word of a state. Healthy states have neither, so that the others stand out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tone {
-    Wrong,
+    Error,
     /// Waiting for a user or another component.
     Waits,
     /// Something is used up.
@@ -18,7 +18,7 @@ pub(crate) enum Tone {
 
 pub(crate) fn state(look: Tone, word: &str) -> Markup {
     let (class, shape) = match look {
-        Tone::Wrong => ("wrong", "M1.5 1.5h9v9h-9z"),
+        Tone::Error => ("wrong", "M1.5 1.5h9v9h-9z"),
         Tone::Waits => ("wait", "M6 .3 11.7 6 6 11.7.3 6z"),
         Tone::Full => ("wait", "M6 .8 11.6 11H.4z"),
         Tone::Moves => ("moves", "M2.5.8 11 6l-8.5 5.2z"),
@@ -36,7 +36,7 @@ pub(super) fn class(names: &str) -> Option<&str> {
 
 /// CSS class of a name. A long name may wrap, so that lists fit on phones.
 pub(super) fn breaks(name: &str) -> Option<&'static str> {
-    (name.len() > WHOLE_NAME_BYTES_MAX).then_some("long")
+    (name.len() > FULL_NAME_BYTES_MAX).then_some("long")
 }
 
 /// A name in a cell, which may be broken into lines if it is long.
@@ -76,19 +76,15 @@ mod tests {
 
     #[test]
     fn a_state_is_a_word_a_shape_and_a_colour() {
-        let looks = [Tone::Wrong, Tone::Waits, Tone::Full, Tone::Moves, Tone::Passes];
-        let shown = looks.map(|look| state(look, "<b>").into_string());
-        assert!(shown.iter().all(|state| state.ends_with("&lt;b&gt;</span>")), "{shown:?}");
-        assert!(
-            shown[0].starts_with(r#"<span class="state wrong"><svg viewBox="0 0 12 12""#),
-            "{}",
-            shown[0]
-        );
+        let looks = [Tone::Error, Tone::Waits, Tone::Full, Tone::Moves, Tone::Passes];
+        let html = looks.map(|look| state(look, "<b>").into_string());
+        assert!(html.iter().all(|state| state.ends_with("&lt;b&gt;</span>")), "{html:?}");
+        assert!(html[0].starts_with(r#"<span class="state wrong"><svg viewBox="0 0 12 12""#), "{}", html[0]);
     }
 
     #[test]
     fn a_command_is_text() {
-        let shown = command("starling get versions <b>&\"").into_string();
-        assert!(shown.contains("<code>starling get versions &lt;b&gt;&amp;&quot;</code>"), "{shown}");
+        let html = command("starling get versions <b>&\"").into_string();
+        assert!(html.contains("<code>starling get versions &lt;b&gt;&amp;&quot;</code>"), "{html}");
     }
 }

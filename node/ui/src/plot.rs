@@ -253,15 +253,15 @@ impl Plot<'_> {
 
     /// The times below the plot, from its first value to its last. If they are long, there are fewer.
     fn times(&self, view: &PageContext, last: usize) -> Vec<String> {
-        let whole_ms = (self.step.as_secs_f64() * 1e3 * last as f64) as i64;
-        let (format, parts) = match whole_ms / 1_000 {
+        let total_ms = (self.step.as_secs_f64() * 1e3 * last as f64) as i64;
+        let (format, parts) = match total_ms / 1_000 {
             604_800.. => ("%-d %b", 4),
             86_401.. => ("%-d %b %H:%M", 2),
             240.. => ("%H:%M", 4),
             _ => ("%H:%M:%S", 2),
         };
         let time = |part: i64| {
-            let at = self.from.saturating_add(SignedDuration::from_millis(whole_ms / parts * part));
+            let at = self.from.saturating_add(SignedDuration::from_millis(total_ms / parts * part));
             at.unwrap_or(self.from).to_zoned(view.zone.clone()).strftime(format).to_string()
         };
         (0..=parts).map(time).collect()
@@ -334,8 +334,8 @@ mod tests {
     #[test]
     fn a_legend_has_three_significant_digits() {
         let axis = Axis { low: 0.0, high: 1.0, digits: 1 };
-        let shown = [0.9137, 0.004_21, 0.5, 0.0, 131.0, -2.345_6].map(|value| axis.number(value));
-        assert_eq!(shown, ["0.914", "0.00421", "0.5", "0.0", "131.0", "-2.35"]);
+        let formatted = [0.9137, 0.004_21, 0.5, 0.0, 131.0, -2.345_6].map(|value| axis.number(value));
+        assert_eq!(formatted, ["0.914", "0.00421", "0.5", "0.0", "131.0", "-2.35"]);
     }
 
     #[test]
@@ -367,8 +367,8 @@ mod tests {
             limit: Some((1.0, "alert above 1%")),
             changes: &[(from + SignedDuration::from_mins(45), "v5=100%")],
         };
-        let shown = plot.show(&PageContext::for_test("/ui/models/eta", Role::Viewer)).into_string();
-        assert!(!shown.contains("dot old"), "both values are on one line: {shown}");
+        let formatted = plot.show(&PageContext::for_test("/ui/models/eta", Role::Viewer)).into_string();
+        assert!(!formatted.contains("dot old"), "both values are on one line: {formatted}");
         for part in [
             "aria-label=\"Failed requests of &lt;b&gt;&amp;&quot;\"",
             "data-from=\"2026-12-22T13:32:00Z\" data-step=\"900\" data-last=\"4\"",
@@ -382,16 +382,16 @@ mod tests {
             "<text x=\"75.00%\" y=\"12\" dx=\"-5\" text-anchor=\"end\">v5=100%</text>",
             "<time>13:32</time><time>13:47</time><time>14:02</time><time>14:17</time><time>14:32</time>",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(formatted.contains(part), "{part}: {formatted}");
         }
     }
 
     #[test]
     fn a_sparkline_begins_at_zero_and_has_a_gap_where_nothing_is_known() {
-        let shown = sparkline(&[0.0, 4.0, 2.0, f64::NAN, 2.0, 2.0]).into_string();
+        let formatted = sparkline(&[0.0, 4.0, 2.0, f64::NAN, 2.0, 2.0]).into_string();
         assert!(
-            shown.contains("viewBox=\"0 0 5 16\"") && shown.contains("d=\"M0 16l1 -16l1 8M4 8l1 0\""),
-            "{shown}"
+            formatted.contains("viewBox=\"0 0 5 16\"") && formatted.contains("d=\"M0 16l1 -16l1 8M4 8l1 0\""),
+            "{formatted}"
         );
     }
 }

@@ -56,7 +56,7 @@ pub(super) fn place<'a>(
     labels: impl Iterator<Item = (f64, &'a str)>,
     mut covered: Vec<LabelBox>,
 ) -> Vec<PlacedLabel> {
-    let place = |(x, text): (f64, &str)| {
+    let position_label = |(x, text): (f64, &str)| {
         let text = if text.chars().count() > CHARACTERS_MAX {
             text.chars().take(CHARACTERS_MAX - 1).chain(['…']).collect()
         } else {
@@ -71,7 +71,7 @@ pub(super) fn place<'a>(
         covered.push(free);
         Some(PlacedLabel { text, x, baseline: free.baseline, is_left_of_line })
     };
-    labels.filter(|(_, text)| !text.is_empty()).filter_map(place).collect()
+    labels.filter(|(_, text)| !text.is_empty()).filter_map(position_label).collect()
 }
 
 #[cfg(test)]

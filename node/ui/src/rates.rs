@@ -34,8 +34,8 @@ pub(super) async fn add<Row>(
     put: fn(&mut Row, Vec<f64>),
 ) {
     let thing = |row: &Row| format!("{kind}/{}", (table.name)(row));
-    let shown: Vec<String> = table.shown(rows, view).into_iter().map(thing).collect();
-    let rates = gather(api, shown).await;
+    let formatted: Vec<String> = table.visible_rows(rows, view).into_iter().map(thing).collect();
+    let rates = gather(api, formatted).await;
     for row in rows {
         if let Some(values) = rates.get(&thing(row)) {
             put(row, values.clone());

@@ -82,7 +82,7 @@ const COLUMNS: [ColumnDef<ResourceRow>; 6] = [
         title: "State",
         class: "",
         key: |resource| SortKey::Text(resource.status.state.clone()),
-        cell: |resource, _| Some(shown_state(resource)),
+        cell: |resource, _| Some(render_state(resource)),
     },
     ColumnDef {
         title: "Summary",
@@ -140,16 +140,16 @@ pub(super) fn link(resource: &ResourceRow, view: &PageContext) -> Markup {
     html! { a class=[breaks(name)] href=(view.link(&[*plural, name])) { (name) } }
 }
 
-pub(super) fn shown_state(resource: &ResourceRow) -> Markup {
+pub(super) fn render_state(resource: &ResourceRow) -> Markup {
     let ResourceStatus { state: word, reason, .. } = &resource.status;
     let look = match word.as_str() {
         _ if resource.is_terminating => Some((Tone::Waits, "being deleted")),
-        "firing" | "failed" | "failing" | "expired" => Some((Tone::Wrong, word.as_str())),
+        "firing" | "failed" | "failing" | "expired" => Some((Tone::Error, word.as_str())),
         "pending" | "waiting" | "paused" | "expiring" => Some((Tone::Waits, word.as_str())),
         "noData" => Some((Tone::Waits, "no data")),
-        "noMatch" => Some((Tone::Wrong, "matches nothing")),
-        "noContact" => Some((Tone::Wrong, "contact unreachable")),
-        "secretMissing" => Some((Tone::Wrong, "secret missing")),
+        "noMatch" => Some((Tone::Error, "matches nothing")),
+        "noContact" => Some((Tone::Error, "contact unreachable")),
+        "secretMissing" => Some((Tone::Error, "secret missing")),
         "running" => Some((Tone::Moves, word.as_str())),
         _ => None,
     };
@@ -205,15 +205,15 @@ mod tests {
         };
         let firing = r#"{"state":"firing","since":"2026-12-22T14:18:00Z","reason":"model <b>eta"}"#;
         let resources = [declared("errors", firing), declared("new", "")];
-        let shown =
+        let html =
             show(&ALERTS, &resources, &PageContext::for_test("/ui/alerts", Role::Viewer)).into_string();
         for part in [
             "<a href=\"./alerts/errors\">errors</a>",
             "firing</span><br><span class=\"small soft long\">model &lt;b&gt;eta</span>",
             ">14:18</time>",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
-        assert!(!shown.contains("Next"), "no alert has one: {shown}");
+        assert!(!html.contains("Next"), "no alert has one: {html}");
     }
 }

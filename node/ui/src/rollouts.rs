@@ -24,7 +24,7 @@ pub(super) struct RolloutRow {
     pub(super) kind: &'static str,
     pub(super) phase: RolloutPhase,
     pub(super) ending: RolloutEnding,
-    pub(super) why: String,
+    pub(super) reason: String,
     /// The present stage, counted from 1, and the number of all.
     pub(super) stage: u32,
     pub(super) stages: u32,
@@ -90,7 +90,7 @@ impl RolloutRow {
             (RolloutPhase::Paused, _) => (Some(Tone::Waits), "paused"),
             (RolloutPhase::Held, _) => (Some(Tone::Waits), "waits for an operator"),
             (_, RolloutEnding::Promoted) => (Some(Tone::Passes), "promoted"),
-            (_, RolloutEnding::RolledBack) => (Some(Tone::Wrong), "rolled back"),
+            (_, RolloutEnding::RolledBack) => (Some(Tone::Error), "rolled back"),
             (_, RolloutEnding::Aborted) => (None, "aborted"),
             (_, RolloutEnding::Undone) => (None, "undone"),
             (_, RolloutEnding::Completed | RolloutEnding::None) => (None, "completed"),
@@ -101,7 +101,7 @@ impl RolloutRow {
         let (look, word) = self.word();
         html! {
             @if let Some(look) = look { (state(look, word)) } @else { span.soft { (word) } }
-            @if !self.why.is_empty() { br; span.small.soft.long { (self.why) } }
+            @if !self.reason.is_empty() { br; span.small.soft.long { (self.reason) } }
         }
     }
 }
@@ -124,7 +124,7 @@ impl From<admin::Rollout> for RolloutRow {
             },
             phase,
             ending,
-            why: rollout.why,
+            reason: rollout.why,
             stage: rollout.stage + 1,
             stages: rollout.stages.len() as u32,
             started: moment(rollout.started_unix_us),
@@ -155,7 +155,7 @@ fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
     for rollout in rollouts.iter_mut().filter(|rollout| rollout.phase == RolloutPhase::Running) {
         if let Some(reason) = waiting.get(rollout.name.as_str()) {
             rollout.needs_person = true;
-            rollout.why = (*reason).clone();
+            rollout.reason = (*reason).clone();
         }
     }
 }
@@ -195,7 +195,7 @@ mod tests {
             name: "fraud-v9".to_owned(),
             model: "fraud".to_owned(),
             phase: RolloutPhase::Held,
-            why: "rewardDifference could not tell for <b>1 h".to_owned(),
+            reason: "rewardDifference could not tell for <b>1 h".to_owned(),
             stage: 2,
             stages: 4,
             ..RolloutRow::default()
@@ -207,7 +207,7 @@ mod tests {
             ..RolloutRow::default()
         };
         let long = RolloutRow { name: "r".repeat(200), model: "m".repeat(200), ..RolloutRow::default() };
-        let shown =
+        let html =
             show(&[held, over, long], &PageContext::for_test("/ui/rollouts", Role::Viewer)).into_string();
         for part in [
             "<a href=\"./rollouts/fraud-v9\">fraud-v9</a>",
@@ -218,7 +218,7 @@ mod tests {
             "<th scope=\"row\" class=\"long\"><a class=\"long\" href=\"./rollouts/rrr",
             "<td class=\"wide\"><a class=\"long\" href=\"./models/mmm",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
     }
 }

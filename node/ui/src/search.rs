@@ -13,7 +13,7 @@ use super::view::PageContext;
 use super::{documents, layout, nodes, rollouts, subject};
 
 /// Maximum number of names that are listed.
-const SHOWN_MAX: usize = 50;
+const DISPLAYED_MAX: usize = 50;
 
 /// Section of the pages that are about no single object.
 const PAGE: &str = "page";
@@ -41,8 +41,8 @@ async fn gather(api: &AdminApi) -> Vec<Destination> {
     models.chain(rollouts).chain(resources).chain(nodes).chain(pages).collect()
 }
 
-fn address(place: &Destination, view: &PageContext) -> String {
-    match place {
+fn address(destination: &Destination, view: &PageContext) -> String {
+    match destination {
         (PAGE, page) if find_kind(page).is_some() => documents::list_address(page, view),
         (PAGE, page) => view.link(&[page]),
         (section, name) if find_kind(section).is_some() && !documents::has_pages(section) => {
@@ -54,36 +54,37 @@ fn address(place: &Destination, view: &PageContext) -> String {
 
 /// Returns the destinations whose names contain the text. The search redirects if there is only one, or only
 /// one exact match, with or without its kind, such as `model/eta`.
-fn found(mut places: Vec<Destination>, text: &str) -> Vec<Destination> {
+fn found(mut destinations: Vec<Destination>, text: &str) -> Vec<Destination> {
     let named = text.parse().ok().and_then(|object| {
         subject::page_of(&object).or_else(|| Some((find_kind(object.kind())?.plural, object.name())))
     });
-    if let Some(place) = named.filter(|place| places.contains(place)) {
-        return vec![place];
+    if let Some(destination) = named.filter(|destination| destinations.contains(destination)) {
+        return vec![destination];
     }
     let text = text.to_lowercase();
     // These are named after their model or alert, which is the better destination.
     let is_attached = |section: &str| super::documents::is_part_of_model(section) || section == "silences";
-    let is_called_so = |place: &&Destination| !is_attached(place.0) && place.1.to_lowercase() == text;
-    if places.iter().filter(is_called_so).count() == 1 {
-        places.retain(|place| is_called_so(&place));
+    let is_called_so =
+        |destination: &&Destination| !is_attached(destination.0) && destination.1.to_lowercase() == text;
+    if destinations.iter().filter(is_called_so).count() == 1 {
+        destinations.retain(|destination| is_called_so(&destination));
     } else {
-        places.retain(|(_, name)| name.to_lowercase().contains(&text));
+        destinations.retain(|(_, name)| name.to_lowercase().contains(&text));
     }
-    places
+    destinations
 }
 
-fn show(text: &str, places: &[Destination], view: &PageContext) -> Markup {
+fn show(text: &str, destinations: &[Destination], view: &PageContext) -> Markup {
     html! {
         div.lead { div {
             h1 {
-                @if places.is_empty() { "No results" } @else { (places.len()) " results" }
+                @if destinations.is_empty() { "No results" } @else { (destinations.len()) " results" }
                 " for “" (text) "”"
             }
         } }
         ul.plain {
-            @for place in places.iter().take(SHOWN_MAX) {
-                li { a href=(address(place, view)) { (place.1) } " " span.soft { (place.0) } }
+            @for destination in destinations.iter().take(DISPLAYED_MAX) {
+                li { a href=(address(destination, view)) { (destination.1) } " " span.soft { (destination.0) } }
             }
         }
     }
@@ -95,11 +96,11 @@ pub(super) async fn page(visit: PageRequest) -> Response {
     if text.parse::<Decision>().is_ok() {
         return Redirect::to(&view.link(&["decisions", text])).into_response();
     }
-    let places = found(gather(api).await, text);
-    if let [place] = places.as_slice() {
-        return Redirect::to(&address(place, view)).into_response();
+    let destinations = found(gather(api).await, text);
+    if let [destination] = destinations.as_slice() {
+        return Redirect::to(&address(destination, view)).into_response();
     }
-    layout::page(view, "Go to", false, &show(text, &places, view)).into_response()
+    layout::page(view, "Go to", false, &show(text, &destinations, view)).into_response()
 }
 
 #[cfg(test)]
@@ -110,22 +111,23 @@ mod tests {
 
     #[test]
     fn an_exact_name_wins_over_its_parts() {
-        let places = || {
-            let places = [("models", "eta"), ("models", "eta-2"), ("jobs", "Zeta"), ("alerts", "eta-2")];
-            places.map(|(section, name)| (section, name.to_owned())).to_vec()
+        let destinations = || {
+            let destinations =
+                [("models", "eta"), ("models", "eta-2"), ("jobs", "Zeta"), ("alerts", "eta-2")];
+            destinations.map(|(section, name)| (section, name.to_owned())).to_vec()
         };
         for (text, count) in [("eta", 1), ("ETA", 1), ("eta-2", 2), ("zet", 1), ("", 4), ("none", 0)] {
-            assert_eq!(found(places(), text).len(), count, "{text}");
+            assert_eq!(found(destinations(), text).len(), count, "{text}");
         }
         for text in ["alert eta-2", "alert/eta-2"] {
-            assert_eq!(found(places(), text), [("alerts", "eta-2".to_owned())]);
+            assert_eq!(found(destinations(), text), [("alerts", "eta-2".to_owned())]);
         }
     }
 
     #[test]
     fn every_kind_is_found_and_a_model_wins_over_its_capture() {
-        let places = [("models", "eta"), ("captures", "eta"), ("contacts", "oncall"), (PAGE, "tokens")];
-        let places = places.map(|(section, name)| (section, name.to_owned())).to_vec();
+        let destinations = [("models", "eta"), ("captures", "eta"), ("contacts", "oncall"), (PAGE, "tokens")];
+        let destinations = destinations.map(|(section, name)| (section, name.to_owned())).to_vec();
         let view = PageContext::for_test("/ui/go?q=x", Role::Viewer);
         for (text, expected) in [
             ("eta", "./models/eta"),
@@ -133,19 +135,23 @@ mod tests {
             ("oncall", "./resources/contacts?filter=oncall"),
             ("tokens", "./resources/tokens"),
         ] {
-            let found = found(places.clone(), text);
-            assert_eq!(found.iter().map(|place| address(place, &view)).collect::<Vec<_>>(), [expected]);
+            let found = found(destinations.clone(), text);
+            assert_eq!(
+                found.iter().map(|destination| address(destination, &view)).collect::<Vec<_>>(),
+                [expected]
+            );
         }
     }
 
     #[test]
     fn names_are_text_and_every_place_has_its_address() {
-        let places = [("models", "<b>&\"".to_owned()), (PAGE, "logs".to_owned())];
-        let shown = show("<i>", &places, &PageContext::for_test("/ui/go?q=x", Role::Viewer)).into_string();
+        let destinations = [("models", "<b>&\"".to_owned()), (PAGE, "logs".to_owned())];
+        let html =
+            show("<i>", &destinations, &PageContext::for_test("/ui/go?q=x", Role::Viewer)).into_string();
         for part in
             ["“&lt;i&gt;”", "./models/%3Cb%3E%26%22\">&lt;b&gt;&amp;&quot;</a>", "\"./logs\">logs</a>"]
         {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
     }
 }

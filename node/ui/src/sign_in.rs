@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn what_was_asked_for_is_text_in_the_form() {
-        let shown = show("\"><script>", "").into_string();
-        assert!(shown.contains("value=\"&quot;&gt;&lt;script&gt;\""), "{shown}");
+        let html = show("\"><script>", "").into_string();
+        assert!(html.contains("value=\"&quot;&gt;&lt;script&gt;\""), "{html}");
     }
 }

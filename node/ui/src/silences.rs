@@ -191,12 +191,12 @@ mod tests {
     #[test]
     fn people_on_call_add_and_end_silences() {
         let silence = held("errors", Some("model eta"), "2026-12-22T15:00:00Z").unwrap();
-        let shown = |role| {
+        let html = |role| {
             let view = PageContext::for_test("/ui/alerts/errors", role);
             let list = list("errors", std::slice::from_ref(&silence), &view).into_string();
             list + &offer("errors", ["model <b>&\""].into_iter(), &view).into_string()
         };
-        let page = shown(Role::Deployer);
+        let page = html(Role::Deployer);
         for part in [
             "for model eta until <time",
             ": moves &lt;b&gt;&amp;&quot;",
@@ -207,7 +207,7 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part}: {page}");
         }
-        let page = shown(Role::Viewer);
+        let page = html(Role::Viewer);
         assert!(page.contains("Silence requires the role deployer.") && !page.contains("<form"), "{page}");
     }
 }

@@ -22,8 +22,8 @@ static SPANS: [TimeRange; 4] = [
 impl TimeRange {
     /// The span that the URL selects, or an hour.
     pub(super) fn new(view: &PageContext) -> &'static Self {
-        let asked = view.parameter("span");
-        SPANS.iter().find(|span| span.name == asked).unwrap_or(&SPANS[1])
+        let requested = view.parameter("span");
+        SPANS.iter().find(|span| span.name == requested).unwrap_or(&SPANS[1])
     }
 
     /// Links to all spans.
@@ -31,8 +31,8 @@ impl TimeRange {
         html! {
             nav.choice aria-label="Time" {
                 @for span in &SPANS {
-                    @let is_shown = span.name == self.name;
-                    a href=(view.with("span", span.name)) aria-current=[is_shown.then_some("true")] {
+                    @let is_visible = span.name == self.name;
+                    a href=(view.with("span", span.name)) aria-current=[is_visible.then_some("true")] {
                         (span.short)
                     }
                 }

@@ -78,14 +78,14 @@ mod tests {
             missing: vec![1004],
         };
         let view = PageContext::for_test("/ui/jobs/fraud?span=6h", Role::Viewer);
-        let shown = section(&Ok(series), &view).into_string();
+        let html = section(&Ok(series), &view).into_string();
         for part in [
             "aria-label=\"Consumer lag, last 6 h: now 140, most 4900\"",
             "aria-label=\"Messages per second, last 6 h: now unknown, most 812\"",
             "<a href=\"?span=6h\" aria-current=\"true\">6 h</a>",
             "unreachable node 1004",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
         let failed = section(&Err(Status::unavailable("<b>gone")), &view).into_string();
         assert!(failed.contains("&lt;b&gt;gone") && failed.contains("3 days"), "{failed}");

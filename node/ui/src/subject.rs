@@ -94,15 +94,15 @@ mod tests {
 
     #[test]
     fn the_reason_of_an_alert_stands_alone() {
-        let found = |signal: &str, why: &str, reason: &str| Finding {
+        let found = |signal: &str, cause: &str, reason: &str| Finding {
             reason: reason.to_owned(),
             signal: signal.to_owned(),
             kind: "model".to_owned(),
             name: "eta".to_owned(),
-            why: why.to_owned(),
+            why: cause.to_owned(),
             ..Finding::default()
         };
-        for (signal, why, expected) in [
+        for (signal, cause, expected) in [
             (
                 "alert",
                 "firing since 2026-12-23T06:03:19Z for model eta: errorRatio is 2%",
@@ -111,8 +111,8 @@ mod tests {
             ("alert", "firing since 2026-12-23T06:03:19Z for model eta, model b: x", ""),
             ("errorRatio", "errorRatio is 2%", ""),
         ] {
-            let finding = found(signal, why, expected);
-            assert_eq!(reason(&finding), if expected.is_empty() { why } else { expected });
+            let finding = found(signal, cause, expected);
+            assert_eq!(reason(&finding), if expected.is_empty() { cause } else { expected });
         }
     }
 

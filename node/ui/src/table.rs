@@ -44,7 +44,7 @@ impl<Row> HtmlTable<'_, Row> {
     pub(crate) fn list(&self, rows: &[Row], view: &PageContext) -> Markup {
         let filter = view.parameter("filter");
         let found = self.ordered(rows, filter, view.parameter("sort"));
-        let (page, last, shown) = window(found.len(), view.parameter("page"));
+        let (page, last, visible) = window(found.len(), view.parameter("page"));
         html! {
             @if rows.len() > ROWS || !filter.is_empty() {
                 form.fields {
@@ -57,7 +57,7 @@ impl<Row> HtmlTable<'_, Row> {
             @if found.is_empty() {
                 p.more.soft { "No name contains “" (filter) "”." }
             } @else {
-                (self.draw(&found[shown], view, true))
+                (self.draw(&found[visible], view, true))
             }
             @if last > 1 {
                 p.more {
@@ -70,10 +70,10 @@ impl<Row> HtmlTable<'_, Row> {
     }
 
     /// The rows that the URL selects.
-    pub(crate) fn shown<'r>(&self, rows: &'r [Row], view: &PageContext) -> Vec<&'r Row> {
+    pub(crate) fn visible_rows<'r>(&self, rows: &'r [Row], view: &PageContext) -> Vec<&'r Row> {
         let found = self.ordered(rows, view.parameter("filter"), view.parameter("sort"));
-        let (_, _, shown) = window(found.len(), view.parameter("page"));
-        found[shown].to_vec()
+        let (_, _, visible) = window(found.len(), view.parameter("page"));
+        found[visible].to_vec()
     }
 
     /// Shows a few rows of a longer list, in their order.
@@ -112,8 +112,8 @@ impl<Row> HtmlTable<'_, Row> {
                 tbody {
                     @for row in rows {
                         tr id=(format!("{}-{}", self.kind, (self.name)(row).replace(' ', "-"))) {
-                            @for (place, column) in columns.iter().enumerate() {
-                                @match (place, (column.cell)(row, view)) {
+                            @for (index, column) in columns.iter().enumerate() {
+                                @match (index, (column.cell)(row, view)) {
                                     (0, cell) => {
                                         th scope="row" class=[parts::breaks((self.name)(row))] {
                                             (cell.unwrap_or_default())
@@ -220,24 +220,28 @@ mod tests {
     #[test]
     fn names_are_text_and_a_column_without_content_is_left_out() {
         let rows = [("<b>&\"".to_owned(), 0), ("eta".to_owned(), 3)];
-        let shown =
+        let visible =
             TABLE.list(&rows, &PageContext::for_test("/ui/models?sort=-Failed", Role::Viewer)).into_string();
         assert!(
-            shown.contains(r#"<tr id="model-&lt;b&gt;&amp;&quot;"><th scope="row">&lt;b&gt;"#),
-            "{shown}"
+            visible.contains(r#"<tr id="model-&lt;b&gt;&amp;&quot;"><th scope="row">&lt;b&gt;"#),
+            "{visible}"
         );
-        assert!(!shown.contains("<b>") && !shown.contains("CPU"), "{shown}");
-        assert!(shown.contains(r#"aria-sort="descending"><a href="?sort=Failed">Failed ↓</a>"#), "{shown}");
+        assert!(!visible.contains("<b>") && !visible.contains("CPU"), "{visible}");
+        assert!(
+            visible.contains(r#"aria-sort="descending"><a href="?sort=Failed">Failed ↓</a>"#),
+            "{visible}"
+        );
     }
 
     #[test]
     fn turning_pages_keeps_order_and_filter() {
         let rows: Vec<(String, u32)> = (0..120).map(|number| (format!("m{number}"), number)).collect();
         let view = PageContext::for_test("/ui/models?filter=m&sort=Failed&page=2", Role::Viewer);
-        let numbers: Vec<u32> = TABLE.shown(&rows, &view).into_iter().map(|(_, number)| *number).collect();
+        let numbers: Vec<u32> =
+            TABLE.visible_rows(&rows, &view).into_iter().map(|(_, number)| *number).collect();
         assert_eq!(numbers, (50..100).collect::<Vec<_>>());
-        let shown = TABLE.list(&rows, &view).into_string();
-        assert_eq!(shown.matches("<tr id=").count(), ROWS);
-        assert!(shown.contains(r#"href="?filter=m&amp;sort=Failed&amp;page=3">Next 50</a>"#), "{shown}");
+        let visible = TABLE.list(&rows, &view).into_string();
+        assert_eq!(visible.matches("<tr id=").count(), ROWS);
+        assert!(visible.contains(r#"href="?filter=m&amp;sort=Failed&amp;page=3">Next 50</a>"#), "{visible}");
     }
 }

@@ -215,8 +215,8 @@ mod tests {
             ("2026-12-02T03:00:00Z", ">2 Dec 03:00<"),
             ("2025-12-22T14:16:59Z", ">22 Dec 2025<"),
         ] {
-            let shown = view.time(at.parse().unwrap()).into_string();
-            assert!(shown.contains(words), "{shown}");
+            let html = view.time(at.parse().unwrap()).into_string();
+            assert!(html.contains(words), "{html}");
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) async fn take(
         decisions: taken.decisions,
         versions: taken.versions,
         inputs: Some(request(taken.inputs)),
-        unfit: taken.unfit.unwrap_or_default(),
+        unfit: taken.incompatible.unwrap_or_default(),
     };
     std::fs::write(out, cases.encode_to_vec())?;
     Ok(count)

@@ -282,10 +282,10 @@ where
     }
 
     async fn numbers<const N: usize>(&self, aggregates: [&str; N], table: &str) -> Result<[f64; N], Error> {
-        let named: [String; N] = std::array::from_fn(|place| format!("{} AS n{place}", aggregates[place]));
+        let named: [String; N] = std::array::from_fn(|index| format!("{} AS n{index}", aggregates[index]));
         let file = (self.query)(format!("SELECT {} FROM {table}", named.join(", "))).await?;
         let counted = features::read_current(&[path_of(&file)], |_| None).await?;
-        Ok(std::array::from_fn(|place| match counted.by_name.get(&format!("n{place}")) {
+        Ok(std::array::from_fn(|index| match counted.by_name.get(&format!("n{index}")) {
             Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
                 numbers.first().copied().unwrap_or_default()
             }
@@ -359,8 +359,8 @@ where
         );
         let rows = self.text_rows(sql).await?;
         let mut logged = rows.iter().filter_map(|row| row.first());
-        let alike = logged.next().map(|main| self.outputs.versions_like(main)).unwrap_or_default();
-        Ok(if logged.all(|version| alike.contains(version)) { Vec::new() } else { alike })
+        let compatible = logged.next().map(|main| self.outputs.versions_like(main)).unwrap_or_default();
+        Ok(if logged.all(|version| compatible.contains(version)) { Vec::new() } else { compatible })
     }
 
     async fn sample(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {

@@ -65,15 +65,15 @@ pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> Refere
         Kind::Bytes => (ColumnKind::Bytes, &[][..], bins),
         Kind::Embedding => (ColumnKind::Embedding, &[][..], bins.min(embedding::BINS)),
     };
-    let mut whole = ReferenceColumn::default().with_vocabulary(vocabulary);
-    whole.kind = Some(kind);
-    whole.count = *count;
-    whole.missing = feature.missing;
-    whole.mean = vectors.summary().map(StoredMean::new);
+    let mut complete = ReferenceColumn::default().with_vocabulary(vocabulary);
+    complete.kind = Some(kind);
+    complete.count = *count;
+    complete.missing = feature.missing;
+    complete.mean = vectors.summary().map(StoredMean::new);
     for (name, values) in by_name {
-        whole.measurements.insert(name.clone(), column(Summary::new(values, bins), values.count(), 0));
+        complete.measurements.insert(name.clone(), column(Summary::new(values, bins), values.count(), 0));
     }
-    whole
+    complete
 }
 
 pub(crate) fn kind_of(column: &ReferenceColumn) -> Option<Kind> {

@@ -22,14 +22,14 @@ pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
 pub(super) async fn find(
     name: &str,
     tables: &[String],
-    pieces: &[PathBuf],
+    segments: &[PathBuf],
     which: RowFilter,
     out: &Path,
 ) -> Result<u64, RowsError> {
     let tables = tables.iter().map(|table| InferenceLogTable::at(table)).collect::<Result<Vec<_>, _>>()?;
     let mut rows = Vec::new();
-    for piece in pieces {
-        rows.extend(read(piece)?.remove(name));
+    for segment in segments {
+        rows.extend(read(segment)?.remove(name));
     }
     let condition = condition(which)?;
     let SearchResult { is_recorded, missing, requests } = find_rows(&tables, &rows, &condition).await?;
@@ -54,9 +54,9 @@ pub(super) async fn find(
 
 /// Deletes matching entries from a file of the journal. Returns the number of their rows. An entry cannot be divided,
 /// so one with other rows has to reach its table first.
-pub(super) async fn take_out(piece: &Path, name: &str, which: RowFilter) -> Result<u64, RowsError> {
+pub(super) async fn take_out(segment: &Path, name: &str, which: RowFilter) -> Result<u64, RowsError> {
     let unreadable = |error| RowsError::Storage { path: "the journal".to_owned(), reason: error };
-    let matches = match read(piece)?.remove(name) {
+    let matches = match read(segment)?.remove(name) {
         Some(rows) => {
             matches_in(&rows, &condition(which)?).await.map_err(|error| unreadable(error.reason()))?
         }
@@ -65,10 +65,10 @@ pub(super) async fn take_out(piece: &Path, name: &str, which: RowFilter) -> Resu
     let mut matches = matches.into_iter();
     let mut erased = 0;
     let mut waiting = 0;
-    journal::erase(piece, |entry| {
+    journal::erase(segment, |entry| {
         let Some((_, rows)) = table_of(entry).filter(|(table, _)| table == name) else { return false };
         let matching = matches.by_ref().take(rows).filter(|matches| *matches).count();
-        let goes = matching > 0 && (matching == rows || journal::is_put_aside(piece));
+        let goes = matching > 0 && (matching == rows || journal::is_quarantined(segment));
         *(if goes { &mut erased } else { &mut waiting }) += matching as u64;
         goes
     })?;

@@ -88,8 +88,8 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             return Box::pin(drift::compare(LoggedTables { model, tables }, question, &out)).await;
         }
         LogWork::Quality(task) => Box::pin(quality::measure(*task)).await.map(|()| 0)?,
-        LogWork::Find { name, tables, pieces, which, out } => {
-            forget::find(&name, &tables, &pieces, which, &out).await?
+        LogWork::Find { name, tables, pieces: segments, which, out } => {
+            forget::find(&name, &tables, &segments, which, &out).await?
         }
         LogWork::TakeCases { rows, left_out, inputs, out } => {
             cases::take(&rows, left_out, &inputs, &out).await?
@@ -98,14 +98,16 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             let writers = if is_shared { Writers::AllNodes { is_clock_trusted } } else { Writers::ThisNode };
             InferenceLogTable::at(&table)?.forget(&forget::condition(which)?, writers).await?
         }
-        LogWork::ForgetPiece { piece, name, which } => forget::take_out(&piece, &name, which).await?,
-        LogWork::Write { pieces, writer, place, .. } => {
+        LogWork::ForgetPiece { piece: segment, name, which } => {
+            forget::take_out(&segment, &name, which).await?
+        }
+        LogWork::Write { pieces: segments, writer, place: location, .. } => {
             let mut rows = 0;
-            for piece in &pieces {
-                for (model, found) in read(piece)? {
-                    let Some((boot, number)) = journal::number_of(piece) else { continue };
-                    let piece = RunKey { job: format!("{writer}-{boot}"), number };
-                    let left_out = table(&place, &model)?.append(&piece, found).await?;
+            for segment in &segments {
+                for (model, found) in read(segment)? {
+                    let Some((boot, number)) = journal::number_of(segment) else { continue };
+                    let segment = RunKey { job: format!("{writer}-{boot}"), number };
+                    let left_out = table(&location, &model)?.append(&segment, found).await?;
                     if left_out > 0 {
                         log(&format!(
                             "{left_out} request parameters of model '{model}' are not logged: their names are too long, or its table has the most columns for parameters"
@@ -116,11 +118,11 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             }
             rows
         }
-        LogWork::Tidy { place, tables, outcomes } => {
-            let mut outcome = Box::pin(expire_outcomes(&place, outcomes)).await;
+        LogWork::Tidy { place: location, tables, outcomes } => {
+            let mut outcome = Box::pin(expire_outcomes(&location, outcomes)).await;
             for (name, expired) in tables {
                 // A corrupt table must not delay the deletion of old rows in the other tables.
-                outcome = outcome.and(Box::pin(compact(&place, &name, expired)).await);
+                outcome = outcome.and(Box::pin(compact(&location, &name, expired)).await);
             }
             outcome?;
             0
@@ -129,8 +131,8 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
     Ok(LogWorkReply::Done { rows, columns: Vec::new() })
 }
 
-fn table(place: &str, name: &str) -> Result<InferenceLogTable, RowsError> {
-    Ok(InferenceLogTable::at(&format!("{}/{name}", place.trim_end_matches('/')))?.with_speedup(speedup()))
+fn table(location: &str, name: &str) -> Result<InferenceLogTable, RowsError> {
+    Ok(InferenceLogTable::at(&format!("{}/{name}", location.trim_end_matches('/')))?.with_speedup(speedup()))
 }
 
 /// The node ends a process that reports nothing for a long time.
@@ -143,7 +145,7 @@ fn report_progress() {
     }
 }
 
-async fn expire_outcomes(place: &str, retention: OutcomeRetention) -> Result<(), RowsError> {
+async fn expire_outcomes(location: &str, retention: OutcomeRetention) -> Result<(), RowsError> {
     let mut logs = BTreeMap::new();
     for (model, (tables, before)) in retention.logs {
         let tables = tables.iter().map(|table| InferenceLogTable::at(table)).collect::<Result<_, _>>()?;
@@ -151,18 +153,21 @@ async fn expire_outcomes(place: &str, retention: OutcomeRetention) -> Result<(),
     }
     let mut outcome = Ok(());
     for name in retention.tables {
-        let table = table(place, &name)?.with_progress(report_progress);
+        let table = table(location, &name)?.with_progress(report_progress);
         outcome = outcome.and(table.remove_expired_outcomes(&logs, retention.complete_until).await);
     }
     outcome
 }
 
-async fn compact(place: &str, name: &str, expired: Option<ExpiredRows>) -> Result<(), RowsError> {
+async fn compact(location: &str, name: &str, expired: Option<ExpiredRows>) -> Result<(), RowsError> {
     // The condition compares no hashed field.
     let parse = |ExpiredRows { condition, before }| {
         RowCondition::parse(&condition, |_| String::new()).map(|condition| Expired { condition, before })
     };
-    table(place, name)?.with_progress(report_progress).compact(expired.map(parse).transpose()?.as_ref()).await
+    table(location, name)?
+        .with_progress(report_progress)
+        .compact(expired.map(parse).transpose()?.as_ref())
+        .await
 }
 
 /// Returns the table of an entry, and the number of its rows there.
@@ -177,8 +182,8 @@ pub(super) fn table_of(entry: &starling_proto::record::Entry) -> Option<(String,
 }
 
 /// Returns the rows in a journal file, by table.
-pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, InferenceLogRows>, RowsError> {
-    let content = std::fs::read(piece)?.into();
+pub(super) fn read(segment: &Path) -> Result<BTreeMap<String, InferenceLogRows>, RowsError> {
+    let content = std::fs::read(segment)?.into();
     let mut by_model = BTreeMap::<_, Vec<LoggedRequest>>::new();
     let mut shadows = Vec::new();
     let mut rewards = Vec::new();

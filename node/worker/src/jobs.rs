@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use starling_api::process::exit;
 use starling_control::jobs::protocol::WorkError::{self, Permanent, Transient};
 use starling_control::jobs::protocol::{
-    BegunStream, EncodedPlan, PlanTask, RowRange, ScoreTask, StreamReport, TaskOutput, WorkerEvent,
+    EncodedPlan, PlanTask, RowRange, ScoreTask, StartedStream, StreamReport, TaskOutput, WorkerEvent,
     WorkerRequest, WorkerTask,
 };
 use starling_control::jobs::run::{PARTITIONS_MAX, UnknownCategories};
@@ -59,7 +59,7 @@ pub fn run() -> Result<(), ScoringError> {
         WorkerTask::Consume { .. } => Priority::Normal,
         _ => Priority::Idle,
     })?;
-    crate::allow_places(&request.config.places);
+    crate::allow_locations(&request.config.places);
     database::configure(request.config.databases.clone());
     crate::limit_memory();
     for library in &request.config.preload_libraries {
@@ -193,9 +193,9 @@ async fn execute(request: WorkerRequest) -> Result<TaskOutput, Failure> {
         }
         WorkerTask::Score(task) => {
             let plan = Plan::from_text(&task.plan.0)?;
-            score_piece(&request, &BatchJob::new(&request, Some(&plan)).await?, &plan, task).await
+            score_part(&request, &BatchJob::new(&request, Some(&plan)).await?, &plan, task).await
         }
-        WorkerTask::Commit { pieces, plan, has_selected_nothing } => {
+        WorkerTask::Commit { pieces: parts, plan, has_selected_nothing } => {
             let plan =
                 plan.as_ref().ok_or_else(|| Failure(Permanent("the run's plan is gone".to_owned())))?;
             let batch = BatchJob::new(&request, Some(&Plan::from_text(&plan.0)?)).await?;
@@ -206,7 +206,7 @@ async fn execute(request: WorkerRequest) -> Result<TaskOutput, Failure> {
                 let reason = "the job's `query` or `where` selects no rows for this date, so the earlier output is kept";
                 return Err(Failure(Permanent(reason.to_owned())));
             }
-            sink::commit(&batch.target, &batch.run, pieces).await?;
+            sink::commit(&batch.target, &batch.run, parts).await?;
             Ok(TaskOutput::Committed)
         }
         WorkerTask::Consume { node } => consume(&request, *node).await,
@@ -244,7 +244,7 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
         *named = format!("{named}-{group}");
     }
     let from = job.from.all().remove(0);
-    let mut begun = request.begun.clone().filter(|begun| begun.from == from);
+    let mut started = request.begun.clone().filter(|started| started.from == from);
     let stream = Stream {
         dead_letters: dead_letters(&job.to, job.dead_letters.as_deref()),
         from: from.clone(),
@@ -253,7 +253,7 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
         writer,
         is_exactly_once: job.delivery == Delivery::ExactlyOnce,
         start: stream::start(job.start.as_deref()),
-        begun_in: begun.as_ref().map(|begun| begun.group.clone()),
+        started_in: started.as_ref().map(|started| started.group.clone()),
         properties,
         speedup: starling_raft::test_speedup::speedup(),
     };
@@ -269,9 +269,9 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
     };
     let mut warned = String::new();
     let on_report = move |report: StreamReport, status: &StreamStatus| {
-        let now = status.begun_in.clone().map(|group| BegunStream { group, from: from.clone() });
-        if let Some(now) = now.filter(|now| begun.as_ref() != Some(now)) {
-            emit(&WorkerEvent::StreamBegun(begun.insert(now).clone()));
+        let now = status.started_in.clone().map(|group| StartedStream { group, from: from.clone() });
+        if let Some(now) = now.filter(|now| started.as_ref() != Some(now)) {
+            emit(&WorkerEvent::StreamBegun(started.insert(now).clone()));
         }
         if status.is_warning && report.why != warned {
             warned.clone_from(&report.why);
@@ -361,7 +361,7 @@ async fn plan_run(
 ) -> Result<TaskOutput, Failure> {
     let PlanTask { nodes, skips_calibration } = task;
     sink::require_free(&batch.target).await?;
-    batch.target.require_apart(&batch.job.from.all()).await?;
+    batch.target.require_separate(&batch.job.from.all()).await?;
     let (pipeline, mut selection) = batch.open(request, threads()).await?;
     if storage::is_in_database(&selection.from[0]) {
         match sink::stage_input(&batch.target, &batch.run, &selection).await? {
@@ -486,13 +486,13 @@ impl RowReceiver for Calibration {
     }
 }
 
-async fn score_piece(
+async fn score_part(
     request: &WorkerRequest,
     batch: &BatchJob,
     plan: &Plan,
     task: &ScoreTask,
 ) -> Result<TaskOutput, Failure> {
-    let ScoreTask { partition, piece, range, .. } = task;
+    let ScoreTask { partition, piece: part_name, range, .. } = task;
     let RowRange { from, to, reports_each_batch, is_poison_row } = *range;
     let part = *partition as usize;
     let threads = if reports_each_batch { 1 } else { threads() };
@@ -547,9 +547,9 @@ async fn score_piece(
     let named = |error: RowsError| {
         error.naming_column(|column| batch.job.keep.is_none() && of_input.contains(column))
     };
-    let mut writer = PieceWriter {
+    let mut writer = PartWriter {
         batch,
-        piece,
+        part: part_name,
         kept,
         types: &types,
         sink: None,
@@ -558,7 +558,7 @@ async fn score_piece(
         reported,
     };
     score(source, scorer, threads, &mut writer).await.map_err(named)?;
-    let PieceWriter { sink, rows, .. } = writer;
+    let PartWriter { sink, rows, .. } = writer;
     plan.require_unchanged(part).await?;
     if let Some(log) = log {
         log.finish()?;
@@ -569,7 +569,7 @@ async fn score_piece(
     }
     // SQLite allows one writer at a time, so the output must be complete.
     if let Some(bad) = quarantine.finish()? {
-        sink::stage_bad_rows(&batch.target, &batch.run, piece, bad).await?;
+        sink::stage_bad_rows(&batch.target, &batch.run, part_name, bad).await?;
     }
     if let Some(notice) = batch.model.get().and_then(|scorer| scorer.model().left_out_notice()) {
         crate::log(&notice);
@@ -579,9 +579,9 @@ async fn score_piece(
 }
 
 /// Opens the output with the first predictions, because they determine its columns.
-struct PieceWriter<'a> {
+struct PartWriter<'a> {
     batch: &'a BatchJob,
-    piece: &'a str,
+    part: &'a str,
     /// Number of columns that come from the input.
     kept: usize,
     types: &'a OutputTypes,
@@ -591,14 +591,14 @@ struct PieceWriter<'a> {
     reported: Instant,
 }
 
-impl RowReceiver for PieceWriter<'_> {
+impl RowReceiver for PartWriter<'_> {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         let (sink, layout) = match &mut self.sink {
             Some(open) => open,
             none => {
                 let layout = OutputLayout::new(self.types, rows.schema_ref(), self.kept);
                 let opened =
-                    StagedSink::open(&self.batch.target, &self.batch.run, self.piece, layout.schema());
+                    StagedSink::open(&self.batch.target, &self.batch.run, self.part, layout.schema());
                 none.insert((opened.await?, layout))
             }
         };

@@ -55,7 +55,7 @@ impl ScoringError {
 /// Creates the temporary folder of this process, with the locale that some text models need. Must be called while
 /// the process has a single thread.
 pub fn prepare_locale() -> std::io::Result<()> {
-    scratch::of_command().map(|scratch| drop(text_locale::ensure(&scratch.join(scratch::LOCALE))))
+    scratch::for_command().map(|scratch| drop(text_locale::ensure(&scratch.join(scratch::LOCALE))))
 }
 
 /// Limits the memory for tables to that of this machine or container.
@@ -65,8 +65,8 @@ pub fn limit_memory() {
 
 /// Restricts the files that this process may read as tables to the node's job places, and to its own temporary folder,
 /// where a model is unpacked with its sample.
-fn allow_places(places: &[String]) {
-    let folders = places.iter().filter(|place| place.starts_with('/')).map(std::path::PathBuf::from);
+fn allow_locations(locations: &[String]) {
+    let folders = locations.iter().filter(|location| location.starts_with('/')).map(std::path::PathBuf::from);
     starling_rows::storage::allow_only(&Vec::from_iter(folders.chain([std::env::temp_dir()])));
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use starling_control::inference_log::Hasher;
 use starling_control::inference_log::names::is_match;
-use starling_control::inference_log::quality::{ComparisonRequest, QualityWork, why_not_replayed};
+use starling_control::inference_log::quality::{ComparisonRequest, QualityWork, not_replayed_reason};
 use starling_domain::Signature;
 use starling_engine::score::{is_label, is_probability, score_rank};
 use starling_engine::{EngineOptions, preload};
@@ -37,7 +37,7 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
     };
     if request.query.labels.is_some() {
         // The inference log is open by now.
-        crate::allow_places(&request.places);
+        crate::allow_locations(&request.places);
         database::configure(request.databases);
     }
     let hasher = Hasher::new(&hash_key)
@@ -92,7 +92,7 @@ impl ModelLoader for Versions {
         let version = [baseline, candidate][index];
         let (path, signature) = version.model.as_ref().map_err(String::clone)?;
         // Rows from before an input was dropped still have it.
-        if let Some(reason) = why_not_replayed(signature, &self.hashed, &[]) {
+        if let Some(reason) = not_replayed_reason(signature, &self.hashed, &[]) {
             return Err(reason);
         }
         let other = [candidate, baseline][index].model.as_ref().ok().map(|(_, signature)| signature);

@@ -41,7 +41,7 @@ fn check(request: SchemaCheckRequest) -> Result<SchemaCheck, String> {
         writer: String::new(),
         is_exactly_once: false,
         start: Start::Latest,
-        begun_in: None,
+        started_in: None,
         properties: stream::properties(Some(&properties)).map_err(|error| error.to_string())?,
         speedup: NonZeroU32::MIN,
     };

@@ -49,12 +49,12 @@ impl Artefacts for ArtifactService {
     type CheckStream = Pin<Box<dyn Stream<Item = Result<CheckResponse, Status>> + Send>>;
 
     async fn check(&self, request: Request<CheckRequest>) -> Result<Response<Self::CheckStream>, Status> {
-        let asked = request.into_inner().files;
+        let requested = request.into_inner().files;
         let file = |file: check_request::File| {
             Ok(FileToCheck { digest: digest(&file.sha256)?, size_bytes: file.size_bytes })
         };
         let files: Vec<_> =
-            asked.into_iter().take(FILES_PER_CHECK).map(file).collect::<Result<_, Status>>()?;
+            requested.into_iter().take(FILES_PER_CHECK).map(file).collect::<Result<_, Status>>()?;
         let answers = self.store.clone().check_each(files).map(|(digest, fault)| {
             let sha256 = digest.bytes().to_vec().into();
             Ok(CheckResponse { sha256, fault: fault.unwrap_or_default() })
@@ -63,12 +63,12 @@ impl Artefacts for ArtifactService {
     }
 
     async fn holds(&self, request: Request<HoldsRequest>) -> Result<Response<HoldsResponse>, Status> {
-        let asked = request.into_inner().sha256;
-        if asked.len() > DIGESTS_PER_QUESTION {
+        let requested = request.into_inner().sha256;
+        if requested.len() > DIGESTS_PER_QUESTION {
             return Err(Status::invalid_argument(format!("ask for {DIGESTS_PER_QUESTION} digests at most")));
         }
         let mut held = Vec::new();
-        for sha256 in asked {
+        for sha256 in requested {
             if self.store.path(digest(&sha256)?).is_some() {
                 held.push(sha256);
             }
@@ -167,7 +167,7 @@ fn digest(bytes: &[u8]) -> Result<ArtifactDigest, Status> {
 
 fn status(error: &ArtifactError) -> Status {
     match error {
-        ArtifactError::TooLarge { .. } | ArtifactError::NoRoom(_) => {
+        ArtifactError::TooLarge { .. } | ArtifactError::DiskFull(_) => {
             Status::resource_exhausted(error.to_string())
         }
         ArtifactError::DigestMismatch { .. } | ArtifactError::Damaged { .. } => {

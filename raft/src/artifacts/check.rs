@@ -39,7 +39,7 @@ impl ArtifactStore {
     /// Makes a node check the listed files that it holds.
     pub async fn check_on(&self, node: NodeId, files: &[FileToCheck], deadline: Instant) -> FilesChecked {
         let mut checked = FilesChecked::default();
-        let asked = async {
+        let call = async {
             let Some(artifact_peers) =
                 self.inner.artifact_peers.get().filter(|mates| mates.this_node() != node)
             else {
@@ -52,21 +52,21 @@ impl ArtifactStore {
             };
             let channel = artifact_peers.channel(node).map_err(|unavailable| unavailable.reason)?;
             let request = request(files);
-            let in_words = |status: tonic::Status| match status.code() {
+            let describe = |status: tonic::Status| match status.code() {
                 Code::Unimplemented => "it runs an older starling, which cannot check files".to_owned(),
                 _ => status.message().to_owned(),
             };
             let mut found =
-                ArtefactsClient::new(channel).check(request).await.map_err(in_words)?.into_inner();
-            while let Some(CheckResponse { sha256, fault }) = found.message().await.map_err(in_words)? {
+                ArtefactsClient::new(channel).check(request).await.map_err(describe)?.into_inner();
+            while let Some(CheckResponse { sha256, fault }) = found.message().await.map_err(describe)? {
                 if let Ok(digest) = ArtifactDigest::try_from(&sha256[..]) {
                     checked.add(digest, Some(fault).filter(|fault| !fault.is_empty()));
                 }
             }
             Ok(())
         };
-        let given_up = match timeout_at(deadline, asked).await {
-            Ok(asked) => asked.err(),
+        let given_up = match timeout_at(deadline, call).await {
+            Ok(call) => call.err(),
             Err(_) => Some("not all files were read in time".to_owned()),
         };
         FilesChecked { given_up, ..checked }
@@ -88,14 +88,15 @@ impl ArtifactStore {
         let FileToCheck { digest, size_bytes } = file;
         self.path(digest)?;
         let _turn = self.inner.checks.acquire().await.ok()?;
-        let shelf = self.inner.shelf.clone();
-        let aside = match blocking(move || shelf.quarantine_if_damaged(digest, ReadSpeed::Leisurely)).await {
-            Ok(None) => return Some(None),
-            Ok(Some(aside)) => aside,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
-            Err(error) => return Some(Some(format!("its file cannot be read: {error}"))),
-        };
-        let damaged = ArtifactError::Damaged { digest, aside };
+        let local_store = self.inner.local_store.clone();
+        let quarantined =
+            match blocking(move || local_store.quarantine_if_damaged(digest, ReadSpeed::Leisurely)).await {
+                Ok(None) => return Some(None),
+                Ok(Some(quarantined)) => quarantined,
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
+                Err(error) => return Some(Some(format!("its file cannot be read: {error}"))),
+            };
+        let damaged = ArtifactError::Damaged { digest, quarantined };
         tracing::error!(%damaged, "a file is fetched again from a peer");
         Some(Some(match self.ensure_local(digest, size_bytes, MENDED_WITHIN).await {
             Ok(_) => "its file was corrupt, and was fetched again from a peer".to_owned(),

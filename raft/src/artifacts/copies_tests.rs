@@ -29,7 +29,7 @@ use crate::peers::tls::PeerTls;
 use crate::peers::{PeerIdentity, Peers};
 use starling_domain::{Addresses, ClusterId, LogIndex};
 
-const PATIENCE: Duration = Duration::from_mins(2);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 /// Five ranges, the last one short.
 const SIZE_BYTES: usize = 4 * 1024 * 1024 + 12_345;
 
@@ -38,7 +38,7 @@ struct Spied {
     inner: ArtifactService,
     fetched_bytes: Arc<AtomicU64>,
     /// Notified whenever a peer asks which artifacts this node holds.
-    asked: Arc<Notify>,
+    requested: Arc<Notify>,
     /// Delay before each Fetch.
     fetch_delay_millis: Arc<AtomicU64>,
     /// Each response to Fetch breaks off after this many chunks.
@@ -52,7 +52,7 @@ impl Artefacts for Spied {
 
     async fn holds(&self, request: Request<HoldsRequest>) -> Result<Response<HoldsResponse>, Status> {
         let answer = self.inner.holds(request).await;
-        self.asked.notify_one();
+        self.requested.notify_one();
         answer
     }
 
@@ -91,7 +91,7 @@ struct Node {
     node_id: NodeId,
     address: String,
     fetched_bytes: Arc<AtomicU64>,
-    asked: Arc<Notify>,
+    requested: Arc<Notify>,
     fetch_delay_millis: Arc<AtomicU64>,
     server: JoinHandle<()>,
     dir: tempfile::TempDir,
@@ -103,12 +103,12 @@ async fn start(node_id: u64, breaks_after_chunks: Option<usize>) -> Node {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let fetched_bytes = Arc::new(AtomicU64::new(0));
-    let asked = Arc::new(Notify::new());
+    let requested = Arc::new(Notify::new());
     let fetch_delay_millis = Arc::new(AtomicU64::new(0));
     let service = Spied {
         inner: ArtifactService::new(store.clone()),
         fetched_bytes: fetched_bytes.clone(),
-        asked: asked.clone(),
+        requested: requested.clone(),
         fetch_delay_millis: fetch_delay_millis.clone(),
         breaks_after_chunks,
     };
@@ -117,7 +117,7 @@ async fn start(node_id: u64, breaks_after_chunks: Option<usize>) -> Node {
         router.serve_with_incoming(TcpListenerStream::new(listener)).await.unwrap();
     });
     let node_id = NodeId::new(node_id);
-    Node { store, node_id, address, fetched_bytes, asked, fetch_delay_millis, server, dir }
+    Node { store, node_id, address, fetched_bytes, requested, fetch_delay_millis, server, dir }
 }
 
 struct Mates {
@@ -181,7 +181,7 @@ impl Node {
     }
 
     async fn ensure(&self) -> Result<PathBuf, ArtifactError> {
-        self.store.ensure_local(digest(), SIZE_BYTES as u64, PATIENCE).await
+        self.store.ensure_local(digest(), SIZE_BYTES as u64, WAIT_TIMEOUT).await
     }
 
     async fn replicate(&self, timeout: Duration, silence_max: Duration) -> Result<(), ArtifactError> {
@@ -280,7 +280,7 @@ async fn a_file_that_rotted_here_is_found_out_and_fetched_anew_or_said_to_be_dam
 async fn an_artifact_for_which_the_disk_has_no_room_is_refused_before_it_comes() {
     let node = start(1000, None).await;
     let refusal = node.store.upload(1 << 60).await.err().unwrap();
-    assert!(matches!(refusal, ArtifactError::NoRoom(_)), "{refusal}");
+    assert!(matches!(refusal, ArtifactError::DiskFull(_)), "{refusal}");
 }
 
 #[tokio::test]
@@ -318,7 +318,7 @@ async fn a_peer_that_comes_later_is_waited_for() {
     connect(&[&first, &second]);
     let (fetched, ()) = tokio::join!(second.ensure(), async {
         // The first node was asked and had nothing.
-        tokio::time::timeout(PATIENCE, first.asked.notified()).await.unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, first.requested.notified()).await.unwrap();
         first.push().await;
     });
     assert_eq!(std::fs::read(fetched.unwrap()).unwrap(), content());
@@ -332,13 +332,13 @@ async fn a_majority_of_voters_is_enough_and_less_is_not() {
     connect(&[&first, &second, &third]);
     first.push().await;
     third.server.abort();
-    first.replicate(PATIENCE, PATIENCE).await.unwrap();
+    first.replicate(WAIT_TIMEOUT, WAIT_TIMEOUT).await.unwrap();
     assert!(second.store.path(digest()).is_some());
 
     let alone = start(1003, None).await;
     connect(&[&alone, &third]);
     alone.push().await;
-    let refusal = alone.replicate(Duration::from_secs(2), PATIENCE).await.unwrap_err();
+    let refusal = alone.replicate(Duration::from_secs(2), WAIT_TIMEOUT).await.unwrap_err();
     assert!(matches!(refusal, ArtifactError::NoMajority { holders: 1, voters: 2, .. }), "{refusal}");
 }
 
@@ -352,14 +352,14 @@ async fn voters_that_are_silent_are_given_up_long_before_a_copy_that_takes_its_t
     third.server.abort();
     let silence_max = Duration::from_millis(300);
     first.fetch_delay_millis.store(1_000, Ordering::Relaxed);
-    first.replicate(PATIENCE, silence_max).await.unwrap();
+    first.replicate(WAIT_TIMEOUT, silence_max).await.unwrap();
 
     let alone = start(1003, None).await;
     connect(&[&alone, &third]);
     alone.push().await;
-    let begun = Instant::now();
-    let refusal = alone.replicate(PATIENCE, silence_max).await.unwrap_err();
-    assert!(begun.elapsed() < Duration::from_secs(15), "it took {:?}", begun.elapsed());
+    let started = Instant::now();
+    let refusal = alone.replicate(WAIT_TIMEOUT, silence_max).await.unwrap_err();
+    assert!(started.elapsed() < Duration::from_secs(15), "it took {:?}", started.elapsed());
     let ArtifactError::NoMajority { holders: 1, voters: 2, reason, .. } = refusal else {
         panic!("{refusal}");
     };

@@ -18,7 +18,7 @@ const NEEDED_TO_START_BYTES: u64 = 16 * MEBIBYTE;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the disk of {folder} is full: {free} are free and {needed} are needed, {kept} of them for the log, the history and snapshots; free space or enlarge the disk; the usual causes are the inference log (`capture.retention`), Python environments and old versions (`starling model delete`)",
-    folder = folder.display(), free = in_words(*free_bytes), needed = in_words(*needed_bytes), kept = in_words(*kept_free_bytes)
+    folder = folder.display(), free = describe(*free_bytes), needed = describe(*needed_bytes), kept = describe(*kept_free_bytes)
 )]
 pub struct DiskFull {
     /// Folder for which space was needed.
@@ -72,7 +72,7 @@ pub(super) fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-fn in_words(bytes: u64) -> String {
+fn describe(bytes: u64) -> String {
     match bytes / MEBIBYTE {
         0 => format!("{bytes} bytes"),
         mebibytes @ 1..10_240 => format!("{mebibytes} MiB"),

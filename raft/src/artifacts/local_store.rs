@@ -33,7 +33,7 @@ pub(super) enum ReadSpeed {
 
 #[derive(Debug)]
 pub(super) struct LocalStore {
-    whole: PathBuf,
+    complete: PathBuf,
     incoming: PathBuf,
     unpacked: PathBuf,
     damaged: PathBuf,
@@ -41,7 +41,7 @@ pub(super) struct LocalStore {
     /// file that was just pushed again could be deleted as old.
     registered: Mutex<ArtifactRefs>,
     /// Locked from the check of the free space until the space is taken.
-    taking_room: Mutex<()>,
+    reserving_space: Mutex<()>,
 }
 
 /// An unfinished file. Dropping it deletes it.
@@ -53,21 +53,21 @@ pub(super) struct PartialFile {
 impl LocalStore {
     /// Creates the folders and deletes unfinished files.
     pub(super) fn open(root: &Path) -> io::Result<Self> {
-        let [whole, incoming, unpacked, damaged] =
+        let [complete, incoming, unpacked, damaged] =
             ["sha256", "incoming", "unpacked", "damaged"].map(|name| root.join(name));
         match fs::remove_dir_all(&incoming) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        fs::create_dir_all(&whole)?;
+        fs::create_dir_all(&complete)?;
         fs::create_dir_all(&incoming)?;
         fs::create_dir_all(&unpacked)?;
         sync_folder(root)?;
         let registered = Mutex::default();
-        let taking_room = Mutex::default();
-        let shelf = Self { whole, incoming, unpacked, damaged, registered, taking_room };
-        shelf.delete_stray_folders()?;
-        Ok(shelf)
+        let reserving_space = Mutex::default();
+        let local_store = Self { complete, incoming, unpacked, damaged, registered, reserving_space };
+        local_store.delete_stray_folders()?;
+        Ok(local_store)
     }
 
     /// Deletes folders whose artifact is gone. A crash may leave one if the artifact was deleted just before.
@@ -83,7 +83,7 @@ impl LocalStore {
     }
 
     /// Path for the folder made from an artifact, whether or not it exists.
-    pub(super) fn unpacked_place(&self, digest: ArtifactDigest) -> PathBuf {
+    pub(super) fn unpacked_path(&self, digest: ArtifactDigest) -> PathBuf {
         self.unpacked.join(digest.to_string())
     }
 
@@ -93,35 +93,35 @@ impl LocalStore {
     }
 
     /// Path for an artifact, whether or not it exists.
-    fn place(&self, digest: ArtifactDigest) -> PathBuf {
+    fn path_of(&self, digest: ArtifactDigest) -> PathBuf {
         let name = digest.to_string();
         let (folder, file) = name.split_at(2);
-        self.whole.join(folder).join(file)
+        self.complete.join(folder).join(file)
     }
 
     /// Path of an artifact, if it exists.
     pub(super) fn find(&self, digest: ArtifactDigest) -> Option<PathBuf> {
-        Some(self.place(digest)).filter(|path| path.is_file())
+        Some(self.path_of(digest)).filter(|path| path.is_file())
     }
 
     /// The folder of all artifacts, for messages.
     pub(super) fn folder(&self) -> &Path {
-        &self.whole
+        &self.complete
     }
 
     /// Refuses `bytes` more if they would leave too little space for the log.
     pub(super) fn check_space(&self, bytes: u64) -> io::Result<Result<(), DiskFull>> {
-        disk_space::check_space(self.whole.parent().unwrap_or(&self.whole), bytes)
+        disk_space::check_space(self.complete.parent().unwrap_or(&self.complete), bytes)
     }
 
     /// Checks the space like [`LocalStore::check_space`] and reserves it for a partial file.
     pub(super) fn reserve(&self, file: &File, bytes: u64) -> io::Result<Result<(), DiskFull>> {
-        let _taking = self.taking_room.lock();
-        let room = self.check_space(bytes)?;
-        if room.is_ok() {
+        let _taking = self.reserving_space.lock();
+        let free_space = self.check_space(bytes)?;
+        if free_space.is_ok() {
             disk_space::allocate(file, bytes)?;
         }
-        Ok(room)
+        Ok(free_space)
     }
 
     /// Returns a new name for a partial file.
@@ -144,22 +144,22 @@ impl LocalStore {
     }
 
     fn put_now(&self, partial: PartialFile, digest: ArtifactDigest) -> io::Result<PathBuf> {
-        let path = self.place(digest);
-        let folder = path.parent().unwrap_or(&self.whole);
+        let path = self.path_of(digest);
+        let folder = path.parent().unwrap_or(&self.complete);
         if !folder.is_dir() {
             fs::create_dir_all(folder)?;
-            sync_folder(&self.whole)?;
+            sync_folder(&self.complete)?;
         }
         // Its age is measured by this process's clock, which the file system's may differ from.
         touch(&partial.path)?;
         fs::rename(&partial.path, &path)?;
         sync_folder(folder)?;
-        remove_if_there(fs::remove_file(self.damaged_place(digest)))?;
+        remove_if_there(fs::remove_file(self.quarantine_path(digest)))?;
         Ok(path)
     }
 
     /// Path for the corrupt file of an artifact, whether or not it exists.
-    pub(super) fn damaged_place(&self, digest: ArtifactDigest) -> PathBuf {
+    pub(super) fn quarantine_path(&self, digest: ArtifactDigest) -> PathBuf {
         self.damaged.join(digest.to_string())
     }
 
@@ -169,7 +169,7 @@ impl LocalStore {
         digest: ArtifactDigest,
         pace: ReadSpeed,
     ) -> io::Result<Option<PathBuf>> {
-        let path = self.place(digest);
+        let path = self.path_of(digest);
         let file = File::open(&path)?;
         match sha256_of(&file, pace) {
             Ok(found) if found == digest => return Ok(None),
@@ -181,11 +181,11 @@ impl LocalStore {
             // A good file has replaced it in the meantime.
             return Ok(None);
         }
-        let aside = self.damaged_place(digest);
+        let quarantined = self.quarantine_path(digest);
         fs::create_dir_all(&self.damaged)?;
-        fs::rename(&path, &aside)?;
-        sync_folder(path.parent().unwrap_or(&self.whole))?;
-        Ok(Some(aside))
+        fs::rename(&path, &quarantined)?;
+        sync_folder(path.parent().unwrap_or(&self.complete))?;
+        Ok(Some(quarantined))
     }
 
     /// Restarts the artifact's age. Returns false if it is not here.
@@ -202,8 +202,8 @@ impl LocalStore {
     /// ignored.
     fn list(&self) -> io::Result<BTreeSet<ArtifactDigest>> {
         let mut names = names_in(&self.damaged)?;
-        for start in names_in(&self.whole)? {
-            let ends = names_in(&self.whole.join(&start))?;
+        for start in names_in(&self.complete)? {
+            let ends = names_in(&self.complete.join(&start))?;
             names.extend(ends.iter().map(|end| format!("{start}{end}")));
         }
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
@@ -225,9 +225,9 @@ impl LocalStore {
             if !registered.is_over(digest) && self.age(digest)? < grace {
                 continue;
             }
-            remove_if_there(fs::remove_file(self.place(digest)))?;
-            remove_if_there(fs::remove_file(self.damaged_place(digest)))?;
-            remove_if_there(fs::remove_dir_all(self.unpacked_place(digest)))?;
+            remove_if_there(fs::remove_file(self.path_of(digest)))?;
+            remove_if_there(fs::remove_file(self.quarantine_path(digest)))?;
+            remove_if_there(fs::remove_dir_all(self.unpacked_path(digest)))?;
             registered.deleted(digest);
             tracing::info!(%digest, "artifact deleted: no version refers to it");
             deleted.push(digest);
@@ -250,7 +250,7 @@ impl LocalStore {
     }
 
     fn age(&self, digest: ArtifactDigest) -> io::Result<Duration> {
-        let path = self.find(digest).unwrap_or_else(|| self.damaged_place(digest));
+        let path = self.find(digest).unwrap_or_else(|| self.quarantine_path(digest));
         let modified = fs::metadata(path)?.modified()?;
         Ok(SystemTime::now().duration_since(modified).unwrap_or_default())
     }
@@ -290,14 +290,14 @@ pub(super) fn sha256_of(mut file: &File, pace: ReadSpeed) -> io::Result<Artifact
     let mut hash = Sha256::new();
     let mut buffer = vec![0; READ_BYTES];
     loop {
-        let begun = Instant::now();
+        let started = Instant::now();
         let read = file.read(&mut buffer)?;
         if read == 0 {
             return Ok(ArtifactDigest::new(hash.finalize().into()));
         }
         hash.update(&buffer[..read]);
         if pace == ReadSpeed::Leisurely {
-            std::thread::sleep(begun.elapsed());
+            std::thread::sleep(started.elapsed());
         }
     }
 }
@@ -312,10 +312,10 @@ mod tests {
 
     const DIGEST: &str = "ab5df625bc76dbd4e163bed2dd888df828f90159bb93556525c31821b6541d46";
 
-    fn put(shelf: &LocalStore, digest: ArtifactDigest) -> PathBuf {
-        let partial = shelf.partial();
+    fn put(local_store: &LocalStore, digest: ArtifactDigest) -> PathBuf {
+        let partial = local_store.partial();
         fs::write(&partial.path, b"bytes").unwrap();
-        shelf.put(partial, digest).unwrap()
+        local_store.put(partial, digest).unwrap()
     }
 
     #[test]
@@ -325,16 +325,16 @@ mod tests {
         let path = put(&LocalStore::open(dir.path()).unwrap(), digest);
         assert_eq!(path, dir.path().join("sha256/ab").join(&DIGEST[2..]));
 
-        let shelf = LocalStore::open(dir.path()).unwrap();
-        assert_eq!(shelf.find(digest), Some(path));
-        assert_eq!(shelf.list().unwrap(), BTreeSet::from([digest]));
+        let local_store = LocalStore::open(dir.path()).unwrap();
+        assert_eq!(local_store.find(digest), Some(path));
+        assert_eq!(local_store.list().unwrap(), BTreeSet::from([digest]));
     }
 
     #[test]
     fn what_was_never_finished_is_gone_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let shelf = LocalStore::open(dir.path()).unwrap();
-        let partial = shelf.partial();
+        let local_store = LocalStore::open(dir.path()).unwrap();
+        let partial = local_store.partial();
         fs::write(&partial.path, b"half").unwrap();
         let path = partial.path.clone();
         std::mem::forget(partial);
@@ -356,51 +356,51 @@ mod tests {
     #[test]
     fn only_what_is_old_and_was_not_pushed_again_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let shelf = LocalStore::open(dir.path()).unwrap();
+        let local_store = LocalStore::open(dir.path()).unwrap();
         let digest: ArtifactDigest = DIGEST.parse().unwrap();
-        let path = put(&shelf, digest);
+        let path = put(&local_store, digest);
         let hour = Duration::from_secs(3600);
         let age_by_two_hours =
             || File::open(&path).unwrap().set_modified(SystemTime::now() - 2 * hour).unwrap();
         age_by_two_hours();
-        assert_eq!(shelf.delete_unneeded(hour).unwrap(), [], "it is not known yet what is needed");
-        shelf.update_refs(&Models::default());
-        assert!(shelf.renew(digest).unwrap());
-        assert_eq!(shelf.delete_unneeded(hour).unwrap(), []);
+        assert_eq!(local_store.delete_unneeded(hour).unwrap(), [], "it is not known yet what is needed");
+        local_store.update_refs(&Models::default());
+        assert!(local_store.renew(digest).unwrap());
+        assert_eq!(local_store.delete_unneeded(hour).unwrap(), []);
 
         age_by_two_hours();
-        assert_eq!(shelf.delete_unneeded(hour).unwrap(), [digest]);
-        assert_eq!(shelf.find(digest), None);
+        assert_eq!(local_store.delete_unneeded(hour).unwrap(), [digest]);
+        assert_eq!(local_store.find(digest), None);
     }
 
     #[test]
     fn a_damaged_file_is_put_aside_until_a_good_one_comes() {
         let dir = tempfile::tempdir().unwrap();
-        let shelf = LocalStore::open(dir.path()).unwrap();
+        let local_store = LocalStore::open(dir.path()).unwrap();
         let sound = ArtifactDigest::new(Sha256::digest(b"bytes").into());
-        put(&shelf, sound);
-        assert_eq!(shelf.quarantine_if_damaged(sound, ReadSpeed::Fast).unwrap(), None);
+        put(&local_store, sound);
+        assert_eq!(local_store.quarantine_if_damaged(sound, ReadSpeed::Fast).unwrap(), None);
 
-        fs::write(shelf.find(sound).unwrap(), b"bites").unwrap();
-        let aside = shelf.quarantine_if_damaged(sound, ReadSpeed::Fast).unwrap().unwrap();
-        assert_eq!(fs::read(&aside).unwrap(), b"bites");
-        assert_eq!(shelf.find(sound), None);
-        assert_eq!(fs::read(put(&shelf, sound)).unwrap(), b"bytes");
-        assert!(!aside.exists());
+        fs::write(local_store.find(sound).unwrap(), b"bites").unwrap();
+        let quarantined = local_store.quarantine_if_damaged(sound, ReadSpeed::Fast).unwrap().unwrap();
+        assert_eq!(fs::read(&quarantined).unwrap(), b"bites");
+        assert_eq!(local_store.find(sound), None);
+        assert_eq!(fs::read(put(&local_store, sound)).unwrap(), b"bytes");
+        assert!(!quarantined.exists());
     }
 
     #[test]
     fn a_folder_made_of_an_artifact_goes_with_it_and_a_stray_one_at_the_next_start() {
         let dir = tempfile::tempdir().unwrap();
         let digest: ArtifactDigest = DIGEST.parse().unwrap();
-        let shelf = LocalStore::open(dir.path()).unwrap();
-        put(&shelf, digest);
-        let folder = shelf.unpacked_place(digest);
-        shelf.scratch().unwrap().settle(&folder).unwrap();
+        let local_store = LocalStore::open(dir.path()).unwrap();
+        put(&local_store, digest);
+        let folder = local_store.unpacked_path(digest);
+        local_store.scratch().unwrap().settle(&folder).unwrap();
         LocalStore::open(dir.path()).unwrap();
         assert!(folder.is_dir());
-        shelf.update_refs(&Models::default());
-        assert_eq!(shelf.delete_unneeded(Duration::ZERO).unwrap(), [digest]);
+        local_store.update_refs(&Models::default());
+        assert_eq!(local_store.delete_unneeded(Duration::ZERO).unwrap(), [digest]);
         assert!(!folder.exists());
 
         fs::create_dir(&folder).unwrap();

@@ -63,13 +63,13 @@ pub enum ArtifactError {
         limit_bytes: u64,
     },
     #[error(transparent)]
-    NoRoom(#[from] DiskFull),
+    DiskFull(#[from] DiskFull),
     /// The file on this node has changed since it was verified.
-    #[error("the file of artifact {digest} on this node is corrupt; it was quarantined as {aside}")]
+    #[error("the file of artifact {digest} on this node is corrupt; it was quarantined as {quarantined}")]
     Damaged {
         digest: ArtifactDigest,
         /// Path to which the corrupt file was moved.
-        aside: PathBuf,
+        quarantined: PathBuf,
     },
     /// No reachable peer has the artifact.
     #[error("artifact {digest} could not be fetched from any peer: {reason}")]
@@ -104,7 +104,7 @@ pub struct ArtifactStore {
 }
 
 struct Inner {
-    shelf: Arc<LocalStore>,
+    local_store: Arc<LocalStore>,
     limit_bytes: u64,
     artifact_peers: OnceLock<Arc<dyn ArtifactPeers>>,
     /// Transfers under way, by artifact. `Some` once a transfer has ended.
@@ -120,7 +120,7 @@ type TransferEnd = Option<Result<(), ArtifactFetchError>>;
 #[derive(Debug, Clone, thiserror::Error)]
 enum ArtifactFetchError {
     #[error(transparent)]
-    NoRoom(#[from] DiskFull),
+    DiskFull(#[from] DiskFull),
     #[error("{0}")]
     Otherwise(String),
 }
@@ -140,10 +140,10 @@ impl ArtifactStore {
             std::fs::create_dir_all(&root)?;
             LocalStore::open(&root)
         };
-        let shelf = open().map_err(|error| io_error(&root, error))?;
+        let local_store = open().map_err(|error| io_error(&root, error))?;
         Ok(Self {
             inner: Arc::new(Inner {
-                shelf: Arc::new(shelf),
+                local_store: Arc::new(local_store),
                 limit_bytes: max_artefact_bytes,
                 artifact_peers: OnceLock::new(),
                 transfers: Mutex::default(),
@@ -155,15 +155,15 @@ impl ArtifactStore {
 
     /// Whether the disk may be too full to open the log.
     pub(crate) fn is_too_full_to_start(&self) -> io::Result<bool> {
-        disk_space::is_too_full_to_start(self.inner.shelf.folder())
+        disk_space::is_too_full_to_start(self.inner.local_store.folder())
     }
 
     /// Deletes artifacts whose versions are gone, then, if a node still cannot start, the folders that can be
     /// made again. Blocks.
     pub(crate) fn free_space_to_start(&self) -> io::Result<()> {
-        self.inner.shelf.delete_unneeded(Duration::MAX)?;
+        self.inner.local_store.delete_unneeded(Duration::MAX)?;
         if self.is_too_full_to_start()? {
-            self.inner.shelf.delete_unpacked()?;
+            self.inner.local_store.delete_unpacked()?;
         }
         Ok(())
     }
@@ -184,29 +184,31 @@ impl ArtifactStore {
     /// Begins an upload of `size_bytes`; 0 if the size is unknown.
     pub async fn upload(&self, size_bytes: u64) -> Result<Upload, ArtifactError> {
         self.free_space(size_bytes).await;
-        let mut upload = Upload::begin(self.inner.shelf.clone(), self.inner.limit_bytes).await?;
+        let mut upload = Upload::begin(self.inner.local_store.clone(), self.inner.limit_bytes).await?;
         upload.expect(size_bytes).await?;
         Ok(upload)
     }
 
     /// Path of the verified file, if this node has it.
     pub fn path(&self, digest: ArtifactDigest) -> Option<PathBuf> {
-        self.inner.shelf.find(digest)
+        self.inner.local_store.find(digest)
     }
 
     /// Path for the folder that is made from an artifact. A folder at this path is complete. It is deleted
     /// together with the artifact.
-    pub fn unpacked_place(&self, digest: ArtifactDigest) -> PathBuf {
-        self.inner.shelf.unpacked_place(digest)
+    pub fn unpacked_path(&self, digest: ArtifactDigest) -> PathBuf {
+        self.inner.local_store.unpacked_path(digest)
     }
 
     /// Creates an empty folder on the disk of the artifacts, if the disk has space for `size_bytes`. Blocks
     /// briefly.
     pub fn scratch_folder(&self, size_bytes: u64) -> io::Result<ScratchFolder> {
-        let shelf = &self.inner.shelf;
-        shelf.free_space(size_bytes)?;
-        shelf.check_space(size_bytes)?.map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
-        shelf.scratch()
+        let local_store = &self.inner.local_store;
+        local_store.free_space(size_bytes)?;
+        local_store
+            .check_space(size_bytes)?
+            .map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
+        local_store.scratch()
     }
 
     /// Compares an artifact on this node with its digest. Reads the whole file; blocks.
@@ -214,20 +216,20 @@ impl ArtifactStore {
     /// # Errors
     /// `Damaged` if the file has changed. It is then no longer here and can be fetched again.
     pub fn check(&self, digest: ArtifactDigest) -> Result<(), ArtifactError> {
-        let shelf = &self.inner.shelf;
-        match shelf
+        let local_store = &self.inner.local_store;
+        match local_store
             .quarantine_if_damaged(digest, ReadSpeed::Fast)
-            .map_err(|error| io_error(shelf.folder(), error))?
+            .map_err(|error| io_error(local_store.folder(), error))?
         {
             None => Ok(()),
-            Some(aside) => Err(ArtifactError::Damaged { digest, aside }),
+            Some(quarantined) => Err(ArtifactError::Damaged { digest, quarantined }),
         }
     }
 
     /// Deletes artifacts without a version if the disk is too full for `size_bytes`.
     async fn free_space(&self, size_bytes: u64) {
-        let shelf = self.inner.shelf.clone();
-        if let Err(error) = blocking(move || shelf.free_space(size_bytes)).await {
+        let local_store = self.inner.local_store.clone();
+        if let Err(error) = blocking(move || local_store.free_space(size_bytes)).await {
             tracing::warn!(%error, "unused artifacts could not be removed");
         }
     }
@@ -253,7 +255,7 @@ impl ArtifactStore {
         timeout: Duration,
     ) -> Result<PathBuf, ArtifactError> {
         let deadline = Instant::now() + timeout;
-        let damaged = self.inner.shelf.damaged_place(digest);
+        let damaged = self.inner.local_store.quarantine_path(digest);
         let not_fetched = |mut reason: String| {
             if damaged.is_file() {
                 reason +=
@@ -282,7 +284,7 @@ impl ArtifactStore {
             };
             let reason = match end {
                 Ok(()) => continue,
-                Err(ArtifactFetchError::NoRoom(full)) => return Err(full.into()),
+                Err(ArtifactFetchError::DiskFull(full)) => return Err(full.into()),
                 Err(ArtifactFetchError::Otherwise(reason)) => reason,
             };
             if Instant::now() + RETRY_PAUSE >= deadline {
@@ -330,7 +332,7 @@ impl ArtifactStore {
         let artifact_peers =
             self.inner.artifact_peers.get().ok_or("this node takes part in no cluster yet")?;
         let request = replicate::request(&**artifact_peers, digest, size_bytes);
-        replicate::ask_until(artifact_peers, node, request, Instant::now() + timeout).await.1
+        replicate::query_until(artifact_peers, node, request, Instant::now() + timeout).await.1
     }
 
     /// Returns the transfer of this artifact that is under way, or begins one.
@@ -344,7 +346,7 @@ impl ArtifactStore {
         if let Some(transfer) = transfers.get(&wanted.digest) {
             return transfer.clone();
         }
-        let (tell, transfer) = watch::channel(None);
+        let (sender, transfer) = watch::channel(None);
         transfers.insert(wanted.digest, transfer.clone());
         let store = self.clone();
         let artifact_peers = artifact_peers.clone();
@@ -354,7 +356,7 @@ impl ArtifactStore {
             let end = match timeout_at(deadline, store.inner.slots.acquire()).await {
                 Ok(_slot) => {
                     store.free_space(wanted.size_bytes).await;
-                    transfer::fetch(store.inner.shelf.clone(), artifact_peers, wanted, deadline).await
+                    transfer::fetch(store.inner.local_store.clone(), artifact_peers, wanted, deadline).await
                 }
                 Err(_) => {
                     Err(ArtifactFetchError::Otherwise("too many other transfers are under way".to_owned()))
@@ -367,7 +369,7 @@ impl ArtifactStore {
             // The transfer leaves the table before its end is announced, so that a caller that learns of a
             // failure can start a new one.
             drop(ending);
-            tell.send_replace(Some(end));
+            sender.send_replace(Some(end));
         });
         transfer
     }
@@ -391,27 +393,28 @@ impl ArtifactStore {
     /// Restarts the artifact's age, by which [`ArtifactStore::collect_garbage`] decides. Returns false if it
     /// is not here.
     pub(crate) async fn renew(&self, digest: ArtifactDigest) -> Result<bool, ArtifactError> {
-        let shelf = self.inner.shelf.clone();
-        blocking(move || shelf.renew(digest))
+        let local_store = self.inner.local_store.clone();
+        blocking(move || local_store.renew(digest))
             .await
-            .map_err(|error| io_error(self.inner.shelf.folder(), error))
+            .map_err(|error| io_error(self.inner.local_store.folder(), error))
     }
 
     /// Notes which versions exist. Must be called with every state that this node has applied after it caught
     /// up with its own log. An earlier state may lack versions that are needed.
     pub fn follow(&self, models: &Models) {
-        self.inner.shelf.update_refs(models);
+        self.inner.local_store.update_refs(models);
     }
 
     /// Deletes artifacts to which no version refers. An artifact that had a version goes at once, others if
     /// they arrived or were last pushed longer than [`VERSION_COMES_WITHIN`] ago. Returns the number of
     /// deleted artifacts. Every node should call this at intervals.
     pub async fn collect_garbage(&self) -> Result<usize, ArtifactError> {
-        let shelf = self.inner.shelf.clone();
-        let deleted =
-            blocking(move || shelf.delete_unneeded(crate::test_speedup::shortened(VERSION_COMES_WITHIN)))
-                .await;
-        Ok(deleted.map_err(|error| io_error(self.inner.shelf.folder(), error))?.len())
+        let local_store = self.inner.local_store.clone();
+        let deleted = blocking(move || {
+            local_store.delete_unneeded(crate::test_speedup::shortened(VERSION_COMES_WITHIN))
+        })
+        .await;
+        Ok(deleted.map_err(|error| io_error(self.inner.local_store.folder(), error))?.len())
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn replicate(
     let request = request(&**artifact_peers, digest, size_bytes);
     let others: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != own).collect();
     let mut answers: FuturesUnordered<_> =
-        others.iter().map(|voter| ask_until(artifact_peers, *voter, request.clone(), deadline)).collect();
+        others.iter().map(|voter| query_until(artifact_peers, *voter, request.clone(), deadline)).collect();
     let silence = silence(artifact_peers, &others, needed - holders, silence_max);
     tokio::pin!(silence);
     let mut faults = Vec::new();
@@ -78,7 +78,7 @@ pub(super) fn request(
 }
 
 /// Repeats the request until the voter holds the artifact, since the voter may just be restarting.
-pub(super) async fn ask_until(
+pub(super) async fn query_until(
     artifact_peers: &Arc<dyn ArtifactPeers>,
     voter: NodeId,
     request: ReplicateRequest,

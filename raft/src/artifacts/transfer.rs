@@ -38,22 +38,22 @@ pub(super) struct FetchTarget {
 /// Fetches the artifact, verifies it and moves it to its final path, all before `deadline`. `Err` holds the
 /// error of each peer.
 pub(super) async fn fetch(
-    shelf: Arc<LocalStore>,
+    local_store: Arc<LocalStore>,
     artifact_peers: Arc<dyn ArtifactPeers>,
     wanted: FetchTarget,
     deadline: Instant,
 ) -> Result<(), ArtifactFetchError> {
-    let mut transfer = Transfer::begin(shelf, artifact_peers, wanted).await?;
+    let mut transfer = Transfer::begin(local_store, artifact_peers, wanted).await?;
     loop {
         match timeout_at(deadline, transfer.round()).await {
             Some(Ok(true)) => return Ok(transfer.put().await?),
             Some(Ok(false)) => {}
             Some(Err(error)) => return Err(error.into()),
-            None => return Err(ArtifactFetchError::Otherwise(transfer.why_not())),
+            None => return Err(ArtifactFetchError::Otherwise(transfer.refusal_reason())),
         }
         let next_round = Instant::now() + ROUND_PAUSE;
         if next_round >= deadline {
-            return Err(ArtifactFetchError::Otherwise(transfer.why_not()));
+            return Err(ArtifactFetchError::Otherwise(transfer.refusal_reason()));
         }
         sleep_until(next_round).await;
     }
@@ -87,7 +87,7 @@ async fn timeout_at<T>(deadline: Instant, future: impl Future<Output = T>) -> Op
 }
 
 struct Transfer {
-    shelf: Arc<LocalStore>,
+    local_store: Arc<LocalStore>,
     artifact_peers: Arc<dyn ArtifactPeers>,
     wanted: FetchTarget,
     partial: PartialFile,
@@ -102,24 +102,24 @@ struct Transfer {
 
 impl Transfer {
     async fn begin(
-        shelf: Arc<LocalStore>,
+        local_store: Arc<LocalStore>,
         artifact_peers: Arc<dyn ArtifactPeers>,
         wanted: FetchTarget,
     ) -> Result<Self, ArtifactFetchError> {
-        let partial = shelf.partial();
+        let partial = local_store.partial();
         let size_bytes = wanted.size_bytes;
         let path = partial.path.clone();
-        let room = shelf.clone();
+        let store_for_check = local_store.clone();
         let file = blocking(move || {
             let file = File::options().read(true).write(true).create_new(true).open(path)?;
-            let taken = room.reserve(&file, size_bytes)?;
+            let taken = store_for_check.reserve(&file, size_bytes)?;
             file.set_len(size_bytes)?;
             Ok(taken.map(|()| file))
         })
         .await??;
         Ok(Self {
             missing: Mutex::new(ranges(size_bytes)),
-            shelf,
+            local_store,
             artifact_peers,
             wanted,
             partial,
@@ -135,7 +135,7 @@ impl Transfer {
         let holders = self.holders().await;
         let some: Vec<_> = holders.iter().take(PEERS_AT_ONCE).collect();
         self.fetch_missing(&some).await?;
-        if !self.is_whole() {
+        if !self.is_complete() {
             return Ok(false);
         }
         if self.verify().await? {
@@ -145,7 +145,7 @@ impl Transfer {
         for holder in &holders {
             self.start_over();
             self.fetch_missing(&[holder]).await?;
-            if !self.is_whole() {
+            if !self.is_complete() {
                 continue;
             }
             if self.verify().await? {
@@ -163,10 +163,10 @@ impl Transfer {
     /// Asks the peers which of them hold the artifact, and returns these with a client for each.
     async fn holders(&self) -> Vec<(NodeId, ArtefactsClient<PeerChannel>)> {
         let own = self.artifact_peers.this_node();
-        let mut asked: BTreeSet<NodeId> = self.artifact_peers.live().into_iter().collect();
-        asked.extend(&self.wanted.holders);
-        let asked = asked.into_iter().filter(|node| *node != own && !self.liars.contains(node));
-        join_all(asked.map(|node| self.if_it_holds(node))).await.into_iter().flatten().collect()
+        let mut candidates: BTreeSet<NodeId> = self.artifact_peers.live().into_iter().collect();
+        candidates.extend(&self.wanted.holders);
+        let candidates = candidates.into_iter().filter(|node| *node != own && !self.liars.contains(node));
+        join_all(candidates.map(|node| self.if_it_holds(node))).await.into_iter().flatten().collect()
     }
 
     async fn if_it_holds(&self, node: NodeId) -> Option<(NodeId, ArtefactsClient<PeerChannel>)> {
@@ -252,8 +252,8 @@ impl Transfer {
     }
 
     async fn put(self) -> io::Result<()> {
-        let Self { shelf, partial, wanted, .. } = self;
-        blocking(move || shelf.put(partial, wanted.digest)).await.map(|_| ())
+        let Self { local_store, partial, wanted, .. } = self;
+        blocking(move || local_store.put(partial, wanted.digest)).await.map(|_| ())
     }
 
     fn take_missing(&self) -> Option<(u64, u64)> {
@@ -264,7 +264,7 @@ impl Transfer {
         self.missing.lock().push_front(range);
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.missing.lock().is_empty()
     }
 
@@ -276,13 +276,14 @@ impl Transfer {
         self.faults.lock().insert(node, fault);
     }
 
-    fn why_not(&self) -> String {
+    fn refusal_reason(&self) -> String {
         let faults = self.faults.lock();
         if faults.is_empty() {
             return "no other node is alive".to_owned();
         }
-        let said: Vec<String> = faults.iter().map(|(node, fault)| format!("node {node}: {fault}")).collect();
-        said.join("; ")
+        let reasons: Vec<String> =
+            faults.iter().map(|(node, fault)| format!("node {node}: {fault}")).collect();
+        reasons.join("; ")
     }
 }
 

@@ -23,14 +23,14 @@ impl ScratchFolder {
         &self.path
     }
 
-    /// Moves the folder to `place`, completely or not at all. Its files must be synced. An existing folder is
+    /// Moves the folder to `path`, completely or not at all. Its files must be synced. An existing folder is
     /// kept. Blocks.
-    pub fn settle(self, place: &Path) -> io::Result<()> {
+    pub fn settle(self, path: &Path) -> io::Result<()> {
         sync_folders(&self.path)?;
-        match fs::rename(&self.path, place) {
-            Err(_) if place.is_dir() => Ok(()),
+        match fs::rename(&self.path, path) {
+            Err(_) if path.is_dir() => Ok(()),
             Err(error) => Err(error),
-            Ok(()) => File::open(place.parent().unwrap_or(place))?.sync_all(),
+            Ok(()) => File::open(path.parent().unwrap_or(path))?.sync_all(),
         }
     }
 }
@@ -72,10 +72,10 @@ mod tests {
     #[test]
     fn a_folder_settles_once_and_the_second_one_goes() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("place");
-        scratch_with(dir.path(), "first").settle(&place).unwrap();
-        scratch_with(dir.path(), "second").settle(&place).unwrap();
-        assert_eq!(fs::read_to_string(place.join("inner/file")).unwrap(), "first");
+        let path = dir.path().join("place");
+        scratch_with(dir.path(), "first").settle(&path).unwrap();
+        scratch_with(dir.path(), "second").settle(&path).unwrap();
+        assert_eq!(fs::read_to_string(path.join("inner/file")).unwrap(), "first");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 

@@ -14,7 +14,7 @@ use starling_domain::ArtifactDigest;
 
 /// An upload. Dropping it deletes the partial file.
 pub struct Upload {
-    shelf: Arc<LocalStore>,
+    local_store: Arc<LocalStore>,
     partial: PartialFile,
     file: File,
     hash: Sha256,
@@ -25,10 +25,18 @@ pub struct Upload {
 }
 
 impl Upload {
-    pub(super) async fn begin(shelf: Arc<LocalStore>, limit_bytes: u64) -> Result<Self, ArtifactError> {
-        let partial = shelf.partial();
+    pub(super) async fn begin(local_store: Arc<LocalStore>, limit_bytes: u64) -> Result<Self, ArtifactError> {
+        let partial = local_store.partial();
         let file = File::create_new(&partial.path).await.map_err(|error| io_error(&partial.path, error))?;
-        Ok(Self { shelf, partial, file, hash: Sha256::new(), size_bytes: 0, limit_bytes, expected_bytes: 0 })
+        Ok(Self {
+            local_store,
+            partial,
+            file,
+            hash: Sha256::new(),
+            size_bytes: 0,
+            limit_bytes,
+            expected_bytes: 0,
+        })
     }
 
     /// Reserves space for `size_bytes` before they arrive.
@@ -36,10 +44,11 @@ impl Upload {
     /// # Errors
     /// `DiskFull`; `Io`.
     pub async fn expect(&mut self, size_bytes: u64) -> Result<(), ArtifactError> {
-        let shelf = self.shelf.clone();
+        let local_store = self.local_store.clone();
         let path = self.partial.path.clone();
-        let taken =
-            blocking(move || shelf.reserve(&std::fs::File::options().write(true).open(path)?, size_bytes));
+        let taken = blocking(move || {
+            local_store.reserve(&std::fs::File::options().write(true).open(path)?, size_bytes)
+        });
         taken.await.map_err(|error| io_error(&self.partial.path, error))??;
         self.expected_bytes = size_bytes;
         Ok(())
@@ -55,8 +64,8 @@ impl Upload {
             return Err(ArtifactError::TooLarge { limit_bytes: self.limit_bytes });
         }
         if size_bytes > self.expected_bytes {
-            let room = self.shelf.check_space(chunk.len() as u64);
-            room.map_err(|error| io_error(&self.partial.path, error))??;
+            let free_space = self.local_store.check_space(chunk.len() as u64);
+            free_space.map_err(|error| io_error(&self.partial.path, error))??;
         }
         self.hash.update(&chunk);
         self.file.write_all(&chunk).await.map_err(|error| io_error(&self.partial.path, error))?;
@@ -84,9 +93,11 @@ impl Upload {
         let path = self.partial.path.clone();
         self.file.flush().await.map_err(|error| io_error(&path, error))?;
         self.file.sync_all().await.map_err(|error| io_error(&path, error))?;
-        let shelf = self.shelf;
+        let local_store = self.local_store;
         let partial = self.partial;
-        blocking(move || shelf.put_pushed(partial, found)).await.map_err(|error| io_error(&path, error))?;
+        blocking(move || local_store.put_pushed(partial, found))
+            .await
+            .map_err(|error| io_error(&path, error))?;
         Ok((found, self.size_bytes))
     }
 }

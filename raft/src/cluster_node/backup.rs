@@ -132,7 +132,7 @@ impl BackupSource {
         let artifacts = self.artifacts.clone();
         let digests = Vec::from_iter(files.keys().copied());
         let checking = Instant::now();
-        blocking(move || put_damaged_files_aside(&artifacts, &digests)).await?;
+        blocking(move || quarantine_corrupt_files(&artifacts, &digests)).await?;
         // The time limit is for other nodes. The checks take as long as the files are large.
         let deadline = deadline + checking.elapsed();
         // Fetching such a file would wait for a node to come back.
@@ -159,7 +159,7 @@ impl BackupSource {
 }
 
 /// Blocks.
-fn put_damaged_files_aside(artifacts: &ArtifactStore, digests: &[ArtifactDigest]) -> io::Result<()> {
+fn quarantine_corrupt_files(artifacts: &ArtifactStore, digests: &[ArtifactDigest]) -> io::Result<()> {
     for digest in digests.iter().filter(|digest| artifacts.path(**digest).is_some()) {
         match artifacts.check(*digest) {
             Ok(()) => {}

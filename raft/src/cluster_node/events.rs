@@ -55,7 +55,7 @@ impl EventReader {
         let history = self.history.clone();
         let within = within.start..within.end.min(self.applied_end());
         self.patiently(timeout, move || {
-            let view = history.lock().lane_view(class);
+            let view = history.lock().class_view(class);
             view.read_back(within.clone(), limit, &is_wanted)
         })
         .await
@@ -80,13 +80,13 @@ impl EventReader {
 
     /// Works like [`ClassView::index_after`](crate::log::history::ClassView::index_after).
     pub fn index_after(&self, class: EventClass, time: WallTime) -> LogIndex {
-        let view = self.history.lock().lane_view(class);
+        let view = self.history.lock().class_view(class);
         view.index_after(time)
     }
 
     /// Works like [`ClassView::index_before`](crate::log::history::ClassView::index_before).
     pub fn index_before(&self, class: EventClass, time: WallTime) -> LogIndex {
-        let view = self.history.lock().lane_view(class);
+        let view = self.history.lock().class_view(class);
         view.index_before(time)
     }
 

@@ -15,7 +15,7 @@ const PAGE_EVENTS: usize = 1_000;
 /// Does nothing if there is enough space. Logs a failure; the part that needs the space then reports its own
 /// error.
 pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir) {
-    let make_room = || {
+    let free_capacity = || {
         if artifacts.is_too_full_to_start()? {
             tracing::warn!(dir = %dir.display(), "the disk is full; removing artifacts that no version refers to");
             follow_history(dir, artifacts, snapshots)?;
@@ -23,7 +23,7 @@ pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshot
         }
         artifacts.is_too_full_to_start()
     };
-    match make_room() {
+    match free_capacity() {
         Ok(false) => {}
         Ok(true) => tracing::error!(
             dir = %dir.display(),

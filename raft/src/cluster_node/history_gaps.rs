@@ -43,8 +43,8 @@ impl GapFiller {
     pub(super) async fn run(self, condition: Arc<Condition>) {
         let mut gaps = self.history.lock().watch_gaps();
         while gaps.wait_for(|gaps| !gaps.is_empty()).await.is_ok() {
-            let began = Instant::now();
-            while !condition.ready.load(Ordering::Relaxed) && began.elapsed() < HEAD_START {
+            let started = Instant::now();
+            while !condition.ready.load(Ordering::Relaxed) && started.elapsed() < HEAD_START {
                 tokio::time::sleep(PAUSE_MIN).await;
             }
             let mut pause = PAUSE_MIN;
@@ -54,7 +54,7 @@ impl GapFiller {
                 let mut is_shorter = false;
                 for gap in wanted.iter().rev() {
                     // Single failures are usual, so only a series of them is logged.
-                    is_shorter |= self.ask_members(gap, pause == PAUSE_MAX).await;
+                    is_shorter |= self.query_members(gap, pause == PAUSE_MAX).await;
                 }
                 if is_shorter {
                     pause = PAUSE_MIN;
@@ -66,7 +66,7 @@ impl GapFiller {
                 }
             }
             if gaps.borrow().is_empty() {
-                tracing::info!(took = ?began.elapsed(), "the event history is complete");
+                tracing::info!(took = ?started.elapsed(), "the event history is complete");
             }
             let has_opened = async { gaps.wait_for(|gaps| !gaps.open().is_empty()).await.is_ok() };
             let _ = tokio::time::timeout(shortened(LOST_INTERVAL), has_opened).await;
@@ -74,7 +74,7 @@ impl GapFiller {
     }
 
     /// Asks one member after the other until one has some of the events. Returns whether one had.
-    async fn ask_members(&self, gap: &HistoryGap, warns: bool) -> bool {
+    async fn query_members(&self, gap: &HistoryGap, warns: bool) -> bool {
         let reachable = reachable_peers(&self.consensus);
         let this_gap = Gaps::from_iter([gap.clone()]);
         let mut lacked_by_all = this_gap.clone();

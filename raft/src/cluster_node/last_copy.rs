@@ -16,7 +16,7 @@ use crate::log::history_transfer;
 use starling_domain::{ArtifactDigest, NodeId};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Events that all other reachable voters have still to fetch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -59,10 +59,10 @@ impl LastCopies {
         let started = tokio::time::Instant::now();
         loop {
             let last = self.only_on(member).await;
-            if last.events.is_empty() || !last.is_confirmed || started.elapsed() + LOOK_AGAIN >= limit {
+            if last.events.is_empty() || !last.is_confirmed || started.elapsed() + POLL_INTERVAL >= limit {
                 return last;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

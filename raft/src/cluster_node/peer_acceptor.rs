@@ -39,7 +39,7 @@ pub(super) struct PeerAcceptor {
 }
 
 /// Accepts connections until the HTTP/2 server has stopped.
-pub(super) async fn sort(listener: TcpListener, http2: Http2, door: PeerAcceptor) {
+pub(super) async fn sort(listener: TcpListener, http2: Http2, acceptor: PeerAcceptor) {
     let silent = Arc::new(Semaphore::new(SILENT_MAX));
     loop {
         let accepted = tokio::select! {
@@ -57,15 +57,15 @@ pub(super) async fn sort(listener: TcpListener, http2: Http2, door: PeerAcceptor
                 continue;
             }
         };
-        let Ok(seat) = Arc::clone(&silent).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&silent).try_acquire_owned() else {
             tracing::warn!(limit = SILENT_MAX, "too many idle connections on the peer port; one is closed");
             continue;
         };
         let http2 = http2.clone();
-        let door = door.clone();
+        let acceptor = acceptor.clone();
         tokio::spawn(async move {
-            let _seat = seat;
-            if tokio::time::timeout(SILENCE_MAX, door.take(stream, &http2)).await.is_err() {
+            let _permit = permit;
+            if tokio::time::timeout(SILENCE_MAX, acceptor.take(stream, &http2)).await.is_err() {
                 tracing::debug!("a connection on the peer port is closed: it sent no data");
             }
         });
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
     use crate::peers::secret::ClusterSecret;
 
-    const PATIENCE: Duration = Duration::from_mins(2);
+    const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 
     async fn dial(first: &[u8], forwarding: Option<ForwardingAcceptor>) -> (tokio::net::TcpStream, Accepted) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -124,7 +124,7 @@ mod tests {
     #[tokio::test]
     async fn http2_goes_to_the_server_with_every_byte() {
         let (_stream, mut http2) = dial(b"PRI * HTTP/2.0", None).await;
-        let mut taken = tokio::time::timeout(PATIENCE, http2.recv()).await.unwrap().unwrap().unwrap();
+        let mut taken = tokio::time::timeout(WAIT_TIMEOUT, http2.recv()).await.unwrap().unwrap().unwrap();
         let mut read = [0; 14];
         taken.read_exact(&mut read).await.unwrap();
         assert_eq!(&read, b"PRI * HTTP/2.0");
@@ -132,9 +132,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_of_forwarded_predictions_goes_to_the_data_plane_with_its_mark() {
-        let (door, mut taken) = mpsc::channel(1);
-        let (_stream, _http2) = dial(&FORWARDING_MARK, Some(door)).await;
-        let mut taken = tokio::time::timeout(PATIENCE, taken.recv()).await.unwrap().unwrap();
+        let (acceptor, mut taken) = mpsc::channel(1);
+        let (_stream, _http2) = dial(&FORWARDING_MARK, Some(acceptor)).await;
+        let mut taken = tokio::time::timeout(WAIT_TIMEOUT, taken.recv()).await.unwrap().unwrap();
         let mut read = [0; FORWARDING_MARK.len()];
         taken.read_exact(&mut read).await.unwrap();
         assert_eq!(read, FORWARDING_MARK);
@@ -145,7 +145,7 @@ mod tests {
         let (mut stream, _http2) = dial(&FORWARDING_MARK, None).await;
         let mut nothing = Vec::new();
         // The connection is closed or reset. In both cases nothing was sent.
-        let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut nothing)).await.unwrap();
+        let _ = tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut nothing)).await.unwrap();
         assert!(nothing.is_empty());
     }
 
@@ -166,16 +166,16 @@ mod tests {
         for caller in [PeerTls::default(), stranger(removed), stranger(foreign)] {
             let mut stream = caller.connect(&address, FORWARDING).await.unwrap();
             let _ = stream.write_all(&FORWARDING_MARK).await;
-            tokio::time::timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap_err();
+            tokio::time::timeout(WAIT_TIMEOUT, stream.read_u8()).await.unwrap().unwrap_err();
             assert!(data_plane.is_empty());
         }
 
         let mut stream = tls.connect(&address, FORWARDING).await.unwrap();
-        let mut accepted = tokio::time::timeout(PATIENCE, data_plane.recv()).await.unwrap().unwrap();
+        let mut accepted = tokio::time::timeout(WAIT_TIMEOUT, data_plane.recv()).await.unwrap().unwrap();
         accepted.move_to_current_runtime().unwrap();
         tokio::task::spawn_blocking(|| drop(control)).await.unwrap();
         stream.write_u8(7).await.unwrap();
         stream.flush().await.unwrap();
-        assert_eq!(tokio::time::timeout(PATIENCE, accepted.read_u8()).await.unwrap().unwrap(), 7);
+        assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, accepted.read_u8()).await.unwrap().unwrap(), 7);
     }
 }

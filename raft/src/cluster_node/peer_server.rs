@@ -26,24 +26,25 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 pub(super) struct PeerServer {
     stop: oneshot::Sender<()>,
-    door: AbortHandle,
+    acceptor: AbortHandle,
     task: JoinHandle<()>,
 }
 
 impl PeerServer {
-    /// Begins to listen. `door` dispatches the connections. The node must end if the server ends by itself.
+    /// Begins to listen. `acceptor` dispatches the connections. The node must end if the server ends by itself.
     pub(super) fn start(
         listener: TcpListener,
         services: Routes,
-        door: PeerAcceptor,
+        acceptor: PeerAcceptor,
         own: OwnIdentity,
         watchdog: &Watchdog,
     ) -> std::io::Result<Self> {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (accepted, incoming) = mpsc::channel(CONNECTIONS_WAITING_MAX);
-        let door =
-            watchdog.spawn("the acceptor of the peer port", sort(listener, accepted, door)).abort_handle();
+        let acceptor = watchdog
+            .spawn("the acceptor of the peer port", sort(listener, accepted, acceptor))
+            .abort_handle();
         let incoming = ReceiverStream::new(incoming);
         let (stop, stopped) = oneshot::channel::<()>();
         let server = Server::builder()
@@ -70,12 +71,12 @@ impl PeerServer {
                 }
             }
         });
-        Ok(Self { stop, door, task })
+        Ok(Self { stop, acceptor, task })
     }
 
     /// Accepts no more calls, and gives running calls at most `timeout` to end.
     pub(super) async fn stop(mut self, timeout: Duration) {
-        self.door.abort();
+        self.acceptor.abort();
         let _ = self.stop.send(());
         if tokio::time::timeout(timeout, &mut self.task).await.is_err() {
             self.task.abort();

@@ -34,7 +34,7 @@ pub const NOTIFIED_FILE: &str = "webhooks-told";
 /// Folder in the data directory that exists while a restore is unfinished.
 const UNFINISHED: &str = "restoring";
 /// Folders that are recreated after an interrupted restore. Model files are checked and may stay.
-const MADE_ANEW: [&str; 3] = ["log", "history", "snapshots"];
+const RECREATED_FOLDERS: [&str; 3] = ["log", "history", "snapshots"];
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Refuses to start a node on a data directory whose restore was interrupted.
@@ -64,7 +64,7 @@ pub(super) async fn restore(
     } else if dir.join(IDENTITY_FILE).exists() && IdentityStore::open(dir)?.current().cluster_id.is_some() {
         tracing::info!("this node is a member already; --restore is ignored");
         return Ok(());
-    } else if dir.join(MADE_ANEW[0]).exists() {
+    } else if dir.join(RECREATED_FOLDERS[0]).exists() {
         return Err(refused(format!("{} is not empty", dir.display())));
     }
     if !config.join.is_empty() || config.bootstrap_expect.is_some() {
@@ -91,15 +91,15 @@ pub(super) async fn restore(
     };
     let folder = dir.clone();
     let address = config.addresses.peer.clone();
-    let founded = spawn_blocking(move || found_anew(&folder, cluster_id, joining, address)).await;
+    let founded = spawn_blocking(move || found_new_cluster(&folder, cluster_id, joining, address)).await;
     let founded = founded.map_err(|panic| refused(panic.to_string()))?.map_err(unusable)?;
 
     let log = log_store::open(&dir.join("log"), log).map_err(|error| refused(error.to_string()))?;
     log.store.set_marker(cluster_id).await.map_err(unusable)?;
     log.store.close().await.map_err(unusable)?;
     // The old cluster has already notified webhooks about its events.
-    let told = |mut file: &File| write!(file, "{}", founded.log_index.get());
-    atomic_file::replace(&dir.join(NOTIFIED_FILE), told).map_err(unusable)?;
+    let write_index = |mut file: &File| write!(file, "{}", founded.log_index.get());
+    atomic_file::replace(&dir.join(NOTIFIED_FILE), write_index).map_err(unusable)?;
     identity.enter(cluster_id, founded.node_id)?;
     fs::remove_dir_all(dir.join(UNFINISHED)).map_err(unusable)?;
     tracing::warn!(
@@ -112,7 +112,7 @@ pub(super) async fn restore(
 }
 
 fn clear(dir: &Path) -> io::Result<()> {
-    for folder in MADE_ANEW.map(|name| dir.join(name)).into_iter().filter(|folder| folder.exists()) {
+    for folder in RECREATED_FOLDERS.map(|name| dir.join(name)).into_iter().filter(|folder| folder.exists()) {
         fs::remove_dir_all(folder)?;
     }
     // These may be from another backup. The folder itself marks the restore as unfinished.
@@ -183,7 +183,7 @@ struct Founded {
 }
 
 /// Writes the history and the snapshot. Blocks.
-fn found_anew(
+fn found_new_cluster(
     dir: &Path,
     cluster_id: ClusterId,
     joining: MemberCommand,

@@ -88,16 +88,16 @@ pub(super) async fn start(
         .add_service(membership_service.server())
         .add_service(storage.artifacts.server());
     let listener = config.peer_listener.try_clone().map_err(other)?;
-    let door = PeerAcceptor { forwarding: config.forwarding.clone(), tls: config.tls.clone() };
-    let server = PeerServer::start(listener, services, door, own.clone(), &watchdog).map_err(other)?;
+    let acceptor = PeerAcceptor { forwarding: config.forwarding.clone(), tls: config.tls.clone() };
+    let server = PeerServer::start(listener, services, acceptor, own.clone(), &watchdog).map_err(other)?;
     on_listening();
 
-    let seat = take_seat(&config, &storage, role).await?;
-    let identity = PeerIdentity { cluster_id: seat.cluster_id, node_id: seat.node_id };
-    tracing::info!(cluster = %seat.cluster_id, node = %seat.node_id, entry = ?seat.entry, "starting as a member of the cluster");
-    let gossip = Arc::new(start_gossip(&config, &storage, &seat));
+    let membership = enter_cluster(&config, &storage, role).await?;
+    let identity = PeerIdentity { cluster_id: membership.cluster_id, node_id: membership.node_id };
+    tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, entry = ?membership.entry, "starting as a member of the cluster");
+    let gossip = Arc::new(start_gossip(&config, &storage, &membership));
     let peers = Peers::new(identity, config.tls.clone(), gossip.live(), storage.applied.watch());
-    for (member, address) in &seat.members {
+    for (member, address) in &membership.members {
         peers.learn_address(*member, address);
     }
     let _ = own.set(identity);
@@ -121,10 +121,11 @@ pub(super) async fn start(
         lost_quorum: lost_quorum.clone(),
         heartbeat_timeout: timing.heartbeat_timeout(),
     };
-    let raft =
-        Raft::new(seat.node_id.get(), raft_config, network, log.store.clone(), state_machine).await.map_err(
-            |fatal| StartError::Other(format!("the Raft core cannot start from what is on disk: {fatal}")),
-        )?;
+    let raft = Raft::new(membership.node_id.get(), raft_config, network, log.store.clone(), state_machine)
+        .await
+        .map_err(|fatal| {
+            StartError::Other(format!("the Raft core cannot start from what is on disk: {fatal}"))
+        })?;
     let contact = LeaderContact::default();
     let stale_disk = StaleDiskState::default();
     let consensus = Consensus::new(Core {
@@ -154,9 +155,9 @@ pub(super) async fn start(
         history: history.clone(),
     });
     let admission = Arc::new(LogAdmission::new(consensus.clone()));
-    membership_service.enter(seat.cluster_id, seat.node_id, admission, gossip.inlet());
+    membership_service.enter(membership.cluster_id, membership.node_id, admission, gossip.inlet());
     artifacts.connect(Arc::new(PeerSource { consensus: consensus.clone(), peers: peers.clone() }));
-    if seat.entry == Entry::Founder {
+    if membership.entry == Entry::Founder {
         found(&raft, &consensus, &identity_store, &config).await?;
     }
 
@@ -184,7 +185,7 @@ pub(super) async fn start(
         watchdog.watch(was_removed(consensus.clone(), condition.clone())),
         tokio::spawn(model_files::fetch_while_voting(consensus.clone(), artifacts.clone())),
         watchdog.spawn("the health checks", health.clone().run()),
-        announce(&config, &identity_store, &consensus, seat.entry, &watchdog),
+        announce(&config, &identity_store, &consensus, membership.entry, &watchdog),
         watchdog.watch(async move { stale_disk.unrecoverable().await.map(Fatal::transient) }),
         watchdog.spawn(
             "the task that reports this node's condition",
@@ -251,7 +252,7 @@ enum Entry {
 
 /// Founds or joins a cluster if this node belongs to none. The log's marker is durable before the identity
 /// names the cluster.
-async fn take_seat(
+async fn enter_cluster(
     config: &ClusterNodeConfig,
     storage: &Storage,
     role: ClusterRole,
@@ -262,7 +263,7 @@ async fn take_seat(
         entry: Entry::Founder,
         members: BTreeMap::new(),
     };
-    let seat = match role {
+    let membership = match role {
         ClusterRole::Member { cluster_id, node_id } => {
             return Ok(Membership { cluster_id, node_id, entry: Entry::Returning, members: BTreeMap::new() });
         }
@@ -287,20 +288,20 @@ async fn take_seat(
             }
         }
     };
-    storage.log.store.set_marker(seat.cluster_id).await.map_err(other)?;
+    storage.log.store.set_marker(membership.cluster_id).await.map_err(other)?;
     let identity = storage.identity.clone();
-    let cluster_id = seat.cluster_id;
-    let node_id = seat.node_id;
+    let cluster_id = membership.cluster_id;
+    let node_id = membership.node_id;
     spawn_blocking(move || identity.enter(cluster_id, node_id)).await.map_err(other)??;
-    Ok(seat)
+    Ok(membership)
 }
 
-fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, seat: &Membership) -> Gossip {
+fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, membership: &Membership) -> Gossip {
     let identity = storage.identity.current();
     let applied = storage.applied.state();
     let members = applied.state.members.iter().map(|member| member.addresses.peer.clone());
     let known: BTreeSet<String> =
-        config.join.iter().cloned().chain(seat.members.values().cloned()).chain(members).collect();
+        config.join.iter().cloned().chain(membership.members.values().cloned()).chain(members).collect();
     let applied = storage.applied.clone();
     let own = config.addresses.peer.clone();
     let by_the_log = move || {
@@ -310,8 +311,8 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, seat: &Membership
     };
     let applied = storage.applied.clone();
     let gossip = GossipConfig {
-        cluster_id: seat.cluster_id,
-        node_id: seat.node_id,
+        cluster_id: membership.cluster_id,
+        node_id: membership.node_id,
         node_uuid: identity.node_uuid,
         generation: identity.gossip_generation,
         addresses: config.addresses.clone(),
@@ -384,10 +385,11 @@ fn announce(
     let tls = config.tls.clone();
     // Addresses may be given to other machines, so a node at an address from the log may belong to another
     // cluster. This node is lost only if it was configured to join at that address and reaches no other node.
-    let told = seeds.clone();
-    let heard = peers.live();
-    let is_lost =
-        move |address: &str| told.iter().any(|seed| seed.as_str() == address) && heard.borrow().len() <= 1;
+    let configured = seeds.clone();
+    let reachable = peers.live();
+    let is_lost = move |address: &str| {
+        configured.iter().any(|seed| seed.as_str() == address) && reachable.borrow().len() <= 1
+    };
     let addresses = move || {
         let live: Vec<String> = live.borrow().values().map(|peer| peer.addresses.peer.clone()).collect();
         let applied = consensus.applied();
@@ -413,13 +415,13 @@ fn announce(
             return Some(fatal);
         }
         while status.wait_for(|status| !status.has_quorum).await.is_ok() {
-            let asked = async {
+            let call = async {
                 tokio::time::sleep(CUT_OFF_ANNOUNCE_PAUSE).await;
                 refusal(join::announce(request.clone(), &tls, &addresses, |_| false).await)
             };
             let has_quorum = async { status.wait_for(|status| status.has_quorum).await.is_ok() };
             tokio::select! {
-                fatal = asked => if fatal.is_some() { return fatal },
+                fatal = call => if fatal.is_some() { return fatal },
                 _ = has_quorum => {}
             }
         }

@@ -9,7 +9,7 @@ use starling_domain::LogTime;
 /// Continues the log time of the last applied entry by the monotonic clock.
 #[derive(Debug)]
 pub(crate) struct LogClock {
-    began: Instant,
+    started: Instant,
     /// Log time at which this clock began, in microseconds. Negative if the clock is older than the log.
     log_time_at_begin: AtomicI64,
 }
@@ -17,7 +17,7 @@ pub(crate) struct LogClock {
 impl LogClock {
     /// `now` is the current log time.
     pub(crate) fn new(now: LogTime) -> Self {
-        Self { began: Instant::now(), log_time_at_begin: AtomicI64::new(signed(now.as_micros())) }
+        Self { started: Instant::now(), log_time_at_begin: AtomicI64::new(signed(now.as_micros())) }
     }
 
     /// Called when an entry of this log time was applied.
@@ -36,7 +36,7 @@ impl LogClock {
     }
 
     fn passed_until(&self, then: Instant) -> i64 {
-        i64::try_from(then.saturating_duration_since(self.began).as_micros()).unwrap_or(i64::MAX)
+        i64::try_from(then.saturating_duration_since(self.started).as_micros()).unwrap_or(i64::MAX)
     }
 }
 
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn log_time_goes_on_from_the_last_entry_also_where_the_process_is_older_than_the_log() {
         let clock = LogClock::new(LogTime::from_micros(0));
-        let after = |seconds| clock.began + Duration::from_secs(seconds);
+        let after = |seconds| clock.started + Duration::from_secs(seconds);
         let seconds_at = |seconds| clock.at(after(seconds)).as_micros() / 1_000_000;
         assert_eq!(seconds_at(9), 9);
         clock.set_at(LogTime::from_micros(7_000_000), after(3_600));

@@ -72,11 +72,11 @@ pub(crate) async fn propose(
         };
         match attempt {
             TryResult::Answered(outcome) => return outcome.map_err(ProposeError::Rejected),
-            TryResult::NotLeader(_) => reason = core.why_no_leader(),
-            TryResult::NotSent(why) => reason = why,
-            TryResult::Unknown(why) => {
+            TryResult::NotLeader(_) => reason = core.no_leader_reason(),
+            TryResult::NotSent(cause) => reason = cause,
+            TryResult::Unknown(cause) => {
                 may_have_happened = true;
-                reason = why;
+                reason = cause;
             }
         }
         tracing::debug!(request_id = %proposal.request_id, reason, "a proposal is tried again");

@@ -71,9 +71,9 @@ pub(crate) fn follow(
             let is_lost = without_quorum_since.is_some_and(|since| since.elapsed() >= lease);
             lost_quorum.0.store(is_lost, Ordering::Relaxed);
             publish.send_if_modified(|known| {
-                let is_news = *known != now;
+                let is_changed = *known != now;
                 *known = now;
-                is_news
+                is_changed
             });
             if changed.is_err() {
                 return;

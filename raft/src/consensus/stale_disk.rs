@@ -88,7 +88,7 @@ pub(crate) struct StaleDiskState(watch::Sender<CopyState>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CopyState {
     /// No entry is known to be missing.
-    Whole,
+    Complete,
     /// Entries up to `acknowledged` are missing, and this node still has its vote.
     Voter { acknowledged: LogId, since: Instant },
     /// The missing entries are being sent to this node.
@@ -97,7 +97,7 @@ enum CopyState {
 
 impl Default for StaleDiskState {
     fn default() -> Self {
-        Self(watch::Sender::new(CopyState::Whole))
+        Self(watch::Sender::new(CopyState::Complete))
     }
 }
 
@@ -109,8 +109,8 @@ impl StaleDiskState {
         let mut may_stand = None;
         self.0.send_if_modified(|state| {
             let next = next_state(*state, missing, followed_to);
-            if (next == CopyState::Whole) != (*state == CopyState::Whole) {
-                may_stand = Some(next == CopyState::Whole);
+            if (next == CopyState::Complete) != (*state == CopyState::Complete) {
+                may_stand = Some(next == CopyState::Complete);
             }
             std::mem::replace(state, next) != next
         });
@@ -121,7 +121,7 @@ impl StaleDiskState {
     /// only for candidates that have all entries it had acknowledged.
     pub(super) fn may_vote_for(&self, last: Option<LogId>) -> bool {
         match *self.0.borrow() {
-            CopyState::Whole => true,
+            CopyState::Complete => true,
             CopyState::Voter { acknowledged, .. } | CopyState::CatchingUp { acknowledged } => {
                 last >= Some(acknowledged)
             }
@@ -154,10 +154,10 @@ fn next_state(now: CopyState, missing: Option<LogId>, followed_to: Option<LogId>
     match (now, missing) {
         (CopyState::Voter { since, .. }, Some(acknowledged)) => CopyState::Voter { acknowledged, since },
         (_, Some(acknowledged)) => CopyState::Voter { acknowledged, since: Instant::now() },
-        (CopyState::Whole, None) => CopyState::Whole,
+        (CopyState::Complete, None) => CopyState::Complete,
         (CopyState::Voter { acknowledged, .. } | CopyState::CatchingUp { acknowledged }, None) => {
             if followed_to >= Some(acknowledged) {
-                CopyState::Whole
+                CopyState::Complete
             } else {
                 CopyState::CatchingUp { acknowledged }
             }

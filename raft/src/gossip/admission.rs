@@ -82,9 +82,10 @@ impl Admission {
         let (entries, rest) = digest(packet)?;
         let at_sender = entries.iter().map(|entry| &entry.id).filter(|id| id.gossip_advertise_addr == from);
         let sender = at_sender.max_by_key(|id| id.generation_id);
-        let mut room = DIGEST_BYTES_MAX.saturating_sub(self.known.values().map(|known| known.bytes).sum());
+        let mut remaining =
+            DIGEST_BYTES_MAX.saturating_sub(self.known.values().map(|known| known.bytes).sum());
         let admitted = Vec::from_iter(
-            entries.iter().filter(|entry| self.admits(entry, Some(&entry.id) == sender, &mut room, now)),
+            entries.iter().filter(|entry| self.admits(entry, Some(&entry.id) == sender, &mut remaining, now)),
         );
         self.drop_oldest_candidates();
         let mut filtered = packet.get(..HEADER_BYTES)?.to_vec();
@@ -98,7 +99,7 @@ impl Admission {
         self.candidates.values().filter(|candidate| candidate.is_left_out).count()
     }
 
-    fn admits(&mut self, entry: &Entry<'_>, is_sender: bool, room: &mut usize, now: Instant) -> bool {
+    fn admits(&mut self, entry: &Entry<'_>, is_sender: bool, remaining: &mut usize, now: Instant) -> bool {
         if let Some(known) = self.known.get_mut(&entry.id) {
             if entry.heartbeat > known.heartbeat {
                 *known = entry.known_at(now);
@@ -106,14 +107,14 @@ impl Admission {
             return true;
         }
         let before = self.candidates.remove(&entry.id).map(|candidate| candidate.heartbeat);
-        let shows_life = is_sender || before.is_some_and(|before| entry.heartbeat > before);
-        if shows_life && entry.bytes.len() <= *room {
-            *room -= entry.bytes.len();
+        let is_alive = is_sender || before.is_some_and(|before| entry.heartbeat > before);
+        if is_alive && entry.bytes.len() <= *remaining {
+            *remaining -= entry.bytes.len();
             self.known.insert(entry.id.clone(), entry.known_at(now));
             return true;
         }
         let heartbeat = entry.heartbeat.max(before.unwrap_or_default());
-        self.candidates.insert(entry.id.clone(), Candidate { heartbeat, is_left_out: shows_life, at: now });
+        self.candidates.insert(entry.id.clone(), Candidate { heartbeat, is_left_out: is_alive, at: now });
         false
     }
 

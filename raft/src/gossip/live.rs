@@ -91,7 +91,7 @@ pub(super) fn settle(own: &Incarnation, others: impl IntoIterator<Item = Incarna
             ));
         }
     }
-    let live = newest.into_iter().map(|(node_id, heard)| (node_id, heard.peer)).collect();
+    let live = newest.into_iter().map(|(node_id, entry)| (node_id, entry.peer)).collect();
     LiveSet { live, disputed, duplicate_node }
 }
 

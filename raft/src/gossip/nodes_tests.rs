@@ -95,19 +95,19 @@ async fn start_as(config: GossipConfig, listener: TcpListener, surroundings: Arc
 /// Resolves one name, for a machine that has only 127.0.0.1.
 struct Dns {
     leads_to: Mutex<SocketAddr>,
-    asked: watch::Sender<u32>,
+    requests: watch::Sender<u32>,
 }
 
 impl Dns {
     /// Still returns the address that the node had before its restart.
     fn that_is_late(port: u16) -> Arc<Self> {
-        Arc::new(Self { leads_to: Mutex::new(([127, 0, 0, 9], port).into()), asked: watch::channel(0).0 })
+        Arc::new(Self { leads_to: Mutex::new(([127, 0, 0, 9], port).into()), requests: watch::channel(0).0 })
     }
 
     /// Returns the new address from now on. Waits for another lookup first, so that the old address was used.
-    async fn hears_of_the_new_address(&self) {
-        let before = *self.asked.borrow();
-        self.asked.subscribe().wait_for(|asked| *asked > before + 1).await.unwrap();
+    async fn learns_the_new_address(&self) {
+        let before = *self.requests.borrow();
+        self.requests.subscribe().wait_for(|requests| *requests > before + 1).await.unwrap();
         self.leads_to.lock().set_ip([127, 0, 0, 1].into());
     }
 }
@@ -115,7 +115,7 @@ impl Dns {
 #[async_trait]
 impl HostNetwork for Dns {
     async fn look_up(&self, _name: &str) -> io::Result<Vec<SocketAddr>> {
-        self.asked.send_modify(|asked| *asked += 1);
+        self.requests.send_modify(|requests| *requests += 1);
         Ok(vec![*self.leads_to.lock()])
     }
 
@@ -213,7 +213,7 @@ async fn a_node_whose_name_still_leads_to_its_old_address_is_found_once_dns_has_
     let dns = Dns::that_is_late(port);
     let name = format!("starling-1.starling-peers:{port}");
     let second = start_on(listener, name, dns.clone(), 1001, 1, &[&first.address]).await;
-    dns.hears_of_the_new_address().await;
+    dns.learns_the_new_address().await;
     for node in [&first, &second] {
         node.sees(are(&[1000, 1001])).await;
     }
@@ -229,7 +229,7 @@ async fn a_node_that_is_known_by_name_only_is_found_once_dns_has_heard_where_it_
     let dns = Dns::that_is_late(returned.address.parse::<SocketAddr>().unwrap().port());
     let seeds = ["starling-0.starling-peers:8003"];
     let second = start_on(listener, address, dns.clone(), 1001, 1, &seeds).await;
-    dns.hears_of_the_new_address().await;
+    dns.learns_the_new_address().await;
     for node in [&returned, &second] {
         node.sees(are(&[1000, 1001])).await;
     }

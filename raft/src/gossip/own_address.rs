@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use starling_timing::Backoff;
 use tokio::time::sleep;
 
-const LOOK_AGAIN_MIN: Duration = Duration::from_millis(500);
-const LOOK_AGAIN_MAX: Duration = Duration::from_secs(10);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// The addresses of this machine, and its DNS.
 #[async_trait]
@@ -47,8 +47,8 @@ pub(super) async fn next(
             Some(_) => std::future::pending().await,
         }
     }
-    let mut said = None;
-    let mut backoff = Backoff::new(LOOK_AGAIN_MIN, LOOK_AGAIN_MAX);
+    let mut last_logged = None;
+    let mut backoff = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
     loop {
         let is_healthy = current.is_some_and(|current| surroundings.has(current.ip()));
         if !is_healthy {
@@ -58,9 +58,9 @@ pub(super) async fn next(
                 return chosen;
             }
             let waits_for = waits_for(name, current, found.err());
-            if said.as_ref() != Some(&waits_for) {
+            if last_logged.as_ref() != Some(&waits_for) {
                 tracing::warn!("{waits_for}");
-                said = Some(waits_for);
+                last_logged = Some(waits_for);
             }
         }
         sleep(backoff.next_wait()).await;

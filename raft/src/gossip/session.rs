@@ -54,7 +54,7 @@ impl GossipSession {
         let handle = Arc::new(spawn_chitchat(chitchat_config, initial_keys(&own), transport).await?);
         let (usurped_tx, duplicate_node) = watch::channel(None);
         let chitchat = handle.chitchat();
-        let heard = chitchat.lock().await.live_nodes_watcher();
+        let live_nodes = chitchat.lock().await.live_nodes_watcher();
         let mut tasks = JoinSet::new();
         tasks.spawn(seek(
             config.clone(),
@@ -64,7 +64,7 @@ impl GossipSession {
             live.subscribe(),
         ));
         tasks.spawn(publish_vitals(Arc::clone(&chitchat), vitals));
-        tasks.spawn(follow(own, heard, live, usurped_tx));
+        tasks.spawn(follow(own, live_nodes, live, usurped_tx));
         Ok(Self { handle, duplicate_node, tasks })
     }
 
@@ -152,11 +152,11 @@ async fn seek(
 ) {
     let mut backoff = Backoff::new(SEEK_PAUSE_MIN, SEEK_PAUSE_MAX);
     loop {
-        let heard: BTreeSet<String> =
+        let live_nodes: BTreeSet<String> =
             live.borrow().values().map(|peer| peer.addresses.peer.clone()).collect();
         let names = config.seeds.iter().filter(|seed| !is_given(seed)).cloned();
         let known: BTreeSet<String> = names.chain((config.members)()).collect();
-        for name in known.difference(&heard) {
+        for name in known.difference(&live_nodes) {
             match surroundings.look_up(name).await {
                 Ok(found) => {
                     for address in found.into_iter().filter(|address| *address != own_address) {
@@ -173,35 +173,35 @@ async fn seek(
 
 /// Publishes a change of readiness at once, and load and progress once a second.
 async fn publish_vitals(chitchat: Arc<Mutex<Chitchat>>, mut vitals: watch::Receiver<Vitals>) {
-    let mut told = Vitals::default();
+    let mut reported = Vitals::default();
     loop {
-        let becomes_ready = |now: &Vitals| now.ready != told.ready;
-        let changed = vitals.wait_for(|now| *now != told).await.is_ok();
+        let becomes_ready = |now: &Vitals| now.ready != reported.ready;
+        let changed = vitals.wait_for(|now| *now != reported).await.is_ok();
         if !changed {
             return;
         }
         // Waits until the second is over, or until readiness changes.
         let _ = timeout(PUBLISH_INTERVAL, vitals.wait_for(becomes_ready)).await;
-        told = *vitals.borrow_and_update();
+        reported = *vitals.borrow_and_update();
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
-        state.set(key::APPLIED, told.applied_index);
-        state.set(key::LOAD, told.load);
-        state.set(key::READY, u8::from(told.ready));
+        state.set(key::APPLIED, reported.applied_index);
+        state.set(key::LOAD, reported.load);
+        state.set(key::READY, u8::from(reported.ready));
     }
 }
 
 /// Publishes the live members whenever chitchat has received an update.
 async fn follow(
     own: Incarnation,
-    mut heard: watch::Receiver<BTreeMap<ChitchatId, chitchat::NodeState>>,
+    mut live_nodes: watch::Receiver<BTreeMap<ChitchatId, chitchat::NodeState>>,
     live: watch::Sender<LivePeers>,
     duplicate_node: watch::Sender<Option<String>>,
 ) {
-    let mut said = Vec::new();
+    let mut reported = Vec::new();
     loop {
         let settled = {
-            let nodes = heard.borrow_and_update();
+            let nodes = live_nodes.borrow_and_update();
             let mut own = own.clone();
             let mut others = Vec::new();
             for (id, state) in nodes.iter() {
@@ -213,10 +213,10 @@ async fn follow(
             }
             settle(&own, others)
         };
-        for dispute in settled.disputed.iter().filter(|dispute| !said.contains(*dispute)) {
+        for dispute in settled.disputed.iter().filter(|dispute| !reported.contains(*dispute)) {
             tracing::error!("{dispute}");
         }
-        said = settled.disputed;
+        reported = settled.disputed;
         if settled.duplicate_node.is_some() {
             duplicate_node.send_replace(settled.duplicate_node);
         }
@@ -225,7 +225,7 @@ async fn follow(
             *current = settled.live;
             changed
         });
-        if heard.changed().await.is_err() {
+        if live_nodes.changed().await.is_err() {
             return;
         }
     }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// Clocks that differ by no more than this agree.
 const TOLERANCE: Duration = Duration::from_mins(1);
 /// A clock reading expires after this time.
-const READING_LASTS: Duration = Duration::from_secs(30);
+const READING_TTL: Duration = Duration::from_secs(30);
 
 /// A reading of a wall clock, in microseconds since 1970, and when this node learned of it.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +27,7 @@ impl ClockReading {
     /// The time on that clock by now; `None` if the reading is too old.
     pub(super) fn now(self) -> Option<u64> {
         let passed = self.at.elapsed();
-        (passed <= READING_LASTS).then(|| self.unix_us.saturating_add(passed.as_micros() as u64))
+        (passed <= READING_TTL).then(|| self.unix_us.saturating_add(passed.as_micros() as u64))
     }
 
     /// This node's time, if it agrees with the reading.

@@ -59,14 +59,15 @@ impl Observations {
                 self.members.entry(*node).or_insert(Watched { since: now, answered_at: None, report: None });
             let id = node.get();
             let acknowledged = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
-            let is_heard = id == metrics.id || acknowledged.is_some_and(|at| at.elapsed() <= self.tolerance);
+            let is_reachable =
+                id == metrics.id || acknowledged.is_some_and(|at| at.elapsed() <= self.tolerance);
             let stored =
                 metrics.replication.as_ref().and_then(|all| *all.get(&id)?).map_or(0, |log| log.index);
             let applied = watched.report.as_ref().map_or(stored, |report| report.applied_index);
             let is_new = now.duration_since(watched.since) < self.tolerance;
             let replication = if is_new && !before.problems.contains_key(node) {
                 Replication::Current
-            } else if !is_heard {
+            } else if !is_reachable {
                 Replication::Silent
             } else if stored.min(applied) < due_index {
                 Replication::Behind

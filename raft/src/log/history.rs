@@ -13,8 +13,8 @@
 //! All functions are synchronous. After a failed write or sync the history accepts no more events: the
 //! process must end and recover from what is on disk.
 
+mod class_segments;
 mod gaps;
-mod lane;
 mod merge;
 mod segment;
 mod staged;
@@ -30,8 +30,8 @@ use std::sync::Arc;
 use serde::Serialize;
 use tokio::sync::watch;
 
+use self::class_segments::ClassSegments;
 pub use self::gaps::{Gaps, HistoryGap};
-use self::lane::ClassSegments;
 pub use self::merge::Merge;
 use self::segment::{EventId, SealedSegment, SegmentName};
 pub use self::staged::StagedSegment;
@@ -165,7 +165,7 @@ pub struct HistoryPin {
 pub struct History {
     dir: PathBuf,
     options: HistoryOptions,
-    lanes: BTreeMap<EventClass, ClassSegments>,
+    classes: BTreeMap<EventClass, ClassSegments>,
     gaps: watch::Sender<Gaps>,
     /// Shared with each [`HistoryPin`].
     pins: Arc<()>,
@@ -180,12 +180,12 @@ impl History {
         let dir = dir.into();
         fs::create_dir_all(&dir).map_err(|error| segment::with_path(error, &dir))?;
         merge::remove_leftovers(&dir)?;
-        let mut lanes = BTreeMap::new();
+        let mut classes = BTreeMap::new();
         for class in CLASSES {
-            lanes.insert(class, ClassSegments::open(&dir, class)?);
+            classes.insert(class, ClassSegments::open(&dir, class)?);
         }
         let gaps = watch::Sender::new(read_gaps(&dir)?);
-        Ok(Self { dir, options, lanes, gaps, pins: Arc::default(), failed: false })
+        Ok(Self { dir, options, classes, gaps, pins: Arc::default(), failed: false })
     }
 
     /// Appends events in the order of their entries. A call must bring all events of an entry, and may bring
@@ -200,7 +200,7 @@ impl History {
         self.refuse_if_failed()?;
         let mut position = 0;
         let mut previous: Option<LogIndex> = None;
-        let mut batches: BTreeMap<EventClass, lane::EventBatch> = BTreeMap::new();
+        let mut batches: BTreeMap<EventClass, class_segments::EventBatch> = BTreeMap::new();
         for record in records {
             position = match previous {
                 Some(index) if index == record.log_index => position + 1,
@@ -214,7 +214,7 @@ impl History {
             };
             previous = Some(record.log_index);
             let id = EventId { index: record.log_index, position };
-            if self.lanes.get(&record.class).is_some_and(|lane| lane.is_past(id)) {
+            if self.classes.get(&record.class).is_some_and(|segments| segments.is_past(id)) {
                 continue;
             }
             let envelope = record.envelope(position);
@@ -223,12 +223,12 @@ impl History {
         self.attempt(|history| history.write(&batches))
     }
 
-    fn write(&mut self, batches: &BTreeMap<EventClass, lane::EventBatch>) -> io::Result<()> {
+    fn write(&mut self, batches: &BTreeMap<EventClass, class_segments::EventBatch>) -> io::Result<()> {
         for (class, batch) in batches {
-            if let Some(lane) = self.lanes.get_mut(class) {
-                lane.append(&self.dir, batch)?;
-                if lane.open_bytes() >= self.options.segment_bytes {
-                    lane.seal(&self.dir)?;
+            if let Some(segments) = self.classes.get_mut(class) {
+                segments.append(&self.dir, batch)?;
+                if segments.open_bytes() >= self.options.segment_bytes {
+                    segments.seal(&self.dir)?;
                 }
             }
         }
@@ -242,7 +242,7 @@ impl History {
     /// dropped the data that it could not write.
     pub fn sync(&mut self) -> io::Result<()> {
         self.refuse_if_failed()?;
-        self.attempt(|history| history.lanes.values_mut().try_for_each(ClassSegments::sync))
+        self.attempt(|history| history.classes.values_mut().try_for_each(ClassSegments::sync))
     }
 
     /// Closes the open segments for good; the next event opens new ones. Afterwards all appended events are
@@ -252,17 +252,22 @@ impl History {
     /// Fails like [`History::sync`].
     pub fn seal(&mut self) -> io::Result<()> {
         self.refuse_if_failed()?;
-        self.attempt(|history| history.lanes.values_mut().try_for_each(|lane| lane.seal(&history.dir)))
+        self.attempt(|history| {
+            history.classes.values_mut().try_for_each(|segments| segments.seal(&history.dir))
+        })
     }
 
     /// Index of the last event. Entries without events do not count.
     pub fn last_index(&self) -> Option<LogIndex> {
-        self.lanes.values().filter_map(ClassSegments::last).map(|id| id.index).max()
+        self.classes.values().filter_map(ClassSegments::last).map(|id| id.index).max()
     }
 
     /// Sealed segments by class and first index.
     pub fn segments(&self) -> Vec<SegmentInfo> {
-        self.lanes.values().flat_map(|lane| lane.sealed().iter().map(|sealed| sealed.info())).collect()
+        self.classes
+            .values()
+            .flat_map(|segments| segments.sealed().iter().map(|sealed| sealed.info()))
+            .collect()
     }
 
     /// The segments that a snapshot lists. Nodes below [`RANGES_SINCE`] fetch them, and then take their history for
@@ -292,13 +297,13 @@ impl History {
     ) -> io::Result<Listing> {
         self.refuse_if_failed()?;
         indexes.end = indexes.end.min(applied.get() + 1);
-        let open = self.lanes.get(&class).and_then(ClassSegments::open_extent);
+        let open = self.classes.get(&class).and_then(ClassSegments::open_extent);
         match open.filter(|open| !indexes.is_empty() && open.first.index.get() < indexes.end) {
             Some(open) if open.last.index > applied => indexes.end = open.first.index.get(),
-            Some(_) => self.change_lane(class, ClassSegments::seal)?,
+            Some(_) => self.change_class(class, ClassSegments::seal)?,
             None => {}
         }
-        let all = self.lanes.get(&class).map(|lane| lane.overlapping(&indexes)).unwrap_or_default();
+        let all = self.classes.get(&class).map(|segments| segments.overlapping(&indexes)).unwrap_or_default();
         let (older, listed) = all.split_at(all.len().saturating_sub(limit));
         if let Some(oldest) = listed.first()
             && !older.is_empty()
@@ -328,16 +333,16 @@ impl History {
     /// The last local segment of the same class that begins with the named one, or before it.
     fn beginning_by(&self, name: &str) -> Option<&SealedSegment> {
         let name: SegmentName = name.parse().ok()?;
-        self.lanes.get(&name.class)?.beginning_by(name.first_index)
+        self.classes.get(&name.class)?.beginning_by(name.first_index)
     }
 
     /// Number of audit events in the sealed segments that are entirely within these indexes. Reads no file.
     pub fn audit_events_within(&self, indexes: &Range<u64>) -> u64 {
-        let lane = self.lanes.get(&EventClass::Audit);
+        let segments = self.classes.get(&EventClass::Audit);
         let is_within = |sealed: &&SealedSegment| {
             indexes.contains(&sealed.name.first_index.get()) && indexes.contains(&sealed.last.index.get())
         };
-        let overlapping = lane.map(|lane| lane.overlapping(indexes)).unwrap_or_default();
+        let overlapping = segments.map(|segments| segments.overlapping(indexes)).unwrap_or_default();
         overlapping.iter().filter(is_within).map(|sealed| sealed.events).sum()
     }
 
@@ -351,10 +356,10 @@ impl History {
     /// # Errors
     /// `InvalidData` if the file does not match `info`.
     pub fn import_segment(&mut self, info: &SegmentInfo, file: &Path) -> io::Result<()> {
-        let aside = self.staging_path(info)?;
-        let copied = fs::copy(file, &aside).and_then(|_| File::open(&aside)?.sync_all());
+        let temp_path = self.staging_path(info)?;
+        let copied = fs::copy(file, &temp_path).and_then(|_| File::open(&temp_path)?.sync_all());
         copied.map_err(|error| segment::with_path(error, file))?;
-        self.adopt(StagedSegment::verify(&aside, info)?)
+        self.adopt(StagedSegment::verify(&temp_path, info)?)
     }
 
     /// Makes a segment part of the history. Local segments that it contains are removed. If a local segment
@@ -365,30 +370,30 @@ impl History {
     pub fn adopt(&mut self, StagedSegment(staged): StagedSegment) -> io::Result<()> {
         self.refuse_if_failed()?;
         if self.is_pinned() {
-            lane::remove(&staged)?;
+            class_segments::remove(&staged)?;
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, "a backup is reading the history"));
         }
-        self.change_lane(staged.name.class, |lane, dir| lane.adopt(dir, staged))
+        self.change_class(staged.name.class, |segments, dir| segments.adopt(dir, staged))
     }
 
     /// The next merge of small audit segments, if one is due.
     pub fn next_merge(&self) -> Option<Merge> {
-        let lane = self.lanes.get(&EventClass::Audit)?;
+        let segments = self.classes.get(&EventClass::Audit)?;
         if self.is_pinned() {
             return None;
         }
-        Merge::plan(&self.dir, lane.sealed(), &self.gaps().for_class(EventClass::Audit))
+        Merge::plan(&self.dir, segments.sealed(), &self.gaps().for_class(EventClass::Audit))
     }
 
     /// Drops the events after an index, for a restore. A crash meanwhile may drop earlier ones too.
     pub fn cut_after(&mut self, last: LogIndex) -> io::Result<()> {
         self.seal()?;
         for class in CLASSES {
-            self.change_lane(class, |lane, dir| {
-                let later = lane.split_off_after(last);
+            self.change_class(class, |segments, dir| {
+                let later = segments.split_off_after(last);
                 let kept = merge::rewrite(dir, &later, last)?;
-                later.iter().try_for_each(lane::remove)?;
-                kept.map_or(Ok(()), |kept| lane.adopt(dir, kept))
+                later.iter().try_for_each(class_segments::remove)?;
+                kept.map_or(Ok(()), |kept| segments.adopt(dir, kept))
             })?;
         }
         Ok(())
@@ -401,12 +406,12 @@ impl History {
             return Ok(Vec::new());
         }
         let mut removed = Vec::new();
-        for (class, lane) in &mut self.lanes {
+        for (class, segments) in &mut self.classes {
             let retention = match class {
                 EventClass::Audit => self.options.audit,
                 EventClass::Telemetry => self.options.telemetry,
             };
-            removed.extend(lane.expire(&self.dir, retention, now)?);
+            removed.extend(segments.expire(&self.dir, retention, now)?);
         }
         // The events of an older gap would have expired too.
         let expired =
@@ -459,16 +464,16 @@ impl History {
 
     /// Returns a view of the events written so far. It can be read without locking the history.
     pub fn view(&self) -> HistoryView {
-        HistoryView { lanes: self.lanes.values().map(ClassSegments::view).collect(), gaps: self.gaps() }
+        HistoryView { classes: self.classes.values().map(ClassSegments::view).collect(), gaps: self.gaps() }
     }
 
     pub fn view_of(&self, class: EventClass) -> HistoryView {
-        let ClassView { segments, gaps } = self.lane_view(class);
-        HistoryView { lanes: vec![segments], gaps }
+        let ClassView { segments, gaps } = self.class_view(class);
+        HistoryView { classes: vec![segments], gaps }
     }
 
-    pub fn lane_view(&self, class: EventClass) -> ClassView {
-        let segments = self.lanes.get(&class).map(ClassSegments::view).unwrap_or_default();
+    pub fn class_view(&self, class: EventClass) -> ClassView {
+        let segments = self.classes.get(&class).map(ClassSegments::view).unwrap_or_default();
         ClassView { segments, gaps: self.gaps().for_class(class) }
     }
 
@@ -477,13 +482,13 @@ impl History {
         Ok(self.view().read(from..LogIndex::new(u64::MAX), limit)?.records)
     }
 
-    fn change_lane(
+    fn change_class(
         &mut self,
         class: EventClass,
         change: impl FnOnce(&mut ClassSegments, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
         self.attempt(|history| {
-            history.lanes.get_mut(&class).map_or(Ok(()), |lane| change(lane, &history.dir))
+            history.classes.get_mut(&class).map_or(Ok(()), |segments| change(segments, &history.dir))
         })
     }
 

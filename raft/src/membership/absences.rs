@@ -56,10 +56,10 @@ impl Absences {
         &mut self,
         now: Instant,
         members: &BTreeSet<NodeId>,
-        is_heard: impl Fn(NodeId) -> bool,
+        is_reachable: impl Fn(NodeId) -> bool,
     ) {
         let passed = now.duration_since(std::mem::replace(&mut self.looked_at, now)).min(STEP_MAX);
-        count(&mut self.away, members, is_heard, passed);
+        count(&mut self.away, members, is_reachable, passed);
     }
 
     pub(super) fn all(&self) -> BTreeMap<NodeId, Duration> {
@@ -98,11 +98,11 @@ impl Absences {
 fn count(
     away: &mut BTreeMap<NodeId, Duration>,
     members: &BTreeSet<NodeId>,
-    is_heard: impl Fn(NodeId) -> bool,
+    is_reachable: impl Fn(NodeId) -> bool,
     passed: Duration,
 ) {
-    away.retain(|node, _| members.contains(node) && !is_heard(*node));
-    for node in members.iter().filter(|node| !is_heard(**node)) {
+    away.retain(|node, _| members.contains(node) && !is_reachable(*node));
+    for node in members.iter().filter(|node| !is_reachable(**node)) {
         *away.entry(*node).or_default() += passed;
     }
 }

@@ -147,11 +147,11 @@ pub async fn announce(
 /// Whether a node without a vote is about to get the vote of an unreachable voter, and the loss of one more
 /// voter would end the quorum. Until then it must not count as the replacement of another machine.
 pub fn is_awaited_as_voter(own: NodeId, raft: &RaftStatus, live: &LivePeers) -> bool {
-    let is_heard =
+    let is_reachable =
         |voter: &NodeId| live.contains_key(voter) || (raft.has_quorum && raft.leader == Some(*voter));
     let voters = raft.voters.len();
-    let heard = raft.voters.iter().filter(|voter| is_heard(voter)).count();
-    !raft.voters.contains(&own) && heard < voters && heard <= voters / 2 + 1
+    let reachable = raft.voters.iter().filter(|voter| is_reachable(voter)).count();
+    !raft.voters.contains(&own) && reachable < voters && reachable <= voters / 2 + 1
 }
 
 /// Whether the node that answers belongs to this cluster.
@@ -175,7 +175,8 @@ mod tests {
             ..RaftStatus::default()
         };
         let live = |ids: &[u64]| nodes(ids).into_iter().map(|node| (node, LivePeer::default())).collect();
-        let is_awaited = |own, heard: &[u64]| is_awaited_as_voter(NodeId::new(own), &raft, &live(heard));
+        let is_awaited =
+            |own, reachable: &[u64]| is_awaited_as_voter(NodeId::new(own), &raft, &live(reachable));
         assert!(is_awaited(4, &[2, 4]));
         assert!(!is_awaited(4, &[2, 3, 4]), "the leader calls, and the others gossip");
         assert!(!is_awaited(2, &[2]), "it has a vote");

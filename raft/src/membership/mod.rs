@@ -80,9 +80,9 @@ impl LoggedRows {
 /// The command that removes a member.
 pub fn removal(state: &State, node_id: NodeId, rows: LoggedRows) -> Command {
     Command::Member(match rows {
-        LoggedRows::LostUntil(last_heard) if state.cluster.feature_level >= HANDOVER_SINCE => {
+        LoggedRows::LostUntil(last_seen) if state.cluster.feature_level >= HANDOVER_SINCE => {
             let is_non_voting = state.members.get(node_id).is_some_and(|member| is_non_voting(member));
-            MemberCommand::RemoveLost { node_id, is_non_voting, last_heard }
+            MemberCommand::RemoveLost { node_id, is_non_voting, last_heard: last_seen }
         }
         _ => MemberCommand::Remove { node_id },
     })
@@ -316,8 +316,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         let changed = self.raft.change_membership_if(change, retain_as_learners, [unchanged]).await;
         let index = changed.map_err(|error| error.to_string())?.log_id.index;
         // The next round plans from the metrics, which follow a moment later.
-        let shown = self.raft.wait(None).applied_index_at_least(Some(index), "membership").await;
-        shown.map_err(|error| error.to_string())?;
+        let applied = self.raft.wait(None).applied_index_at_least(Some(index), "membership").await;
+        applied.map_err(|error| error.to_string())?;
         Ok(())
     }
 

@@ -159,11 +159,11 @@ fn replace_voter(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<Vot
     if let Some(older_copy) = others().find(|node| view.stale_nodes.contains(node)) {
         return view.set_voters_if_safe(voters, replaced(voters, *older_copy, spare));
     }
-    let unfit = others().find(|node| view.is_dead(**node) || view.is_non_voting(**node));
-    if let Some(unfit) = unfit
+    let unhealthy = others().find(|node| view.is_dead(**node) || view.is_non_voting(**node));
+    if let Some(unhealthy) = unhealthy
         && (spare.is_some() || voters.len() > VOTERS_MIN)
     {
-        return view.set_voters_if_safe(voters, replaced(voters, *unfit, spare));
+        return view.set_voters_if_safe(voters, replaced(voters, *unhealthy, spare));
     }
     if view.is_member(view.this_node) || !voters.contains(&view.this_node) {
         return None;

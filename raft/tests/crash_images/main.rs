@@ -163,9 +163,10 @@ fn report(name: &str, outcomes: &Outcomes) {
 /// Uses memory if there is space, since the images need not be durable.
 fn work_dir() -> TempDir {
     const MEMORY: &str = "/dev/shm";
-    const ROOM_BYTES: u64 = 1 << 30;
-    let has_room = rustix::fs::statvfs(MEMORY).is_ok_and(|fs| fs.f_bavail * fs.f_frsize >= ROOM_BYTES);
-    if has_room && let Ok(dir) = tempfile::tempdir_in(MEMORY) {
+    const CAPACITY_BYTES: u64 = 1 << 30;
+    let has_capacity =
+        rustix::fs::statvfs(MEMORY).is_ok_and(|fs| fs.f_bavail * fs.f_frsize >= CAPACITY_BYTES);
+    if has_capacity && let Ok(dir) = tempfile::tempdir_in(MEMORY) {
         return dir;
     }
     tempfile::tempdir().unwrap()
@@ -226,12 +227,14 @@ fn open_images(ops: &[Op], crashes: &[Crash], experiment: &Experiment, work: &Pa
                     match verdict {
                         Ok(Verdict::Intact) => outcomes.intact += 1,
                         Ok(Verdict::Fenced(reason)) => {
-                            outcomes.fenced.push(format!("{reason} at {}", place(ops, crash)))
+                            outcomes.fenced.push(format!("{reason} at {}", location(ops, crash)))
                         }
                         Ok(Verdict::Silent(reason)) => {
-                            outcomes.silent.push(format!("{reason} at {}", place(ops, crash)))
+                            outcomes.silent.push(format!("{reason} at {}", location(ops, crash)))
                         }
-                        Err(_) => outcomes.silent.push(format!("a panic escaped at {}", place(ops, crash))),
+                        Err(_) => {
+                            outcomes.silent.push(format!("a panic escaped at {}", location(ops, crash)))
+                        }
                     }
                 }
             });
@@ -286,7 +289,7 @@ fn open_once(dir: &Path, options: &LogStoreOptions) -> Result<ReopenedLog, log_s
     }))
 }
 
-fn place(ops: &[Op], crash: &Crash) -> String {
+fn location(ops: &[Op], crash: &Crash) -> String {
     let lost: Vec<String> = crash.lost.iter().map(|op| describe(*op, &ops[*op])).collect();
     let torn = crash.torn.map(|torn| format!(", {} torn as {torn:?}", describe(torn.op, &ops[torn.op])));
     let lost = match lost.len() {

@@ -79,7 +79,7 @@ pub(crate) fn file_called(ops: &[Op], name: &str) -> FileId {
 
 /// Number of times that a segment of `file` was overwritten by another one.
 pub(crate) fn reused_segments(ops: &[Op], file: FileId, segment_bytes: u64) -> usize {
-    let mut begun = HashMap::new();
+    let mut started = HashMap::new();
     let mut reused = 0;
     for op in ops {
         let Op::Write { file: written, offset, data } = op else { continue };
@@ -88,7 +88,7 @@ pub(crate) fn reused_segments(ops: &[Op], file: FileId, segment_bytes: u64) -> u
         }
         // The same header may be written again with more data after it.
         let header: Vec<u8> = data.iter().take(20).copied().collect();
-        if begun.insert(*offset, header.clone()).is_some_and(|before| before != header) {
+        if started.insert(*offset, header.clone()).is_some_and(|before| before != header) {
             reused += 1;
         }
     }

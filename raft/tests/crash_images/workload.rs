@@ -86,7 +86,7 @@ impl Client {
     }
 
     /// Sends a request, and returns the future acknowledgement.
-    async fn ask(&mut self, request: LogRequest) -> (u64, Completion) {
+    async fn submit(&mut self, request: LogRequest) -> (u64, Completion) {
         self.next_id += 1;
         let id = self.next_id;
         self.note(&format!("ask {id} {}\n", request.line()));
@@ -126,8 +126,8 @@ impl Client {
         (id, answer)
     }
 
-    async fn ask_and_wait(&mut self, request: LogRequest) {
-        let (id, answer) = self.ask(request).await;
+    async fn submit_and_wait(&mut self, request: LogRequest) {
+        let (id, answer) = self.submit(request).await;
         answer.await;
         self.note(&format!("done {id}\n"));
     }
@@ -136,7 +136,7 @@ impl Client {
     async fn burst(&mut self, requests: Vec<LogRequest>) {
         let mut waiting = Vec::new();
         for request in requests {
-            waiting.push(self.ask(request).await);
+            waiting.push(self.submit(request).await);
         }
         for (id, answer) in waiting {
             answer.await;
@@ -159,7 +159,7 @@ fn run(dir: &Path, notes: &Path, options: &LogStoreOptions, sessions: Vec<Vec<Ve
             let mut client = Client { store, notes: notes.try_clone().unwrap(), next_id };
             for step in session {
                 match <[LogRequest; 1]>::try_from(step) {
-                    Ok([request]) => client.ask_and_wait(request).await,
+                    Ok([request]) => client.submit_and_wait(request).await,
                     Err(requests) => client.burst(requests).await,
                 }
             }

@@ -8,7 +8,7 @@ use starling_raft::cluster_node::{ClusterNodeConfig, FatalKind};
 use starling_raft::consensus::ProposeError;
 use uuid::Uuid;
 
-use crate::test_node::{PATIENCE, TestNode, assert_digests_equal, config, eventually, three_voters};
+use crate::test_node::{TestNode, WAIT_TIMEOUT, assert_digests_equal, config, eventually, three_voters};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -19,7 +19,7 @@ async fn three_nodes_join_write_from_anywhere_outlive_their_leader_and_come_back
     for node in &nodes {
         let written = node.checkpoint().await;
         for reader in &nodes {
-            let read = reader.consensus().linearize(PATIENCE).await.unwrap();
+            let read = reader.consensus().linearize(WAIT_TIMEOUT).await.unwrap();
             assert!(read.index >= written.log_index, "a read misses an acknowledged write");
         }
     }
@@ -41,10 +41,10 @@ async fn three_nodes_join_write_from_anywhere_outlive_their_leader_and_come_back
     // The old leader returns on another port and catches up.
     let first = TestNode::start(&dir.path().join("0"), &[&second.address]).await;
     assert_eq!(first.id(), old_leader);
-    first.consensus().wait_applied(written.log_index, PATIENCE).await.unwrap();
+    first.consensus().wait_applied(written.log_index, WAIT_TIMEOUT).await.unwrap();
 
     // All three nodes stop and return on new ports. They learn the new addresses only from --join.
-    let before = first.consensus().linearize(PATIENCE).await.unwrap();
+    let before = first.consensus().linearize(WAIT_TIMEOUT).await.unwrap();
     for node in [first, second, third] {
         node.cluster.shutdown(Duration::ZERO).await;
     }
@@ -53,7 +53,7 @@ async fn three_nodes_join_write_from_anywhere_outlive_their_leader_and_come_back
     let third = TestNode::start(&dir.path().join("2"), &[&first.address, &second.address]).await;
     let nodes = [first, second, third];
     for node in &nodes {
-        let after = node.consensus().linearize(PATIENCE).await.unwrap();
+        let after = node.consensus().linearize(WAIT_TIMEOUT).await.unwrap();
         assert!(after.index > before.index);
         for member in &nodes {
             let consensus = node.consensus().clone();
@@ -94,7 +94,7 @@ async fn a_stopping_leader_hands_over_its_vote_and_the_new_voter_gets_the_model_
     eventually("four healthy nodes", || health.borrow().is_confirmed && health.borrow().healthy.len() == 4)
         .await;
     let digest = first.register_file_held_only_here().await;
-    first.cluster.hand_over(PATIENCE).await;
+    first.cluster.hand_over(WAIT_TIMEOUT).await;
     first.cluster.shutdown(Duration::ZERO).await;
     second.cluster.shutdown(Duration::ZERO).await;
     // Two of the three former voters are gone.
@@ -118,13 +118,13 @@ async fn a_node_without_a_quorum_refuses_writes_with_the_reason_and_still_reads_
             &Principal::local(),
             RequestId::new(Uuid::now_v7()),
             Command::Cluster(ClusterCommand::Checkpoint),
-            PATIENCE,
+            WAIT_TIMEOUT,
         )
         .await
         .unwrap_err();
     assert!(matches!(refused, ProposeError::Unavailable(_)), "{refused}");
     assert!(refused.to_string().contains("1 of 3 voters can be reached"), "{refused}");
-    let unread = third.consensus().linearize(PATIENCE).await.unwrap_err();
+    let unread = third.consensus().linearize(WAIT_TIMEOUT).await.unwrap_err();
     assert!(unread.to_string().contains("1 of 3 voters can be reached"), "{unread}");
     assert!(third.consensus().applied().index >= known.index);
     third.cluster.shutdown(Duration::ZERO).await;
@@ -145,27 +145,27 @@ async fn a_new_node_catches_up_by_a_snapshot_and_has_the_whole_history() {
 
     let second = TestNode::start_with(&dir.path().join("1"), &[&first.address], shorten).await;
     let written = first.checkpoint().await;
-    second.consensus().wait_applied(written.log_index, PATIENCE).await.unwrap();
+    second.consensus().wait_applied(written.log_index, WAIT_TIMEOUT).await.unwrap();
     assert!(second.consensus().status().snapshots_installed >= 1, "it must have come by a snapshot");
     let purged = first.consensus().status().purged_index;
     assert!(purged > 100, "the entries it lacks are gone: {purged}");
 
-    let whole = first.history().await.records;
+    let complete = first.history().await.records;
     let fetched = second.history().await.records;
     let upto = |index: LogIndex| {
         move |record: &&starling_raft::log::history::HistoryRecord| record.log_index <= index
     };
-    let whole: Vec<_> = whole.iter().filter(upto(written.log_index)).collect();
+    let complete: Vec<_> = complete.iter().filter(upto(written.log_index)).collect();
     let fetched: Vec<_> = fetched.iter().filter(upto(written.log_index)).collect();
-    assert_eq!(fetched, whole);
-    assert!(whole.len() > 450);
+    assert_eq!(fetched, complete);
+    assert!(complete.len() > 450);
     assert_digests_equal(&second, 2).await;
 
     // The node restarts from the snapshot that it installed.
     second.cluster.shutdown(STOP_TIMEOUT).await;
     let second = TestNode::start_with(&dir.path().join("1"), &[&first.address], shorten).await;
     let written = first.checkpoint().await;
-    second.consensus().wait_applied(written.log_index, PATIENCE).await.unwrap();
+    second.consensus().wait_applied(written.log_index, WAIT_TIMEOUT).await.unwrap();
     assert_digests_equal(&first, 2).await;
     second.cluster.shutdown(STOP_TIMEOUT).await;
     first.cluster.shutdown(STOP_TIMEOUT).await;
@@ -193,7 +193,7 @@ async fn a_feature_level_rises_once_every_member_can_read_it_and_not_before() {
     let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel { level: FeatureLevel::new(2) });
     let refused = second
         .consensus()
-        .propose(&Principal::local(), RequestId::new(Uuid::now_v7()), raise, PATIENCE)
+        .propose(&Principal::local(), RequestId::new(Uuid::now_v7()), raise, WAIT_TIMEOUT)
         .await
         .unwrap_err();
     assert!(refused.to_string().contains("node 1000 can read 1 at most"), "{refused}");
@@ -254,7 +254,7 @@ async fn a_removed_node_ends_and_says_so_and_the_others_go_on() {
     let [first, second, third] = three_voters(dir.path()).await;
     let remove = Command::Member(MemberCommand::Remove { node_id: third.id() });
     crate::test_node::propose(second.consensus(), remove).await;
-    let fatal = tokio::time::timeout(PATIENCE, third.cluster.fatal()).await.unwrap();
+    let fatal = tokio::time::timeout(WAIT_TIMEOUT, third.cluster.fatal()).await.unwrap();
     assert!(fatal.kind == FatalKind::Removed && fatal.reason.contains("was removed from cluster"), "{fatal}");
     let removed = third.id();
     third.cluster.shutdown(Duration::ZERO).await;
@@ -263,7 +263,7 @@ async fn a_removed_node_ends_and_says_so_and_the_others_go_on() {
 
     // A removed node is refused with its old data directory.
     let back = TestNode::start(&dir.path().join("2"), &[&first.address]).await;
-    let fatal = tokio::time::timeout(PATIENCE, back.cluster.fatal()).await.unwrap();
+    let fatal = tokio::time::timeout(WAIT_TIMEOUT, back.cluster.fatal()).await.unwrap();
     assert!(fatal.kind == FatalKind::Removed && fatal.reason.contains("removed"), "{fatal}");
     for node in [back, second, first] {
         node.cluster.shutdown(Duration::ZERO).await;

@@ -7,7 +7,7 @@ use starling_domain::{Command, EventClass, LogIndex, MemberCommand};
 use starling_raft::cluster_node::ClusterNodeConfig;
 use starling_raft::log::history::{HistoryError, HistoryRecord};
 
-use crate::test_node::{PATIENCE, TestNode, eventually, propose};
+use crate::test_node::{TestNode, WAIT_TIMEOUT, eventually, propose};
 
 fn often(config: &mut ClusterNodeConfig) {
     config.snapshot_every_entries = 5;
@@ -29,7 +29,7 @@ async fn aged(dir: &Path, entries: u64) -> (TestNode, Vec<HistoryRecord>) {
 async fn join(dir: &Path, member: &TestNode) -> TestNode {
     let node = TestNode::start_with(dir, &[&member.address], often).await;
     let written = member.checkpoint().await;
-    node.consensus().wait_applied(written.log_index, PATIENCE).await.unwrap();
+    node.consensus().wait_applied(written.log_index, WAIT_TIMEOUT).await.unwrap();
     // The status is published after the state.
     node.status_where("an installed snapshot", |status| status.snapshots_installed >= 1).await;
     node
@@ -56,8 +56,8 @@ async fn a_snapshot_is_installed_without_the_history_which_follows_after_restart
     // A file that the founder cannot open stops the transfer in the middle.
     let files = files_of(&founder);
     let middle = &files[files.len() / 2];
-    let aside = dir.path().join("aside");
-    std::fs::rename(middle, &aside).unwrap();
+    let moved = dir.path().join("aside");
+    std::fs::rename(middle, &moved).unwrap();
 
     let newcomer = join(&dir.path().join("new"), &founder).await;
     let gaps = newcomer.cluster.events().watch_gaps();
@@ -67,15 +67,15 @@ async fn a_snapshot_is_installed_without_the_history_which_follows_after_restart
     assert!(matches!(read, Err(HistoryError::Incomplete(gap)) if gap.indexes.start == 1));
     let last = founder.cluster.last_copies().wait_for_copies(founder.id(), Duration::ZERO).await;
     assert!(last.is_confirmed && !last.events.is_empty(), "{last:?}");
-    let refusal = founder.cluster.leave(PATIENCE).await.unwrap_err().to_string();
+    let refusal = founder.cluster.leave(WAIT_TIMEOUT).await.unwrap_err().to_string();
     assert!(refusal.contains("the audit events from log index 1 to"), "{refusal}");
 
     newcomer.cluster.shutdown(Duration::ZERO).await;
     founder.cluster.shutdown(Duration::ZERO).await;
-    std::fs::rename(&aside, middle).unwrap();
+    std::fs::rename(&moved, middle).unwrap();
     let founder = TestNode::start_with(&dir.path().join("founder"), &[], often).await;
     let newcomer = TestNode::start_with(&dir.path().join("new"), &[&founder.address], often).await;
-    newcomer.consensus().wait_applied(founder.checkpoint().await.log_index, PATIENCE).await.unwrap();
+    newcomer.consensus().wait_applied(founder.checkpoint().await.log_index, WAIT_TIMEOUT).await.unwrap();
     assert_begins_with(&newcomer, &events).await;
     newcomer.cluster.shutdown(Duration::ZERO).await;
     founder.cluster.shutdown(Duration::ZERO).await;
@@ -94,9 +94,9 @@ async fn the_history_outlives_three_voters_that_are_replaced_as_fast_as_they_can
         }
         let oldest = nodes.remove(0);
         oldest.status_where("three voters", |status| status.voters.len() == 3).await;
-        oldest.cluster.hand_over(PATIENCE).await;
+        oldest.cluster.hand_over(WAIT_TIMEOUT).await;
         let node_id = oldest.id();
-        oldest.cluster.shutdown(PATIENCE).await;
+        oldest.cluster.shutdown(WAIT_TIMEOUT).await;
         propose(nodes[0].consensus(), Command::Member(MemberCommand::Remove { node_id })).await;
         nodes[0].status_where("new voters", |status| !status.voters.contains(&node_id)).await;
     }
@@ -128,9 +128,9 @@ async fn events_that_no_member_can_send_are_named_as_lost_and_the_others_arrive(
     assert!(others.len() < events.len() && others.len() > events.len() / 2);
     assert_eq!(page.records[..others.len()], others);
 
-    let backup = newcomer.cluster.backups().collect(PATIENCE).await.unwrap();
+    let backup = newcomer.cluster.backups().collect(WAIT_TIMEOUT).await.unwrap();
     assert_eq!((&backup.lost, backup.missing.len()), (&page.lost, 0));
-    let backup = founder.cluster.backups().collect(PATIENCE).await.unwrap();
+    let backup = founder.cluster.backups().collect(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(&backup.missing[..], [missing] if missing.starts_with(&lost.to_string())), "{backup:?}");
     newcomer.cluster.shutdown(Duration::ZERO).await;
     founder.cluster.shutdown(Duration::ZERO).await;

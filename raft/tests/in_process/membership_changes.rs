@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::test_node::{PATIENCE, TestNode, config, propose, three_voters};
+use crate::test_node::{TestNode, WAIT_TIMEOUT, config, propose, three_voters};
 use bytes::Bytes;
 use starling_domain::{Command, FeatureLevel, MemberCommand, NodeId};
 use starling_proto::peer::membership_client::MembershipClient;
@@ -55,13 +55,13 @@ async fn three_nodes_that_expect_each_other_found_one_cluster_and_all_vote() {
         config.bootstrap_expect = Some(3);
     }
     let starts = configs.into_iter().map(|config| ClusterNode::start(config, Routes::default(), || ()));
-    let started = timeout(PATIENCE, futures::future::join_all(starts)).await.unwrap();
+    let started = timeout(WAIT_TIMEOUT, futures::future::join_all(starts)).await.unwrap();
     let nodes: Vec<ClusterNode> = started.into_iter().map(Result::unwrap).collect();
     let clusters: BTreeSet<_> = nodes.iter().map(|node| node.consensus.cluster_id()).collect();
     assert_eq!(clusters.len(), 1);
     for node in &nodes {
         let mut status = node.consensus.watch_status();
-        timeout(PATIENCE, status.wait_for(|status| status.voters.len() == 3)).await.unwrap().unwrap();
+        timeout(WAIT_TIMEOUT, status.wait_for(|status| status.voters.len() == 3)).await.unwrap().unwrap();
     }
 }
 
@@ -90,13 +90,13 @@ async fn a_removed_voter_ends_and_a_learner_takes_its_seat() {
         })
         .await;
     }
-    let fatal = timeout(PATIENCE, removed.cluster.fatal()).await.unwrap();
+    let fatal = timeout(WAIT_TIMEOUT, removed.cluster.fatal()).await.unwrap();
     assert!(fatal.to_string().contains("was removed"), "{fatal}");
 
     let data_dir = removed.data_dir.clone();
     removed.cluster.shutdown(Duration::ZERO).await;
     let again = TestNode::start(&data_dir, &[&nodes[0].address]).await;
-    let fatal = timeout(PATIENCE, again.cluster.fatal()).await.unwrap();
+    let fatal = timeout(WAIT_TIMEOUT, again.cluster.fatal()).await.unwrap();
     assert!(fatal.to_string().contains("was removed"), "{fatal}");
 }
 
@@ -147,7 +147,7 @@ async fn a_voter_whose_disk_is_an_older_copy_votes_again_once_it_has_caught_up()
     let newer = TestNode::start(&data_dir, &[&nodes[0].address]).await;
     for _ in 0..5 {
         let accepted = nodes[0].checkpoint().await;
-        newer.consensus().wait_applied(accepted.log_index, PATIENCE).await.unwrap();
+        newer.consensus().wait_applied(accepted.log_index, WAIT_TIMEOUT).await.unwrap();
     }
     newer.cluster.shutdown(Duration::ZERO).await;
 
@@ -157,13 +157,13 @@ async fn a_voter_whose_disk_is_an_older_copy_votes_again_once_it_has_caught_up()
         status.wait_for(|status| !status.voters.contains(&id)).await.unwrap().voters.len()
     });
     let again = TestNode::start(&older, &[&nodes[0].address]).await;
-    assert_eq!(timeout(PATIENCE, loses_its_vote).await.unwrap().unwrap(), 2);
+    assert_eq!(timeout(WAIT_TIMEOUT, loses_its_vote).await.unwrap().unwrap(), 2);
     nodes.push(again);
     for node in &nodes {
         node.status_where("all three to vote", |status| status.voters.len() == 3).await;
     }
     let accepted = nodes[0].checkpoint().await;
-    nodes[2].consensus().wait_applied(accepted.log_index, PATIENCE).await.unwrap();
+    nodes[2].consensus().wait_applied(accepted.log_index, WAIT_TIMEOUT).await.unwrap();
 }
 
 fn copy_folder(from: &Path, to: &Path) {
@@ -195,7 +195,7 @@ async fn a_member_without_a_vote_that_stays_away_is_removed() {
     second.cluster.shutdown(Duration::ZERO).await;
     let mut applied = first.consensus().watch_applied();
     let is_gone = applied.wait_for(|applied| applied.state.members.get(id).is_none());
-    timeout(PATIENCE, is_gone).await.unwrap().unwrap();
+    timeout(WAIT_TIMEOUT, is_gone).await.unwrap().unwrap();
     first.status_where("nobody else", |status| status.learners.is_empty()).await;
 }
 
@@ -237,7 +237,7 @@ async fn a_newcomer_that_is_too_old_ends_its_start_with_the_reason() {
     let start = TestNode::try_start_with(&data_dir, &seeds, |config| {
         config.max_feature_level = FeatureLevel::new(0);
     });
-    match timeout(PATIENCE, start).await.unwrap() {
+    match timeout(WAIT_TIMEOUT, start).await.unwrap() {
         Err(StartError::Refused(reason)) => assert!(reason.contains("update it before it joins"), "{reason}"),
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("it was let in"),
@@ -252,11 +252,16 @@ async fn an_artifact_pushed_to_one_node_is_held_by_a_majority_and_had_by_all() {
     let mut upload = nodes[0].cluster.artifacts.upload(0).await.unwrap();
     upload.write(bytes.clone()).await.unwrap();
     let (digest, size_bytes) = upload.keep(None).await.unwrap();
-    nodes[0].cluster.artifacts.replicate_to_majority(digest, size_bytes, PATIENCE, PATIENCE).await.unwrap();
+    nodes[0]
+        .cluster
+        .artifacts
+        .replicate_to_majority(digest, size_bytes, WAIT_TIMEOUT, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let holders = nodes.iter().filter(|node| node.cluster.artifacts.path(digest).is_some()).count();
     assert!(holders >= 2, "{holders}");
     for node in &nodes {
-        let path = node.cluster.artifacts.ensure_local(digest, size_bytes, PATIENCE).await.unwrap();
+        let path = node.cluster.artifacts.ensure_local(digest, size_bytes, WAIT_TIMEOUT).await.unwrap();
         assert_eq!(std::fs::read(path).unwrap(), bytes);
     }
 }

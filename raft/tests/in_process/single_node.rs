@@ -18,7 +18,7 @@ use tonic::Code;
 use tonic::service::Routes;
 use uuid::Uuid;
 
-use crate::test_node::{PATIENCE, TestNode, config};
+use crate::test_node::{TestNode, WAIT_TIMEOUT, config};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restart() {
@@ -27,12 +27,12 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
     assert_eq!(node.id(), FOUNDER_NODE_ID);
     let first_boot = node.consensus().boot();
     let cluster_id = node.consensus().cluster_id();
-    let state = node.consensus().linearize(PATIENCE).await.unwrap().state;
+    let state = node.consensus().linearize(WAIT_TIMEOUT).await.unwrap().state;
     assert_eq!(state.cluster.id, Some(cluster_id));
     assert_eq!(state.members.get(FOUNDER_NODE_ID).unwrap().addresses.peer, node.address);
 
     let written = node.checkpoint().await;
-    let before = node.consensus().linearize(PATIENCE).await.unwrap();
+    let before = node.consensus().linearize(WAIT_TIMEOUT).await.unwrap();
     assert!(before.index >= written.log_index);
     let events = node.history().await.records;
     let kinds: Vec<&str> = events.iter().map(|record| record.event.kind()).collect();
@@ -43,7 +43,7 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
     assert_eq!(node.id(), FOUNDER_NODE_ID);
     assert!(node.consensus().boot() > first_boot);
     assert_eq!(node.consensus().cluster_id(), cluster_id);
-    let after = node.consensus().linearize(PATIENCE).await.unwrap();
+    let after = node.consensus().linearize(WAIT_TIMEOUT).await.unwrap();
     assert!(after.index > before.index, "a new term opens with an entry");
     assert_eq!(after.state.models, before.state.models);
     let returned = node.consensus().clone();
@@ -65,7 +65,7 @@ async fn a_retry_with_the_same_request_id_gets_the_first_answer() {
     let node = TestNode::start(dir.path(), &[]).await;
     let request_id = RequestId::new(Uuid::now_v7());
     let command = Command::Cluster(ClusterCommand::Checkpoint);
-    let propose = || node.consensus().propose(&PRINCIPAL, request_id, command.clone(), PATIENCE);
+    let propose = || node.consensus().propose(&PRINCIPAL, request_id, command.clone(), WAIT_TIMEOUT);
     static PRINCIPAL: std::sync::LazyLock<Principal> = std::sync::LazyLock::new(Principal::local);
     let first = propose().await.unwrap();
     let again = propose().await.unwrap();
@@ -79,7 +79,7 @@ async fn a_command_that_is_refused_says_why() {
     let node = TestNode::start(dir.path(), &[]).await;
     let command = Command::Member(MemberCommand::Drain { node_id: NodeId::new(4711) });
     let request_id = RequestId::new(Uuid::now_v7());
-    let refused = node.consensus().propose(&Principal::local(), request_id, command, PATIENCE).await;
+    let refused = node.consensus().propose(&Principal::local(), request_id, command, WAIT_TIMEOUT).await;
     assert!(matches!(refused, Err(ProposeError::Rejected(Rejection::UnknownNode(id))) if id.get() == 4711));
     node.cluster.shutdown(Duration::from_secs(5)).await;
 }
@@ -96,11 +96,11 @@ async fn snapshots_and_a_short_log_survive_a_restart_together() {
         node.checkpoint().await;
     }
     node.status_where("a purged log", |status| status.purged_index > 20).await;
-    let before = node.consensus().linearize(PATIENCE).await.unwrap();
+    let before = node.consensus().linearize(WAIT_TIMEOUT).await.unwrap();
     node.cluster.shutdown(Duration::from_secs(5)).await;
 
     let node = TestNode::start_with(dir.path(), &[], shorten).await;
-    let after = node.consensus().linearize(PATIENCE).await.unwrap();
+    let after = node.consensus().linearize(WAIT_TIMEOUT).await.unwrap();
     assert_eq!(after.state.cluster.id, before.state.cluster.id);
     let events = node.history().await.records;
     let checkpoints = events.iter().filter(|record| record.event.kind() == "CheckpointTaken").count();
@@ -134,7 +134,7 @@ async fn a_log_that_fails_ends_the_node_and_a_restart_recovers() {
         let principal = Principal::local();
         tokio::select! {
             fatal = cluster.fatal() => break fatal.reason,
-            written = cluster.consensus.propose(&principal, request_id, command, PATIENCE) => {
+            written = cluster.consensus.propose(&principal, request_id, command, WAIT_TIMEOUT) => {
                 acknowledged += u64::from(written.is_ok());
                 assert!(acknowledged < 100, "the log never failed");
             }
@@ -144,7 +144,7 @@ async fn a_log_that_fails_ends_the_node_and_a_restart_recovers() {
     cluster.shutdown(Duration::from_secs(1)).await;
 
     let node = start_once_free(dir.path()).await;
-    node.consensus().linearize(PATIENCE).await.unwrap();
+    node.consensus().linearize(WAIT_TIMEOUT).await.unwrap();
     let events = node.history().await.records;
     let found = events.iter().filter(|record| record.event.kind() == "CheckpointTaken").count() as u64;
     assert!(found >= acknowledged, "{found} of {acknowledged} acknowledged writes are there");
@@ -162,7 +162,7 @@ async fn start_once_free(data_dir: &Path) -> TestNode {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, start).await.expect("the directory must become free")
+    tokio::time::timeout(WAIT_TIMEOUT, start).await.expect("the directory must become free")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,7 +18,7 @@ use tonic::service::Routes;
 use uuid::Uuid;
 
 /// Long enough for elections on a busy machine.
-pub const PATIENCE: Duration = Duration::from_mins(2);
+pub const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node with the data that it needs to restart.
@@ -79,7 +79,7 @@ impl TestNode {
         join: &[&str],
         change: impl FnOnce(&mut ClusterNodeConfig),
     ) -> Result<Self, StartError> {
-        say_what_happens();
+        enable_logging();
         let (mut config, address) = config(data_dir, join);
         change(&mut config);
         Self::start_as(config, address).await
@@ -101,7 +101,7 @@ impl TestNode {
 
     /// All events, once the node has them.
     pub async fn history(&self) -> HistoryPage {
-        self.cluster.events().read(None, LogIndex::new(0), usize::MAX, PATIENCE).await.unwrap()
+        self.cluster.events().read(None, LogIndex::new(0), usize::MAX, WAIT_TIMEOUT).await.unwrap()
     }
 
     /// Proposes a checkpoint, the smallest command that is always accepted.
@@ -147,7 +147,7 @@ impl TestNode {
     /// Waits until Raft's status is as `wanted`.
     pub async fn status_where(&self, what: &str, wanted: impl FnMut(&RaftStatus) -> bool) -> RaftStatus {
         let mut status = self.consensus().watch_status();
-        match tokio::time::timeout(PATIENCE, status.wait_for(wanted)).await {
+        match tokio::time::timeout(WAIT_TIMEOUT, status.wait_for(wanted)).await {
             Ok(status) => status.unwrap().clone(),
             Err(_) => panic!("node {}: {what} did not come; {:#?}", self.id(), self.consensus().status()),
         }
@@ -155,7 +155,7 @@ impl TestNode {
 }
 
 /// Writes the logs of the nodes to the test's output if `RUST_LOG` is set.
-fn say_what_happens() {
+fn enable_logging() {
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
 }
@@ -167,9 +167,9 @@ pub async fn propose(consensus: &Consensus, command: Command) -> Accepted {
 
 /// Waits until `condition` holds, and checks it often.
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what} did not come true within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "{what} did not come true within {WAIT_TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -188,7 +188,7 @@ pub async fn three_voters(dir: &Path) -> [TestNode; 3] {
 
 /// Asserts that all members have the same digest at a new checkpoint.
 pub async fn assert_digests_equal(node: &TestNode, members: usize) {
-    let (_, digests) = node.consensus().verify(&Principal::local(), PATIENCE).await.unwrap();
+    let (_, digests) = node.consensus().verify(&Principal::local(), WAIT_TIMEOUT).await.unwrap();
     let values: Vec<&String> = digests
         .iter()
         .map(|(id, digest)| digest.as_ref().unwrap_or_else(|reason| panic!("{id}: {reason}")))

@@ -9,7 +9,7 @@ use starling_raft::log::log_store::memory::MemoryDisk;
 use starling_raft::log::log_store::{LogStore, LogStoreOptions, OpenError, OpenLog};
 use uuid::Uuid;
 
-use crate::{AnyDisk, PATIENCE, append, entry, error_of, indices, log_id, no_cache, run};
+use crate::{AnyDisk, WAIT_TIMEOUT, append, entry, error_of, indices, log_id, no_cache, run};
 
 #[test]
 fn a_read_error_is_reported_and_nothing_is_made_up() {
@@ -35,7 +35,7 @@ fn a_failed_sync_is_reported_to_the_caller_and_stops_the_log_for_good() {
 
         disk.fail_next_sync();
         assert!(append(&store, vec![entry(1, 1, 10)]).await.is_err());
-        tokio::time::timeout(PATIENCE, fatal.wait_for(Option::is_some)).await.unwrap().unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, fatal.wait_for(Option::is_some)).await.unwrap().unwrap();
 
         // The disk works again, but its content is unknown.
         assert!(append(&store, vec![entry(1, 2, 10)]).await.is_err());
@@ -57,7 +57,7 @@ fn a_failed_write_and_a_failed_high_water_record_stop_the_log_as_well() {
             let OpenLog { store, mut fatal } = disk.open_log(LogStoreOptions::default()).unwrap();
             fail(&disk);
             assert!(append(&store, vec![entry(1, 0, 10)]).await.is_err());
-            tokio::time::timeout(PATIENCE, fatal.wait_for(Option::is_some)).await.unwrap().unwrap();
+            tokio::time::timeout(WAIT_TIMEOUT, fatal.wait_for(Option::is_some)).await.unwrap().unwrap();
         }
     });
 }
@@ -72,7 +72,7 @@ fn a_log_told_to_fail_does_so_and_recovers_when_reopened() {
                 append(&store, vec![entry(1, index, 10)]).await.unwrap();
             }
             assert!(append(&store, vec![entry(1, 3, 10)]).await.is_err());
-            let reason = tokio::time::timeout(PATIENCE, fatal.wait_for(Option::is_some))
+            let reason = tokio::time::timeout(WAIT_TIMEOUT, fatal.wait_for(Option::is_some))
                 .await
                 .unwrap()
                 .unwrap()
@@ -89,7 +89,7 @@ fn a_log_told_to_fail_does_so_and_recovers_when_reopened() {
 
 /// Opens a log that was dropped without being closed. Its directory is released a moment later.
 async fn reopen(disk: &AnyDisk) -> LogStore {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
     loop {
         match disk.open(LogStoreOptions::default()) {
             Ok(opened) => return opened.store,

@@ -144,7 +144,7 @@ fn the_newest_events_are_found_file_by_file_and_entry_by_entry() {
     history.seal().unwrap();
     history.append(&records(4..=9)).unwrap();
     let within = |from, before, limit, is_wanted: fn(&HistoryRecord) -> bool| {
-        let view = history.lane_view(EventClass::Audit);
+        let view = history.class_view(EventClass::Audit);
         let OlderEvents { records, before, .. } =
             view.read_back(LogIndex::new(from)..LogIndex::new(before), limit, is_wanted).unwrap();
         let indexes: Vec<u64> = records.iter().map(|record| record.log_index.get()).collect();
@@ -164,7 +164,7 @@ fn the_newest_events_are_found_file_by_file_and_entry_by_entry() {
     assert_eq!(within(4, u64::MAX, 9, is_even), (vec![8, 6, 4], None));
     assert_eq!(within(3, 4, 9, |_| true), (vec![3], None));
     // The file that ends with entry 3 has all events of its first three seconds.
-    let view = history.lane_view(EventClass::Audit);
+    let view = history.class_view(EventClass::Audit);
     let after = |seconds: u64| view.index_after(WallTime::from_unix_micros(seconds * 1_000_000)).get();
     assert_eq!([after(1), after(3), after(4), after(10)], [4, 4, 10, u64::MAX]);
     let before = |seconds: u64| view.index_before(WallTime::from_unix_micros(seconds * 1_000_000)).get();
@@ -267,11 +267,11 @@ fn wherever_the_open_segment_is_torn_the_whole_events_before_it_stay() {
         ends.push(fs::metadata(open_file(&folder)).unwrap().len());
     }
     drop(history);
-    let whole = fs::read(open_file(&folder)).unwrap();
-    for torn in 0..=whole.len() {
-        for rest in [0, whole.len() - torn] {
+    let complete = fs::read(open_file(&folder)).unwrap();
+    for torn in 0..=complete.len() {
+        for rest in [0, complete.len() - torn] {
             // The file is truncated, or its last pages were never written.
-            let bytes = [&whole[..torn], &vec![0; rest]].concat();
+            let bytes = [&complete[..torn], &vec![0; rest]].concat();
             fs::write(open_file(&folder), bytes).unwrap();
             let mut history = open(&folder);
             let kept = ends.iter().filter(|end| **end <= torn as u64).count() as u64;

@@ -57,7 +57,7 @@ fn read_forwards(history: &History, last: u64, limit: usize) -> Learned {
 }
 
 fn read_backwards(history: &History, last: u64, limit: usize) -> Learned {
-    let view = history.lane_view(EventClass::Audit);
+    let view = history.class_view(EventClass::Audit);
     let mut learned = Learned::default();
     let mut next = Some(LogIndex::new(last + 1));
     while let Some(before) = next {

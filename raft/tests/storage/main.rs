@@ -34,7 +34,7 @@ use tempfile::TempDir;
 type Flushed = tokio::sync::oneshot::Receiver<io::Result<()>>;
 
 /// Long enough for a busy machine. A successful test never waits this long.
-const PATIENCE: Duration = Duration::from_mins(2);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// A disk that can be opened again.
 enum AnyDisk {
@@ -76,7 +76,7 @@ async fn append_async(store: &LogStore, entries: Vec<EntryOf<TypeConfig>>) -> io
 
 async fn append(store: &LogStore, entries: Vec<EntryOf<TypeConfig>>) -> io::Result<()> {
     let flushed = append_async(store, entries).await?;
-    tokio::time::timeout(PATIENCE, flushed).await.unwrap().unwrap()
+    tokio::time::timeout(WAIT_TIMEOUT, flushed).await.unwrap().unwrap()
 }
 
 async fn indices(store: &LogStore) -> Vec<u64> {

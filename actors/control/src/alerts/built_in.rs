@@ -48,15 +48,15 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     for condition in built_in() {
         let seen = ConditionReadings::through(&condition, context);
         let first = findings.len();
-        for place in seen.indexes(&condition) {
-            if seen.verdict(&condition, place).0 == Some(true) {
+        for index in seen.indexes(&condition) {
+            if seen.verdict(&condition, index).0 == Some(true) {
                 let signal = condition.signal;
-                let reading = &seen.first.all[place];
+                let reading = &seen.first.all[index];
                 // Scripts read this field, so it keeps the former name. Users see the current one.
                 let name = signal.former_name().unwrap_or_else(|| signal.name());
                 let command = command_for(signal, &reading.subject);
                 let mut problem =
-                    Problem::new(name, reading.subject.clone(), seen.describe(&condition, place), command);
+                    Problem::new(name, reading.subject.clone(), seen.describe(&condition, index), command);
                 problem.finding.since_unix_us = reading.since.and_then(unix_micros);
                 add_numbers(&mut problem.finding, &condition, reading.value);
                 findings.push(problem.with_severity(severity(context.state, signal, reading.name())));
@@ -70,7 +70,7 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         }
     }
     for (name, probe) in context.kinds.iter().flat_map(|kind| kind.findings) {
-        for Reading { subject, about, why: reason, since, .. } in probe(&context.cluster()) {
+        for Reading { subject, about, reason, since, .. } in probe(&context.cluster()) {
             let mut problem = Problem::new(name, subject, reason, format!("starling describe {about}"));
             problem.finding.since_unix_us = since.and_then(unix_micros);
             findings.push(problem);
@@ -153,10 +153,10 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         let episodes: Vec<(String, Episode)> = details.filter_map(of_detail).collect();
         let is_pending = |episode: &Episode| episode.state == AlertState::Pending;
         let fires = episodes.iter().any(|(_, episode)| !is_pending(episode));
-        let shown: Vec<&(String, Episode)> =
+        let visible: Vec<&(String, Episode)> =
             episodes.iter().filter(|(_, episode)| is_pending(episode) != fires).collect();
-        let (thing, first) = shown.first()?;
-        let about: Vec<&str> = shown.iter().map(|(about, _)| about.as_str()).collect();
+        let (thing, first) = visible.first()?;
+        let about: Vec<&str> = visible.iter().map(|(about, _)| about.as_str()).collect();
         let word = if fires { "firing" } else { "pending" };
         let current = CurrentValues::new(alert, context);
         let now = current.as_ref().map_or_else(|| first.why.clone(), |now| now.describe(thing, &first.why));
@@ -167,7 +167,7 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         let Problem { subject, finding } = Problem::new("alert", thing.parse().ok()?, reason, command);
         let mut finding = Finding {
             about: format!("alert {}", alert.key.name),
-            since_unix_us: shown
+            since_unix_us: visible
                 .iter()
                 .filter_map(|(_, episode)| unix_micros(episode.since.parse().ok()?))
                 .min(),

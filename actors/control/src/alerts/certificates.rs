@@ -11,23 +11,23 @@ use crate::signals::{ObjectRef, Reading};
 /// value.
 pub(super) fn certificates_left<'a>(
     state: &State,
-    heard: impl Iterator<Item = &'a NodeReport>,
+    reports: impl Iterator<Item = &'a NodeReport>,
 ) -> Vec<Reading> {
     let left = |report: &NodeReport| Some((report.node_id, report.certificate.as_ref()?.seconds_left?));
-    let left: BTreeMap<u64, i64> = heard.filter_map(left).collect();
+    let left: BTreeMap<u64, i64> = reports.filter_map(left).collect();
     let reading =
         |node_id: NodeId| Reading::time_left(ObjectRef::Node(node_id), left.get(&node_id.get()).copied());
     state.members.iter().map(|member| reading(member.node_id)).collect()
 }
 
 /// Nodes whose certificate needs attention, with the reason.
-pub(super) fn failing_certificates<'a>(heard: impl Iterator<Item = &'a NodeReport>) -> Vec<Reading> {
+pub(super) fn failing_certificates<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Vec<Reading> {
     let problem = |report: &NodeReport| {
         let problem = &report.certificate.as_ref()?.problem;
         (!problem.is_empty())
             .then(|| Reading::fact(ObjectRef::Node(NodeId::new(report.node_id)), problem.clone()))
     };
-    heard.filter_map(problem).collect()
+    reports.filter_map(problem).collect()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use starling_serving::traffic::windows::{LATENCY_WINDOW_MAX, WINDOWS};
 use super::readings::window_suffix;
 use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
-use crate::signals::{Per, Signal, Unit, window_in_words};
+use crate::signals::{Per, Signal, Unit, describe_window};
 
 /// Shortest time for which a lower limit on a request signal must hold. A short pause in the requests fires
 /// nothing.
@@ -316,10 +316,10 @@ impl When {
         let is_latency = matches!(signal, Signal::LatencyP50 | Signal::LatencyP99);
         let known = WINDOWS.iter().filter(|window| !is_latency || **window <= LATENCY_WINDOW_MAX);
         if !known.clone().any(|window| *window == over) {
-            let known: Vec<String> = known.map(|window| window_in_words(*window)).collect();
+            let known: Vec<String> = known.map(|window| describe_window(*window)).collect();
             let problem = format!(
                 "is {}; {} is counted over {}",
-                window_in_words(over),
+                describe_window(over),
                 signal.name(),
                 known.join(", ")
             );
@@ -337,8 +337,9 @@ impl When {
             ("below", &self.below, Bound::Below),
             ("atMost", &self.at_most, Bound::AtMost),
         ];
-        let mut said = limits.into_iter().filter_map(|(name, text, make)| Some((name, text.as_ref()?, make)));
-        let bound = match (said.next(), said.next()) {
+        let mut specified =
+            limits.into_iter().filter_map(|(name, text, make)| Some((name, text.as_ref()?, make)));
+        let bound = match (specified.next(), specified.next()) {
             (None, _) if signal.unit() == Unit::Fact => Bound::AtLeast(1.0),
             (Some((name, text, make)), None) => make(amount(signal, name, text)?),
             _ => return Err(FieldError::new("spec.when", "needs one of above, atLeast, below, atMost")),
@@ -459,7 +460,7 @@ impl AlertCondition {
             ConditionTest::Burn { rates } => {
                 let rates = rates
                     .iter()
-                    .map(|rate| format!("{} over {}", unit.show(rate.ratio), window_in_words(rate.long)));
+                    .map(|rate| format!("{} over {}", unit.show(rate.ratio), describe_window(rate.long)));
                 format!("{name} above {}", rates.collect::<Vec<_>>().join(" or "))
             }
         };
@@ -467,7 +468,7 @@ impl AlertCondition {
         let held = if self.held_for.is_zero() {
             String::new()
         } else {
-            format!(", for {}", window_in_words(self.held_for))
+            format!(", for {}", describe_window(self.held_for))
         };
         format!("{test}{only}{held}")
     }

@@ -32,7 +32,7 @@ use starling_serving::placement::readiness::ReadinessBoard;
 /// Longest time that a new leader waits for the reports of all live nodes before it evaluates alerts.
 const SETTLES_WITHIN: Duration = Duration::from_secs(10);
 /// Reports of a node are used for at least this long.
-const HEARD_WITHIN: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of reports that a node may miss before its last one is ignored.
 const REPORTS_MISSED_MAX: u32 = 5;
 /// Interval of reminders. An Alertmanager ends an alert that is not repeated within five minutes.
@@ -51,7 +51,7 @@ struct Parts {
     peers: Peers,
     board: Arc<ReadinessBoard>,
     reports: Arc<NodeReports>,
-    heard_within: Duration,
+    report_timeout: Duration,
     /// The parsed alerts by revision; `None` if a newer binary has written the alert.
     policies: Mutex<HashMap<LogIndex, Option<Arc<AlertPolicy>>>>,
     /// The term in which this node leads, and the time at which it began to lead.
@@ -73,7 +73,7 @@ impl AlertController {
             peers: cluster.peers.clone(),
             board: Arc::clone(inference.board()),
             reports: Arc::clone(inference.reports()),
-            heard_within: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(HEARD_WITHIN),
+            report_timeout: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(REPORT_TIMEOUT),
             policies: Mutex::default(),
             leads: Mutex::default(),
             metrics: AlertMetrics::register(registry)?,
@@ -130,12 +130,12 @@ impl Parts {
         let live = health.in_contact();
         let watched = self.watched(state);
         self.reports.traffic.want_windows(watched.iter().flat_map(|one| one.policy.condition.windows()));
-        let Some(reports) = self.reports.latest_with_windows(self.heard_within) else { return Vec::new() };
-        let is_heard = |node_id: &NodeId| {
+        let Some(reports) = self.reports.latest_with_windows(self.report_timeout) else { return Vec::new() };
+        let is_reachable = |node_id: &NodeId| {
             reports.iter().any(|report| report.node_id == node_id.get() && !report.windows.is_empty())
         };
         let is_new = self.leads_for() < SETTLES_WITHIN;
-        if is_new && !live.iter().all(is_heard) {
+        if is_new && !live.iter().all(is_reachable) {
             return Vec::new();
         }
         let view = self.board.view();
@@ -166,7 +166,8 @@ impl Parts {
                 &mut EvaluationContext::new(kinds, &state, &live, &reports, &absences).with_health(&health),
             )
         };
-        self.metrics.show(RoundResult { signals: LazyLock::new(Box::new(signals)), alerts: shown(&watched) });
+        self.metrics
+            .show(RoundResult { signals: LazyLock::new(Box::new(signals)), alerts: label_sets(&watched) });
         commands
     }
 
@@ -174,7 +175,7 @@ impl Parts {
     fn standing(&self, state: &State, at: WallTime) -> BTreeMap<String, Message> {
         let health = self.peers.health().borrow().clone();
         let live = health.in_contact();
-        let reports = self.reports.latest_with_windows(self.heard_within).unwrap_or_default();
+        let reports = self.reports.latest_with_windows(self.report_timeout).unwrap_or_default();
         let view = self.board.view();
         let absences = absences(state, &health.healthy, &view);
         notifications::reminders(
@@ -214,7 +215,7 @@ impl Parts {
     }
 }
 
-fn shown(watched: &[ParsedAlert]) -> Vec<[String; 4]> {
+fn label_sets(watched: &[ParsedAlert]) -> Vec<[String; 4]> {
     let of_alert = |one: &ParsedAlert| {
         let name = one.resource.key.name.to_string();
         let of_detail = move |(about, detail): (&Arc<str>, _)| {

@@ -16,7 +16,7 @@ type Names<'a> = Box<dyn Iterator<Item = Cow<'a, str>> + 'a>;
 pub(super) struct CoverageGap {
     /// The state of the alert: `noMatch` or `noData`.
     pub state: &'static str,
-    pub why: String,
+    pub reason: String,
 }
 
 pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageGap> {
@@ -33,7 +33,7 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
         };
         if !is_model && !names(state, condition.per).any(|name| condition.applies_to(&name)) {
             let reason = format!("`only: {only}` matches no {}", condition.per.name());
-            return Some(CoverageGap { state: "noMatch", why: reason });
+            return Some(CoverageGap { state: "noMatch", reason });
         }
     }
     if let Some(name) = condition.custom_metric {
@@ -43,7 +43,7 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
             covered.filter_map(|quality| serde_json::from_str::<serde_json::Value>(&quality.document).ok());
         if documents.all(|document| document["spec"]["customMetrics"][name.as_str()].is_null()) {
             let reason = format!("no model that the alert covers has {name} in `quality.customMetrics`");
-            return Some(CoverageGap { state: "noData", why: reason });
+            return Some(CoverageGap { state: "noData", reason });
         }
     }
     if condition.signal.is_of_labels() || condition.signal == Signal::NonFiniteRatio {
@@ -51,7 +51,7 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
             |model: Cow<'_, str>| condition.covers_model(&model) && state.models.get(&model).is_some();
         return (!names_of(state, quality::KIND).any(is_measured)).then(|| CoverageGap {
             state: "noData",
-            why: format!(
+            reason: format!(
                 "{} needs labels, and no model that the alert covers has `quality`",
                 condition.signal.name()
             ),
@@ -60,12 +60,12 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
     let is_logged = |model: Cow<'_, str>| condition.applies_to(&model) && state.models.get(&model).is_some();
     (condition.signal.is_drift() && !names_of(state, "Capture").any(is_logged)).then(|| CoverageGap {
         state: "noData",
-        why: "drift needs inference logging, and no model that the alert covers has `capture`".to_owned(),
+        reason: "drift needs inference logging, and no model that the alert covers has `capture`".to_owned(),
     })
 }
 
 pub fn cannot_fire(condition: &AlertCondition, state: &State) -> Option<String> {
-    gap(condition, state).map(|gap| gap.why)
+    gap(condition, state).map(|gap| gap.reason)
 }
 
 /// Returns the reason why a silence applies to nothing, if that is so.

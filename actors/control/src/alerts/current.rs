@@ -21,19 +21,19 @@ impl CurrentValues {
         Some(Self { seen: ConditionReadings::through(&condition, context), condition })
     }
 
-    fn place(&self, about: &str) -> Option<usize> {
+    fn index_of(&self, about: &str) -> Option<usize> {
         self.seen.first.all.binary_search_by(|reading| (*reading.about).cmp(about)).ok()
     }
 
     pub(super) fn value(&self, about: &str) -> Option<f64> {
-        self.seen.first.all[self.place(about)?].value
+        self.seen.first.all[self.index_of(about)?].value
     }
 
     /// Describes the current value of a subject such as `model digits`. If there is none, the text says so and
     /// quotes `recorded`, the description in the Raft log.
     pub fn describe(&self, about: &str, recorded: &str) -> String {
-        match self.place(about) {
-            Some(place) if self.value(about).is_some() => self.seen.describe(&self.condition, place),
+        match self.index_of(about) {
+            Some(index) if self.value(about).is_some() => self.seen.describe(&self.condition, index),
             None if self.condition.signal.unit() == Unit::Fact => {
                 format!("{NO_LONGER_MET} (earlier: {recorded})")
             }

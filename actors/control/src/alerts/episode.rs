@@ -106,14 +106,14 @@ pub(super) fn next(
     look: Evaluation,
     times: AlertTiming,
 ) -> Transition {
-    let told = before.and_then(|(.., told)| told);
+    let notified_at = before.and_then(|(.., notified_at)| notified_at);
     // The message to send if the alert fires now.
-    let fires = match told {
+    let fires = match notified_at {
         _ if look.is_silenced => None,
         None => Some(AlertNotice::Fires),
         Some(passed) => (passed >= times.repeat).then_some(AlertNotice::StillFires),
     };
-    let is_over = Transition::Become(AlertState::Over, told.map(|_| AlertNotice::IsOver));
+    let is_over = Transition::Become(AlertState::Over, notified_at.map(|_| AlertNotice::IsOver));
     match before {
         None | Some((AlertState::Over, ..)) => match look.holds {
             Some(true) if times.held_for.is_zero() => Transition::Become(AlertState::Firing, fires),
@@ -160,9 +160,9 @@ mod tests {
         let between = Evaluation { holds: Some(false), is_clear: false, is_silenced: false };
         let unknown = Evaluation { holds: None, is_clear: false, is_silenced: false };
         let silenced = |look: Evaluation| Evaluation { is_silenced: true, ..look };
-        let after = |stage, seconds, told: bool| {
+        let after = |stage, seconds, notified_at: bool| {
             let passed = Duration::from_secs(seconds);
-            Some((stage, passed, told.then_some(passed)))
+            Some((stage, passed, notified_at.then_some(passed)))
         };
         for (before, look, expected) in [
             (None, yes, Become(Pending, None)),

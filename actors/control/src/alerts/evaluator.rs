@@ -15,7 +15,7 @@ use super::readings::{EvaluationContext, Readings, window_suffix};
 use super::{Alert, Silence};
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
-use crate::signals::{Per, Reading, name_of, window_in_words};
+use crate::signals::{Per, Reading, describe_window, name_of};
 
 /// Number of names that [`short_list`] spells out.
 const NAMED_MAX: usize = 3;
@@ -48,16 +48,16 @@ pub(super) fn evaluate(
     context: &mut EvaluationContext<'_>,
     now: EvaluationTime,
 ) -> Vec<DetailUpdate> {
-    let mut news = Vec::new();
+    let mut updates = Vec::new();
     for one in watched {
         if one.resource.is_terminating {
-            news.extend(one.resource.details.iter().map(|(about, detail)| one.end(about, detail)));
+            updates.extend(one.resource.details.iter().map(|(about, detail)| one.end(about, detail)));
         } else {
-            one.judge(silences, context, now, &mut news);
+            one.judge(silences, context, now, &mut updates);
         }
     }
-    tell_the_end_once(watched, &mut news);
-    news.into_iter().filter_map(|news| news.written()).collect()
+    notify_resolution_once(watched, &mut updates);
+    updates.into_iter().filter_map(|updates| updates.written()).collect()
 }
 
 struct AlertEvaluation<'a> {
@@ -83,22 +83,22 @@ impl ParsedAlert {
         silences: &[Silence],
         context: &mut EvaluationContext<'_>,
         now: EvaluationTime,
-        news: &mut Vec<AlertEvaluation<'a>>,
+        updates: &mut Vec<AlertEvaluation<'a>>,
     ) {
         let condition = &self.policy.condition;
         let details = &self.resource.details;
         let seen = ConditionReadings::through(condition, context);
-        for place in seen.indexes(condition) {
-            let reading = &seen.first.all[place];
+        for index in seen.indexes(condition) {
+            let reading = &seen.first.all[index];
             let known = details.get(&*reading.about);
-            let (holds, is_clear) = seen.verdict(condition, place);
+            let (holds, is_clear) = seen.verdict(condition, index);
             if known.is_none() && holds != Some(true) {
                 continue;
             }
             let is_silenced = self.is_silenced(silences, &reading.about, now);
             let look = Evaluation { holds, is_clear, is_silenced };
-            let reason = || seen.describe(condition, place);
-            news.extend(self.news(&reading.about, known, look, now, reason));
+            let reason = || seen.describe(condition, index);
+            updates.extend(self.updates(&reading.about, known, look, now, reason));
         }
         // A condition no longer holds for a subject that is gone, or for a fact that is no longer reported.
         for (about, detail) in details {
@@ -107,7 +107,7 @@ impl ParsedAlert {
             {
                 let is_silenced = self.is_silenced(silences, about, now);
                 let look = Evaluation { holds: Some(false), is_clear: true, is_silenced };
-                news.extend(self.news(about, Some(detail), look, now, || NO_LONGER_MET.to_owned()));
+                updates.extend(self.updates(about, Some(detail), look, now, || NO_LONGER_MET.to_owned()));
             }
         }
     }
@@ -119,7 +119,7 @@ impl ParsedAlert {
             || silences.iter().any(|silence| silence.covers(name, about, now.wall))
     }
 
-    fn news(
+    fn updates(
         &self,
         about: &str,
         known: Option<&Detail>,
@@ -134,18 +134,19 @@ impl ParsedAlert {
         if known.is_some() && episode.is_none() {
             return None;
         }
-        let told = known.zip(episode.as_ref()).and_then(|(detail, episode)| {
+        let notified_at = known.zip(episode.as_ref()).and_then(|(detail, episode)| {
             // The alert was handed over to other contacts, which have not been notified yet.
             let is_handed_over =
                 episode.state == AlertState::Firing && episode.tell == Some(AlertNotice::IsOver);
             if is_handed_over { None } else { episode.notified_at(detail.index) }
         });
         let passed = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
-        let told_last = known.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
-        let told_last = if told.is_some() { told_last } else { None };
-        let before = known
-            .zip(episode.as_ref())
-            .map(|(detail, episode)| (episode.state, passed(detail.at.as_micros()), told_last.map(passed)));
+        let notified_last =
+            known.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
+        let notified_last = if notified_at.is_some() { notified_last } else { None };
+        let before = known.zip(episode.as_ref()).map(|(detail, episode)| {
+            (episode.state, passed(detail.at.as_micros()), notified_last.map(passed))
+        });
         let times = AlertTiming {
             held_for: condition.held_for,
             clear_for: condition.clear_for,
@@ -155,31 +156,41 @@ impl ParsedAlert {
             episode.state == AlertState::Firing && look.holds == Some(true) && !look.is_silenced
         });
         let is_new = |name: &String| fires.is_some_and(|episode| !episode.notify.contains(name));
-        let names_others = told.is_some() && alert.notify.iter().any(is_new);
-        let (state, tell, is_last) = match next(before, look, times) {
+        let names_others = notified_at.is_some() && alert.notify.iter().any(is_new);
+        let (state, notice, is_last) = match next(before, look, times) {
             // The old contacts are notified that the alert is resolved. The next round notifies the new ones
             // that it fires.
             Transition::Stay if names_others => (AlertState::Firing, Some(AlertNotice::IsOver), false),
             Transition::Stay => return None,
             Transition::Forget => (AlertState::Over, None, true),
-            Transition::Become(state, tell) => (state, tell, state == AlertState::Over),
+            Transition::Become(state, notice) => (state, notice, state == AlertState::Over),
         };
         let since = episode.as_ref().map_or_else(|| seconds(now.wall), |episode| episode.since.clone());
         // Contacts that were notified of the start are also notified of the end, even if the alert now names
         // others.
         let (severity, notify, runbook) = match episode {
-            Some(was) if told.is_some() => (was.severity, was.notify, was.runbook),
+            Some(was) if notified_at.is_some() => (was.severity, was.notify, was.runbook),
             _ => (alert.severity, alert.notify.clone(), alert.runbook.clone()),
         };
-        let reason = match (state, tell) {
+        let reason = match (state, notice) {
             (AlertState::Firing, Some(AlertNotice::IsOver)) => {
                 "the alert is still firing, but its contacts have changed; the new contacts are notified next"
                     .to_owned()
             }
             _ => reason(),
         };
-        let told_last = if tell.is_none() { told_last } else { None };
-        let episode = Episode { state, since, why: reason, severity, notify, runbook, tell, told, told_last };
+        let notified_last = if notice.is_none() { notified_last } else { None };
+        let episode = Episode {
+            state,
+            since,
+            why: reason,
+            severity,
+            notify,
+            runbook,
+            tell: notice,
+            told: notified_at,
+            told_last: notified_last,
+        };
         Some(AlertEvaluation { of: self, about: about.into(), episode, is_last })
     }
 
@@ -187,7 +198,7 @@ impl ParsedAlert {
     fn end(&self, about: &Arc<str>, detail: &Detail) -> AlertEvaluation<'_> {
         let alert = &self.policy.alert;
         let known = Episode::read(detail);
-        let told = known.as_ref().and_then(|episode| episode.notified_at(detail.index));
+        let notified_at = known.as_ref().and_then(|episode| episode.notified_at(detail.index));
         let episode = Episode {
             state: AlertState::Over,
             since: known.as_ref().map(|known| known.since.clone()).unwrap_or_default(),
@@ -195,8 +206,8 @@ impl ParsedAlert {
             severity: known.as_ref().map_or(alert.severity, |known| known.severity),
             notify: known.map(|known| known.notify).unwrap_or_default(),
             runbook: None,
-            tell: told.map(|_| AlertNotice::IsOver),
-            told,
+            tell: notified_at.map(|_| AlertNotice::IsOver),
+            told: notified_at,
             told_last: None,
         };
         AlertEvaluation { of: self, about: Arc::clone(about), episode, is_last: true }
@@ -212,13 +223,13 @@ pub(crate) fn short_list(names: &[&str]) -> String {
 
 /// Formats a time in RFC 3339, in whole seconds.
 pub(super) fn seconds(at: Timestamp) -> String {
-    let whole = jiff::TimestampRound::new().smallest(jiff::Unit::Second).mode(jiff::RoundMode::Trunc);
-    at.round(whole).unwrap_or(at).to_string()
+    let rounded = jiff::TimestampRound::new().smallest(jiff::Unit::Second).mode(jiff::RoundMode::Trunc);
+    at.round(rounded).unwrap_or(at).to_string()
 }
 
 /// If several alerts were reported together, only the last one to end sends a message.
-fn tell_the_end_once(watched: &[ParsedAlert], news: &mut [AlertEvaluation<'_>]) {
-    if !news.iter().any(|news| news.episode.tell == Some(AlertNotice::IsOver)) {
+fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [AlertEvaluation<'_>]) {
+    if !updates.iter().any(|updates| updates.episode.tell == Some(AlertNotice::IsOver)) {
         return;
     }
     let mut open: HashMap<(u64, Vec<String>), i64> = HashMap::new();
@@ -227,17 +238,19 @@ fn tell_the_end_once(watched: &[ParsedAlert], news: &mut [AlertEvaluation<'_>]) 
         .flat_map(|one| one.resource.details.values())
         .filter_map(|detail| Some((detail, Episode::read(detail)?)))
     {
-        if let Some(told) = episode.notified_at(detail.index) {
-            *open.entry((told, episode.notify)).or_default() += 1;
+        if let Some(notified_at) = episode.notified_at(detail.index) {
+            *open.entry((notified_at, episode.notify)).or_default() += 1;
         }
     }
     let key = |episode: &Episode| Some((episode.told?, episode.notify.clone()));
-    for ended in news.iter().filter(|news| news.is_last || news.episode.tell == Some(AlertNotice::IsOver)) {
+    for ended in
+        updates.iter().filter(|updates| updates.is_last || updates.episode.tell == Some(AlertNotice::IsOver))
+    {
         if let Some(left) = key(&ended.episode).and_then(|key| open.get_mut(&key)) {
             *left -= 1;
         }
     }
-    for ended in news.iter_mut().filter(|news| news.episode.tell == Some(AlertNotice::IsOver)) {
+    for ended in updates.iter_mut().filter(|updates| updates.episode.tell == Some(AlertNotice::IsOver)) {
         if key(&ended.episode).is_some_and(|key| open.get(&key).is_some_and(|left| *left > 0)) {
             ended.episode.tell = None;
         }
@@ -292,26 +305,26 @@ impl ConditionReadings {
                 let about = format!("{kind} {only}");
                 all.binary_search_by(|reading| (*reading.about).cmp(&about)).into_iter().collect()
             }
-            Some(_) => (0..all.len()).filter(|place| condition.applies_to(all[*place].name())).collect(),
+            Some(_) => (0..all.len()).filter(|index| condition.applies_to(all[*index].name())).collect(),
             None => (0..all.len()).collect(),
         }
     }
 
     /// Whether the condition holds (`None` if that is unknown), and whether the alert is clear.
-    pub(super) fn verdict(&self, condition: &AlertCondition, place: usize) -> (Option<bool>, bool) {
-        let (holds, is_clear) = self.verdict_on_known_rows(condition, place);
-        if self.first.all[place].is_incomplete {
+    pub(super) fn verdict(&self, condition: &AlertCondition, index: usize) -> (Option<bool>, bool) {
+        let (holds, is_clear) = self.verdict_on_known_rows(condition, index);
+        if self.first.all[index].is_incomplete {
             (holds.filter(|holds| *holds), false)
         } else {
             (holds, is_clear)
         }
     }
 
-    fn verdict_on_known_rows(&self, condition: &AlertCondition, place: usize) -> (Option<bool>, bool) {
+    fn verdict_on_known_rows(&self, condition: &AlertCondition, index: usize) -> (Option<bool>, bool) {
         let ConditionTest::Bound { bound, .. } = &condition.test else {
-            return self.burn_verdict(condition, place);
+            return self.burn_verdict(condition, index);
         };
-        let reading = &self.first.all[place];
+        let reading = &self.first.all[index];
         let value = match (known(reading, condition), condition.no_data) {
             (Some(value), _) => value,
             (None, NoData::Keep) => return (None, false),
@@ -332,14 +345,14 @@ impl ConditionReadings {
         (Some(bound.holds_throughout(interval)), is_clear)
     }
 
-    fn burn_verdict(&self, condition: &AlertCondition, place: usize) -> (Option<bool>, bool) {
+    fn burn_verdict(&self, condition: &AlertCondition, index: usize) -> (Option<bool>, bool) {
         let ConditionTest::Burn { rates } = &condition.test else { return (None, false) };
         let mut is_known = false;
         for (rate, (long, short)) in rates.iter().zip(&self.burns) {
-            let Some(over_long) = known(&long.all[place], condition) else { continue };
+            let Some(over_long) = known(&long.all[index], condition) else { continue };
             is_known = true;
             // If the short window has no requests, the budget is not being used up.
-            if over_long > rate.ratio && short.all[place].value.is_some_and(|value| value > rate.ratio) {
+            if over_long > rate.ratio && short.all[index].value.is_some_and(|value| value > rate.ratio) {
                 return (Some(true), false);
             }
         }
@@ -354,11 +367,13 @@ impl ConditionReadings {
 
     /// Describes the values and limits, such as `errorRatio is 2%, of 340 requests over 5m
     /// (threshold: above 1%)`.
-    pub(super) fn describe(&self, condition: &AlertCondition, place: usize) -> String {
-        let reading = &self.first.all[place];
+    pub(super) fn describe(&self, condition: &AlertCondition, index: usize) -> String {
+        let reading = &self.first.all[index];
         let signal = condition.signal;
         match &condition.test {
-            ConditionTest::Bound { .. } if signal.unit() == crate::signals::Unit::Fact => reading.why.clone(),
+            ConditionTest::Bound { .. } if signal.unit() == crate::signals::Unit::Fact => {
+                reading.reason.clone()
+            }
             ConditionTest::Bound { over, bound } => {
                 let limit = bound.describe(signal.unit());
                 let least = condition.min_requests;
@@ -367,12 +382,12 @@ impl ConditionReadings {
                 } else {
                     String::new()
                 };
-                let window = if reading.why.is_empty() || (signal.is_of_requests() && reading.value.is_some())
-                {
-                    window_suffix(signal, *over)
-                } else {
-                    String::new()
-                };
+                let window =
+                    if reading.reason.is_empty() || (signal.is_of_requests() && reading.value.is_some()) {
+                        window_suffix(signal, *over)
+                    } else {
+                        String::new()
+                    };
                 format!(
                     "{}{window} (threshold: {limit}{few})",
                     reading.describe_as(signal, condition.metric_name())
@@ -383,8 +398,8 @@ impl ConditionReadings {
                     let limit = signal.unit().show(rate.ratio);
                     format!(
                         "{} over {} (threshold: above {limit})",
-                        long.all[place].describe(signal),
-                        window_in_words(rate.long)
+                        long.all[index].describe(signal),
+                        describe_window(rate.long)
                     )
                 });
                 of_rate.collect::<Vec<_>>().join("; ")

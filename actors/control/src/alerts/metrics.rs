@@ -35,20 +35,20 @@ pub(super) struct RoundResult {
 /// Builds the series each time Prometheus reads them.
 #[derive(Clone)]
 pub(super) struct AlertMetrics {
-    shown: Arc<Mutex<Option<(Instant, RoundResult)>>>,
+    published: Arc<Mutex<Option<(Instant, RoundResult)>>>,
     descriptions: Vec<Desc>,
 }
 
 impl AlertMetrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let descriptions = [signals()?, alerts()?].iter().flat_map(Collector::desc).cloned().collect();
-        let metrics = Self { shown: Arc::default(), descriptions };
+        let metrics = Self { published: Arc::default(), descriptions };
         registry.register(Box::new(metrics.clone()))?;
         Ok(metrics)
     }
 
-    pub(super) fn show(&self, shown: RoundResult) {
-        *self.shown.lock() = Some((Instant::now(), shown));
+    pub(super) fn show(&self, published: RoundResult) {
+        *self.published.lock() = Some((Instant::now(), published));
     }
 }
 
@@ -66,17 +66,17 @@ impl Collector for AlertMetrics {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let shown = self.shown.lock();
-        let Some((_, shown)) = shown.as_ref().filter(|(at, _)| at.elapsed() <= HOLDS_FOR) else {
+        let published = self.published.lock();
+        let Some((_, published)) = published.as_ref().filter(|(at, _)| at.elapsed() <= HOLDS_FOR) else {
             return Vec::new();
         };
         let (Ok(signals), Ok(alerts)) = (signals(), alerts()) else { return Vec::new() };
-        for (signal, about, value) in shown.signals.iter().take(SERIES_MAX) {
+        for (signal, about, value) in published.signals.iter().take(SERIES_MAX) {
             for name in [Some(signal.name()), signal.former_name()].into_iter().flatten() {
                 signals.with_label_values(&[name, about]).set(*value);
             }
         }
-        for alert in shown.alerts.iter().take(SERIES_MAX) {
+        for alert in published.alerts.iter().take(SERIES_MAX) {
             alerts.with_label_values(alert).set(1.0);
         }
         [signals.collect(), alerts.collect()].concat()

@@ -175,9 +175,9 @@ pub fn test(
     context: &mut readings::EvaluationContext<'_>,
 ) -> Vec<(String, String, Option<bool>)> {
     let seen = evaluator::ConditionReadings::through(condition, context);
-    let one = |place: usize| {
-        let about = seen.first.all[place].about.to_string();
-        (about, seen.describe(condition, place), seen.verdict(condition, place).0)
+    let one = |offset: usize| {
+        let about = seen.first.all[offset].about.to_string();
+        (about, seen.describe(condition, offset), seen.verdict(condition, offset).0)
     };
     seen.indexes(condition).into_iter().map(one).collect()
 }
@@ -217,8 +217,8 @@ pub fn matches_pattern(pattern: &str, name: &str) -> bool {
     let mut parts: Vec<&str> = rest.split('*').collect();
     let last = parts.pop().unwrap_or_default();
     for part in parts {
-        let Some(place) = left.find(part) else { return false };
-        left = &left[place + part.len()..];
+        let Some(offset) = left.find(part) else { return false };
+        left = &left[offset + part.len()..];
     }
     left.ends_with(last)
 }

@@ -41,14 +41,14 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
     {
         let detail = Detail { text: text.clone(), index: record.log_index, at: record.log_time };
         let Some(episode) = Episode::read(&detail) else { continue };
-        let (Some(tell), Some(told)) = (episode.tell, episode.notified_at(record.log_index)) else {
+        let (Some(notice), Some(notified_at)) = (episode.tell, episode.notified_at(record.log_index)) else {
             continue;
         };
-        let group = (tell, told, episode.notify.clone());
+        let group = (notice, notified_at, episode.notify.clone());
         together.entry(group).or_default().push(SubjectAlert { alert: key.name.to_string(), about, episode });
     }
-    let to_all = |((tell, told, notify), alerts): (GroupKey, Vec<SubjectAlert<'_>>)| {
-        let message = message(tell, told, &notify, &alerts, record.log_index, record.wall_time);
+    let to_all = |((notice, notified_at, notify), alerts): (GroupKey, Vec<SubjectAlert<'_>>)| {
+        let message = message(notice, notified_at, &notify, &alerts, record.log_index, record.wall_time);
         notify.into_iter().map(move |name| (format!("{CONTACT}{name}"), message.clone())).collect::<Vec<_>>()
     };
     together.into_iter().flat_map(to_all).collect()
@@ -63,10 +63,10 @@ pub fn notified(json: &str, entry: u64) -> Option<(Vec<String>, String)> {
     Some((episode.notify, thread))
 }
 
-/// Thread of all messages about alerts that were reported together. `told` is the log entry of the first
+/// Thread of all messages about alerts that were reported together. `notified_at` is the log entry of the first
 /// message.
-fn thread(told: u64, notify: &[String]) -> String {
-    format!("alert/{told}/{}", notify.join("+"))
+fn thread(notified_at: u64, notify: &[String]) -> String {
+    format!("alert/{notified_at}/{}", notify.join("+"))
 }
 
 /// Returns the notified alerts that still fire, by contact. They are resent, with the current values, to
@@ -109,8 +109,8 @@ pub fn reminders(context: &mut EvaluationContext<'_>, at: WallTime) -> BTreeMap<
 }
 
 fn message(
-    tell: AlertNotice,
-    told: u64,
+    notice: AlertNotice,
+    notified_at: u64,
     notify: &[String],
     alerts: &[SubjectAlert<'_>],
     index: LogIndex,
@@ -119,7 +119,7 @@ fn message(
     let mut names: Vec<&str> = alerts.iter().map(|one| one.alert.as_str()).collect();
     names.dedup();
     let about: Vec<&str> = alerts.iter().map(|one| one.about).collect();
-    let (what, happened, condition) = match tell {
+    let (what, happened, condition) = match notice {
         AlertNotice::Fires => ("", "fires", SubjectState::Problem),
         AlertNotice::StillFires => (" is still firing", "stillFires", SubjectState::StillProblem),
         AlertNotice::IsOver => (" is resolved", "isOver", SubjectState::Over),
@@ -141,8 +141,8 @@ fn message(
     if let [about] = about[..] {
         labels.extend(subject(about));
     }
-    let said = |SubjectAlert { alert, about, episode }: &SubjectAlert<'_>| json!({ "alert": alert, "about": about, "why": episode.why, "severity": episode.severity, "since": episode.since });
-    let all: Vec<_> = alerts.iter().map(said).collect();
+    let describe = |SubjectAlert { alert, about, episode }: &SubjectAlert<'_>| json!({ "alert": alert, "about": about, "why": episode.why, "severity": episode.severity, "since": episode.since });
+    let all: Vec<_> = alerts.iter().map(describe).collect();
     let details = json!({
         "text": format!("{title}\n{reason}"),
         "id": index,
@@ -158,18 +158,18 @@ fn message(
         severity: episode.severity,
         labels: subject(about),
         title: format!("Alert {alert}: {about}"),
-        why: episode.why.clone(),
+        reason: episode.why.clone(),
         command: command(alert),
         runbook: episode.runbook.clone(),
     };
     Message {
         id: String::new(),
         entry: None,
-        about: thread(told, notify),
+        about: thread(notified_at, notify),
         condition,
         severity,
         title,
-        why: reason,
+        reason,
         labels,
         command: command(names.first().copied().unwrap_or_default()),
         runbook,

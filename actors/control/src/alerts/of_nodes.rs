@@ -7,7 +7,7 @@ use super::Problem;
 use crate::signals::ObjectRef;
 
 /// A drop of counts is shown for this long.
-const SHOWN_FOR_MS: u64 = 600_000;
+const VISIBLE_FOR_MS: u64 = 600_000;
 
 pub(super) fn findings(report: &NodeReport) -> Vec<Problem> {
     let NodeReport { node_id, missing_history, failing_retention, dropped, unsaved_counts, .. } = report;
@@ -28,7 +28,7 @@ pub(super) fn findings(report: &NodeReport) -> Vec<Problem> {
         );
         add("retentionFailing", reason, logs());
     }
-    if dropped.is_some_and(|dropped| dropped.ago_ms < SHOWN_FOR_MS) {
+    if dropped.is_some_and(|dropped| dropped.ago_ms < VISIBLE_FOR_MS) {
         let reason = "a table of counts was full, so it has not counted all requests, and the rollouts that need them \
                    wait; delete versions or end A/B tests that are no longer needed";
         add("countsDropped", reason.to_owned(), "starling get rollouts".to_owned());

@@ -58,7 +58,7 @@ pub(super) fn readings(cluster: &ClusterView<'_>, metric_name: &str, per: Per, o
         };
         // The subjects stay listed, or their alerts would resolve with every new leader and every outage.
         let unknown = |about: ObjectRef| Reading {
-            why: reason.to_owned(),
+            reason: reason.to_owned(),
             is_incomplete,
             ..Reading::amount(about, None)
         };
@@ -116,5 +116,5 @@ fn reading(model: &Model, group: &QualityGroup, metric_name: &str) -> Reading {
         }
     };
     let requests = if metric_name == Signal::LabelCoverage.name() { group.rows } else { group.measured };
-    Reading { interval, requests, why: reason.to_owned(), ..Reading::amount(about, value) }
+    Reading { interval, requests, reason: reason.to_owned(), ..Reading::amount(about, value) }
 }

@@ -14,7 +14,7 @@ use super::request_windows::{Counted, count};
 use super::{certificates, quality};
 use crate::resources::KindInfo;
 use crate::rollout::approvals;
-use crate::signals::{ClusterView, ObjectRef, Per, Reading, Signal, window_in_words};
+use crate::signals::{ClusterView, ObjectRef, Per, Reading, Signal, describe_window};
 use starling_raft::health::{ClusterHealth, NodeProblem};
 use starling_serving::placement::absence::Absence;
 use starling_serving::traffic::windows::WindowCounts;
@@ -165,7 +165,7 @@ impl<'a> EvaluationContext<'a> {
             };
             let reason = counted.missing.clone();
             let is_incomplete = !counted.missing.is_empty();
-            Reading { value, requests, why: reason, is_incomplete, ..empty.clone() }
+            Reading { value, requests, reason, is_incomplete, ..empty.clone() }
         };
         let all = counted.by_subject.iter().map(reading).collect();
         Readings { all, is_complete: counted.is_complete }
@@ -249,25 +249,25 @@ fn unreachable_since(context: &EvaluationContext<'_>, node: NodeId) -> Option<Ti
 
 /// Ignores versions that are still loading, and unreachable nodes, which have a signal of their own.
 fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: VersionAbsences) -> Vec<Reading> {
-    let mut said = Vec::new();
+    let mut reported = Vec::new();
     for (ordinal, absences) in absences {
         let Some(version) = model.versions.get(&ordinal) else { continue };
         let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let is_wrong = |absence: &Absence| live.contains(&absence.node_id) && !absence.reason.is_empty();
-        for Absence { node_id, reason } in absences.into_iter().filter(is_wrong) {
+        let is_invalid = |absence: &Absence| live.contains(&absence.node_id) && !absence.reason.is_empty();
+        for Absence { node_id, reason } in absences.into_iter().filter(is_invalid) {
             by_reason.entry(reason).or_default().push(node_id.to_string());
         }
         let reasons =
             by_reason.iter().map(|(reason, nodes)| format!("not on node {}: {reason}", nodes.join(", ")));
         let reasons: Vec<String> = reasons.collect();
         if !reasons.is_empty() {
-            said.push(Reading::fact(
+            reported.push(Reading::fact(
                 ObjectRef::version(model.name.as_str(), version.label.as_str()),
                 reasons.join("; "),
             ));
         }
     }
-    said
+    reported
 }
 
 /// The report of a former leader may still have a number, so that of the latest term counts.
@@ -279,7 +279,7 @@ fn nodes_wanted<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Reading {
 
 fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
     let running = approvals::reported(state, reports);
-    let said = state.rollouts.active().filter_map(|rollout| {
+    let reported = state.rollouts.active().filter_map(|rollout| {
         let reason = match &rollout.phase {
             RolloutPhase::Held { why: reason } => format!("held until a person decides: {reason}"),
             RolloutPhase::Paused { by, .. } => format!("paused by {}", by.as_str()),
@@ -287,13 +287,13 @@ fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
         };
         Some(Reading::fact(ObjectRef::rollout(rollout.name.as_str()), reason))
     });
-    said.collect()
+    reported.collect()
 }
 
 /// Returns text such as ` over 5m`, or nothing if the signal is not counted from requests.
 pub(super) fn window_suffix(signal: Signal, over: Duration) -> String {
     let has_window = signal.is_of_requests() || signal.is_of_labels();
-    if has_window { format!(" over {}", window_in_words(over)) } else { String::new() }
+    if has_window { format!(" over {}", describe_window(over)) } else { String::new() }
 }
 
 #[cfg(test)]
@@ -336,7 +336,7 @@ pub(super) mod tests {
         ids.iter().map(|id| NodeId::new(*id)).collect()
     }
 
-    fn said(context: &mut EvaluationContext<'_>, signal: Signal, per: Per) -> Vec<String> {
+    fn reported(context: &mut EvaluationContext<'_>, signal: Signal, per: Per) -> Vec<String> {
         let readings = context.readings(signal, per, MINUTE);
         readings
             .all
@@ -358,22 +358,22 @@ pub(super) mod tests {
         let live = live(&nodes[..2]);
         let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
         assert_eq!(
-            said(&mut context, Signal::ErrorRatio, Per::Model),
+            reported(&mut context, Signal::ErrorRatio, Per::Model),
             ["model digits: errorRatio is 2.5%, of 120 requests", "model silent: errorRatio has no data"]
         );
         assert_eq!(
-            said(&mut context, Signal::RequestRate, Per::Model),
+            reported(&mut context, Signal::RequestRate, Per::Model),
             ["model digits: requestRate is 2/s", "model silent: requestRate is 0/s"]
         );
         assert_eq!(
-            said(&mut context, Signal::RequestRate, Per::Cluster),
+            reported(&mut context, Signal::RequestRate, Per::Cluster),
             ["cluster all: requestRate is 2/s"]
         );
         assert!(
             !context.readings(Signal::RequestRate, Per::Model, MINUTE).is_complete,
             "the third node is a member"
         );
-        assert_eq!(said(&mut context, Signal::NodeDown, Per::Node).len(), 1);
+        assert_eq!(reported(&mut context, Signal::NodeDown, Per::Node).len(), 1);
     }
 
     #[test]
@@ -392,9 +392,9 @@ pub(super) mod tests {
         let live = live(&[leader]);
         let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
         let expected = "model digits: errorRatio is 25%, of 120 requests";
-        assert_eq!(said(&mut context, Signal::ErrorRatio, Per::Model), [expected]);
+        assert_eq!(reported(&mut context, Signal::ErrorRatio, Per::Model), [expected]);
         assert_eq!(
-            said(&mut context, Signal::RequestRate, Per::Node)[1],
+            reported(&mut context, Signal::RequestRate, Per::Node)[1],
             format!("node {dead}: requestRate is 3/s")
         );
         assert!(!context.readings(Signal::ErrorRatio, Per::Model, MINUTE).all[0].is_incomplete);
@@ -402,7 +402,7 @@ pub(super) mod tests {
         reports[0].cluster_windows[0].missing = "some are missing".to_owned();
         let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
         assert_eq!(
-            said(&mut context, Signal::ErrorRatio, Per::Model),
+            reported(&mut context, Signal::ErrorRatio, Per::Model),
             [format!("{expected} (some are missing)")]
         );
         assert!(context.readings(Signal::ErrorRatio, Per::Model, MINUTE).all[0].is_incomplete);
@@ -433,10 +433,10 @@ pub(super) mod tests {
         }
         let live = reports.iter().map(|report| NodeId::new(report.node_id)).collect();
         let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
-        let skews = said(&mut context, Signal::ClockSkew, Per::Node);
-        let skews: Vec<&str> = skews.iter().filter_map(|said| said.split(' ').next_back()).collect();
+        let skews = reported(&mut context, Signal::ClockSkew, Per::Node);
+        let skews: Vec<&str> = skews.iter().filter_map(|reported| reported.split(' ').next_back()).collect();
         assert_eq!(skews, ["60s", "0ms", "100ms"]);
-        assert!(said(&mut context, Signal::DiskFree, Per::Node)[0].ends_with(": diskFree is 4%"));
-        assert!(said(&mut context, Signal::Cpu, Per::Node)[0].ends_with(": cpu has no data"));
+        assert!(reported(&mut context, Signal::DiskFree, Per::Node)[0].ends_with(": diskFree is 4%"));
+        assert!(reported(&mut context, Signal::Cpu, Per::Node)[0].ends_with(": cpu has no data"));
     }
 }

@@ -23,13 +23,13 @@ pub(super) struct Counted {
 }
 
 /// The index of each subject in [`Counted::by_subject`], by the ids that `per` needs.
-struct Places {
+struct SubjectIndexes {
     per: Per,
     by_id: HashMap<(u64, u64), usize>,
 }
 
 impl Counted {
-    fn from_subjects(cluster: &ClusterView<'_>, per: Per) -> (Self, Places) {
+    fn from_subjects(cluster: &ClusterView<'_>, per: Per) -> (Self, SubjectIndexes) {
         let mut counted = Self::default();
         let mut by_id = HashMap::new();
         let mut add = |id: (u64, u64), about: ObjectRef| {
@@ -55,26 +55,26 @@ impl Counted {
             }
             _ => add((0, 0), ObjectRef::ClusterTotal),
         }
-        (counted, Places { per, by_id })
+        (counted, SubjectIndexes { per, by_id })
     }
 
     fn add<'a>(
         &mut self,
-        places: &Places,
+        indexes: &SubjectIndexes,
         node_id: u64,
         seen_ms: u64,
         all: impl IntoIterator<Item = &'a Counts>,
     ) {
         let seconds = seen_ms.max(1_000) as f64 / 1e3;
         for counts in all {
-            let id = match places.per {
+            let id = match indexes.per {
                 Per::Node => (node_id, 0),
                 Per::Model => (counts.model_id, 0),
                 Per::Version => (counts.model_id, counts.ordinal),
                 _ => (0, 0),
             };
             if let Some((_, recent, rate)) =
-                places.by_id.get(&id).and_then(|place| self.by_subject.get_mut(*place))
+                indexes.by_id.get(&id).and_then(|index| self.by_subject.get_mut(*index))
             {
                 recent.merge(&from_wire(counts).1);
                 *rate += counts.requests as f64 / seconds;
@@ -84,7 +84,7 @@ impl Counted {
 }
 
 pub(super) fn count(cluster: &ClusterView<'_>, per: Per, over: Duration) -> Counted {
-    let (mut counted, places) = Counted::from_subjects(cluster, per);
+    let (mut counted, indexes) = Counted::from_subjects(cluster, per);
     let is_wanted = |window: &&Window| window.over_ms == over.as_secs() * 1_000;
     let members = cluster.state.members.iter().count();
     let mut of_cluster = cluster.reports.iter().flat_map(|report| &report.cluster_windows);
@@ -95,19 +95,19 @@ pub(super) fn count(cluster: &ClusterView<'_>, per: Per, over: Duration) -> Coun
             Per::Node => window
                 .nodes
                 .iter()
-                .for_each(|node| counted.add(&places, node.node_id, node.seen_ms, &node.counts)),
-            _ => counted.add(&places, 0, all.seen_ms, &all.counts),
+                .for_each(|node| counted.add(&indexes, node.node_id, node.seen_ms, &node.counts)),
+            _ => counted.add(&indexes, 0, all.seen_ms, &all.counts),
         }
         let is_complete = window.missing.is_empty() && cluster.live_reports().count() == members;
         return Counted { is_known: true, is_complete, missing: window.missing.clone(), ..counted };
     }
     // The cluster has a node of an older release.
-    let mut heard = 0;
+    let mut reachable = 0;
     for NodeReport { node_id, windows, .. } in cluster.live_reports() {
         if let Some(window) = windows.iter().find(is_wanted) {
-            heard += 1;
-            counted.add(&places, *node_id, window.seen_ms, &window.counts);
+            reachable += 1;
+            counted.add(&indexes, *node_id, window.seen_ms, &window.counts);
         }
     }
-    Counted { is_known: heard > 0, is_complete: heard == members, ..counted }
+    Counted { is_known: reachable > 0, is_complete: reachable == members, ..counted }
 }

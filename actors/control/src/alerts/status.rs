@@ -15,7 +15,7 @@ use crate::signals::Unit;
 
 /// An alert that became `ok` less than this long ago does not change to `noData`. Otherwise a model with
 /// occasional requests would write to the Raft log every minute.
-const OK_LASTS_MIN: SignedDuration = SignedDuration::from_mins(10);
+const OK_DURATION_MIN: SignedDuration = SignedDuration::from_mins(10);
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -63,19 +63,19 @@ pub(super) fn update(
     let gap = gap(&policy.condition, context.state);
     // Model quality is measured rarely, so its data does not come and go.
     let stays_ok = is_new_leader || (is_recent(&known.since, now) && !policy.condition.signal.is_of_labels());
-    let (state, why) = match (&gap, &unreached) {
+    let (state, cause) = match (&gap, &unreached) {
         _ if !firing.is_empty() => ("firing", Some(short_list(&firing))),
         _ if !pending.is_empty() => ("pending", Some(short_list(&pending))),
-        (Some(gap), _) => (gap.state, Some(gap.why.clone())),
+        (Some(gap), _) => (gap.state, Some(gap.reason.clone())),
         (None, Some(_)) => ("noContact", None),
         (None, None) => match missing_data(watched, context) {
             Some(_) if known.state == "ok" && stays_ok => ("ok", None),
-            Some(why) => ("noData", Some(why)),
+            Some(cause) => ("noData", Some(cause)),
             None => ("ok", None),
         },
     };
-    let reason = why.into_iter().chain(unreached).collect::<Vec<_>>().join("; ");
-    let problem = gap.map(|gap| gap.why).unwrap_or_default();
+    let reason = cause.into_iter().chain(unreached).collect::<Vec<_>>().join("; ");
+    let problem = gap.map(|gap| gap.reason).unwrap_or_default();
     if known.state == state && known.reason == reason && known.problem == problem {
         return None;
     }
@@ -90,7 +90,7 @@ pub(super) fn update(
 }
 
 fn is_recent(since: &str, now: Timestamp) -> bool {
-    since.parse::<Timestamp>().is_ok_and(|since| now.duration_since(since).abs() < OK_LASTS_MIN)
+    since.parse::<Timestamp>().is_ok_and(|since| now.duration_since(since).abs() < OK_DURATION_MIN)
 }
 
 /// Describes the missing data if the alert cannot be evaluated for any of its subjects.
@@ -101,16 +101,16 @@ fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> O
         return None;
     }
     let seen = ConditionReadings::through(condition, context);
-    let places = seen.indexes(condition);
-    if places.iter().any(|place| seen.verdict(condition, *place).0.is_some()) {
+    let indexes = seen.indexes(condition);
+    if indexes.iter().any(|index| seen.verdict(condition, *index).0.is_some()) {
         return None;
     }
     let signal = condition.metric_name();
-    let mut unknown = places.iter().map(|place| &seen.first.all[*place]).filter(|one| one.value.is_none());
+    let mut unknown = indexes.iter().map(|index| &seen.first.all[*index]).filter(|one| one.value.is_none());
     if let Some(reading) = unknown.next()
         && condition.signal.is_of_labels()
     {
-        return Some(format!("{signal} has no data, so the alert is not evaluated: {}", reading.why));
+        return Some(format!("{signal} has no data, so the alert is not evaluated: {}", reading.reason));
     }
     Some(match condition.min_requests {
         0 => format!("{signal} has no data, so the alert is not evaluated"),

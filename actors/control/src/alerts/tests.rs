@@ -31,7 +31,7 @@ struct World {
     cluster: TestState,
     nodes: Vec<NodeId>,
     models: Vec<u64>,
-    told: Vec<String>,
+    messages: Vec<String>,
     read_until: usize,
     /// How far the wall clock is ahead of the true time.
     wall_ahead: jiff::SignedDuration,
@@ -51,7 +51,7 @@ impl World {
             cluster,
             nodes,
             models,
-            told: Vec::new(),
+            messages: Vec::new(),
             read_until: 0,
             wall_ahead: jiff::SignedDuration::ZERO,
         };
@@ -83,7 +83,7 @@ impl World {
     /// Returns a report of each node, in which `errors` requests to each of the first `failing` models have
     /// failed.
     fn reports(&self, failing: usize, answered: u64, errors: u64) -> Vec<NodeReport> {
-        let count = |(place, id): (usize, &u64)| (*id, answered, if place < failing { errors } else { 0 });
+        let count = |(index, id): (usize, &u64)| (*id, answered, if index < failing { errors } else { 0 });
         let counts: Vec<_> = self.models.iter().enumerate().map(count).collect();
         self.nodes.iter().map(|node| report(node.get(), &counts)).collect()
     }
@@ -108,7 +108,8 @@ impl World {
         }
         for (entry, event) in &self.cluster.events[self.read_until..] {
             let messages = notifications::messages(&HistoryRecord::new(entry, event.clone()));
-            self.told.extend(messages.into_iter().map(|(to, message)| format!("{to}: {}", message.title)));
+            self.messages
+                .extend(messages.into_iter().map(|(to, message)| format!("{to}: {}", message.title)));
         }
         self.read_until = self.cluster.events.len();
     }
@@ -144,8 +145,8 @@ impl World {
             .collect()
     }
 
-    fn take_told(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.told)
+    fn take_messages(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.messages)
     }
 }
 
@@ -166,15 +167,15 @@ fn a_model_that_fails_is_told_once_and_its_end_once() {
     let ill = world.reports(1, 50, 50);
     world.rounds(3, MINUTE, &well);
     world.rounds(2, MINUTE, &ill);
-    assert_eq!(world.take_told(), [""; 0], "it is pending");
+    assert_eq!(world.take_messages(), [""; 0], "it is pending");
     world.rounds(100, MINUTE, &ill);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors: model m0000"]);
     world.rounds(10, MINUTE, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors is resolved: model m0000"]);
     // A failure that is too short for another episode is not reported.
     world.round(MINUTE, &ill);
     world.rounds(3, MINUTE, &well);
-    assert_eq!(world.take_told(), [""; 0]);
+    assert_eq!(world.take_messages(), [""; 0]);
 }
 
 #[test]
@@ -182,11 +183,11 @@ fn clocks_that_jump_neither_hurry_nor_delay_it() {
     let mut world = World::new(1, &[("errors", errors(json!({})))]);
     let ill = world.reports(1, 50, 50);
     for (round, hours) in [(0, 0), (1, 5), (2, 48), (3, 0)] {
-        assert_eq!(world.take_told(), [""; 0], "round {round}");
+        assert_eq!(world.take_messages(), [""; 0], "round {round}");
         world.wall_ahead = jiff::SignedDuration::from_hours(hours);
         world.round(59 * SECOND, &ill);
     }
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors: model m0000"]);
 }
 
 #[test]
@@ -202,12 +203,12 @@ fn what_comes_and_goes_is_one_episode() {
         }
     };
     comes_and_goes(&mut world);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors: model m0000"]);
     // The contact is reminded after four hours, though the condition never held for longer than seconds.
     (0..5).for_each(|_| comes_and_goes(&mut world));
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is still firing: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors is still firing: model m0000"]);
     world.rounds(10, 10 * SECOND, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors is resolved: model m0000"]);
 }
 
 #[test]
@@ -217,13 +218,13 @@ fn a_thousand_models_that_break_at_once_are_one_message_and_so_is_their_end() {
     let ill = world.reports(1_000, 50, 50);
     world.rounds(3, 2 * MINUTE, &ill);
     let names = "model m0000, model m0001, model m0002 and 997 more";
-    assert_eq!(world.take_told(), [format!("contact:oncall: Alert errors: {names}")]);
+    assert_eq!(world.take_messages(), [format!("contact:oncall: Alert errors: {names}")]);
     // All models but one recover, and later that one too.
     let one_is_ill = world.reports(1, 50, 50);
     world.rounds(4, MINUTE, &one_is_ill);
-    assert_eq!(world.take_told(), [""; 0]);
+    assert_eq!(world.take_messages(), [""; 0]);
     world.rounds(3, MINUTE, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors is resolved: model m0000"]);
 }
 
 #[test]
@@ -232,14 +233,14 @@ fn silence_for_an_hour_is_noticed_also_of_a_model_that_nobody_has_asked_yet() {
         json!({ "when": { "signal": "requestRate", "below": "5/min", "for": "1h" }, "notify": ["ops"] });
     let mut world = World::new(2, &[("quiet", quiet)]);
     // Each of the two nodes has had three requests.
-    let asked: Vec<NodeReport> =
+    let reports: Vec<NodeReport> =
         world.nodes.iter().map(|node| report(node.get(), &[(world.models[0], 3, 0)])).collect();
-    world.rounds(30, MINUTE, &asked);
+    world.rounds(30, MINUTE, &reports);
     // One node has not reported, and may have had requests.
-    world.rounds(5, MINUTE, &asked[..1]);
-    assert_eq!(world.take_told(), [""; 0]);
-    world.rounds(30, MINUTE, &asked);
-    assert_eq!(world.take_told(), ["contact:ops: Alert quiet: model m0001"]);
+    world.rounds(5, MINUTE, &reports[..1]);
+    assert_eq!(world.take_messages(), [""; 0]);
+    world.rounds(30, MINUTE, &reports);
+    assert_eq!(world.take_messages(), ["contact:ops: Alert quiet: model m0001"]);
 }
 
 #[test]
@@ -251,7 +252,7 @@ fn a_budget_that_burns_is_noticed_by_two_windows() {
     // times.
     let mut slow = world.reports(1, 986, 14);
     world.round(MINUTE, &slow);
-    assert_eq!(world.take_told(), ["contact:ops: Alert budget: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:ops: Alert budget: model m0000"]);
     // The alert resolves as soon as the short windows are clean, though the long ones are not.
     for window in slow.iter_mut().flat_map(|report| &mut report.windows) {
         if window.over_ms <= 30 * 60_000 {
@@ -259,7 +260,7 @@ fn a_budget_that_burns_is_noticed_by_two_windows() {
         }
     }
     world.rounds(3, MINUTE, &slow);
-    assert_eq!(world.take_told(), ["contact:ops: Alert budget is resolved: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:ops: Alert budget is resolved: model m0000"]);
 }
 
 #[test]
@@ -273,11 +274,11 @@ fn who_silences_an_alert_is_told_once_the_silence_is_over() {
         json!({ "alert": "err*", "only": "m0000", "until": "1970-01-01T01:00:00Z" }),
     );
     world.rounds(50, MINUTE, &ill);
-    assert_eq!(world.take_told(), [""; 0]);
+    assert_eq!(world.take_messages(), [""; 0]);
     world.rounds(20, MINUTE, &ill);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors: model m0000"]);
     world.rounds(3, MINUTE, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors is resolved: model m0000"]);
 }
 
 #[test]
@@ -285,14 +286,14 @@ fn who_was_told_of_the_beginning_is_told_of_the_end_whatever_is_declared_by_then
     let mut world = World::new(1, &[("errors", errors(json!({ "repeat": "1h" })))]);
     let ill = world.reports(1, 50, 50);
     world.rounds(4, MINUTE, &ill);
-    world.take_told();
+    world.take_messages();
     world.rounds(61, MINUTE, &ill);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is still firing: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors is still firing: model m0000"]);
     world.declare("Alert", "errors", errors(json!({ "notify": ["other"] })));
     let key = world.watched()[0].resource.key.clone();
     world.cluster.apply(Command::Resource(ResourceCommand::Delete { key, uid: None, at_once: false }));
     world.round(SECOND, &ill);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors is resolved: model m0000"]);
     assert!(world.watched()[0].resource.details.is_empty(), "it can go now");
 }
 
@@ -302,7 +303,11 @@ fn an_alert_that_tells_nobody_is_written_down_once() {
     let ill = world.reports(1, 50, 50);
     let before = world.cluster.events.len();
     world.rounds(1_000, MINUTE, &ill);
-    assert_eq!((world.cluster.events.len() - before, world.take_told().len()), (2, 0), "pending, and firing");
+    assert_eq!(
+        (world.cluster.events.len() - before, world.take_messages().len()),
+        (2, 0),
+        "pending, and firing"
+    );
 }
 
 #[test]
@@ -365,13 +370,15 @@ fn a_firing_alert_shows_its_current_value() {
     let worse = world.reports(1, 25, 75);
     let idle = world.reports(0, 0, 0);
     world.rounds(3, 2 * MINUTE, &ill);
-    let shown = |reports| world.findings("alert", reports).concat();
-    assert!(shown(&worse).ends_with(": errorRatio is 75%, of 200 requests over 1m (threshold: above 10%)"));
-    assert!(shown(&idle).contains(": there is no current data (earlier: errorRatio is 20%"));
+    let formatted = |reports| world.findings("alert", reports).concat();
+    assert!(
+        formatted(&worse).ends_with(": errorRatio is 75%, of 200 requests over 1m (threshold: above 10%)")
+    );
+    assert!(formatted(&idle).contains(": there is no current data (earlier: errorRatio is 20%"));
     let live = world.nodes.iter().copied().collect();
     let mut context = EvaluationContext::new(KINDS, &world.cluster.state, &live, &worse, &no_absences);
     let reminders = notifications::reminders(&mut context, starling_domain::WallTime::from_unix_micros(0));
-    assert!(reminders["oncall"].why.starts_with("errorRatio is 75%"));
+    assert!(reminders["oncall"].reason.starts_with("errorRatio is 75%"));
 }
 
 /// `make bench-alerts` prints how long this takes. The test only checks the result.
@@ -418,17 +425,17 @@ fn whoever_an_alert_names_only_now_hears_of_what_fires_already() {
     let mut world = World::new(1, &[("errors", errors(json!({ "notify": ["typo"] })))]);
     let ill = world.reports(1, 50, 50);
     world.rounds(4, MINUTE, &ill);
-    assert_eq!(world.take_told(), ["contact:typo: Alert errors: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:typo: Alert errors: model m0000"]);
     world.declare("Alert", "errors", errors(json!({ "notify": ["oncall"] })));
     world.rounds(5, MINUTE, &ill);
-    let told = world.take_told();
+    let messages = world.take_messages();
     assert_eq!(
-        told,
+        messages,
         ["contact:typo: Alert errors is resolved: model m0000", "contact:oncall: Alert errors: model m0000"]
     );
     let well = world.reports(0, 50, 0);
     world.rounds(3, MINUTE, &well);
-    assert_eq!(world.take_told(), ["contact:oncall: Alert errors is resolved: model m0000"]);
+    assert_eq!(world.take_messages(), ["contact:oncall: Alert errors is resolved: model m0000"]);
 }
 
 #[test]
@@ -482,7 +489,7 @@ fn a_quality_alert_needs_the_whole_interval_and_outlasts_a_missing_measurement()
         (measured(0.81), 2),
     ] {
         world.rounds(2, SECOND, &[report]);
-        assert_eq!(world.told.len(), messages, "{:?}", world.told);
+        assert_eq!(world.messages.len(), messages, "{:?}", world.messages);
     }
-    assert!(world.told[1].ends_with("is resolved: segment m0000 v1 country=FR"), "{:?}", world.told);
+    assert!(world.messages[1].ends_with("is resolved: segment m0000 v1 country=FR"), "{:?}", world.messages);
 }

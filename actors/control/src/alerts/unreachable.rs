@@ -28,7 +28,7 @@ pub(super) type Contacts<'a> = BTreeMap<&'a str, Option<String>>;
 
 pub(super) fn contacts(state: &State) -> Contacts<'_> {
     all_of::<Contact>(state)
-        .map(|contact| (contact.key.name.as_str(), contact_status::why_unreachable(contact)))
+        .map(|contact| (contact.key.name.as_str(), contact_status::unreachable_reason(contact)))
         .collect()
 }
 
@@ -46,10 +46,10 @@ pub(super) fn findings(state: &State) -> Vec<Problem> {
         finding(about.clone(), format!("starling describe {about}"), &names, 0)
     });
     let of_rollouts = state.rollouts.active().filter_map(|rollout| {
-        let told = &rollout.spec.webhooks;
-        let names: Vec<&str> = told.iter().filter_map(|to| to.strip_prefix(CONTACT)).collect();
+        let webhooks = &rollout.spec.webhooks;
+        let names: Vec<&str> = webhooks.iter().filter_map(|to| to.strip_prefix(CONTACT)).collect();
         let command = format!("starling rollout status {}", rollout.name);
-        finding(ObjectRef::rollout(rollout.name.as_str()), command, &names, told.len() - names.len())
+        finding(ObjectRef::rollout(rollout.name.as_str()), command, &names, webhooks.len() - names.len())
     });
     of_alerts.chain(of_rollouts).collect()
 }

@@ -14,7 +14,11 @@ use crate::contacts::{Webhook, github, signature};
 
 impl From<DeliveryError> for StepError {
     fn from(error: DeliveryError) -> Self {
-        Self { is_transient: error.is_retryable(), why: error.to_string(), retry_after: error.retry_after() }
+        Self {
+            is_transient: error.is_retryable(),
+            reason: error.to_string(),
+            retry_after: error.retry_after(),
+        }
     }
 }
 

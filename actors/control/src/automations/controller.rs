@@ -49,7 +49,7 @@ struct Worker {
     sources: SourceSteps,
     deploy: Arc<dyn Deploy>,
     posts: Webhooks,
-    news: Notify,
+    changed: Notify,
     stop: CancellationToken,
 }
 
@@ -58,10 +58,10 @@ impl AutomationController {
         let consensus = cluster.consensus.clone();
         let sources = SourceSteps::new(cluster.artifacts.clone(), Arc::clone(&deploy));
         let posts = Webhooks::default();
-        let news = Notify::new();
+        let changed = Notify::new();
         let stop = CancellationToken::new();
         Self {
-            worker: Arc::new(Worker { consensus, sources, deploy, posts, news, stop }),
+            worker: Arc::new(Worker { consensus, sources, deploy, posts, changed, stop }),
             steps: Mutex::default(),
         }
     }
@@ -86,10 +86,10 @@ impl AutomationController {
         if one.automation.source().is_none() {
             return Ok(format!("{}{but}", forecast(&one, AutomationRun::default(), &state, now)));
         }
-        let resolved = sources.resolve(&one).await.map_err(|error| error.why)?;
+        let resolved = sources.resolve(&one).await.map_err(|error| error.reason)?;
         let version = resolved.default_label.clone();
         let fingerprint = resolved.fingerprint.clone();
-        let says = format!("{} is {version}", one.automation.shown_source());
+        let description = format!("{} is {version}", one.automation.format_source());
         let mut run = AutomationRun { version, fingerprint, ..AutomationRun::default() };
         if let Some(push) = &one.automation.action.push {
             match tokio::time::timeout(download_limit, Box::pin(sources.push(&one, &resolved, &state, true)))
@@ -100,13 +100,13 @@ impl AutomationController {
                     run.pushed = ordinal
                         .map(|ordinal| PushedVersion { model: push.model.clone(), ordinal: ordinal.get() });
                 }
-                Ok(Err(error)) => return Ok(format!("{says}: would fail: {}{but}", error.why)),
+                Ok(Err(error)) => return Ok(format!("{description}: would fail: {}{but}", error.reason)),
                 Err(_) => {
                     but += "; its files were not checked, because the download takes too long for a dry run"
                 }
             }
         }
-        Ok(format!("{says}: {}{but}", forecast(&one, run, &state, now)))
+        Ok(format!("{description}: {}{but}", forecast(&one, run, &state, now)))
     }
 
     /// Starts tasks for the steps that are due.
@@ -137,7 +137,7 @@ impl AutomationController {
             let task = tokio::spawn(async move {
                 let mut status = worker.consensus.watch_status();
                 tokio::select! {
-                    () = worker.take(&resource, step) => worker.news.notify_one(),
+                    () = worker.take(&resource, step) => worker.changed.notify_one(),
                     // The next leader takes the step.
                     _ = status.wait_for(|status| !status.is_leader) => {}
                     () = worker.stop.cancelled() => {}
@@ -158,24 +158,24 @@ impl Worker {
     /// Runs one step and records its result.
     async fn take(&self, automation: &Arc<Resource>, step: RunStep) {
         let Some(one) = AutomationState::new(automation) else { return };
-        let news: Vec<DetailUpdate> = match (one.open(), step) {
+        let changed: Vec<DetailUpdate> = match (one.open(), step) {
             (None, _) => match self.sources.resolve_stable(&one).await {
                 Ok(resolved) => {
-                    let news =
+                    let changed =
                         [polling::on_recovery(&one), polling::on_resolved(&one, &resolved, self.now().1)];
-                    news.into_iter().flatten().collect()
+                    changed.into_iter().flatten().collect()
                 }
                 Err(error) => {
                     self.sources.back_off(&one, error.retry_after.unwrap_or_default());
-                    polling::on_failure(&one, &error.why, self.now().1).into_iter().collect()
+                    polling::on_failure(&one, &error.reason, self.now().1).into_iter().collect()
                 }
             },
             (Some(run), step) => match Box::pin(self.carry_on(&one, run, step)).await {
-                Ok(news) => news.into_iter().collect(),
+                Ok(changed) => changed.into_iter().collect(),
                 Err(error) => vec![record_failure(&one, run, &error, self.now().1)],
             },
         };
-        self.write(news).await;
+        self.write(changed).await;
     }
 
     /// Takes the next step of a run. Returns the change of the run, if the state does not show the result by
@@ -194,8 +194,8 @@ impl Worker {
             RunStep::Push => self.push(one, run).await,
             RunStep::Start(name) => self.start(one, run, &name).await.map(|()| None),
             RunStep::Call => {
-                let said = call::call(&self.posts, one, run).await?;
-                Ok(Some(end_run(one, run, RunOutcome::done(said), self.now().1)))
+                let reply = call::call(&self.posts, one, run).await?;
+                Ok(Some(end_run(one, run, RunOutcome::done(reply), self.now().1)))
             }
             RunStep::Wait(_) | RunStep::End(_) => Ok(None),
         }
@@ -292,6 +292,6 @@ impl Controller for AutomationController {
     }
 
     async fn wakeup(&self) {
-        self.worker.news.notified().await;
+        self.worker.changed.notified().await;
     }
 }

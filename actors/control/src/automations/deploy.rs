@@ -38,7 +38,7 @@ pub struct PushOutcome {
 /// The reason why a step of a run has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepError {
-    pub why: String,
+    pub reason: String,
     /// Whether another try may succeed.
     pub is_transient: bool,
     /// The time for which a server wants no further request.
@@ -47,7 +47,7 @@ pub struct StepError {
 
 impl StepError {
     pub fn permanent(reason: impl Display) -> Self {
-        Self { why: reason.to_string(), is_transient: false, retry_after: None }
+        Self { reason: reason.to_string(), is_transient: false, retry_after: None }
     }
 
     pub fn transient(reason: impl Display) -> Self {
@@ -57,7 +57,11 @@ impl StepError {
 
 impl From<SourceError> for StepError {
     fn from(error: SourceError) -> Self {
-        Self { is_transient: error.is_transient(), retry_after: error.retry_after(), why: error.to_string() }
+        Self {
+            is_transient: error.is_transient(),
+            retry_after: error.retry_after(),
+            reason: error.to_string(),
+        }
     }
 }
 

@@ -184,7 +184,7 @@ impl Automation {
     }
 
     /// The source for messages. Earlier releases accepted signed addresses.
-    fn shown_source(&self) -> String {
+    fn format_source(&self) -> String {
         without_secrets(&self.source().unwrap_or_default())
     }
 
@@ -208,7 +208,7 @@ impl Trigger {
         let named =
             [self.mlflow.is_some(), self.source.is_some(), self.alert.is_some(), self.webhook.is_some()];
         if named.into_iter().filter(|is_named| *is_named).count() != 1 {
-            return Err(wrong(
+            return Err(invalid(
                 "when",
                 "must name one of mlflow, source, alert and webhook, with a value such as `webhook: {}`",
             ));
@@ -217,7 +217,7 @@ impl Trigger {
         self.source().map_or(Ok(()), |source| check_source(field, &source))?;
         self.alert.as_ref().map_or(Ok(()), |alert| check_name("when.alert", alert))?;
         match self.every {
-            Some(every) if every.0 < EVERY_MIN => Err(wrong("when.every", "must be a second or more")),
+            Some(every) if every.0 < EVERY_MIN => Err(invalid("when.every", "must be a second or more")),
             _ => Ok(()),
         }
     }
@@ -238,14 +238,14 @@ impl Action {
     fn check(&self, when: &Trigger) -> Result<(), FieldError> {
         let named = [self.push.is_some(), self.github.is_some(), self.webhook.is_some()];
         if named.into_iter().filter(|is_named| *is_named).count() != 1 {
-            return Err(wrong("do", "must name one of push, github and webhook"));
+            return Err(invalid("do", "must name one of push, github and webhook"));
         }
         if let Some(push) = &self.push {
             push.check(when)?;
         }
         if let Some(rollout) = &self.rollout {
             if self.push.is_none() {
-                return Err(wrong("do.rollout", "needs a push, whose version is rolled out"));
+                return Err(invalid("do.rollout", "needs a push, whose version is rolled out"));
             }
             check_name("do.rollout.template", &rollout.template)?;
         }
@@ -256,12 +256,12 @@ impl Action {
 impl Push {
     fn check(&self, when: &Trigger) -> Result<(), FieldError> {
         let model: Result<ModelName, _> = self.model.parse();
-        model.map_err(|error| wrong("do.push.model", error.to_string()))?;
+        model.map_err(|error| invalid("do.push.model", error.to_string()))?;
         match (&self.from, when.source()) {
-            (Some(_), Some(_)) => Err(wrong("do.push.from", "is already set by `when`; leave it out")),
+            (Some(_), Some(_)) => Err(invalid("do.push.from", "is already set by `when`; leave it out")),
             (Some(from), None) => check_source("do.push.from", from),
             (None, Some(_)) => Ok(()),
-            (None, None) => Err(wrong("do.push.from", "is missing; write `from: mlflow:churn@champion`")),
+            (None, None) => Err(invalid("do.push.from", "is missing; write `from: mlflow:churn@champion`")),
         }
     }
 }
@@ -269,13 +269,13 @@ impl Push {
 impl Workflow {
     fn check(&self) -> Result<(), FieldError> {
         github::check_repository(&self.repository)
-            .map_err(|problem| wrong("do.github.repository", problem))?;
+            .map_err(|problem| invalid("do.github.repository", problem))?;
         let is_file = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
         if self.workflow.is_empty() || !self.workflow.chars().all(is_file) {
-            return Err(wrong("do.github.workflow", "must be the name of a file such as train.yml"));
+            return Err(invalid("do.github.workflow", "must be the name of a file such as train.yml"));
         }
         if self.inputs.len() > INPUTS_MAX {
-            return Err(wrong("do.github.inputs", format!("has more than {INPUTS_MAX} entries")));
+            return Err(invalid("do.github.inputs", format!("has more than {INPUTS_MAX} entries")));
         }
         Ok(())
     }
@@ -290,20 +290,20 @@ impl Kind for Automation {
         self.when.check()?;
         self.action.check(&self.when)?;
         if self.notify.len() > CONTACTS_MAX {
-            return Err(wrong("notify", format!("names more than {CONTACTS_MAX} contacts")));
+            return Err(invalid("notify", format!("names more than {CONTACTS_MAX} contacts")));
         }
         for (index, name) in self.notify.iter().enumerate() {
             check_name(&format!("notify[{index}]"), name)?;
         }
         if self.secrets.len() > SECRETS_MAX {
-            return Err(wrong("secrets", format!("has more than {SECRETS_MAX} entries")));
+            return Err(invalid("secrets", format!("has more than {SECRETS_MAX} entries")));
         }
         if let Some(name) = self.secrets.keys().find(|name| !VARIABLES.contains(&name.as_str())) {
             let known = VARIABLES.join(", ");
-            let meant = did_you_mean(name, VARIABLES);
-            return Err(wrong(
+            let suggestion = did_you_mean(name, VARIABLES);
+            return Err(invalid(
                 &format!("secrets.{name}"),
-                format!("is not known here; known are {known}{meant}"),
+                format!("is not known here; known are {known}{suggestion}"),
             ));
         }
         Ok(())
@@ -330,22 +330,22 @@ impl Kind for Automation {
     }
 }
 
-fn wrong(field: &str, problem: impl Into<String>) -> FieldError {
+fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
     FieldError::new(format!("spec.{field}"), problem)
 }
 
 fn check_name(field: &str, name: &str) -> Result<(), FieldError> {
     let name: Result<ResourceName, _> = name.parse();
-    name.map(drop).map_err(|error| wrong(field, error.to_string()))
+    name.map(drop).map_err(|error| invalid(field, error.to_string()))
 }
 
 /// Refuses credentials too, because everybody can read the document.
 fn check_source(field: &str, source: &str) -> Result<(), FieldError> {
     if !source.starts_with("hf:") && has_credentials(source) {
-        return Err(wrong(field, "has credentials in it, and everybody can read this document"));
+        return Err(invalid(field, "has credentials in it, and everybody can read this document"));
     }
     if source.chars().count() > SOURCE_CHARACTERS_MAX {
-        return Err(wrong(field, format!("has more than {SOURCE_CHARACTERS_MAX} characters")));
+        return Err(invalid(field, format!("has more than {SOURCE_CHARACTERS_MAX} characters")));
     }
-    ModelSource::parse(source).map(drop).map_err(|error| wrong(field, error.to_string()))
+    ModelSource::parse(source).map(drop).map_err(|error| invalid(field, error.to_string()))
 }

@@ -31,7 +31,7 @@ use crate::sources::identity::fingerprint;
 const TRIES_MAX: u32 = 5;
 /// Number of ended runs that the log keeps for each automation.
 const RUNS_KEPT: usize = 10;
-const WHY_CHARACTERS_MAX: usize = 600;
+const REASON_CHARACTERS_MAX: usize = 600;
 /// The longest pause that a server can request. The quotas of GitHub are renewed every hour.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 /// The parts of a document that decide what a run does. A change of `every` or `notify` starts no run.
@@ -74,7 +74,7 @@ pub(super) enum RunStep {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct RunOutcome {
     pub stage: RunState,
-    pub why: String,
+    pub reason: String,
     /// The rollout that has ended with the run.
     pub rollout: String,
     /// Whether the contacts have been notified of a failure already.
@@ -83,11 +83,11 @@ pub(super) struct RunOutcome {
 
 impl RunOutcome {
     pub fn done(reason: impl Into<String>) -> Self {
-        Self { stage: RunState::Done, why: reason.into(), ..Self::default() }
+        Self { stage: RunState::Done, reason: reason.into(), ..Self::default() }
     }
 
     pub fn failed(reason: impl Into<String>) -> Self {
-        Self { stage: RunState::Failed, why: reason.into(), ..Self::default() }
+        Self { stage: RunState::Failed, reason: reason.into(), ..Self::default() }
     }
 }
 
@@ -170,8 +170,8 @@ pub(super) fn begin_for_alert(one: &AutomationState, state: &State, now: StepTim
 
 /// Returns the next step of an active run.
 pub(super) fn step(one: &AutomationState, run: &RunRecord, state: &State, now: StepTime) -> RunStep {
-    if let Some(why) = pause(one, run, now) {
-        return RunStep::Wait(why);
+    if let Some(cause) = pause(one, run, now) {
+        return RunStep::Wait(cause);
     }
     let Some(push) = &one.automation.action.push else { return RunStep::Call };
     if run.run.version.is_empty() {
@@ -267,7 +267,7 @@ fn roll_out(
         state.models.get(&push.model).is_some_and(|model| model.objection(version).is_some());
     let situation = Situation {
         has_own_rollout: own.is_some(),
-        is_live: has_whole_route(state, &push.model, version.ordinal),
+        is_live: has_all_traffic(state, &push.model, version.ordinal),
         was_refused: known.is_some() || has_lost_traffic || one.before(run).any(has_rolled_it_out),
         // A rollout that was aborted while the run waited is not what the user wanted to start again.
         again: run.run.again && known.is_none_or(|rollout| rollout.revision.get() <= run.run.after),
@@ -310,14 +310,14 @@ fn under_way(rollout: &Rollout) -> RunStep {
             };
             let reason = format!("rollout {name} was {}: {reason}", outcome_name(*ending));
             // The rollout has notified the contacts itself.
-            RunStep::End(RunOutcome { stage, why: reason, rollout: name.to_string(), is_reported: true })
+            RunStep::End(RunOutcome { stage, reason, rollout: name.to_string(), is_reported: true })
         }
     }
 }
 
-fn has_whole_route(state: &State, model: &str, ordinal: Ordinal) -> bool {
+fn has_all_traffic(state: &State, model: &str, ordinal: Ordinal) -> bool {
     let route = state.routes.get(model);
-    route.is_some_and(|route| route.weights == [(ordinal, PartsPerMillion::WHOLE)])
+    route.is_some_and(|route| route.weights == [(ordinal, PartsPerMillion::ALL)])
 }
 
 /// Ends a run, and decides whether contacts are notified.
@@ -327,8 +327,8 @@ pub(super) fn end_run(
     outcome: RunOutcome,
     now: StepTime,
 ) -> DetailUpdate {
-    let RunOutcome { stage, why: reason, rollout, is_reported } = outcome;
-    let reason = shortened(&reason, WHY_CHARACTERS_MAX);
+    let RunOutcome { stage, reason, rollout, is_reported } = outcome;
+    let reason = shortened(&reason, REASON_CHARACTERS_MAX);
     let was_notified = one.before(run).next().is_some_and(|before| before.run.is_notified);
     let notification = match stage {
         RunState::Failed if !is_reported && !is_known(one, run, &reason) => Some(RunNotification::Fails),
@@ -375,9 +375,9 @@ pub(super) fn record_failure(
 ) -> DetailUpdate {
     let tries = run.run.tries + 1;
     if !error.is_transient || tries >= TRIES_MAX {
-        return end_run(one, run, RunOutcome::failed(error.why.as_str()), now);
+        return end_run(one, run, RunOutcome::failed(error.reason.as_str()), now);
     }
-    let reason = shortened(&error.why, WHY_CHARACTERS_MAX);
+    let reason = shortened(&error.reason, REASON_CHARACTERS_MAX);
     let requested = error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
     let retry_after_seconds = requested.as_secs_f64().ceil() as u32;
     update_run(
@@ -417,7 +417,7 @@ pub(super) fn forecast(one: &AutomationState, run: AutomationRun, state: &State,
         RunStep::Push => format!("would push {} of {model}{}", known.run.version, then(&known.run.version)),
         RunStep::Start(name) => format!("would start rollout {name}"),
         RunStep::Wait(reason) => format!("would wait: {reason}"),
-        RunStep::End(outcome) => format!("would change nothing: {}", outcome.why),
+        RunStep::End(outcome) => format!("would change nothing: {}", outcome.reason),
         RunStep::Resolve | RunStep::Call => format!("would {}", one.automation.action.describe()),
     }
 }

@@ -32,10 +32,10 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
         return Vec::new();
     };
     let of_automations = details.iter().filter(|update| update.key.kind.as_str() == Automation::NAME);
-    of_automations.flat_map(|update| of_detail(record, update)).collect()
+    of_automations.flat_map(|update| from_detail(record, update)).collect()
 }
 
-fn of_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Message)> {
+fn from_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Message)> {
     // A run and a source fail and recover each by itself.
     let is_run = update.about.starts_with("run ");
     let thread = if is_run { "run" } else { "source" };
@@ -43,15 +43,17 @@ fn of_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Mess
         // An old run is removed, with the notification that was sent when it ended.
         return Vec::new();
     }
-    let Ok(NotifyingDetail { tell, notify, why, version }) = serde_json::from_str(&update.text) else {
+    let Ok(NotifyingDetail { tell: notice, notify, why: reason, version }) =
+        serde_json::from_str(&update.text)
+    else {
         return Vec::new();
     };
     let name = update.key.name.as_str();
-    let (event, title, condition) = match tell {
+    let (event, title, condition) = match notice {
         RunNotification::Fails => ("failed", format!("Automation {name} has failed"), SubjectState::Problem),
         RunNotification::Works => ("works", format!("Automation {name} works again"), SubjectState::Over),
     };
-    let text = if why.is_empty() { title.clone() } else { format!("{title}: {why}") };
+    let text = if reason.is_empty() { title.clone() } else { format!("{title}: {reason}") };
     let message = Message {
         id: String::new(),
         entry: None,
@@ -68,12 +70,12 @@ fn of_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Mess
             "event": event,
             "automation": name,
             "version": version,
-            "why": why,
+            "why": reason,
             "unixMicros": record.wall_time,
         }),
         alerts: Vec::new(),
         title,
-        why,
+        reason,
     };
     notify.into_iter().map(|contact| (format!("{CONTACT}{contact}"), message.clone())).collect()
 }

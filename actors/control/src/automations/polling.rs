@@ -14,7 +14,7 @@ use crate::sources::ResolvedSource;
 const SOURCE: &str = "source";
 /// Number of failures in a row after which contacts are notified.
 const FAILURES_BEFORE_NOTIFYING: u32 = 3;
-const WHY_CHARACTERS_MAX: usize = 600;
+const REASON_CHARACTERS_MAX: usize = 600;
 /// The reason of a lasting failure is rewritten at most this often, because it may differ with each poll.
 const REASON_AGE_MAX_MICROS: u64 = 600_000_000;
 
@@ -51,7 +51,7 @@ pub(super) fn on_resolved(
     let version = resolved.default_label.clone();
     let fingerprint = resolved.fingerprint.clone();
     let Some(open) = one.open() else {
-        let mut cause = format!("{} is {version}", one.automation.shown_source());
+        let mut cause = format!("{} is {version}", one.automation.format_source());
         match one.runs.last() {
             Some(last) if one.has_changed_since(&last.run) => cause = CHANGED.to_owned(),
             Some(last) if last.run.fingerprint == fingerprint => return None,
@@ -128,12 +128,12 @@ fn repeatable<'a>(one: &'a AutomationState, open: &'a RunRecord) -> Option<&'a A
 fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: StepTime) -> DetailUpdate {
     let reason = match last.state {
         RunState::Failed => last.why.clone(),
-        _ => format!("nothing new: {} is still {}", one.automation.shown_source(), last.version),
+        _ => format!("nothing new: {} is still {}", one.automation.format_source(), last.version),
     };
     end_run(
         one,
         open,
-        RunOutcome { stage: last.state, why: reason, rollout: last.rollout.clone(), is_reported: true },
+        RunOutcome { stage: last.state, reason, rollout: last.rollout.clone(), is_reported: true },
         now,
     )
 }
@@ -141,7 +141,7 @@ fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: 
 /// Notes a failed poll. After the contacts were notified, only a new reason is written to the log.
 pub(super) fn on_failure(one: &AutomationState, reason: &str, now: StepTime) -> Option<DetailUpdate> {
     let known = PollFailure::new(&one.resource).unwrap_or_default();
-    let reason = shortened(reason, WHY_CHARACTERS_MAX);
+    let reason = shortened(reason, REASON_CHARACTERS_MAX);
     if known.failures >= FAILURES_BEFORE_NOTIFYING {
         if reason == known.why {
             return None;
@@ -167,8 +167,8 @@ pub(super) fn on_failure(one: &AutomationState, reason: &str, now: StepTime) -> 
 /// Notes that a source can be polled again.
 pub(super) fn on_recovery(one: &AutomationState) -> Option<DetailUpdate> {
     let known = PollFailure::new(&one.resource)?;
-    let tell = (known.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);
-    let failure = PollFailure { state: "ok".to_owned(), why: String::new(), tell, ..known };
+    let notice = (known.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);
+    let failure = PollFailure { state: "ok".to_owned(), why: String::new(), tell: notice, ..known };
     Some(DetailUpdate { is_last: true, ..update_failure(one, &failure) })
 }
 

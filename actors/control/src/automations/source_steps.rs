@@ -112,7 +112,7 @@ impl SourceSteps {
         let version = NewVersion { model: &model, files, scratch, source: resolved, code, dry_run };
         self.deploy.push(one.name(), version).await.map_err(|error| {
             // The temporary files are gone when somebody reads the reason.
-            StepError { why: error.why.replace(&*files.to_string_lossy(), &resolved.source), ..error }
+            StepError { reason: error.reason.replace(&*files.to_string_lossy(), &resolved.source), ..error }
         })
     }
 

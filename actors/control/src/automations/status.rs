@@ -40,7 +40,7 @@ pub(super) fn status(one: &AutomationState, state: &State, now: StepTime) -> Opt
         ("paused", pause.since, format!("by {}", pause.by))
     } else if let Some(run) = one.open() {
         let reason = match step(one, run, state, now) {
-            RunStep::Wait(why) => why,
+            RunStep::Wait(cause) => cause,
             RunStep::Push => format!("pushes {}", run.run.version),
             RunStep::Start(name) => format!("starts rollout {name}"),
             RunStep::Resolve | RunStep::Call => run.run.cause.clone(),

@@ -12,7 +12,7 @@ use starling_domain::{FeatureLevel, ModelName, Ordinal, State, VersionLabel};
 
 use crate::manifest::reader;
 use crate::manifest::rollout::{RolloutForm, VersionChoice, plan};
-use crate::manifest::values::{at, shown};
+use crate::manifest::values::{at, describe_value};
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
@@ -42,7 +42,10 @@ impl Template {
         to: &VersionLabel,
     ) -> Result<RolloutSpec<VersionChoice>, FieldError> {
         let Value::Object(fields) = &self.0 else {
-            return Err(FieldError::new("spec", format!("is {} and must be an object", shown(&self.0))));
+            return Err(FieldError::new(
+                "spec",
+                format!("is {} and must be an object", describe_value(&self.0)),
+            ));
         };
         if let Some(field) = LEFT_OPEN.iter().find(|field| fields.contains_key(**field)) {
             let problem = "is not for templates, which serve any model and version";

@@ -69,9 +69,9 @@ impl World {
         let one = self.one();
         let now = self.now();
         let state = self.cluster.state.clone();
-        let begun = begin_for_alert(&one, &state, now).or_else(|| begin_for_correction(&one, now));
-        let mut news: Vec<DetailUpdate> = begun.into_iter().chain(delete_old_runs(&one)).collect();
-        news.extend(adopt_last_run(&one));
+        let started = begin_for_alert(&one, &state, now).or_else(|| begin_for_correction(&one, now));
+        let mut updates: Vec<DetailUpdate> = started.into_iter().chain(delete_old_runs(&one)).collect();
+        updates.extend(adopt_last_run(&one));
         let source = source.map(|label| ResolvedSource {
             default_label: label.to_owned(),
             fingerprint: format!("fingerprint of {label}"),
@@ -81,20 +81,20 @@ impl World {
             None if one.automation.when.source().is_none() => {}
             None => match source {
                 Ok(resolved) => {
-                    news.extend(
+                    updates.extend(
                         polling::on_recovery(&one)
                             .into_iter()
                             .chain(polling::on_resolved(&one, &resolved, now)),
                     );
                 }
-                Err(reason) => news.extend(polling::on_failure(&one, reason, now)),
+                Err(reason) => updates.extend(polling::on_failure(&one, reason, now)),
             },
             Some((run, RunStep::Resolve)) => match source {
-                Ok(resolved) => news.extend(polling::on_resolved(&one, &resolved, now)),
-                Err(reason) => news.push(record_failure(&one, run, &StepError::transient(reason), now)),
+                Ok(resolved) => updates.extend(polling::on_resolved(&one, &resolved, now)),
+                Err(reason) => updates.push(record_failure(&one, run, &StepError::transient(reason), now)),
             },
             Some((run, RunStep::Push | RunStep::Call)) if self.refusal.is_some() => {
-                news.push(record_failure(&one, run, self.refusal.as_ref().unwrap(), now));
+                updates.push(record_failure(&one, run, self.refusal.as_ref().unwrap(), now));
             }
             Some((run, RunStep::Push)) => {
                 let label = &run.run.version;
@@ -109,7 +109,7 @@ impl World {
                 });
                 assert_eq!(format!("v{ordinal}"), *label, "the source names them in order");
                 let pushed = PushedVersion { model: "churn".to_owned(), ordinal: ordinal.get() };
-                news.push(polling::on_pushed(&one, run, label, pushed, now));
+                updates.push(polling::on_pushed(&one, run, label, pushed, now));
             }
             Some((_, RunStep::Start(name))) => {
                 let route = state.routes.get("churn").unwrap();
@@ -117,12 +117,12 @@ impl World {
                 let to = one.open().unwrap().run.version.clone();
                 self.cluster.start_rollout(name.as_str(), canary("churn", &from, &to, 100_000));
             }
-            Some((run, RunStep::Call)) => news.push(end_run(&one, run, RunOutcome::done("called"), now)),
-            Some((run, RunStep::End(outcome))) => news.push(end_run(&one, run, outcome, now)),
+            Some((run, RunStep::Call)) => updates.push(end_run(&one, run, RunOutcome::done("called"), now)),
+            Some((run, RunStep::End(outcome))) => updates.push(end_run(&one, run, outcome, now)),
             Some((_, RunStep::Wait(_))) => {}
         }
-        if !news.is_empty() {
-            self.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: news }));
+        if !updates.is_empty() {
+            self.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: updates }));
         }
     }
 
@@ -161,13 +161,14 @@ impl World {
     }
 
     /// Returns the messages since the last call.
-    fn take_told(&mut self) -> Vec<String> {
+    fn take_messages(&mut self) -> Vec<String> {
         let events = self.cluster.events[self.read_until..].iter();
         let records = events.map(|(context, event)| HistoryRecord::new(context, event.clone()));
-        let told = records.flat_map(|record| notifications::messages(&record));
-        let told = told.map(|(to, message)| format!("{to}: {}: {}", message.title, message.why)).collect();
+        let messages = records.flat_map(|record| notifications::messages(&record));
+        let messages =
+            messages.map(|(to, message)| format!("{to}: {}: {}", message.title, message.reason)).collect();
         self.read_until = self.cluster.events.len();
-        told
+        messages
     }
 }
 
@@ -200,7 +201,7 @@ fn a_moved_alias_becomes_a_version_and_then_a_rollout_that_is_never_repeated() {
     let run = world.one().runs[0].run.clone();
     assert_eq!((run.cause.as_str(), run.rollout.as_str()), ("mlflow:churn@champion is v2", "champion-v2"));
     assert!(run.why.starts_with("rollout champion-v2 was promoted"), "{}", run.why);
-    assert_eq!(world.take_told(), [""; 0], "the rollout tells how it ends");
+    assert_eq!(world.take_messages(), [""; 0], "the rollout tells how it ends");
 }
 
 #[test]
@@ -211,7 +212,7 @@ fn an_alias_that_moves_back_and_forth_starts_each_rollout_once_and_tells_it_once
         world.promote(&format!("champion-{version}"));
         world.rounds(2, Ok(version));
     }
-    assert_eq!(world.take_told(), [""; 0]);
+    assert_eq!(world.take_messages(), [""; 0]);
     for _ in 0..10 {
         world.rounds(4, Ok("v2"));
         world.rounds(4, Ok("v1"));
@@ -220,7 +221,7 @@ fn an_alias_that_moves_back_and_forth_starts_each_rollout_once_and_tells_it_once
     assert!(world.cluster.state.rollouts.active().next().is_none());
     let reason = "rollout champion-v2 has ended before, and is not started again by itself; `starling automation run champion` starts it";
     assert_eq!(
-        world.take_told(),
+        world.take_messages(),
         [
             format!("contact:ml: Automation champion has failed: {reason}"),
             "contact:ml: Automation champion works again: v1 answers all requests of churn".to_owned(),
@@ -238,7 +239,7 @@ fn the_next_champion_waits_for_the_end_of_the_rollout() {
     world.rounds(6, Ok("v3"));
     assert_eq!(world.runs(), [("v2".to_owned(), "failed"), ("v3".to_owned(), "running")]);
     assert_eq!(world.rollouts(), ["champion-v2", "champion-v3"]);
-    assert_eq!(world.take_told(), [""; 0], "the rollout tells that it was aborted");
+    assert_eq!(world.take_messages(), [""; 0], "the rollout tells that it was aborted");
 }
 
 #[test]
@@ -261,7 +262,7 @@ fn a_model_that_fails_its_checks_is_told_once_and_the_next_one_is_tried() {
     world.refusal = Some(StepError::permanent(reason));
     world.rounds(30, Ok("v2"));
     assert_eq!(
-        world.take_told(),
+        world.take_messages(),
         ["contact:ml: Automation champion has failed: not a model that can be served: it is cut off"]
     );
     assert_eq!(world.runs(), [("v2".to_owned(), "failed")]);
@@ -275,7 +276,7 @@ fn a_model_that_fails_its_checks_is_told_once_and_the_next_one_is_tried() {
     assert_eq!(world.rollouts(), ["champion-v3"]);
     world.promote("champion-v3");
     world.round(Ok("v3"));
-    assert_eq!(world.take_told().len(), 1, "it works again");
+    assert_eq!(world.take_messages().len(), 1, "it works again");
 }
 
 #[test]
@@ -284,28 +285,31 @@ fn a_push_that_may_pass_is_tried_again_and_then_given_up() {
     world.refusal = Some(StepError::transient("no majority has the file"));
     world.rounds(3, Ok("v2"));
     assert_eq!(world.status()["reason"], "it will be tried again: no majority has the file");
-    assert_eq!(world.take_told(), [""; 0]);
+    assert_eq!(world.take_messages(), [""; 0]);
     world.rounds(30, Ok("v2"));
     assert_eq!(world.runs(), [("v2".to_owned(), "failed")]);
-    assert_eq!(world.take_told(), ["contact:ml: Automation champion has failed: no majority has the file"]);
+    assert_eq!(
+        world.take_messages(),
+        ["contact:ml: Automation champion has failed: no majority has the file"]
+    );
 }
 
 #[test]
 fn a_registry_that_is_away_is_told_once_and_costs_no_more_log() {
     let mut world = champion();
     world.rounds(2, Err("mlflow.example refused the connection"));
-    assert_eq!(world.take_told(), [""; 0], "it may be back in a moment");
+    assert_eq!(world.take_messages(), [""; 0], "it may be back in a moment");
     assert_eq!(world.status()["state"], "failing");
     world.round(Err("mlflow.example refused the connection"));
     let before = world.cluster.events.len();
     world.rounds(100, Err("mlflow.example refused the connection"));
     assert_eq!(world.cluster.events.len(), before);
     assert_eq!(
-        world.take_told(),
+        world.take_messages(),
         ["contact:ml: Automation champion has failed: mlflow.example refused the connection"]
     );
     world.round(Ok("v1"));
-    assert_eq!(world.take_told(), ["contact:ml: Automation champion works again: "]);
+    assert_eq!(world.take_messages(), ["contact:ml: Automation champion works again: "]);
     world.rounds(2, Ok("v1"));
     assert_eq!(world.runs(), [("v1".to_owned(), "done")], "v1 answers all requests already");
 }
@@ -416,9 +420,9 @@ fn a_failed_run_of_an_earlier_release_is_neither_repeated_nor_reported_again() {
     let one = world.one();
     let (_, update) = begin_run(&one.resource, &[], serde_json::from_str(stored).unwrap(), world.now().wall);
     world.cluster.apply(Command::Resource(ResourceCommand::SetDetails { details: vec![update] }));
-    assert_eq!(world.take_told().len(), 1);
+    assert_eq!(world.take_messages().len(), 1);
     world.rounds(5, Ok("v2"));
-    assert_eq!((world.runs(), world.take_told()), (vec![("v2".to_owned(), "failed")], Vec::new()));
+    assert_eq!((world.runs(), world.take_messages()), (vec![("v2".to_owned(), "failed")], Vec::new()));
     let corrected = json!({ "when": { "mlflow": "churn@champion" }, "do": { "push": { "model": "churn", "code": true } } });
     world.declare("Automation", "champion", corrected);
     world.rounds(4, Ok("v2"));
@@ -460,7 +464,7 @@ fn a_version_that_no_node_can_load_ends_the_run() {
     let model = world.cluster.state.models.get("churn").unwrap();
     assert!(matches!(model.version(&version).unwrap().phase, Phase::Failed(_)));
     assert_eq!(
-        world.take_told(),
+        world.take_messages(),
         ["contact:ml: Automation champion has failed: v2 of churn cannot be loaded: an operator is missing"]
     );
 }

@@ -10,10 +10,10 @@ use super::address::Address;
 use super::message::{Message, MessageAlert, SubjectState};
 
 /// An alert ends after this time, even if no message resolves it.
-const LASTS_MAX: Duration = Duration::from_hours(24);
+const TTL_MAX: Duration = Duration::from_hours(24);
 /// Long enough for the Alertmanager to group and forward a notice, which no later message resolves.
-const NOTICE_LASTS: Duration = Duration::from_mins(15);
-const TEST_LASTS: Duration = Duration::from_mins(1);
+const NOTICE_TTL: Duration = Duration::from_mins(15);
+const TEST_TTL: Duration = Duration::from_mins(1);
 
 /// An Alertmanager.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -29,12 +29,12 @@ pub(super) fn alerts(message: &Message) -> Value {
     let at = message.at.as_unix_micros();
     if message.alerts.is_empty() {
         let duration = match message.condition {
-            SubjectState::Problem | SubjectState::StillProblem => LASTS_MAX,
+            SubjectState::Problem | SubjectState::StillProblem => TTL_MAX,
             SubjectState::Over => Duration::ZERO,
-            SubjectState::Notice => NOTICE_LASTS,
-            SubjectState::Test => TEST_LASTS,
+            SubjectState::Notice => NOTICE_TTL,
+            SubjectState::Test => TEST_TTL,
         };
-        let mut alert = alert(message, &whole(message));
+        let mut alert = alert(message, &complete(message));
         alert["endsAt"] = json!(rfc_3339(at + duration.as_micros() as u64));
         return json!([alert]);
     }
@@ -51,14 +51,14 @@ pub(super) fn alerts(message: &Message) -> Value {
 }
 
 /// Converts a message that is not about alerts.
-fn whole(message: &Message) -> MessageAlert {
+fn complete(message: &Message) -> MessageAlert {
     let subject = message.about.split('/').next().unwrap_or_default();
     MessageAlert {
         name: format!("Starling{}", capitalised(subject)),
         severity: message.severity,
         labels: message.labels.clone(),
         title: message.title.clone(),
-        why: message.why.clone(),
+        reason: message.reason.clone(),
         command: message.command.clone(),
         runbook: message.runbook.clone(),
     }
@@ -70,7 +70,7 @@ fn alert(message: &Message, listed: &MessageAlert) -> Value {
         labels[name] = json!(value);
     }
     let mut annotations =
-        json!({ "summary": listed.title, "description": listed.why, "command": listed.command });
+        json!({ "summary": listed.title, "description": listed.reason, "command": listed.command });
     if let Some(runbook) = &listed.runbook {
         annotations["runbook_url"] = json!(runbook);
     }
@@ -129,17 +129,17 @@ mod tests {
             name: name.to_owned(),
             title: format!("Alert {name}"),
             runbook: runbook.map(str::to_owned),
-            ..whole(&example(SubjectState::Problem))
+            ..complete(&example(SubjectState::Problem))
         };
         let given = vec![listed("errors", Some("https://wiki.example/errors")), listed("full", None)];
-        let told = alerts(&Message { alerts: given, ..example(SubjectState::Problem) });
-        let annotations = |place: usize| told[place]["annotations"].clone();
+        let messages = alerts(&Message { alerts: given, ..example(SubjectState::Problem) });
+        let annotations = |index: usize| messages[index]["annotations"].clone();
         assert_eq!(annotations(0)["summary"], "Alert errors");
         assert_eq!(annotations(0)["runbook_url"], "https://wiki.example/errors");
         assert_eq!(
             (&annotations(1)["summary"], annotations(1).get("runbook_url")),
             (&json!("Alert full"), None)
         );
-        assert_eq!(told[0].get("endsAt"), None);
+        assert_eq!(messages[0].get("endsAt"), None);
     }
 }

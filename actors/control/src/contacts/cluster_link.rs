@@ -117,19 +117,19 @@ mod tests {
                 "staging",
             ),
         ] {
-            let said = ClusterLink::new(id, "http://node:8000", Some(&contact(labels)))
+            let link_text = ClusterLink::new(id, "http://node:8000", Some(&contact(labels)))
                 .annotate(&example(SubjectState::Problem));
-            assert_eq!((&*said.title, &*said.labels["cluster"]), (title, cluster));
-            assert_eq!(said.details["cluster"], cluster);
-            assert_eq!(said.id, "12345678-0000-0000-0000-000000000007-17-0");
+            assert_eq!((&*link_text.title, &*link_text.labels["cluster"]), (title, cluster));
+            assert_eq!(link_text.details["cluster"], cluster);
+            assert_eq!(link_text.id, "12345678-0000-0000-0000-000000000007-17-0");
         }
         for (labels, expected) in [
             ("", "https://10.0.0.1:8000"),
             (r#","labels":{"clusterUrl":"https://ml.example.com/"}"#, "https://ml.example.com"),
         ] {
             let link = ClusterLink::new(id, &node_url("10.0.0.1:8000", false), Some(&contact(labels)));
-            let said = link.annotate(&example(SubjectState::Problem));
-            assert_eq!(said.url().unwrap(), format!("{expected}/ui/rollouts/digits-v2"));
+            let link_text = link.annotate(&example(SubjectState::Problem));
+            assert_eq!(link_text.url().unwrap(), format!("{expected}/ui/rollouts/digits-v2"));
         }
     }
 }

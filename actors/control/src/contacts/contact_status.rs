@@ -85,7 +85,7 @@ pub fn problem(contact: &Resource) -> Option<String> {
 }
 
 /// Returns the reason why the leader cannot notify the contact, according to the contact's status.
-pub fn why_unreachable(contact: &Resource) -> Option<String> {
+pub fn unreachable_reason(contact: &Resource) -> Option<String> {
     let problem = problem(contact)?;
     ContactStatus::new(contact)?.missing_on.is_none().then_some(problem)
 }
@@ -94,10 +94,10 @@ pub(super) fn changes<'a>(
     contacts: impl Iterator<Item = &'a Arc<Resource>>,
     facts: &ContactFacts,
 ) -> Vec<StatusUpdate> {
-    contacts.filter_map(|contact| news_of(contact, facts)).collect()
+    contacts.filter_map(|contact| update_for(contact, facts)).collect()
 }
 
-fn news_of(contact: &Resource, facts: &ContactFacts) -> Option<StatusUpdate> {
+fn update_for(contact: &Resource, facts: &ContactFacts) -> Option<StatusUpdate> {
     let known = ContactStatus::new(contact);
     let last = LastDelivery::from_contact(contact);
     let verdict = last.as_ref().and_then(|(last, _)| last.verdict(contact));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     /// Applies the result of a message to the contact. Returns false if there was nothing to write.
-    fn hear(
+    fn record_delivery(
         contact: &mut Resource,
         message: &Message,
         outcome: Result<(), DeliveryError>,
@@ -204,9 +204,9 @@ mod tests {
         Err(DeliveryError::Unreachable(text.to_owned()))
     }
 
-    fn said(contact: &Resource, facts: &ContactFacts) -> Option<String> {
-        let news = changes([Arc::new(contact.clone())].iter(), facts);
-        news.first().map(|update| update.status.to_string())
+    fn reported(contact: &Resource, facts: &ContactFacts) -> Option<String> {
+        let updates = changes([Arc::new(contact.clone())].iter(), facts);
+        updates.first().map(|update| update.status.to_string())
     }
 
     fn now() -> ContactFacts {
@@ -227,7 +227,7 @@ mod tests {
         let secret_missing =
             r#"{"state":"secretMissing","since":"now","reason":"X is not set","lastMessage":0}"#;
         let secret_missing_elsewhere = r#"{"state":"secretMissing","since":"now","reason":"node 2: X is not set","missingOn":2,"lastMessage":0}"#;
-        for (status, heard, facts, expected) in [
+        for (status, delivery, facts, expected) in [
             (None, None, now(), Some(ready)),
             (Some(("ready", "")), None, now(), None),
             (Some(("ready", "")), Some(Ok(())), now(), None),
@@ -244,11 +244,11 @@ mod tests {
             (Some(("ready", "")), Some(refused("500")), elsewhere(), Some(failing)),
         ] {
             let mut contact = contact(status);
-            let case = format!("{status:?} {heard:?} {facts:?}");
-            if let Some(outcome) = heard {
-                hear(&mut contact, &test(), outcome, 9);
+            let case = format!("{status:?} {delivery:?} {facts:?}");
+            if let Some(outcome) = delivery {
+                record_delivery(&mut contact, &test(), outcome, 9);
             }
-            assert_eq!(said(&contact, &facts).as_deref(), expected, "{case}");
+            assert_eq!(reported(&contact, &facts).as_deref(), expected, "{case}");
         }
     }
 
@@ -258,30 +258,30 @@ mod tests {
         contact.status = Some(
             r#"{"state":"secretMissing","since":"then","reason":"X","missingOn":2,"lastMessage":0}"#.into(),
         );
-        assert_eq!(said(&contact, &ContactFacts { silent: BTreeSet::from([2]), ..now() }), None);
-        let heard = said(&contact, &ContactFacts { silent: BTreeSet::from([3]), ..now() });
-        assert_eq!(heard.unwrap(), r#"{"state":"ready","since":"now","lastMessage":0}"#);
+        assert_eq!(reported(&contact, &ContactFacts { silent: BTreeSet::from([2]), ..now() }), None);
+        let delivery = reported(&contact, &ContactFacts { silent: BTreeSet::from([3]), ..now() });
+        assert_eq!(delivery.unwrap(), r#"{"state":"ready","since":"now","lastMessage":0}"#);
     }
 
     #[test]
     fn what_was_heard_of_an_older_document_says_nothing_of_this_one() {
         let mut contact = contact(None);
-        hear(&mut contact, &test(), refused("500"), 9);
+        record_delivery(&mut contact, &test(), refused("500"), 9);
         contact.revision = LogIndex::new(10);
-        assert_eq!(said(&contact, &now()).unwrap(), r#"{"state":"ready","since":"now","lastMessage":9}"#);
+        assert_eq!(reported(&contact, &now()).unwrap(), r#"{"state":"ready","since":"now","lastMessage":9}"#);
     }
 
     #[test]
     fn what_a_node_of_the_release_before_writes_later_holds() {
         let mut contact = contact(Some(("ready", "")));
-        hear(&mut contact, &test(), refused("500"), 9);
+        record_delivery(&mut contact, &test(), refused("500"), 9);
         contact.status = Some(r#"{"state":"ready","since":"later"}"#.into());
-        assert_eq!(said(&contact, &now()), None);
-        assert!(hear(&mut contact, &test(), refused("500"), 10), "it is news again");
-        assert!(said(&contact, &now()).unwrap().contains("failing"));
+        assert_eq!(reported(&contact, &now()), None);
+        assert!(record_delivery(&mut contact, &test(), refused("500"), 10), "it is news again");
+        assert!(reported(&contact, &now()).unwrap().contains("failing"));
         // This release has written a status before it knew of the last message.
         contact.status = Some(r#"{"state":"ready","since":"later","lastMessage":0}"#.into());
-        assert!(said(&contact, &now()).unwrap().contains("failing"));
+        assert!(reported(&contact, &now()).unwrap().contains("failing"));
     }
 
     #[test]
@@ -300,22 +300,22 @@ mod tests {
             (test(), Err(DeliveryError::Secret(SecretError::Variable("X".to_owned()))), false),
         ] {
             let case = format!("{:?} {outcome:?}", message.condition);
-            assert_eq!(hear(&mut contact, &message, outcome, 9), is_written, "{case}");
+            assert_eq!(record_delivery(&mut contact, &message, outcome, 9), is_written, "{case}");
         }
     }
 
     #[test]
     fn a_failure_is_forgotten_with_its_secret_and_successes_make_room_for_alerts() {
         let mut failing = contact(Some(("failing", "500")));
-        hear(&mut failing, &test(), refused("500"), 9);
+        record_delivery(&mut failing, &test(), refused("500"), 9);
         let failing = [Arc::new(failing)];
         assert_eq!(forgotten(failing.iter(), &now()), []);
         let here = ContactFacts { unreadable: BTreeMap::from([(REVISION, "gone".to_owned())]), ..now() };
         assert_eq!(forgotten(failing.iter(), &here).len(), 1);
 
-        let mut told = contact(Some(("ready", "")));
-        hear(&mut told, &example(super::super::message::SubjectState::Problem), Ok(()), 9);
-        let many: Vec<_> = (0..KEPT_MAX + 5).map(|_| Arc::new(told.clone())).collect();
+        let mut recipient = contact(Some(("ready", "")));
+        record_delivery(&mut recipient, &example(super::super::message::SubjectState::Problem), Ok(()), 9);
+        let many: Vec<_> = (0..KEPT_MAX + 5).map(|_| Arc::new(recipient.clone())).collect();
         assert_eq!(forgotten(many.iter(), &now()).len(), 5);
     }
 }

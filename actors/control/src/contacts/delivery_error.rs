@@ -36,11 +36,11 @@ pub enum DeliveryError {
     #[error("{0}")]
     Unreachable(String),
     /// The server has refused the message.
-    #[error("it answered with {status}{}{said}{}", if said.is_empty() { "" } else { ": " }, redirected(status))]
+    #[error("it answered with {status}{}{message}{}", if message.is_empty() { "" } else { ": " }, redirected(status))]
     Refused {
         status: StatusCode,
         /// Start of the response body.
-        said: String,
+        message: String,
         /// The delay that the server has requested before a retry, if any.
         retry_after: Option<Duration>,
     },
@@ -77,13 +77,13 @@ pub struct UndeliveredMail {
 
 impl UndeliveredMail {
     /// Combines the results of earlier tries with those of the last one, which has missed `now`.
-    pub(super) fn and_then(&self, now: Self, has_told_somebody: bool) -> Result<(), DeliveryError> {
+    pub(super) fn and_then(&self, now: Self, has_any_recipient: bool) -> Result<(), DeliveryError> {
         let is_first = *self == Self::default();
         let missed =
             Self { never: self.never.clone().into_iter().chain(now.never).collect(), later: now.later };
         if missed == Self::default() {
             Ok(())
-        } else if has_told_somebody || !is_first {
+        } else if has_any_recipient || !is_first {
             Err(DeliveryError::Partly(missed))
         } else {
             Err(DeliveryError::Mail { is_final: missed.later.is_empty(), reason: missed.to_string() })
@@ -114,8 +114,8 @@ impl DeliveryError {
     /// Removes the secret from the error, in case the server has repeated it.
     pub(crate) fn without(self, secret: &str) -> Self {
         match self {
-            Self::Refused { status, said, retry_after } => {
-                Self::Refused { status, said: said.replace(secret, "…"), retry_after }
+            Self::Refused { status, message, retry_after } => {
+                Self::Refused { status, message: message.replace(secret, "…"), retry_after }
             }
             other => other,
         }
@@ -181,7 +181,7 @@ mod tests {
         let missed = |later: &[&str], never: &[&str]| UndeliveredMail { later: of(later), never: of(never) };
         let first = missed(&["slow"], &["gone"]);
         let second = missed(&["slow"], &[]);
-        for (before, now, has_told, expected, again) in [
+        for (before, now, has_notified, expected, again) in [
             (missed(&[], &[]), missed(&[], &[]), true, "", false),
             (
                 missed(&[], &[]),
@@ -207,9 +207,9 @@ mod tests {
                 true,
             ),
         ] {
-            let outcome = before.and_then(now, has_told);
-            let said = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
-            assert_eq!((&*said, outcome.is_err_and(|error| error.is_retryable())), (expected, again));
+            let outcome = before.and_then(now, has_notified);
+            let message = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            assert_eq!((&*message, outcome.is_err_and(|error| error.is_retryable())), (expected, again));
         }
     }
 }

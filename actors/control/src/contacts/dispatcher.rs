@@ -28,7 +28,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of tries to record a result. Another node may record its own in between.
 const WRITES_MAX: usize = 5;
 /// Longest pause between two checks of the secrets, which may appear or disappear.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest pause between two checks.
 const PAUSE: Duration = Duration::from_secs(1);
 /// A node's report of its missing secrets is used for this long.
@@ -44,17 +44,17 @@ pub struct NotificationDispatcher {
     node_url: String,
     /// Contacts whose secrets this node cannot read, by revision, with the reason.
     missing: Arc<Mutex<BTreeMap<LogIndex, String>>>,
-    news: Notify,
+    update: Notify,
 }
 
 impl NotificationDispatcher {
     pub fn new(consensus: Consensus, reports: Arc<NodeReports>, node_url: String) -> Self {
         let posts = Webhooks::default();
-        let news = Notify::new();
+        let update = Notify::new();
         let missing: Arc<Mutex<BTreeMap<LogIndex, String>>> = Arc::default();
         let reported = Arc::clone(&missing);
         reports.add_section(move |report| report.missing_secrets = missing_secrets(&reported));
-        Self { consensus, reports, posts, node_url, missing, news }
+        Self { consensus, reports, posts, node_url, missing, update }
     }
 
     /// The cluster as a contact knows it. Webhooks that a rollout names by their URL have no `contact`.
@@ -89,7 +89,7 @@ impl NotificationDispatcher {
 
     /// Records the result before it is returned to the caller. So results are recorded in the order of the
     /// messages, whichever nodes send them.
-    async fn write_down(&self, told: &Resource, message: &Message, outcome: &Result<(), DeliveryError>) {
+    async fn write_down(&self, recipient: &Resource, message: &Message, outcome: &Result<(), DeliveryError>) {
         for _ in 0..WRITES_MAX {
             let applied = if self.consensus.status().is_leader {
                 self.consensus.applied()
@@ -97,18 +97,18 @@ impl NotificationDispatcher {
                 match self.consensus.linearize(READ_TIMEOUT).await {
                     Ok(applied) => applied,
                     Err(error) => {
-                        return tracing::warn!(contact = %told.key.name, %error, "the result of a notification was not recorded");
+                        return tracing::warn!(contact = %recipient.key.name, %error, "the result of a notification was not recorded");
                     }
                 }
             };
-            let now = applied.state.resources.get(&told.key).filter(|now| now.uid == told.uid);
-            let news = now.and_then(|now| last_delivery::changed(told, now, message, outcome));
-            let Some(update) = news else { return };
+            let now = applied.state.resources.get(&recipient.key).filter(|now| now.uid == recipient.uid);
+            let new_status = now.and_then(|now| last_delivery::changed(recipient, now, message, outcome));
+            let Some(update) = new_status else { return };
             let written =
                 propose(&self.consensus, ResourceCommand::SetDetails { details: vec![update] }).await;
             // The log refuses the update if another result was recorded in between.
             if written != Some(false) {
-                return self.show(&told.key).await;
+                return self.show(&recipient.key).await;
             }
         }
     }
@@ -180,8 +180,8 @@ impl NotificationDispatcher {
                 let (host, key) = reading(move || Ok((host.read()?, key.read()?))).await?;
                 let url = below(&host, "/v2/enqueue");
                 for event in pagerduty::events(message, &key, cluster) {
-                    let told = self.posts.post(&url, &[], event.to_string()).await;
-                    told.map_err(|error| error.without(&key))?;
+                    let recipient = self.posts.post(&url, &[], event.to_string()).await;
+                    recipient.map_err(|error| error.without(&key))?;
                 }
                 Ok(())
             }
@@ -218,9 +218,9 @@ impl NotificationDispatcher {
                 *self.missing.lock() = missing;
             }
             // Checking ten thousand contacts takes a while.
-            tokio::time::sleep((started.elapsed() * 10).clamp(PAUSE, LOOK_EVERY)).await;
+            tokio::time::sleep((started.elapsed() * 10).clamp(PAUSE, POLL_INTERVAL)).await;
             let changed = applied.wait_for(|applied| !applied.state.resources.is_same(&state.resources));
-            if let Ok(Err(_)) = tokio::time::timeout(LOOK_EVERY, changed).await {
+            if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, changed).await {
                 return;
             }
         }
@@ -275,7 +275,7 @@ fn kind() -> Option<KindName> {
 }
 
 impl Controller for NotificationDispatcher {
-    const INTERVAL: Duration = LOOK_EVERY;
+    const INTERVAL: Duration = POLL_INTERVAL;
 
     async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
         let looking = Arc::clone(state);
@@ -291,7 +291,7 @@ impl Controller for NotificationDispatcher {
     }
 
     async fn wakeup(&self) {
-        self.news.notified().await;
+        self.update.notified().await;
     }
 }
 

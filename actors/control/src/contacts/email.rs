@@ -111,8 +111,8 @@ impl Email {
             let mail = self.mail(message, cluster, to).map_err(|error| invalid(&error))?;
             Ok(mail.formatted())
         };
-        let (now_missed, has_told_somebody) = server.send(&from.email, to, mail).await?;
-        missed.and_then(now_missed, has_told_somebody)
+        let (now_missed, has_any_recipient) = server.send(&from.email, to, mail).await?;
+        missed.and_then(now_missed, has_any_recipient)
     }
 
     /// The same message always has the same id. All messages of a cluster about one subject form a thread.
@@ -143,7 +143,7 @@ impl Email {
             message.labels.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
         let links = message.runbook.as_deref().into_iter().chain(message.url());
         let links: String = links.map(|link| format!("    {link}\n")).collect();
-        let Message { title, why: reason, command, .. } = message;
+        let Message { title, reason, command, .. } = message;
         let body = format!("{title}\n\n{reason}\n\n{labels}\n    {command}\n{links}");
         Ok(mail.body(body)?)
     }

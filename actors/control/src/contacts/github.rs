@@ -59,7 +59,7 @@ impl GitHub {
             "client_payload": {
                 "id": message.id,
                 "title": shortened(&message.title, TEXT_CHARACTERS_MAX),
-                "why": shortened(&message.why, TEXT_CHARACTERS_MAX),
+                "why": shortened(&message.reason, TEXT_CHARACTERS_MAX),
                 "severity": message.severity.name(),
                 "command": message.command,
                 "labels": message.labels,

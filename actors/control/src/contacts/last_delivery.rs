@@ -14,7 +14,7 @@ use super::message::{Message, shortened};
 /// Name of the detail that holds the result.
 pub const LAST_MESSAGE: &str = "last message";
 /// Maximum length of a reason. It is below the size limit of a status.
-const WHY_CHARACTERS_MAX: usize = 400;
+const REASON_CHARACTERS_MAX: usize = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -61,8 +61,13 @@ pub struct LastDelivery {
 }
 
 impl LastDelivery {
-    /// `told` is the contact as it was when the message was sent, `now` as it is in the current state.
-    fn new(told: &Resource, now: &Resource, message: &Message, outcome: &Result<(), DeliveryError>) -> Self {
+    /// `recipient` is the contact as it was when the message was sent, `now` as it is in the current state.
+    fn new(
+        recipient: &Resource,
+        now: &Resource,
+        message: &Message,
+        outcome: &Result<(), DeliveryError>,
+    ) -> Self {
         let state = match outcome {
             Ok(()) => DeliveryResult::Told,
             Err(DeliveryError::Secret(_)) => DeliveryResult::SecretMissing,
@@ -71,8 +76,8 @@ impl LastDelivery {
         };
         let reason = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let thread = if message.entry.is_some() { message.about.clone() } else { String::new() };
-        let reason = shortened(&reason, WHY_CHARACTERS_MAX);
-        let revision = told.revision.get();
+        let reason = shortened(&reason, REASON_CHARACTERS_MAX);
+        let revision = recipient.revision.get();
         let after_status = ContactStatus::new(now).map(|status| status.since).unwrap_or_default();
         Self { state, why: reason, revision, entry: message.entry, thread, after_status }
     }
@@ -99,17 +104,17 @@ impl LastDelivery {
 
 /// Returns the result of a message if it has to be written. Results of messages about a log entry are always
 /// written, because the history shows them. Others are only written if they change what is known of the
-/// contact. `told` is the contact as it was when the message was sent, `now` as it is in the current state.
+/// contact. `recipient` is the contact as it was when the message was sent, `now` as it is in the current state.
 pub(super) fn changed(
-    told: &Resource,
+    recipient: &Resource,
     now: &Resource,
     message: &Message,
     outcome: &Result<(), DeliveryError>,
 ) -> Option<DetailUpdate> {
-    let heard = LastDelivery::new(told, now, message, outcome);
+    let delivery = LastDelivery::new(recipient, now, message, outcome);
     let known = LastDelivery::from_contact(now).map(|(known, _)| known);
     let seems_well = ContactStatus::new(now).is_none_or(|status| status.state != ContactState::Failing);
-    let is_news = match heard.verdict(now) {
+    let is_changed = match delivery.verdict(now) {
         None => false,
         Some(verdict) => match known.as_ref().and_then(|known| known.verdict(now)) {
             Some(known) => known != verdict,
@@ -117,12 +122,12 @@ pub(super) fn changed(
         },
     };
     let is_same = |known: &LastDelivery| {
-        *known == LastDelivery { after_status: known.after_status.clone(), ..heard.clone() }
+        *known == LastDelivery { after_status: known.after_status.clone(), ..delivery.clone() }
     };
-    if !is_news && (heard.entry.is_none() || known.as_ref().is_some_and(is_same)) {
+    if !is_changed && (delivery.entry.is_none() || known.as_ref().is_some_and(is_same)) {
         return None;
     }
-    Some(update(now, serde_json::to_string(&heard).ok()?.into(), false))
+    Some(update(now, serde_json::to_string(&delivery).ok()?.into(), false))
 }
 
 /// Replaces the result that `contact` has, but no later one.

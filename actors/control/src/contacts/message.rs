@@ -56,7 +56,7 @@ pub struct MessageAlert {
     pub labels: BTreeMap<&'static str, String>,
     /// One sentence.
     pub title: String,
-    pub why: String,
+    pub reason: String,
     /// Command that shows more.
     pub command: String,
     /// Page that says what to do.
@@ -76,7 +76,7 @@ pub struct Message {
     /// One sentence.
     pub title: String,
     /// Further details; may be empty.
-    pub why: String,
+    pub reason: String,
     /// Labels of the subject, for routing and sorting messages. All messages about one subject have the same
     /// ones.
     pub labels: BTreeMap<&'static str, String>,
@@ -107,7 +107,7 @@ impl Message {
             severity: Severity::Info,
             runbook: None,
             alerts: Vec::new(),
-            why: "No action is needed.".to_owned(),
+            reason: "No action is needed.".to_owned(),
             labels: BTreeMap::from([("contact", contact.to_owned())]),
             command: format!("starling describe contact {contact}"),
             entry: None,
@@ -137,7 +137,7 @@ pub(super) fn example(condition: SubjectState) -> Message {
         runbook: None,
         alerts: Vec::new(),
         title: "Rollout digits-v2 of model digits is held".to_owned(),
-        why: "p99 of v2 > 1 s & <!channel>".to_owned(),
+        reason: "p99 of v2 > 1 s & <!channel>".to_owned(),
         labels: BTreeMap::from([("model", "digits".to_owned()), ("rollout", "digits-v2".to_owned())]),
         command: "starling rollout status digits-v2".to_owned(),
         at: WallTime::from_unix_micros(1_700_000_000_000_000),
@@ -151,8 +151,8 @@ mod tests {
 
     #[test]
     fn a_text_is_cut_between_characters_and_only_if_it_is_too_long() {
-        for (text, shown) in [("füür", "füür"), ("füüür", "füü…"), ("", "")] {
-            assert_eq!(shortened(text, 4), shown);
+        for (text, formatted) in [("füür", "füür"), ("füüür", "füü…"), ("", "")] {
+            assert_eq!(shortened(text, 4), formatted);
         }
     }
 }

@@ -81,7 +81,7 @@ pub enum SendOutcome {
 impl Queue {
     /// Number of notifications at the front that may have been received. It is 1 if the first one is being
     /// sent, has arrived without a response, or has reached some mailboxes.
-    fn may_be_heard(&self) -> usize {
+    fn may_be_received(&self) -> usize {
         usize::from(self.is_under_way || self.unanswered > 0 || self.missed != UndeliveredMail::default())
     }
 
@@ -93,17 +93,19 @@ impl Queue {
             notification.message.condition == SubjectState::Over && !notification.message.alerts.is_empty()
         };
         // Reminders do not count as a beginning, because their receivers have received the real one.
-        let begun = self.notifications.iter().skip(from).map(|(notification, _)| &notification.message);
-        let begun: Vec<&String> =
-            begun.filter(|told| told.condition == SubjectState::Problem).map(|told| &told.about).collect();
+        let started = self.notifications.iter().skip(from).map(|(notification, _)| &notification.message);
+        let started: Vec<&String> = started
+            .filter(|notified| notified.condition == SubjectState::Problem)
+            .map(|notified| &notified.about)
+            .collect();
         let ended = self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
         let ended = ended.map(|(notification, _)| &notification.message.about);
-        let ended: Vec<String> = ended.filter(|about| begun.contains(about)).cloned().collect();
+        let ended: Vec<String> = ended.filter(|about| started.contains(about)).cloned().collect();
         let before = self.notifications.len();
-        let mut place = 0;
+        let mut index = 0;
         self.notifications.retain(|(notification, _)| {
-            place += 1;
-            place <= from || !ended.contains(&notification.message.about)
+            index += 1;
+            index <= from || !ended.contains(&notification.message.about)
         });
         before - self.notifications.len()
     }
@@ -129,7 +131,7 @@ impl Outbox {
         });
         queue.notifications.push_back((Arc::new(notification), now));
         self.waiting += 1;
-        self.waiting -= queue.forget_what_is_over(queue.may_be_heard());
+        self.waiting -= queue.forget_what_is_over(queue.may_be_received());
         true
     }
 
@@ -157,8 +159,8 @@ impl Outbox {
         let outcome = match answer {
             Ok(()) => SendOutcome::Delivered,
             Err(error) if error.is_retryable() => {
-                let asked_for = error.retry_after().unwrap_or_default().min(RETRY_AFTER_MAX);
-                queue.wait = queue.backoff.next_wait().max(asked_for);
+                let requested = error.retry_after().unwrap_or_default().min(RETRY_AFTER_MAX);
+                queue.wait = queue.backoff.next_wait().max(requested);
                 if let DeliveryError::Partly(missed) = error {
                     queue.missed = missed.clone();
                 }
@@ -166,7 +168,7 @@ impl Outbox {
                     queue.unanswered += 1;
                     queue.wait = queue.wait.max(UNANSWERED_WAIT_MIN);
                 }
-                let obsolete = queue.forget_what_is_over(queue.may_be_heard());
+                let obsolete = queue.forget_what_is_over(queue.may_be_received());
                 self.waiting -= obsolete;
                 if obsolete > 0 {
                     if queue.notifications.is_empty() {
@@ -221,7 +223,7 @@ mod tests {
 
     fn notification(index: u64, url: &str) -> Notification {
         Notification {
-            id: UnsentNotification { index, place: 0 },
+            id: UnsentNotification { index, position: 0 },
             to: url.to_owned(),
             message: example(SubjectState::Problem),
         }
@@ -230,7 +232,7 @@ mod tests {
     fn busy(retry_after: Option<Duration>) -> Result<(), DeliveryError> {
         Err(DeliveryError::Refused {
             status: StatusCode::TOO_MANY_REQUESTS,
-            said: String::new(),
+            message: String::new(),
             retry_after,
         })
     }
@@ -275,10 +277,10 @@ mod tests {
         let mut outbox = Outbox::default();
         let now = Instant::now();
         outbox.add(notification(1, SLOW), now);
-        for (asked_for, wait) in [(20, 20), (86_400, 3_600)] {
+        for (requested, wait) in [(20, 20), (86_400, 3_600)] {
             next(&mut outbox);
             assert_eq!(
-                outbox.ended(SLOW, &busy(Some(Duration::from_secs(asked_for))), now),
+                outbox.ended(SLOW, &busy(Some(Duration::from_secs(requested))), now),
                 SendOutcome::Retried
             );
             assert_eq!(outbox.by_receiver[SLOW].wait, Duration::from_secs(wait));
@@ -298,8 +300,11 @@ mod tests {
         next(&mut outbox);
         assert_eq!(outbox.ended(SLOW, &busy(None), now + TRIED_FOR), SendOutcome::GivenUp);
         next(&mut outbox);
-        let gone =
-            Err(DeliveryError::Refused { status: StatusCode::GONE, said: String::new(), retry_after: None });
+        let gone = Err(DeliveryError::Refused {
+            status: StatusCode::GONE,
+            message: String::new(),
+            retry_after: None,
+        });
         assert_eq!(outbox.ended(SLOW, &gone, now), SendOutcome::GivenUp);
         assert_eq!(next(&mut outbox), [(3, Duration::ZERO)]);
     }
@@ -356,7 +361,7 @@ mod tests {
                 severity: Severity::Error,
                 labels: BTreeMap::new(),
                 title: String::new(),
-                why: String::new(),
+                reason: String::new(),
                 command: String::new(),
                 runbook: None,
             };

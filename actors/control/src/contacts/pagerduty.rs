@@ -38,7 +38,7 @@ pub(super) fn events(message: &Message, routing_key: &str, source: &str) -> Vec<
         return vec![resolve];
     }
     let is_test = message.condition == SubjectState::Test;
-    let summary = match message.why.as_str() {
+    let summary = match message.reason.as_str() {
         "" => message.title.clone(),
         reason => format!("{}: {reason}", message.title),
     };

@@ -53,8 +53,12 @@ impl Webhooks {
                     Some(location) => format!("it leads to {}", without_secrets(location)),
                     None => rejection.body.replace(char::is_control, " "),
                 };
-                let said = shortened(text.trim(), REFUSAL_CHARACTERS_MAX);
-                DeliveryError::Refused { status: rejection.status, said, retry_after: rejection.retry_after }
+                let message = shortened(text.trim(), REFUSAL_CHARACTERS_MAX);
+                DeliveryError::Refused {
+                    status: rejection.status,
+                    message,
+                    retry_after: rejection.retry_after,
+                }
             }
             other => DeliveryError::Unreachable(other.to_string()),
         })

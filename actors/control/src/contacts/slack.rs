@@ -21,7 +21,7 @@ pub struct Slack {
 }
 
 pub(super) fn body(message: &Message) -> Value {
-    let Message { title, why: reason, labels, command, runbook, .. } = message;
+    let Message { title, reason, labels, command, runbook, .. } = message;
     let sentence = if reason.is_empty() { title.clone() } else { format!("{title}: {reason}") };
     let section = if reason.is_empty() {
         format!("*{}*", escaped(title))

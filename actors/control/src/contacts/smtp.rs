@@ -32,7 +32,7 @@ pub(super) struct SmtpServer<'a> {
 }
 
 /// A connection on which only the text of the mail is left to send.
-struct Begun {
+struct Started {
     connection: AsyncSmtpConnection,
     mail: Vec<u8>,
     missed: UndeliveredMail,
@@ -49,9 +49,9 @@ impl SmtpServer<'_> {
         to: Vec<Mailbox>,
         mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
     ) -> Result<(UndeliveredMail, bool), DeliveryError> {
-        let begun = tokio::time::timeout(TIMEOUT, self.begin(from, to, mail)).await;
-        let Begun { mut connection, mail, missed, reaches_somebody } =
-            begun.map_err(|_| DeliveryError::TimedOut(TIMEOUT))??;
+        let started = tokio::time::timeout(TIMEOUT, self.begin(from, to, mail)).await;
+        let Started { mut connection, mail, missed, reaches_somebody } =
+            started.map_err(|_| DeliveryError::TimedOut(TIMEOUT))??;
         if reaches_somebody {
             let taken = tokio::time::timeout(TAKEN_WITHIN, connection.message(&mail)).await;
             taken.map_err(|_| DeliveryError::Unanswered(TAKEN_WITHIN))?.map_err(|error| refused(&error))?;
@@ -65,7 +65,7 @@ impl SmtpServer<'_> {
         from: &Address,
         to: Vec<Mailbox>,
         mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
-    ) -> Result<Begun, DeliveryError> {
+    ) -> Result<Started, DeliveryError> {
         let mut connection = self.connect(from.domain()).await?;
         let mut missed = UndeliveredMail::default();
         let speaks = |extension| connection.server_info().supports_feature(extension);
@@ -103,7 +103,7 @@ impl SmtpServer<'_> {
         if reached > 0 {
             connection.command(Data).await.map_err(|error| refused(&error))?;
         }
-        Ok(Begun { connection, mail, missed, reaches_somebody: reached > 0 })
+        Ok(Started { connection, mail, missed, reaches_somebody: reached > 0 })
     }
 
     async fn connect(&self, domain: &str) -> Result<AsyncSmtpConnection, DeliveryError> {

@@ -34,7 +34,7 @@ fn card(message: &Message) -> Value {
     command["fontType"] = json!("Monospace");
     let facts: Vec<Value> =
         message.labels.iter().map(|(name, value)| json!({ "title": name, "value": value })).collect();
-    let reason = (!message.why.is_empty()).then(|| text(&message.why));
+    let reason = (!message.reason.is_empty()).then(|| text(&message.reason));
     let more = [json!({ "type": "FactSet", "facts": facts }), command];
     let runbook = message.runbook.iter().filter(|page| page.starts_with("http"));
     let links = runbook.map(|page| ("Runbook", page.as_str()));

@@ -43,7 +43,7 @@ impl StoredBackground {
 }
 
 /// The background of a version; `None` if it has not been sampled yet.
-pub fn of_version(declared: &Resource, version: &Version) -> Option<StoredBackground> {
+pub fn from_version(declared: &Resource, version: &Version) -> Option<StoredBackground> {
     let frozen = StoredBackground::from_detail(declared.details.get(version.label.as_str())?)?;
     (frozen.ordinal == version.ordinal.get()).then_some(frozen)
 }
@@ -58,7 +58,7 @@ pub fn all(declared: &Resource) -> BTreeMap<Ordinal, StoredBackground> {
 pub fn missing(declared: &Resource, factors: &Factors, model: &Model) -> Vec<Arc<Version>> {
     let query = digest_of_query(factors);
     let has_one =
-        |version: &Version| of_version(declared, version).is_some_and(|frozen| frozen.query == query);
+        |version: &Version| from_version(declared, version).is_some_and(|frozen| frozen.query == query);
     let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
     ready.filter(|version| !has_one(version)).cloned().collect()
 }
@@ -143,7 +143,7 @@ mod tests {
         let frozen = StoredBackground::new(version, &first, "ab12".to_owned(), 50);
         let update = frozen.update(version, &declared(&cluster)).unwrap();
         set(&mut cluster, update);
-        assert_eq!(of_version(&declared(&cluster), version), Some(frozen.clone()));
+        assert_eq!(from_version(&declared(&cluster), version), Some(frozen.clone()));
         assert_eq!(all(&declared(&cluster)), BTreeMap::from([(Ordinal::new(1), frozen)]));
         assert_eq!(labels(&cluster, &first), ["v2"]);
         assert_eq!(labels(&cluster, &other), ["v1", "v2"]);

@@ -64,12 +64,12 @@ pub async fn explain(
     for (name, rows) in [(REQUEST, request), (BACKGROUND, background)] {
         std::fs::write(task.folder.join(name), rows.encode_to_vec()).map_err(|error| error.to_string())?;
     }
-    let mut said = None;
-    let hear = |line: &str| said = serde_json::from_str(line).ok();
+    let mut reply = None;
+    let on_line = |line: &str| reply = serde_json::from_str(line).ok();
     let secret_file = task.remote.as_ref().and_then(|remote| remote.secret_file.as_deref());
-    let ended = worker_process::run(COMMAND, None, &task, secret_file, SILENT_MAX, hear).await;
+    let ended = worker_process::run(COMMAND, None, &task, secret_file, SILENT_MAX, on_line).await;
     ended.map_err(|lost| format!("the process that explains predictions has failed: {lost}"))?;
-    match said {
+    match reply {
         Some(ExplainReply::Explained) => {}
         Some(ExplainReply::Failed(reason)) => return Err(reason),
         None => return Err("the process that explains predictions ended without a reply".to_owned()),

@@ -16,7 +16,7 @@ pub(super) struct RewardAccount {
     /// No later decision has been credited.
     pub(super) newest: DecisionNumber,
     /// The value of `newest` when the last delta was closed.
-    pub(super) told: DecisionNumber,
+    pub(super) reported: DecisionNumber,
 }
 
 impl RewardAccount {
@@ -25,7 +25,7 @@ impl RewardAccount {
     pub(super) fn own(files: &[String], before: DecisionNumber, stored: &StoredAccount) -> Self {
         let mut account = Self::open(files, REWARDED.to_owned(), stored);
         account.newest = account.newest.max(before);
-        account.told = account.told.max(before);
+        account.reported = account.reported.max(before);
         account
     }
 
@@ -33,14 +33,14 @@ impl RewardAccount {
         let mut times = DecisionTimes::default();
         stored.marks.iter().for_each(|mark| times.mark(mark.into()));
         let newest = decision_number(stored.newest);
-        let told = decision_number(stored.told);
-        Self { rewarded: RewardIndex::open(files, folder), times, newest, told }
+        let reported = decision_number(stored.reported);
+        Self { rewarded: RewardIndex::open(files, folder), times, newest, reported }
     }
 
     pub(super) fn stored(&self) -> StoredAccount {
         StoredAccount {
             newest: Some(self.newest.into()),
-            told: Some(self.told.into()),
+            reported: Some(self.reported.into()),
             marks: self.times.marks().iter().map(Into::into).collect(),
             ..StoredAccount::default()
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use starling_domain::LogTime;
 use starling_domain::decision::DecisionNumber;
 
-use super::records::{StoredBoots, StoredLife};
+use super::records::{StoredBoot, StoredBoots};
 
 /// After a crash, the node may have made up to this many decisions since the last mark.
 pub const DECISIONS_AFTER_MARK_MAX: u64 = 1 << 22;
@@ -15,7 +15,7 @@ const MARKS_PER_HORIZON: u32 = 64;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct BootRecord {
-    began: Option<LogTime>,
+    started: Option<LogTime>,
     decided: u64,
     has_ended: bool,
     /// Log time, and the number of decisions until then. Both increase.
@@ -39,7 +39,7 @@ pub struct Boots {
     first: u32,
     current: u32,
     horizon: Duration,
-    lives: BTreeMap<u32, BootRecord>,
+    boots: BTreeMap<u32, BootRecord>,
     /// First boot since which deltas name the credited decisions.
     named_since: u32,
     /// First boot since which every count of requests has a mark.
@@ -52,30 +52,35 @@ impl Boots {
         let stored = stored.unwrap_or_else(|| StoredBoots { first: current, ..StoredBoots::default() });
         let [named_since, marked_since] =
             [stored.named_since, stored.marked_since].map(|since| if since == 0 { current } else { since });
-        let lives = stored.lives.into_iter().map(|life| (life.boot, BootRecord::from(life))).collect();
-        let mut boots = Self { first: stored.first, current, horizon, lives, named_since, marked_since };
-        boots.lives.entry(current).or_default().has_ended = false;
+        let records = stored
+            .boots
+            .into_iter()
+            .map(|boot_record| (boot_record.boot, BootRecord::from(boot_record)))
+            .collect();
+        let mut boots =
+            Self { first: stored.first, current, horizon, boots: records, named_since, marked_since };
+        boots.boots.entry(current).or_default().has_ended = false;
         boots
     }
 
     pub(super) fn stored(&self) -> StoredBoots {
-        let lives = self.lives.iter().map(|(boot, life)| StoredLife {
+        let boots = self.boots.iter().map(|(boot, boot_record)| StoredBoot {
             boot: *boot,
-            decided: life.decided,
-            has_ended: life.has_ended,
-            mark_times: life.marks.iter().map(|(time, _)| time.as_micros()).collect(),
-            mark_sequences: life.marks.iter().map(|(_, sequence)| *sequence).collect(),
-            began: life.began.map(LogTime::as_micros),
+            decided: boot_record.decided,
+            has_ended: boot_record.has_ended,
+            mark_times: boot_record.marks.iter().map(|(time, _)| time.as_micros()).collect(),
+            mark_sequences: boot_record.marks.iter().map(|(_, sequence)| *sequence).collect(),
+            started: boot_record.started.map(LogTime::as_micros),
         });
         StoredBoots {
             first: self.first,
-            lives: lives.collect(),
+            boots: boots.collect(),
             named_since: self.named_since,
             marked_since: self.marked_since,
         }
     }
 
-    pub(super) fn give_up_earlier_lives(&mut self) {
+    pub(super) fn give_up_earlier_boots(&mut self) {
         self.first = self.current;
     }
 
@@ -95,17 +100,16 @@ impl Boots {
         let every = (self.horizon / MARKS_PER_HORIZON).as_micros() as u64;
         // Right after a start, the applied state may be older than the one before the restart.
         let now = self.newest_mark().map_or(now, |newest| newest.max(now));
-        let life = self.lives.entry(self.current).or_default();
-        let is_first = life.began.is_none();
-        life.began.get_or_insert(now);
-        let has_changed = decided > life.decided;
-        life.decided = life.decided.max(decided);
-        let is_due = life
-            .marks
-            .last()
-            .is_none_or(|(last, until)| now.as_micros() >= last.as_micros() + every && life.decided > *until);
+        let boot_record = self.boots.entry(self.current).or_default();
+        let is_first = boot_record.started.is_none();
+        boot_record.started.get_or_insert(now);
+        let has_changed = decided > boot_record.decided;
+        boot_record.decided = boot_record.decided.max(decided);
+        let is_due = boot_record.marks.last().is_none_or(|(last, until)| {
+            now.as_micros() >= last.as_micros() + every && boot_record.decided > *until
+        });
         if is_due {
-            life.marks.push((now, life.decided));
+            boot_record.marks.push((now, boot_record.decided));
         }
         is_first || has_changed
     }
@@ -113,7 +117,7 @@ impl Boots {
     /// Called when this boot makes no more decisions.
     pub fn end(&mut self, now: LogTime, decided: u64) {
         self.mark(now, decided);
-        self.lives.entry(self.current).or_default().has_ended = true;
+        self.boots.entry(self.current).or_default().has_ended = true;
     }
 
     /// Determines whether a decision may be rewarded. `decided` is the number of decisions in the current
@@ -129,17 +133,19 @@ impl Boots {
                 self.first
             ));
         }
-        let life = self.lives.get(&boot);
-        let may_have_decided = match life {
+        let boot_record = self.boots.get(&boot);
+        let may_have_decided = match boot_record {
             _ if boot == self.current => decided,
-            Some(life) if life.has_ended => life.decided,
-            Some(life) => life.decided.saturating_add(DECISIONS_AFTER_MARK_MAX),
+            Some(boot_record) if boot_record.has_ended => boot_record.decided,
+            Some(boot_record) => boot_record.decided.saturating_add(DECISIONS_AFTER_MARK_MAX),
             None => DECISIONS_AFTER_MARK_MAX,
         };
         if sequence > may_have_decided {
             return Age::Never(format!("its node has not decided {sequence} times in its start {boot}"));
         }
-        if life.is_some_and(|life| life.too_old(self.oldest(now)).is_some_and(|last| sequence <= last)) {
+        if boot_record.is_some_and(|boot_record| {
+            boot_record.too_old(self.oldest(now)).is_some_and(|last| sequence <= last)
+        }) {
             return Age::Late(too_late(self.horizon));
         }
         Age::Young
@@ -151,25 +157,26 @@ impl Boots {
         let oldest = self.oldest(now);
         let mut forgotten = Vec::new();
         // When a boot started, all decisions of earlier boots had been made.
-        let began_long_ago = |life: &BootRecord| life.began.is_some_and(|started| started <= oldest);
-        let newest_old = self.lives.iter().rev().find(|(_, life)| began_long_ago(life));
+        let started_long_ago =
+            |boot_record: &BootRecord| boot_record.started.is_some_and(|started| started <= oldest);
+        let newest_old = self.boots.iter().rev().find(|(_, boot_record)| started_long_ago(boot_record));
         if let Some(first) = newest_old.map(|(boot, _)| *boot).filter(|boot| *boot > self.first) {
             self.first = first;
-            let kept = self.lives.split_off(&first);
+            let kept = self.boots.split_off(&first);
             forgotten.extend(
-                std::mem::replace(&mut self.lives, kept).into_keys().map(|boot| (boot, u64::MAX - 1)),
+                std::mem::replace(&mut self.boots, kept).into_keys().map(|boot| (boot, u64::MAX - 1)),
             );
         }
-        for (boot, life) in &mut self.lives {
-            let Some(last) = life.too_old(oldest) else { continue };
-            life.marks.retain(|(_, until)| *until >= last);
+        for (boot, boot_record) in &mut self.boots {
+            let Some(last) = boot_record.too_old(oldest) else { continue };
+            boot_record.marks.retain(|(_, until)| *until >= last);
             forgotten.push((*boot, last));
         }
         forgotten
     }
 
     fn newest_mark(&self) -> Option<LogTime> {
-        self.lives.values().filter_map(|life| life.marks.last()).map(|(time, _)| *time).max()
+        self.boots.values().filter_map(|boot_record| boot_record.marks.last()).map(|(time, _)| *time).max()
     }
 
     fn oldest(&self, now: LogTime) -> LogTime {
@@ -187,12 +194,12 @@ impl BootRecord {
     }
 }
 
-impl From<StoredLife> for BootRecord {
-    fn from(stored: StoredLife) -> Self {
+impl From<StoredBoot> for BootRecord {
+    fn from(stored: StoredBoot) -> Self {
         let times = stored.mark_times.into_iter().map(LogTime::from_micros);
         let marks = times.zip(stored.mark_sequences).collect();
-        let started = stored.began.map(LogTime::from_micros);
-        Self { began: started, decided: stored.decided, has_ended: stored.has_ended, marks }
+        let started = stored.started.map(LogTime::from_micros);
+        Self { started, decided: stored.decided, has_ended: stored.has_ended, marks }
     }
 }
 
@@ -228,7 +235,7 @@ mod tests {
         let boots = Boots::open(
             3,
             30 * DAY,
-            Some(StoredBoots { first: 1, lives: vec![], named_since: 1, marked_since: 0 }),
+            Some(StoredBoots { first: 1, boots: vec![], named_since: 1, marked_since: 0 }),
         );
         assert_eq!(boots.age(day(1), 10, number(3, 10)), Age::Young);
         assert!(matches!(boots.age(day(1), 10, number(3, 11)), Age::Never(_)));
@@ -286,12 +293,12 @@ mod tests {
         for hour in 0..240 {
             boots.mark(LogTime::from_micros(hour * 3_600_000_000), hour.min(100));
         }
-        assert_eq!(boots.lives[&1].marks.len(), 6);
+        assert_eq!(boots.boots[&1].marks.len(), 6);
     }
 
     #[test]
     fn marks_tell_nothing_about_the_lives_of_earlier_releases() {
-        let of_earlier_release = StoredBoots { first: 1, lives: vec![], named_since: 1, marked_since: 0 };
+        let of_earlier_release = StoredBoots { first: 1, boots: vec![], named_since: 1, marked_since: 0 };
         let upgraded = Boots::open(3, DAY, Some(of_earlier_release));
         let boots = Boots::open(4, DAY, Some(upgraded.stored()));
         let has_all_marks = |boot| boots.has_all_marks_for(DecisionNumber { boot, sequence: 1 });

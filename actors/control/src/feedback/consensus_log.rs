@@ -26,7 +26,7 @@ const VIEW_AGE_MAX_US: u64 = 100_000;
 /// to search for its beginning.
 const EVENTS_PER_PAGE: usize = 20_000;
 /// Longest wait for deltas that this node is still fetching. The caller then tries again later.
-const HISTORY_PATIENCE: Duration = Duration::from_secs(10);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct ConsensusLog {
     consensus: Consensus,
@@ -108,7 +108,7 @@ impl ReplicatedLog for ConsensusLog {
 
     async fn deltas(&self, from: LogIndex) -> Result<Option<DeltasPage>, String> {
         let page =
-            self.events.read(Some(EventClass::Telemetry), from, EVENTS_PER_PAGE, HISTORY_PATIENCE).await;
+            self.events.read(Some(EventClass::Telemetry), from, EVENTS_PER_PAGE, HISTORY_TIMEOUT).await;
         // Each delta names the one before it, so the caller notices lost ones as it does expired ones.
         let page = page.map_err(|error| error.to_string())?.records;
         let Some(last) = page.last() else { return Ok(None) };

@@ -1,7 +1,7 @@
 //! File formats for the credited decisions of this node and of others. See `records.rs`.
 
 use starling_domain::decision::DecisionNumber;
-use starling_domain::rollouts::credits::{Credits, CreditsOfLife, RangeSet};
+use starling_domain::rollouts::credits::{BootCredits, Credits, RangeSet};
 use starling_domain::{LogTime, NodeId};
 
 use super::records::{StoredMark, metric};
@@ -52,7 +52,7 @@ pub(super) struct StoredCredits {
     #[prost(message, optional, tag = "3")]
     pub(super) newest: Option<StoredNumber>,
     #[prost(message, repeated, tag = "4")]
-    pub(super) lives: Vec<StoredRuns>,
+    pub(super) boots: Vec<StoredRuns>,
     #[prost(message, repeated, tag = "5")]
     pub(super) marks: Vec<StoredMark>,
 }
@@ -79,7 +79,7 @@ pub(super) struct StoredAccount {
     #[prost(message, optional, tag = "2")]
     pub(super) newest: Option<StoredNumber>,
     #[prost(message, optional, tag = "3")]
-    pub(super) told: Option<StoredNumber>,
+    pub(super) reported: Option<StoredNumber>,
     #[prost(message, optional, tag = "4")]
     pub(super) unknown_until: Option<StoredNumber>,
     /// Log time in microseconds at which this node took over from `home`; absent if it has not.
@@ -118,17 +118,17 @@ pub(super) fn decision_number(stored: Option<StoredNumber>) -> DecisionNumber {
 impl From<&Credits> for StoredCredits {
     fn from(live: &Credits) -> Self {
         let runs = |runs: &RangeSet| runs.iter().flat_map(|(first, last)| [first, last]).collect();
-        let lives = live.lives.iter().map(|life| StoredRuns {
-            boot: life.boot,
-            metric: life.metric.as_ref().map(ToString::to_string),
-            rewarded: runs(&life.rewarded),
-            retracted: runs(&life.retracted),
+        let boots = live.lives.iter().map(|boot_credits| StoredRuns {
+            boot: boot_credits.boot,
+            metric: boot_credits.metric.as_ref().map(ToString::to_string),
+            rewarded: runs(&boot_credits.rewarded),
+            retracted: runs(&boot_credits.retracted),
         });
         Self {
             home: live.home.get(),
             before: Some(live.before.into()),
             newest: Some(live.newest.into()),
-            lives: lives.collect(),
+            boots: boots.collect(),
             marks: live.times.iter().map(Into::into).collect(),
         }
     }
@@ -143,17 +143,17 @@ impl From<&StoredCredits> for Credits {
             }
             runs
         };
-        let lives = stored.lives.iter().map(|life| CreditsOfLife {
-            boot: life.boot,
-            metric: metric(life.metric.as_deref()),
-            rewarded: runs(&life.rewarded),
-            retracted: runs(&life.retracted),
+        let boots = stored.boots.iter().map(|boot_credits| BootCredits {
+            boot: boot_credits.boot,
+            metric: metric(boot_credits.metric.as_deref()),
+            rewarded: runs(&boot_credits.rewarded),
+            retracted: runs(&boot_credits.retracted),
         });
         Self {
             home: NodeId::new(stored.home),
             before: decision_number(stored.before),
             newest: decision_number(stored.newest),
-            lives: lives.collect(),
+            lives: boots.collect(),
             times: stored.marks.iter().map(Into::into).collect(),
         }
     }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use roaring::RoaringTreemap;
 use starling_domain::decision::DecisionNumber;
-use starling_domain::rollouts::credits::{CountedUntil, Credits, CreditsOfLife, RangeSet};
+use starling_domain::rollouts::credits::{BootCredits, CountedUntil, Credits, RangeSet};
 use starling_domain::{MetricName, NodeId};
 
 use super::deltas::Sign;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CreditedDecisions {
-    by_life: BTreeMap<(u32, Option<MetricName>), Numbers>,
+    by_boot: BTreeMap<(u32, Option<MetricName>), Numbers>,
     /// When the decisions were counted, the oldest first.
     pub times: Vec<CountedUntil>,
     /// No later decision had been credited before this delta. Set when the delta is closed.
@@ -30,7 +30,7 @@ struct Numbers {
 impl CreditedDecisions {
     /// Names a decision that has its reward, or whose reward does not count.
     pub fn add(&mut self, decision: DecisionNumber, metric: Option<MetricName>, sign: Sign) {
-        let numbers = self.by_life.entry((decision.boot, metric)).or_default();
+        let numbers = self.by_boot.entry((decision.boot, metric)).or_default();
         match sign {
             Sign::Credit => numbers.rewarded.insert(decision.sequence),
             Sign::TakeBack => numbers.retracted.insert(decision.sequence),
@@ -39,13 +39,13 @@ impl CreditedDecisions {
 
     /// Number of rewards and retractions.
     pub fn named(&self) -> usize {
-        let named = self.by_life.values().map(|numbers| numbers.rewarded.len() + numbers.retracted.len());
+        let named = self.by_boot.values().map(|numbers| numbers.rewarded.len() + numbers.retracted.len());
         usize::try_from(named.sum::<u64>()).unwrap_or(usize::MAX)
     }
 
     /// Converts to the form in the log.
     pub fn credits(&self, home: NodeId) -> Credits {
-        let lives = self.by_life.iter().map(|((boot, metric), numbers)| CreditsOfLife {
+        let boots = self.by_boot.iter().map(|((boot, metric), numbers)| BootCredits {
             boot: *boot,
             metric: metric.clone(),
             rewarded: runs(&numbers.rewarded),
@@ -55,7 +55,7 @@ impl CreditedDecisions {
             home,
             before: self.before,
             newest: self.newest,
-            lives: lives.collect(),
+            lives: boots.collect(),
             times: self.times.clone(),
         }
     }
@@ -63,13 +63,16 @@ impl CreditedDecisions {
 
 impl From<&Credits> for CreditedDecisions {
     fn from(credits: &Credits) -> Self {
-        let numbers = |life: &CreditsOfLife| Numbers {
-            rewarded: life.rewarded.iter().flat_map(|(first, last)| first..=last).collect(),
-            retracted: life.retracted.iter().flat_map(|(first, last)| first..=last).collect(),
+        let numbers = |boot_credits: &BootCredits| Numbers {
+            rewarded: boot_credits.rewarded.iter().flat_map(|(first, last)| first..=last).collect(),
+            retracted: boot_credits.retracted.iter().flat_map(|(first, last)| first..=last).collect(),
         };
-        let by_life = credits.lives.iter().map(|life| ((life.boot, life.metric.clone()), numbers(life)));
+        let by_boot = credits
+            .lives
+            .iter()
+            .map(|boot_credits| ((boot_credits.boot, boot_credits.metric.clone()), numbers(boot_credits)));
         Self {
-            by_life: by_life.collect(),
+            by_boot: by_boot.collect(),
             times: credits.times.clone(),
             before: credits.before,
             newest: credits.newest,

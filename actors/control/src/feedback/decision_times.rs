@@ -20,11 +20,11 @@ impl DecisionTimes {
     pub fn mark(&mut self, mark: CountedUntil) {
         self.marks.push(mark);
         if self.marks.len() > MARKS_MAX {
-            let is_kept = |place: usize, mark: &CountedUntil| {
-                let is_last = self.marks.get(place + 1).is_none_or(|next| next.until.boot != mark.until.boot);
-                place >= MARKS_MAX / 2 || place % 2 == 1 || is_last
+            let is_kept = |index: usize, mark: &CountedUntil| {
+                let is_last = self.marks.get(index + 1).is_none_or(|next| next.until.boot != mark.until.boot);
+                index >= MARKS_MAX / 2 || index % 2 == 1 || is_last
             };
-            let kept = self.marks.iter().enumerate().filter(|(place, mark)| is_kept(*place, mark));
+            let kept = self.marks.iter().enumerate().filter(|(index, mark)| is_kept(*index, mark));
             self.marks = kept.map(|(_, mark)| *mark).collect();
             // After thousands of boots, the oldest go.
             self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX - MARKS_MAX / 8));
@@ -50,13 +50,13 @@ impl DecisionTimes {
     /// Returns the last time that is known to be before a decision. `None`: the decision was made after the
     /// last mark.
     pub fn get(&self, decision: DecisionNumber) -> Option<LogTime> {
-        let place = self.marks.partition_point(|mark| mark.until < decision);
-        let next = self.marks.get(place)?;
+        let index = self.marks.partition_point(|mark| mark.until < decision);
+        let next = self.marks.get(index)?;
         if next.until.boot == decision.boot {
             return Some(next.since);
         }
         // The boot of the decision may have ended before another mark.
-        let last = self.marks.get(place.checked_sub(1)?)?;
+        let last = self.marks.get(index.checked_sub(1)?)?;
         Some(if last.until.boot == decision.boot { last.since } else { next.since })
     }
 

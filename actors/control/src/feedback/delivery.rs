@@ -12,7 +12,7 @@ use super::item::Disposition;
 use super::outbox::OutboxBatch;
 use super::replicated::DecisionOwner;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const ITEMS_PER_BATCH: usize = 5_000;
 const CARRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between updates of the size metrics.
@@ -33,7 +33,7 @@ pub(super) async fn run(intake: Arc<Intake>) {
             last_sizes = Some(Instant::now());
             note_sizes(&intake).await;
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

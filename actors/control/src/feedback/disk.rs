@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// Suffix of a file that is not complete yet.
-const ASIDE: &str = ".tmp";
+const TEMP_SUFFIX: &str = ".tmp";
 
 /// Named files that only grow or are replaced as a whole. A name may have one `/`. A disk has one owner at a
 /// time. After an error it is unknown what was written.
@@ -43,7 +43,7 @@ impl FolderStore {
     pub fn open(folder: &Path, is_durable: bool) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
         let disk = Self { folder: folder.to_owned(), open: HashMap::new(), is_durable };
-        for name in disk.names()?.iter().filter(|name| name.ends_with(ASIDE)) {
+        for name in disk.names()?.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {
             fs::remove_file(disk.folder.join(name))?;
         }
         Ok(disk)
@@ -130,11 +130,11 @@ impl FileStore for FolderStore {
     fn replace(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.open.remove(name);
         let parent = self.parent(name)?;
-        let aside = self.folder.join(format!("{name}{ASIDE}"));
-        let mut file = File::create(&aside)?;
+        let temp_path = self.folder.join(format!("{name}{TEMP_SUFFIX}"));
+        let mut file = File::create(&temp_path)?;
         file.write_all(bytes)?;
         self.flush(&file)?;
-        fs::rename(&aside, self.folder.join(name))?;
+        fs::rename(&temp_path, self.folder.join(name))?;
         self.flush(&File::open(parent)?)
     }
 

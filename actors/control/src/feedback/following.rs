@@ -34,17 +34,21 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Takes in the next credits for a node's decisions, each with its log time.
-    pub fn apply_credits(&mut self, node: NodeId, said: &[(LogTime, Credits)]) -> Result<(), SegmentError> {
-        let at = said.last().map_or(0, |(at, _)| at.as_micros());
-        let credits = said.iter().map(|(_, credits)| credits.into()).collect();
-        self.write(Content::Heard(FollowedCredits { home: node.get(), has_missed: false, credits, at }))?;
+    pub fn apply_credits(
+        &mut self,
+        node: NodeId,
+        reported: &[(LogTime, Credits)],
+    ) -> Result<(), SegmentError> {
+        let at = reported.last().map_or(0, |(at, _)| at.as_micros());
+        let credits = reported.iter().map(|(_, credits)| credits.into()).collect();
+        self.write(Content::Received(FollowedCredits { home: node.get(), has_missed: false, credits, at }))?;
         self.sync()?;
         self.checkpoint_if_due()
     }
 
     /// Notes that some credits for a node's decisions may be missing for good.
     pub fn mark_gap(&mut self, node: NodeId) -> Result<(), SegmentError> {
-        self.write(Content::Heard(FollowedCredits {
+        self.write(Content::Received(FollowedCredits {
             home: node.get(),
             has_missed: true,
             ..FollowedCredits::default()
@@ -53,7 +57,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Notes that all credits before this log entry were read, for every node that any were read of.
     pub fn mark_read(&mut self, until: LogIndex) -> Result<(), SegmentError> {
-        self.write(Content::HeardUntil(until.get()))
+        self.write(Content::ReceivedUntil(until.get()))
     }
 
     /// Takes over from a removed node, after all its credits were read. According to the replicated state, no

@@ -62,8 +62,8 @@ impl InheritedAccount {
     /// Takes in the next credits from the log.
     pub(super) fn apply_credits(&mut self, disk: &impl FileStore, credits: &Credits) -> io::Result<()> {
         self.should_know_until(credits.before);
-        for life in &credits.lives {
-            self.account.rewarded.set_all(disk, life)?;
+        for boot_credits in &credits.lives {
+            self.account.rewarded.set_all(disk, boot_credits)?;
         }
         for counted in &credits.times {
             self.account.times.mark_once(*counted);
@@ -80,7 +80,7 @@ impl InheritedAccount {
     /// Takes over the decisions. `newest` is the last credited decision according to the replicated state.
     pub(super) fn take_over(&mut self, newest: DecisionNumber, since: LogTime) {
         self.should_know_until(newest);
-        self.account.told = self.account.newest;
+        self.account.reported = self.account.newest;
         self.since = Some(since);
     }
 

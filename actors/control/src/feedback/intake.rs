@@ -34,11 +34,11 @@ pub(super) struct Intake {
     pub(super) silent: Mutex<HashMap<NodeId, Instant>>,
 }
 
-/// Feedback of one request about the decisions of one node. `places` are the indexes of the items in the
+/// Feedback of one request about the decisions of one node. `indexes` are the indexes of the items in the
 /// request.
 #[derive(Default)]
 struct Share {
-    places: Vec<usize>,
+    indexes: Vec<usize>,
     items: Vec<Feedback>,
 }
 
@@ -60,27 +60,27 @@ impl Intake {
         }
         let mut answers = vec![Receipt::plain(Disposition::Invalid); items.len()];
         let mut shares: BTreeMap<NodeId, Share> = BTreeMap::new();
-        for (place, item) in items.into_iter().enumerate() {
+        for (index, item) in items.into_iter().enumerate() {
             match item {
                 Ok(feedback) => {
                     let share = shares.entry(feedback.decision.node).or_default();
-                    share.places.push(place);
+                    share.indexes.push(index);
                     share.items.push(feedback);
                 }
                 Err(answer) => {
                     self.metrics.count(answer.verdict, 1);
-                    answers[place] = answer;
+                    answers[index] = answer;
                 }
             }
         }
         let parts = shares.into_iter().map(|(home, share)| async move {
             let part = self.record_at(home, share.items, wait_counted, deadline).await;
-            (share.places, part)
+            (share.indexes, part)
         });
         let mut failure = None;
-        for (places, part) in join_all(parts).await {
+        for (indexes, part) in join_all(parts).await {
             match part {
-                Ok(part) => places.into_iter().zip(part).for_each(|(place, answer)| answers[place] = answer),
+                Ok(part) => indexes.into_iter().zip(part).for_each(|(index, answer)| answers[index] = answer),
                 Err(error) => failure = Some(error),
             }
         }

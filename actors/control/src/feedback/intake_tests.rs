@@ -49,13 +49,13 @@ struct World {
     newest: Mutex<HashMap<NodeId, DecisionNumber>>,
 }
 
-struct Seat {
+struct TestMember {
     node: NodeId,
     world: Arc<World>,
 }
 
 #[tonic::async_trait]
-impl ReplicatedLog for Seat {
+impl ReplicatedLog for TestMember {
     fn view(&self) -> FeedbackView {
         let ledger: Arc<dyn ArmLookup> = Arc::new(OneRollout::default());
         FeedbackView { ledger, log_time: LogTime::from_micros(1_000_000), applied: LogIndex::new(100) }
@@ -92,12 +92,12 @@ impl ReplicatedLog for Seat {
     }
 
     async fn deltas(&self, from: LogIndex) -> Result<Option<DeltasPage>, String> {
-        let place = from.get().max(self.world.forgotten.load(Ordering::SeqCst));
-        let index = LogIndex::new(place);
-        let next = LogIndex::new(place + 1);
-        let previous = place.checked_sub(1).map(LogIndex::new);
+        let position = from.get().max(self.world.forgotten.load(Ordering::SeqCst));
+        let index = LogIndex::new(position);
+        let next = LogIndex::new(position + 1);
+        let previous = position.checked_sub(1).map(LogIndex::new);
         let history = self.world.history.lock();
-        Ok(history.get(place as usize).map(|credits| {
+        Ok(history.get(position as usize).map(|credits| {
             let at = LogTime::from_micros(1_000_000);
             DeltasPage { deltas: vec![PastDelta { index, at, previous, credits: credits.clone() }], next }
         }))
@@ -129,7 +129,7 @@ impl ReplicatedLog for Seat {
 }
 
 #[tonic::async_trait]
-impl FeedbackForwarder for Seat {
+impl FeedbackForwarder for TestMember {
     async fn carry(
         &self,
         home: NodeId,
@@ -137,15 +137,15 @@ impl FeedbackForwarder for Seat {
         wait_counted: bool,
         timeout: Duration,
     ) -> Result<Vec<Receipt>, String> {
-        let desk = self.world.desks.lock().get(&home).cloned().ok_or("nobody is there")?;
-        let answers = desk.intake.record_local(items, wait_counted, Instant::now() + timeout).await;
+        let handle = self.world.desks.lock().get(&home).cloned().ok_or("nobody is there")?;
+        let answers = handle.intake.record_local(items, wait_counted, Instant::now() + timeout).await;
         answers.map_err(|error| error.to_string())
     }
 }
 
 impl World {
     fn start_with(self: &Arc<Self>, node: NodeId, folder: &Path, outbox_bytes_max: u64) -> FeedbackHandle {
-        let seat = Arc::new(Seat { node, world: Arc::clone(self) });
+        let member = Arc::new(TestMember { node, world: Arc::clone(self) });
         let config = FeedbackConfig {
             folder: folder.join(node.to_string()),
             is_durable: true,
@@ -162,11 +162,11 @@ impl World {
             take_draws: Arc::new(Default::default),
             has_served: Arc::new(|_, _| None),
         };
-        let desk =
-            FeedbackHandle::start_with(node, 1, seat.clone(), seat, &service, counts, config, &registry)
+        let handle =
+            FeedbackHandle::start_with(node, 1, member.clone(), member, &service, counts, config, &registry)
                 .unwrap();
-        self.desks.lock().insert(node, desk.clone());
-        desk
+        self.desks.lock().insert(node, handle.clone());
+        handle
     }
 
     fn start(self: &Arc<Self>, node: NodeId, folder: &Path) -> FeedbackHandle {
@@ -174,8 +174,8 @@ impl World {
     }
 
     async fn leave(&self, node: NodeId) {
-        let desk = self.desks.lock().remove(&node).unwrap();
-        desk.shutdown().await;
+        let handle = self.desks.lock().remove(&node).unwrap();
+        handle.shutdown().await;
     }
 
     fn count(&self) -> u64 {
@@ -193,13 +193,13 @@ impl World {
     }
 }
 
-async fn tell(
-    desk: &FeedbackHandle,
+async fn send_feedback(
+    handle: &FeedbackHandle,
     items: &[Feedback],
     wait_counted: bool,
 ) -> Result<Vec<Receipt>, FeedbackError> {
     let items = items.iter().cloned().map(Ok).collect();
-    desk.record(items, wait_counted, Instant::now() + WAIT_MAX).await
+    handle.record(items, wait_counted, Instant::now() + WAIT_MAX).await
 }
 
 fn verdicts(answers: &[Receipt]) -> Vec<Disposition> {
@@ -214,16 +214,16 @@ async fn the_same_feedback_to_all_nodes_counts_once() {
     let others = OTHERS.map(|node| world.start(node, folder.path()));
     let items: Vec<_> = (1..=50).map(feedback).collect();
     let (one, two, three) = tokio::join!(
-        tell(&home, &items, false),
-        tell(&others[0], &items, false),
-        tell(&others[1], &items, false),
+        send_feedback(&home, &items, false),
+        send_feedback(&others[0], &items, false),
+        send_feedback(&others[1], &items, false),
     );
     let answers = [one.unwrap(), two.unwrap(), three.unwrap()].concat();
     let recorded = answers.iter().filter(|answer| answer.verdict == Disposition::Recorded).count();
     let duplicates = answers.iter().filter(|answer| answer.verdict == Disposition::Duplicate).count();
     assert_eq!((recorded, duplicates), (50, 100));
     world.wait_for_count(50).await;
-    let again = tell(&others[1], &items, true).await.unwrap();
+    let again = send_feedback(&others[1], &items, true).await.unwrap();
     assert!(again.iter().all(|answer| answer.verdict == Disposition::Duplicate && answer.counted));
     assert_eq!(world.count(), 50);
 }
@@ -234,10 +234,10 @@ async fn whoever_waits_until_it_is_counted_is_told_so() {
     let world = Arc::new(World::default());
     world.start(HOME, folder.path());
     let other = world.start(OTHERS[0], folder.path());
-    let answers = tell(&other, &[feedback(1)], true).await.unwrap();
+    let answers = send_feedback(&other, &[feedback(1)], true).await.unwrap();
     assert!(answers[0].counted);
     assert_eq!(world.count(), 1);
-    assert!(!tell(&other, &[feedback(2)], false).await.unwrap()[0].counted);
+    assert!(!send_feedback(&other, &[feedback(2)], false).await.unwrap()[0].counted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -247,7 +247,7 @@ async fn feedback_waits_for_a_home_that_cannot_be_reached_and_then_counts_once()
     let other = world.start(OTHERS[0], folder.path());
     let items: Vec<_> = (1..=20).map(feedback).collect();
     for _ in 0..2 {
-        let answers = tell(&other, &items, false).await.unwrap();
+        let answers = send_feedback(&other, &items, false).await.unwrap();
         assert_eq!(verdicts(&answers), vec![Disposition::Stored; 20]);
         assert!(answers[0].reason.contains("node 1000"), "{}", answers[0].reason);
     }
@@ -258,7 +258,7 @@ async fn feedback_waits_for_a_home_that_cannot_be_reached_and_then_counts_once()
     assert_eq!(world.count(), 0);
     let home = world.start(HOME, folder.path());
     world.wait_for_count(20).await;
-    assert_eq!(verdicts(&tell(&home, &items[..1], true).await.unwrap()), [Disposition::Duplicate]);
+    assert_eq!(verdicts(&send_feedback(&home, &items[..1], true).await.unwrap()), [Disposition::Duplicate]);
     assert_eq!(world.count(), 20);
 }
 
@@ -268,8 +268,8 @@ async fn a_full_outbox_refuses_and_says_why() {
     let world = Arc::new(World::default());
     let other = world.start_with(OTHERS[0], folder.path(), 1_000);
     let items: Vec<_> = (1..=20).map(feedback).collect();
-    tell(&other, &items, false).await.unwrap();
-    let refused = tell(&other, &items, false).await.unwrap_err();
+    send_feedback(&other, &items, false).await.unwrap();
+    let refused = send_feedback(&other, &items, false).await.unwrap_err();
     assert!(matches!(refused, FeedbackError::Overloaded { .. }));
     assert!(refused.to_string().contains("`feedback_outbox_bytes_max`"), "{refused}");
 }
@@ -284,7 +284,7 @@ async fn homes_that_are_gone_or_never_were_are_told_apart() {
         item.decision.node = node;
         item
     };
-    let answers = tell(&home, &[of(GONE), of(NEVER), of(HOME)], false).await.unwrap();
+    let answers = send_feedback(&home, &[of(GONE), of(NEVER), of(HOME)], false).await.unwrap();
     assert_eq!(verdicts(&answers), [Disposition::Late, Disposition::Unknown, Disposition::Recorded]);
     assert_eq!(
         answers[0].reason,
@@ -298,18 +298,28 @@ async fn a_minority_keeps_rewards_until_it_heals_and_they_count_once() {
     let folder = tempfile::tempdir().unwrap();
     let world = Arc::new(World::default());
     let home = world.start(HOME, folder.path());
-    tell(&home, &[feedback(1)], true).await.unwrap();
+    send_feedback(&home, &[feedback(1)], true).await.unwrap();
     world.has_no_quorum.store(true, Ordering::SeqCst);
-    assert_eq!(verdicts(&tell(&home, &[feedback(2)], false).await.unwrap()), [Disposition::Recorded]);
+    assert_eq!(
+        verdicts(&send_feedback(&home, &[feedback(2)], false).await.unwrap()),
+        [Disposition::Recorded]
+    );
     world.leave(HOME).await;
     drop(home);
     let home = world.start(HOME, folder.path());
-    assert_eq!(verdicts(&tell(&home, &[feedback(2)], false).await.unwrap()), [Disposition::Duplicate]);
+    assert_eq!(
+        verdicts(&send_feedback(&home, &[feedback(2)], false).await.unwrap()),
+        [Disposition::Duplicate]
+    );
     assert_eq!(world.count(), 1);
     world.has_no_quorum.store(false, Ordering::SeqCst);
     world.wait_for_count(2).await;
     assert!(
-        tell(&home, &[feedback(2), feedback(1)], true).await.unwrap().iter().all(|answer| answer.counted)
+        send_feedback(&home, &[feedback(2), feedback(1)], true)
+            .await
+            .unwrap()
+            .iter()
+            .all(|answer| answer.counted)
     );
     assert_eq!(world.count(), 2);
 }
@@ -322,9 +332,9 @@ async fn a_decision_of_the_future_waits_for_the_log_and_is_unknown_once_it_has_c
     let mut item = feedback(1);
     item.decision.epoch = starling_domain::Epoch::new(101);
     world.has_no_quorum.store(true, Ordering::SeqCst);
-    assert_eq!(verdicts(&tell(&home, &[item.clone()], false).await.unwrap()), [Disposition::Stored]);
+    assert_eq!(verdicts(&send_feedback(&home, &[item.clone()], false).await.unwrap()), [Disposition::Stored]);
     world.has_no_quorum.store(false, Ordering::SeqCst);
-    let answers = tell(&home, &[item], false).await.unwrap();
+    let answers = send_feedback(&home, &[item], false).await.unwrap();
     assert_eq!(verdicts(&answers), [Disposition::Unknown]);
     assert_eq!(answers[0].reason, "its revision 101 has not come yet");
 }
@@ -339,7 +349,7 @@ async fn the_log_gets_at_most_four_entries_per_second_whatever_the_traffic() {
     while started.elapsed() < Duration::from_millis(1_200) {
         let items: Vec<_> = (sequence + 1..=sequence + 50).map(feedback).collect();
         sequence += 50;
-        tell(&home, &items, false).await.unwrap();
+        send_feedback(&home, &items, false).await.unwrap();
     }
     world.wait_for_count(sequence).await;
     let entries = world.entries.load(Ordering::SeqCst);
@@ -353,7 +363,7 @@ async fn too_many_items_in_one_request_are_refused_whole() {
     let world = Arc::new(World::default());
     let home = world.start(HOME, folder.path());
     let items = vec![feedback(1); 10_001];
-    let refused = tell(&home, &items, false).await.unwrap_err();
+    let refused = send_feedback(&home, &items, false).await.unwrap_err();
     assert_eq!(refused.to_string(), "10001 feedback items in one request; send at most 10000");
 }
 
@@ -363,22 +373,25 @@ async fn another_node_answers_for_a_removed_home_and_every_reward_counts_once() 
     let world = Arc::new(World::default());
     let home = world.start(HOME, folder.path());
     let items: Vec<_> = (1..=60).map(feedback).collect();
-    tell(&home, &items[..20], true).await.unwrap();
+    send_feedback(&home, &items[..20], true).await.unwrap();
     world.leave(HOME).await;
     drop(home);
     let [successor, other] = OTHERS;
     let other = world.start(other, folder.path());
     // No other node can be reached, so the feedback waits. Its home is removed meanwhile.
-    assert_eq!(verdicts(&tell(&other, &items[..40], false).await.unwrap()), vec![Disposition::Stored; 40]);
+    assert_eq!(
+        verdicts(&send_feedback(&other, &items[..40], false).await.unwrap()),
+        vec![Disposition::Stored; 40]
+    );
     world.successors.lock().insert(HOME, successor);
-    let answers = tell(&other, &items[..1], false).await.unwrap();
+    let answers = send_feedback(&other, &items[..1], false).await.unwrap();
     assert_eq!(
         answers[0].reason,
         "node 1003, which has taken over from node 1000, will process it once it can"
     );
     let successor = world.start(successor, folder.path());
     world.wait_for_count(40).await;
-    let again = tell(&successor, &items, true).await.unwrap();
+    let again = send_feedback(&successor, &items, true).await.unwrap();
     assert_eq!(verdicts(&again[..40]), vec![Disposition::Duplicate; 40]);
     assert_eq!(verdicts(&again[40..]), vec![Disposition::Recorded; 20]);
     assert!(again.iter().all(|answer| answer.counted));
@@ -391,17 +404,17 @@ async fn whoever_has_followed_a_home_knows_what_the_history_has_forgotten() {
     let world = Arc::new(World::default());
     let home = world.start(HOME, folder.path());
     let items: Vec<_> = (1..=30).map(feedback).collect();
-    tell(&home, &items[9..10], true).await.unwrap();
-    tell(&home, &items[..5], true).await.unwrap();
+    send_feedback(&home, &items[9..10], true).await.unwrap();
+    send_feedback(&home, &items[..5], true).await.unwrap();
     let [follower, stranger] = OTHERS;
     world.follows.lock().insert(follower, HOME);
     let follower = world.start(follower, folder.path());
-    let has_heard = async {
+    let has_received = async {
         while follower.intake.store.following().await.unwrap().until.get() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(WAIT_MAX, has_heard).await.unwrap();
+    tokio::time::timeout(WAIT_MAX, has_received).await.unwrap();
     world.leave(HOME).await;
     world.forgotten.store(2, Ordering::SeqCst);
 
@@ -410,13 +423,13 @@ async fn whoever_has_followed_a_home_knows_what_the_history_has_forgotten() {
     world.successors.lock().insert(HOME, stranger);
     let stranger = world.start(stranger, folder.path());
     let judged = |answers: Vec<Receipt>| answers.iter().all(|answer| answer.verdict != Disposition::Stored);
-    let takes_over = async |desk: &FeedbackHandle| {
-        while !judged(tell(desk, &items[..1], false).await.unwrap()) {
+    let takes_over = async |handle: &FeedbackHandle| {
+        while !judged(send_feedback(handle, &items[..1], false).await.unwrap()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::time::timeout(WAIT_MAX, takes_over(&stranger)).await.unwrap();
-    let answers = tell(&stranger, &items[4..12], false).await.unwrap();
+    let answers = send_feedback(&stranger, &items[4..12], false).await.unwrap();
     use Disposition::{Duplicate, Late, Recorded};
     assert_eq!(verdicts(&answers), [Late, Late, Late, Late, Late, Late, Recorded, Recorded]);
     assert!(answers[0].reason.contains("did not go back far enough"), "{}", answers[0].reason);
@@ -426,7 +439,7 @@ async fn whoever_has_followed_a_home_knows_what_the_history_has_forgotten() {
     world.leave(OTHERS[1]).await;
     world.successors.lock().insert(HOME, OTHERS[0]);
     tokio::time::timeout(WAIT_MAX, takes_over(&follower)).await.unwrap();
-    let answers = tell(&follower, &items[4..13], true).await.unwrap();
+    let answers = send_feedback(&follower, &items[4..13], true).await.unwrap();
     let expected =
         [Duplicate, Recorded, Recorded, Recorded, Recorded, Duplicate, Duplicate, Duplicate, Recorded];
     assert_eq!(verdicts(&answers), expected);

@@ -14,7 +14,7 @@ pub struct Feedback {
     pub decision: Decision,
     /// `None` for the primary metric.
     pub metric: Option<MetricName>,
-    pub said: RewardInput,
+    pub reward_input: RewardInput,
     /// The unit whose behaviour was observed, if it is not the routing key.
     pub unit: Option<String>,
     /// Retracts the decision's reward.

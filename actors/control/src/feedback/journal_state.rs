@@ -30,7 +30,7 @@ pub(super) struct JournalState {
     /// Removed nodes that this one has taken over from, and nodes that it may have to take over from.
     pub(super) inherited: BTreeMap<NodeId, InheritedAccount>,
     /// All credits of other nodes before this log entry are included.
-    heard_until: LogIndex,
+    received_until: LogIndex,
     /// Deltas that the log has not confirmed, in order of number.
     pub(super) sealed: VecDeque<SealedDelta>,
     pub(super) open: Delta,
@@ -76,7 +76,7 @@ impl JournalState {
             home,
             own: RewardAccount::own(&files, unnamed, &own),
             inherited,
-            heard_until: LogIndex::new(checkpoint.heard_until),
+            received_until: LogIndex::new(checkpoint.received_until),
             sealed,
             open,
             next_delta: checkpoint.next_delta.max(1),
@@ -106,7 +106,7 @@ impl JournalState {
             marks,
             own: Some(own),
             inherited: inherited.collect(),
-            heard_until: self.heard_until.get(),
+            received_until: self.received_until.get(),
             rolls: Vec::new(),
         }
     }
@@ -133,7 +133,7 @@ impl JournalState {
             known.map(|(home, _)| *home).collect()
         };
         FollowedNodes {
-            until: self.heard_until,
+            until: self.received_until,
             nodes: known(|inheritance| inheritance.is_followed),
             answered: known(|inheritance| inheritance.since.is_some()),
         }
@@ -159,18 +159,18 @@ impl JournalState {
             Content::Committed(number) => self.confirm(*number),
             Content::Kept(kept) => self.fold_kept(disk, segment, kept)?,
             Content::Counted(counted) => self.fold_counted(counted),
-            Content::Heard(FollowedCredits { home, has_missed: true, .. }) => {
+            Content::Received(FollowedCredits { home, has_missed: true, .. }) => {
                 self.inheritance(disk, NodeId::new(*home))?.mark_gap();
             }
-            Content::Heard(FollowedCredits { home, has_missed: false, credits, at }) => {
+            Content::Received(FollowedCredits { home, has_missed: false, credits, at }) => {
                 let inheritance = self.inheritance(disk, NodeId::new(*home))?;
                 for credits in credits {
                     inheritance.apply_credits(disk, &Credits::from(credits))?;
                 }
                 inheritance.mark(LogTime::from_micros(*at));
             }
-            Content::HeardUntil(until) => {
-                self.heard_until = self.heard_until.max(LogIndex::new(*until));
+            Content::ReceivedUntil(until) => {
+                self.received_until = self.received_until.max(LogIndex::new(*until));
                 self.inherited.values_mut().for_each(|inheritance| inheritance.is_followed = true);
             }
             Content::Succeeded(Takeover { home, newest, since }) => {
@@ -226,9 +226,9 @@ impl JournalState {
         delta.credited_of(self.home);
         for (home, credited) in delta.credited_mut() {
             let account = self.account(disk, home)?;
-            credited.before = account.told;
+            credited.before = account.reported;
             credited.newest = account.newest;
-            account.told = account.newest;
+            account.reported = account.newest;
         }
         self.sealed.push_back(SealedDelta { number, delta });
         self.next_delta = number + 1;

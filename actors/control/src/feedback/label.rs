@@ -24,7 +24,7 @@ pub struct Label {
     /// Instead of the row, the id of an item that a ranked request has returned.
     pub item: Option<String>,
     /// [`RewardInput::Nothing`] retracts the label.
-    pub said: RewardInput,
+    pub reward_input: RewardInput,
     /// When the outcome became known, according to the sender; microseconds since 1970.
     pub observed_unix_micros: Option<u64>,
 }
@@ -68,13 +68,13 @@ impl ParsedFeedback {
 
     /// A failure or a retraction is only a label, because the first reward of a request is final.
     fn with_reward(label: Label) -> Self {
-        let is_click = matches!(label.said, RewardInput::Flag(true))
-            || matches!(label.said, RewardInput::Number(value) if value > 0.0);
+        let is_click = matches!(label.reward_input, RewardInput::Flag(true))
+            || matches!(label.reward_input, RewardInput::Number(value) if value > 0.0);
         match label.request {
             RequestRef::Decision(decision)
                 if is_click && label.item.is_some() && decision.node != BATCH_NODE =>
             {
-                let said = label.said.clone();
+                let reward_input = label.reward_input.clone();
                 let observed_unix_micros = label.observed_unix_micros;
                 let item = label.item.as_ref().map(|id| fingerprint(id.as_bytes()));
                 Self::Click(
@@ -82,7 +82,7 @@ impl ParsedFeedback {
                     Feedback {
                         decision,
                         metric: None,
-                        said,
+                        reward_input,
                         unit: None,
                         retract: false,
                         observed_unix_micros,
@@ -122,16 +122,16 @@ fn label(target: LabelTarget, item: FeedbackItem) -> Result<Label, Receipt> {
     if row.is_some_and(|row| i32::try_from(row).is_err()) {
         return Err(invalid("'row' is larger than any request; it is the position in the request, from 0"));
     }
-    let said = match reward_from_wire(item.said, item.retract)? {
+    let reward_input = match reward_from_wire(item.said, item.retract)? {
         _ if item.retract => RewardInput::Nothing,
         RewardInput::Label(label) if label.is_empty() => return Err(invalid("the label is empty")),
-        said => said,
+        reward_input => reward_input,
     };
     Ok(Label {
         request,
         row,
         item: Some(item_id).filter(|id| !id.is_empty()),
-        said,
+        reward_input,
         observed_unix_micros: Some(item.observed_unix_us).filter(|micros| *micros > 0),
     })
 }

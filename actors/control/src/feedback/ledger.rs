@@ -112,8 +112,8 @@ impl NoReward {
 }
 
 impl RewardRule {
-    pub fn reward(&self, said: &RewardInput) -> Result<Fixed, NoReward> {
-        let reward = match said {
+    pub fn reward(&self, reward_input: &RewardInput) -> Result<Fixed, NoReward> {
+        let reward = match reward_input {
             RewardInput::Nothing => return Err(NoReward::empty()),
             RewardInput::Flag(flag) => Fixed::from_bool(*flag),
             RewardInput::Label(label) => {
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn numbers_flags_and_labels_become_rewards() {
         let rule = rule(0.0, 10.0, false);
-        let reward = |said| rule.reward(&said).unwrap().to_f64();
+        let reward = |reward_input| rule.reward(&reward_input).unwrap().to_f64();
         assert_eq!(reward(RewardInput::Number(2.5)), 2.5);
         assert_eq!(reward(RewardInput::Number(-0.0)), 0.0);
         assert_eq!((reward(RewardInput::Flag(true)), reward(RewardInput::Flag(false))), (1.0, 0.0));
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn what_is_no_reward_is_refused_with_the_reason() {
         let bounded = rule(0.0, 10.0, false);
-        let refused = |said| bounded.reward(&said).unwrap_err().to_string();
+        let refused = |reward_input| bounded.reward(&reward_input).unwrap_err().to_string();
         assert_eq!(refused(RewardInput::Number(f64::NAN)), "NaN is not a finite number");
         assert_eq!(refused(RewardInput::Number(f64::NEG_INFINITY)), "-inf is not a finite number");
         assert_eq!(

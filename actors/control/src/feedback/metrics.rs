@@ -78,8 +78,8 @@ impl FeedbackMetrics {
     pub(super) fn count_answers<'a>(&self, answers: impl IntoIterator<Item = &'a Receipt>) {
         let mut counts = [0_u64; Disposition::ALL.len()];
         for answer in answers {
-            let place = Disposition::ALL.iter().position(|verdict| *verdict == answer.verdict);
-            if let Some(count) = place.and_then(|place| counts.get_mut(place)) {
+            let index = Disposition::ALL.iter().position(|verdict| *verdict == answer.verdict);
+            if let Some(count) = index.and_then(|index| counts.get_mut(index)) {
                 *count += 1;
             }
         }

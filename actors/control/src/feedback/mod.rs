@@ -84,7 +84,7 @@ pub use self::store::NodeCounts;
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Longest wait for the log when a node stops.
 const LAST_SENDING_MAX: Duration = Duration::from_secs(2);
-const ASIDE_BYTES_MAX: u64 = 256 << 20;
+const QUARANTINE_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, Clone)]
 pub struct FeedbackConfig {
@@ -175,7 +175,7 @@ impl FeedbackHandle {
                 horizon: config.horizon,
                 segment_bytes: SEGMENT_BYTES,
                 journal_bytes: config.journal_bytes_max,
-                parked_bytes: ASIDE_BYTES_MAX,
+                parked_bytes: QUARANTINE_BYTES_MAX,
             },
             outbox_bytes_max: config.outbox_bytes_max,
         };
@@ -191,11 +191,11 @@ impl FeedbackHandle {
             silent: Mutex::new(HashMap::new()),
         });
         peer_service.attach(Arc::clone(&intake));
-        let (has_place, found_place) = watch::channel(false);
+        let (has_position, found_position) = watch::channel(false);
         let sender = CreditSender {
             store: store.clone(),
             replicated: Arc::clone(&replicated),
-            has_place: Arc::new(has_place),
+            has_position: Arc::new(has_position),
             committed: Arc::new(committed),
             metrics,
             flush_interval: config.flush_interval,
@@ -206,7 +206,7 @@ impl FeedbackHandle {
         let delivering = Arc::clone(&intake);
         tasks.supervise("feedback delivery", move || delivery::run(Arc::clone(&delivering)));
         tasks.supervise("feedback succession", move || {
-            succession::run(store.clone(), Arc::clone(&replicated), found_place.clone())
+            succession::run(store.clone(), Arc::clone(&replicated), found_position.clone())
         });
         Ok(Self { intake, sender, tasks: Arc::new(tasks) })
     }

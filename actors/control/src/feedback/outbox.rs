@@ -13,7 +13,7 @@ use super::item::{Disposition, Feedback};
 use super::records::StoredFeedback;
 use super::segments::{Position, SegmentError, Segments, record_bytes};
 
-const LANE: &str = "for-";
+const QUEUE_PREFIX: &str = "for-";
 const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
 /// The outbox has no capacity for more feedback.
@@ -45,32 +45,32 @@ struct PeerQueue {
 pub struct FeedbackOutbox<D> {
     disk: D,
     bytes_max: u64,
-    lanes: BTreeMap<NodeId, PeerQueue>,
+    queues: BTreeMap<NodeId, PeerQueue>,
 }
 
 impl<D: FileStore> FeedbackOutbox<D> {
     /// Finds the feedback that waits on disk.
     pub fn open(mut disk: D, bytes_max: u64) -> Result<Self, SegmentError> {
-        let mut lanes = BTreeMap::new();
+        let mut queues = BTreeMap::new();
         for name in disk.list()? {
-            let home = name.strip_prefix(LANE).and_then(|rest| rest.split_once('/')?.0.parse().ok());
+            let home = name.strip_prefix(QUEUE_PREFIX).and_then(|rest| rest.split_once('/')?.0.parse().ok());
             let Some(home) = home.map(NodeId::new) else { continue };
-            if let Entry::Vacant(lane) = lanes.entry(home) {
-                lane.insert(PeerQueue::open(&mut disk, home)?);
+            if let Entry::Vacant(queue) = queues.entry(home) {
+                queue.insert(PeerQueue::open(&mut disk, home)?);
             }
         }
-        Ok(Self { disk, bytes_max, lanes })
+        Ok(Self { disk, bytes_max, queues })
     }
 
     /// Homes with feedback that waits.
     pub fn homes(&self) -> Vec<NodeId> {
-        let waiting = self.lanes.iter().filter(|(_, lane)| lane.delivered < lane.segments.end());
+        let waiting = self.queues.iter().filter(|(_, queue)| queue.delivered < queue.segments.end());
         waiting.map(|(home, _)| *home).collect()
     }
 
     /// Size of all queues.
     pub fn bytes(&self) -> u64 {
-        self.lanes.values().map(|lane| lane.segments.bytes()).sum()
+        self.queues.values().map(|queue| queue.segments.bytes()).sum()
     }
 
     /// Takes all items or none. They are durable after [`FeedbackOutbox::sync`].
@@ -89,20 +89,20 @@ impl<D: FileStore> FeedbackOutbox<D> {
         if bytes + more > self.bytes_max {
             return Ok(Err(OutboxFull { bytes, bytes_max: self.bytes_max }));
         }
-        if !self.lanes.contains_key(&home) {
-            self.lanes.insert(home, PeerQueue::open(&mut self.disk, home)?);
+        if !self.queues.contains_key(&home) {
+            self.queues.insert(home, PeerQueue::open(&mut self.disk, home)?);
         }
-        if let Some(lane) = self.lanes.get_mut(&home) {
-            records.iter().for_each(|record| lane.segments.append(record));
+        if let Some(queue) = self.queues.get_mut(&home) {
+            records.iter().for_each(|record| queue.segments.append(record));
         }
         Ok(Ok(()))
     }
 
     /// Makes all items durable.
     pub fn sync(&mut self) -> Result<(), SegmentError> {
-        for lane in self.lanes.values_mut().filter(|lane| lane.segments.has_unsynced()) {
-            if lane.segments.sync(&mut self.disk)? {
-                lane.segments.begin_segment();
+        for queue in self.queues.values_mut().filter(|queue| queue.segments.has_unsynced()) {
+            if queue.segments.sync(&mut self.disk)? {
+                queue.segments.begin_segment();
             }
         }
         Ok(())
@@ -110,16 +110,16 @@ impl<D: FileStore> FeedbackOutbox<D> {
 
     /// Returns the oldest items for a home, at most `items_max`. All items must be synced.
     pub fn first(&self, home: NodeId, items_max: usize) -> Result<Option<OutboxBatch>, SegmentError> {
-        let Some(lane) = self.lanes.get(&home) else { return Ok(None) };
-        let mut parcel = OutboxBatch { items: Vec::new(), until: lane.delivered };
-        lane.segments.scan(&self.disk, lane.delivered, u64::MAX, |record, next| {
+        let Some(queue) = self.queues.get(&home) else { return Ok(None) };
+        let mut parcel = OutboxBatch { items: Vec::new(), until: queue.delivered };
+        queue.segments.scan(&self.disk, queue.delivered, u64::MAX, |record, next| {
             if let Ok(kept) = StoredFeedback::decode(record) {
                 parcel.items.push(kept.feedback());
             }
             parcel.until = next;
             parcel.items.len() < items_max
         })?;
-        Ok((parcel.until > lane.delivered).then_some(parcel))
+        Ok((parcel.until > queue.delivered).then_some(parcel))
     }
 
     /// Erases items, and returns their number. They are overwritten with zeros, which readers skip, so that the
@@ -130,7 +130,7 @@ impl<D: FileStore> FeedbackOutbox<D> {
             is_unwanted(&StoredFeedback::decode(record).ok()?.feedback()).then(|| vec![0; record.len()])
         };
         let mut erased = 0;
-        for PeerQueue { segments, .. } in self.lanes.values_mut() {
+        for PeerQueue { segments, .. } in self.queues.values_mut() {
             for segment in segments.first_segment()..=segments.last_segment() {
                 erased += segments.rewrite(&mut self.disk, segment, blank)?;
             }
@@ -140,19 +140,19 @@ impl<D: FileStore> FeedbackOutbox<D> {
 
     /// Removes the items before `until`, which the home has received.
     pub fn delivered(&mut self, home: NodeId, until: Position) -> Result<(), SegmentError> {
-        let Some(lane) = self.lanes.get_mut(&home) else { return Ok(()) };
-        lane.delivered = lane.delivered.max(until);
-        if lane.delivered == lane.segments.end() && !lane.segments.has_unsynced() && until.byte > 0 {
-            lane.segments.begin_segment();
-            lane.delivered = lane.segments.end();
+        let Some(queue) = self.queues.get_mut(&home) else { return Ok(()) };
+        queue.delivered = queue.delivered.max(until);
+        if queue.delivered == queue.segments.end() && !queue.segments.has_unsynced() && until.byte > 0 {
+            queue.segments.begin_segment();
+            queue.delivered = queue.segments.end();
         }
-        Ok(lane.segments.remove_before(&mut self.disk, lane.delivered.segment)?)
+        Ok(queue.segments.remove_before(&mut self.disk, queue.delivered.segment)?)
     }
 }
 
 impl PeerQueue {
     fn open(disk: &mut impl FileStore, home: NodeId) -> Result<Self, SegmentError> {
-        let segments = Segments::open(disk, &format!("{LANE}{home}"), SEGMENT_BYTES_MAX)?;
+        let segments = Segments::open(disk, &format!("{QUEUE_PREFIX}{home}"), SEGMENT_BYTES_MAX)?;
         let delivered = Position { segment: segments.first_segment(), byte: 0 };
         Ok(Self { segments, delivered })
     }

@@ -35,10 +35,10 @@ pub(super) enum Content {
     Counted(ArmCounts),
     /// Credits that the log gave to the decisions of another node.
     #[prost(message, tag = "5")]
-    Heard(FollowedCredits),
+    Received(FollowedCredits),
     /// All credits before this log entry are included, for every known node.
     #[prost(uint64, tag = "6")]
-    HeardUntil(u64),
+    ReceivedUntil(u64),
     /// From this record on, this node handles the feedback of a removed node.
     #[prost(message, tag = "7")]
     Succeeded(Takeover),
@@ -169,7 +169,7 @@ pub(super) struct Checkpoint {
     pub(super) inherited: Vec<StoredAccount>,
     /// All credits of other nodes before this log entry are included.
     #[prost(uint64, tag = "8")]
-    pub(super) heard_until: u64,
+    pub(super) received_until: u64,
     /// The oldest first.
     #[prost(message, repeated, tag = "9")]
     pub(super) rolls: Vec<Roll>,
@@ -183,7 +183,7 @@ pub(super) struct Roll {
     #[prost(uint64, tag = "2")]
     pub(super) journal_segment: u64,
     #[prost(uint64, tag = "3")]
-    pub(super) aside_segment: u64,
+    pub(super) quarantine_segment: u64,
 }
 
 /// First and last decision with a reward in a segment.
@@ -231,7 +231,7 @@ pub(super) struct StoredBoots {
     #[prost(uint32, tag = "1")]
     pub(super) first: u32,
     #[prost(message, repeated, tag = "2")]
-    pub(super) lives: Vec<StoredLife>,
+    pub(super) boots: Vec<StoredBoot>,
     /// First boot since which deltas name the credited decisions; 0 if they did not when this was written.
     #[prost(uint32, tag = "3")]
     pub(super) named_since: u32,
@@ -241,7 +241,7 @@ pub(super) struct StoredBoots {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct StoredLife {
+pub(super) struct StoredBoot {
     #[prost(uint32, tag = "1")]
     pub(super) boot: u32,
     /// Number of decisions until the last mark.
@@ -257,13 +257,13 @@ pub(super) struct StoredLife {
     pub(super) mark_sequences: Vec<u64>,
     /// Log time of the first mark, in microseconds.
     #[prost(uint64, optional, tag = "6")]
-    pub(super) began: Option<u64>,
+    pub(super) started: Option<u64>,
 }
 
 impl StoredFeedback {
     pub(super) fn new(feedback: &Feedback, verdict: Disposition, taken_unix_micros: u64) -> Self {
-        let Feedback { decision, metric, said, unit, retract, observed_unix_micros, item } = feedback;
-        let place = Disposition::ALL.iter().position(|other| *other == verdict);
+        let Feedback { decision, metric, reward_input, unit, retract, observed_unix_micros, item } = feedback;
+        let index = Disposition::ALL.iter().position(|other| *other == verdict);
         Self {
             node: decision.node.get(),
             boot: decision.boot,
@@ -273,15 +273,15 @@ impl StoredFeedback {
             rule_after: decision.rule.map_or(0, |rule| u32::from(rule) + 1),
             enrolment_after: decision.enrolment.map_or(0, |bucket| bucket.get() + 1),
             arm_after: decision.arm.map_or(0, |bucket| bucket.get() + 1),
-            number: match said {
+            number: match reward_input {
                 RewardInput::Number(number) => Some(*number),
                 _ => None,
             },
-            flag: match said {
+            flag: match reward_input {
                 RewardInput::Flag(flag) => Some(*flag),
                 _ => None,
             },
-            label: match said {
+            label: match reward_input {
                 RewardInput::Label(label) => Some(label.clone()),
                 _ => None,
             },
@@ -289,7 +289,7 @@ impl StoredFeedback {
             retract: *retract,
             observed_unix_micros: *observed_unix_micros,
             taken_unix_micros,
-            verdict: place.map_or(0, |place| place as u32 + 1),
+            verdict: index.map_or(0, |index| index as u32 + 1),
             credit: None,
             metric: metric.as_ref().map(ToString::to_string),
             drawn_version: decision.drawn.map_or(0, |drawn| drawn.version.get()),
@@ -320,7 +320,7 @@ impl StoredFeedback {
     /// Returns the feedback as it was sent, so that it can be forwarded.
     pub(super) fn feedback(self) -> Feedback {
         let bucket = |after: u32| after.checked_sub(1).and_then(Bucket::new);
-        let said = match (self.number, self.flag, self.label) {
+        let reward_input = match (self.number, self.flag, self.label) {
             (Some(number), _, _) => RewardInput::Number(number),
             (None, Some(flag), _) => RewardInput::Flag(flag),
             (None, None, Some(label)) => RewardInput::Label(label),
@@ -340,7 +340,7 @@ impl StoredFeedback {
                     .then_some(Drawn { version: Ordinal::new(self.drawn_version), at_millis: self.drawn_at }),
             },
             metric: metric(self.metric.as_deref()),
-            said,
+            reward_input,
             unit: self.unit,
             retract: self.retract,
             observed_unix_micros: self.observed_unix_micros,

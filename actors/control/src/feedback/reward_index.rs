@@ -7,7 +7,7 @@ use std::io;
 
 use roaring::RoaringBitmap;
 use starling_domain::decision::DecisionNumber;
-use starling_domain::rollouts::credits::{CreditsOfLife, RangeSet};
+use starling_domain::rollouts::credits::{BootCredits, RangeSet};
 use starling_domain::{MetricName, NodeId};
 
 use super::disk::FileStore;
@@ -72,13 +72,13 @@ impl RewardIndex {
     }
 
     pub fn has_capacity(&self, key: &RewardKey) -> bool {
-        let (id, _) = place(key);
+        let (id, _) = position(key);
         let is_known = self.chunks.contains_key(&id) || self.files.contains_key(&id);
         is_known || self.chunks.len().max(self.files.len()) < CHUNKS_MAX
     }
 
     pub fn state(&mut self, disk: &impl FileStore, key: &RewardKey) -> io::Result<RewardState> {
-        let (id, bit) = place(key);
+        let (id, bit) = position(key);
         // A lookup must not create a chunk.
         if !self.chunks.contains_key(&id) && !self.files.contains_key(&id) {
             return Ok(RewardState::default());
@@ -88,7 +88,7 @@ impl RewardIndex {
     }
 
     pub fn set_rewarded(&mut self, disk: &impl FileStore, key: &RewardKey) -> io::Result<()> {
-        let (id, bit) = place(key);
+        let (id, bit) = position(key);
         let chunk = self.chunk(disk, id)?;
         chunk.rewarded.insert(bit);
         chunk.is_saved = false;
@@ -96,7 +96,7 @@ impl RewardIndex {
     }
 
     pub fn set_retracted(&mut self, disk: &impl FileStore, key: &RewardKey) -> io::Result<()> {
-        let (id, bit) = place(key);
+        let (id, bit) = position(key);
         let chunk = self.chunk(disk, id)?;
         chunk.retracted.insert(bit);
         chunk.is_saved = false;
@@ -104,14 +104,14 @@ impl RewardIndex {
     }
 
     /// Sets all decisions of one boot that a delta names.
-    pub fn set_all(&mut self, disk: &impl FileStore, life: &CreditsOfLife) -> io::Result<()> {
-        let id = |chunk| ChunkId { boot: life.boot, chunk, metric: life.metric.clone() };
-        for (chunk, first, last) in parts(&life.rewarded) {
+    pub fn set_all(&mut self, disk: &impl FileStore, boot_credits: &BootCredits) -> io::Result<()> {
+        let id = |chunk| ChunkId { boot: boot_credits.boot, chunk, metric: boot_credits.metric.clone() };
+        for (chunk, first, last) in parts(&boot_credits.rewarded) {
             let chunk = self.chunk(disk, id(chunk))?;
             chunk.rewarded.insert_range(first..=last);
             chunk.is_saved = false;
         }
-        for (chunk, first, last) in parts(&life.retracted) {
+        for (chunk, first, last) in parts(&boot_credits.retracted) {
             let chunk = self.chunk(disk, id(chunk))?;
             chunk.retracted.insert_range(first..=last);
             chunk.is_saved = false;
@@ -192,7 +192,7 @@ impl RewardIndex {
     }
 }
 
-fn place(key: &RewardKey) -> (ChunkId, u32) {
+fn position(key: &RewardKey) -> (ChunkId, u32) {
     let DecisionNumber { boot, sequence } = key.decision;
     (ChunkId { boot, chunk: sequence >> CHUNK_BITS, metric: key.metric.clone() }, bit_of(sequence))
 }
@@ -306,7 +306,7 @@ mod tests {
         let mut rewarded: RangeSet = [5, 6].into_iter().collect();
         rewarded.push(border - 2, 2 * border);
         let retracted = [6].into_iter().collect();
-        bits.set_all(&disk, &CreditsOfLife { boot: 1, metric: None, rewarded, retracted }).unwrap();
+        bits.set_all(&disk, &BootCredits { boot: 1, metric: None, rewarded, retracted }).unwrap();
         bits.save(&mut disk).unwrap();
         let mut bits = RewardIndex::open(&disk.list().unwrap(), "rewarded-of-1007".to_owned());
         for (sequence, is_rewarded) in

@@ -36,7 +36,7 @@ use super::segments::{Position, SegmentError, Segments};
 use super::verdict::{FeedbackVerdict, judge};
 
 const JOURNAL: &str = "journal";
-const ASIDE: &str = "aside";
+const QUARANTINE: &str = "aside";
 const CHECKPOINT: &str = "checkpoint";
 const BOOTS: &str = "boots";
 /// Segments are closed this often within the horizon, so that old ones can be removed even if they never fill.
@@ -87,7 +87,7 @@ pub struct RewardJournal<D> {
     disk: D,
     limits: JournalLimits,
     journal: Segments,
-    aside: Segments,
+    quarantined: Segments,
     pub(super) journal_state: JournalState,
     boots: Boots,
     /// Number of this start of the node.
@@ -99,7 +99,7 @@ pub struct RewardJournal<D> {
     /// The open delta has a reward whose request has not been counted yet.
     awaits_count: bool,
     /// There are no files, although this is not the node's first start.
-    has_lost_its_place: bool,
+    has_lost_position: bool,
     /// The log has no delta with this number or a higher one, unless these files are an older state.
     unused_at_start: Option<u64>,
     /// The last segment of the journal is full.
@@ -115,10 +115,10 @@ impl<D: FileStore> RewardJournal<D> {
     /// Reads the files. `boot` is the number of this node's starts.
     pub fn open(mut disk: D, node: NodeId, boot: u32, limits: JournalLimits) -> Result<Self, SegmentError> {
         let mut journal = Segments::open(&mut disk, JOURNAL, limits.segment_bytes)?;
-        let aside = Segments::open(&mut disk, ASIDE, limits.segment_bytes)?;
+        let quarantined = Segments::open(&mut disk, QUARANTINE, limits.segment_bytes)?;
         let boots = Boots::open(boot, limits.horizon, read_checked::<StoredBoots>(&disk, BOOTS)?);
         let checkpoint = read_checked::<Checkpoint>(&disk, CHECKPOINT)?;
-        let has_lost_its_place = checkpoint.is_none() && journal.is_empty() && boot > 1;
+        let has_lost_position = checkpoint.is_none() && journal.is_empty() && boot > 1;
         let checkpoint = checkpoint.unwrap_or_default();
         // Segments that the checkpoint includes must not be appended to.
         while journal.last_segment() < checkpoint.from_segment {
@@ -142,23 +142,23 @@ impl<D: FileStore> RewardJournal<D> {
             return Err(error);
         }
         disk.replace(BOOTS, &encode_file(&boots.stored()))?;
-        let all = |lane: &Segments| lane.first_segment()..=lane.last_segment();
+        let all = |segments: &Segments| segments.first_segment()..=segments.last_segment();
         let mut opened = Self {
             unused_at_start: Some(journal_state.next_delta),
             rolls: checkpoint.rolls,
             open_since: None,
-            unscrubbed: (all(&journal), all(&aside)),
+            unscrubbed: (all(&journal), all(&quarantined)),
             disk,
             limits,
             journal,
-            aside,
+            quarantined,
             journal_state,
             boots,
             boot,
             answered: HashMap::new(),
             counted_at: None,
             awaits_count: false,
-            has_lost_its_place,
+            has_lost_position,
             checkpoint_due: false,
         };
         // On an older disk the log has these credits already, so new ones must not share their delta.
@@ -169,8 +169,8 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// If true, nothing may be taken before [`RewardJournal::resume_after`] has set the number of the next delta.
-    pub fn has_lost_its_place(&self) -> bool {
-        self.has_lost_its_place
+    pub fn has_lost_position(&self) -> bool {
+        self.has_lost_position
     }
 
     /// Records that the log has this node's deltas up to `number`. A home whose files are lost, or are an older state,
@@ -178,12 +178,12 @@ impl<D: FileStore> RewardJournal<D> {
     pub fn resume_after(&mut self, number: u64) -> Result<bool, SegmentError> {
         let is_behind = self.unused_at_start.take().is_some_and(|unused| unused <= number);
         if is_behind {
-            self.boots.give_up_earlier_lives();
+            self.boots.give_up_earlier_boots();
             self.disk.replace(BOOTS, &encode_file(&self.boots.stored()))?;
         }
-        if is_behind || self.has_lost_its_place {
+        if is_behind || self.has_lost_position {
             self.write(Content::Committed(number))?;
-            self.has_lost_its_place = false;
+            self.has_lost_position = false;
         }
         Ok(is_behind)
     }
@@ -209,7 +209,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Keeps feedback without crediting it, such as feedback about decisions that no node can evaluate.
     pub fn park(&mut self, feedback: &Feedback, verdict: Disposition, unix_micros: u64) {
-        self.aside
+        self.quarantined
             .append(&StoredFeedback::new(feedback, verdict, unix_micros).without_values().encode_to_vec());
     }
 
@@ -218,9 +218,9 @@ impl<D: FileStore> RewardJournal<D> {
         if self.journal.has_unsynced() {
             self.checkpoint_due = self.journal.sync(&mut self.disk)?;
         }
-        if self.aside.has_unsynced() && self.aside.sync(&mut self.disk)? {
-            self.aside.begin_segment();
-            self.aside.trim_to(&mut self.disk, self.limits.parked_bytes, u64::MAX)?;
+        if self.quarantined.has_unsynced() && self.quarantined.sync(&mut self.disk)? {
+            self.quarantined.begin_segment();
+            self.quarantined.trim_to(&mut self.disk, self.limits.parked_bytes, u64::MAX)?;
         }
         Ok(())
     }
@@ -257,7 +257,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// If false, requests have to be counted later.
     pub fn can_count(&self) -> bool {
-        !self.has_lost_its_place && !self.is_full()
+        !self.has_lost_position && !self.is_full()
     }
 
     /// Notes the number of predictions of each counted arm since the start, and the requests that A/B tests have
@@ -347,7 +347,7 @@ impl<D: FileStore> RewardJournal<D> {
         self.unscrubbed
             .1
             .next()
-            .map(|segment| self.aside.rewrite(&mut self.disk, segment, change))
+            .map(|segment| self.quarantined.rewrite(&mut self.disk, segment, change))
             .transpose()
     }
 
@@ -356,17 +356,17 @@ impl<D: FileStore> RewardJournal<D> {
         let now = log_time.as_micros();
         let every = (self.limits.horizon / ROLLS_PER_HORIZON).as_micros() as u64;
         let since = *self.open_since.get_or_insert_with(|| self.rolls.last().map_or(now, |roll| roll.at));
-        let is_empty = self.journal.end().byte + self.aside.end().byte == 0;
+        let is_empty = self.journal.end().byte + self.quarantined.end().byte == 0;
         // A checkpoint would hide that the home has lost its files.
-        if now.saturating_sub(since) < every || is_empty || self.has_lost_its_place {
+        if now.saturating_sub(since) < every || is_empty || self.has_lost_position {
             return;
         }
-        if self.aside.end().byte > 0 {
-            self.aside.begin_segment();
+        if self.quarantined.end().byte > 0 {
+            self.quarantined.begin_segment();
         }
         let journal_segment = self.journal.last_segment() + 1;
-        let aside_segment = self.aside.last_segment();
-        self.rolls.push(Roll { at: now, journal_segment, aside_segment });
+        let quarantine_segment = self.quarantined.last_segment();
+        self.rolls.push(Roll { at: now, journal_segment, quarantine_segment });
         self.open_since = Some(now);
         self.checkpoint_due = true;
     }
@@ -377,7 +377,7 @@ impl<D: FileStore> RewardJournal<D> {
         let expired = self.rolls.partition_point(|roll| roll.at < oldest);
         if let Some(roll) = self.rolls.drain(..expired).next_back() {
             self.journal.remove_before(&mut self.disk, roll.journal_segment)?;
-            self.aside.remove_before(&mut self.disk, roll.aside_segment)?;
+            self.quarantined.remove_before(&mut self.disk, roll.quarantine_segment)?;
             self.journal_state.forget_segments_before(self.journal.first_segment());
         }
         Ok(())
@@ -392,7 +392,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Size of the journal and of the feedback that was kept without being credited.
     pub fn bytes(&self) -> u64 {
-        self.journal.bytes() + self.aside.bytes()
+        self.journal.bytes() + self.quarantined.bytes()
     }
 
     fn take_one(
@@ -415,7 +415,7 @@ impl<D: FileStore> RewardJournal<D> {
                 let answer = Receipt::plain(Disposition::Duplicate);
                 return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
             }
-            FeedbackVerdict::Aside(answer) => {
+            FeedbackVerdict::Quarantine(answer) => {
                 self.park(feedback, answer.verdict, moment.unix_micros);
                 return without_delta(answer);
             }

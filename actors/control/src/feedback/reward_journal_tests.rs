@@ -63,7 +63,7 @@ impl Log {
 }
 
 fn retraction(sequence: u64) -> Feedback {
-    Feedback { retract: true, said: RewardInput::Nothing, ..feedback(sequence) }
+    Feedback { retract: true, reward_input: RewardInput::Nothing, ..feedback(sequence) }
 }
 
 fn take<D: super::disk::FileStore>(home: &mut RewardJournal<D>, items: &[Feedback]) -> Vec<Disposition> {
@@ -100,17 +100,17 @@ fn item(sequence: u64, retract: bool, quarters: i8) -> Feedback {
     if retract {
         retraction(sequence)
     } else {
-        Feedback { said: RewardInput::Number(f64::from(quarters) / 4.0), ..feedback(sequence) }
+        Feedback { reward_input: RewardInput::Number(f64::from(quarters) / 4.0), ..feedback(sequence) }
     }
 }
 
 /// Carries out the steps. Returns true if the disk failed on the way. Adds all feedback that was sent to
-/// `said`.
+/// `reported`.
 fn live(
     home: &mut RewardJournal<MemoryStore>,
     steps: &mut std::vec::IntoIter<Step>,
     log: &mut Log,
-    said: &mut Vec<Vec<Feedback>>,
+    reported: &mut Vec<Vec<Feedback>>,
 ) -> bool {
     for step in steps.by_ref() {
         let outcome = match step {
@@ -120,7 +120,7 @@ fn live(
                     .map(|(sequence, retract, value)| item(sequence, retract, value))
                     .collect();
                 // The sender sends its feedback again, whether it was acknowledged or not.
-                said.push(items.clone());
+                reported.push(items.clone());
                 home.take(&items, moment(&ROLLOUT)).and_then(|_| home.sync())
             }
             Step::Propose { is_answered } => home.seal().map(|sealed| sealed.cloned()).and_then(|sealed| {
@@ -150,27 +150,27 @@ proptest! {
     ) {
         let mut disk = MemoryStore::default();
         let mut log = Log::default();
-        let mut said = Vec::new();
+        let mut reported = Vec::new();
         let mut steps = steps.into_iter();
         for (operations, kept) in crashes {
             disk.fail_after(operations);
             if let Ok(mut home) = RewardJournal::open(disk.clone(), HOME, 1, LIMITS) {
-                live(&mut home, &mut steps, &mut log, &mut said);
+                live(&mut home, &mut steps, &mut log, &mut reported);
             }
             disk = disk.after_crash(kept);
         }
         let mut home = RewardJournal::open(disk, HOME, 1, LIMITS).unwrap();
-        live(&mut home, &mut steps, &mut log, &mut said);
-        for items in &said {
+        live(&mut home, &mut steps, &mut log, &mut reported);
+        for items in &reported {
             home.take(items, moment(&ROLLOUT)).unwrap();
         }
         home.sync().unwrap();
         drain(&mut home, &mut log);
 
         let retracted: BTreeSet<u64> =
-            said.iter().flatten().filter(|item| item.retract).map(|item| item.decision.sequence).collect();
+            reported.iter().flatten().filter(|item| item.retract).map(|item| item.decision.sequence).collect();
         let rewarded: BTreeSet<u64> =
-            said.iter().flatten().filter(|item| !item.retract).map(|item| item.decision.sequence).collect();
+            reported.iter().flatten().filter(|item| !item.retract).map(|item| item.decision.sequence).collect();
         let counted: i64 = log.sums.values().map(|sums| sums.count).sum();
         prop_assert_eq!(counted, rewarded.difference(&retracted).count() as i64);
         // Every cell holds at least one reward.
@@ -179,7 +179,7 @@ proptest! {
         }
         // Sending all feedback again changes nothing.
         let before = log.clone();
-        for items in said.iter().rev() {
+        for items in reported.iter().rev() {
             home.take(items, moment(&ROLLOUT)).unwrap();
         }
         drain(&mut home, &mut log);
@@ -270,7 +270,7 @@ fn a_second_reward_is_a_duplicate_also_after_a_crash_and_through_checkpoints() {
         home.maintain(LogTime::from_micros(1_000_000), DECIDED).unwrap();
     }
     let mut home = RewardJournal::open(disk.after_crash(0), HOME, 1, LIMITS).unwrap();
-    let other_value = Feedback { said: RewardInput::Flag(false), ..feedback(3) };
+    let other_value = Feedback { reward_input: RewardInput::Flag(false), ..feedback(3) };
     assert_eq!(
         take(&mut home, &[feedback(3), other_value]),
         [Disposition::Duplicate, Disposition::Duplicate]
@@ -284,7 +284,7 @@ fn a_second_reward_is_a_duplicate_also_after_a_crash_and_through_checkpoints() {
 fn a_retraction_takes_back_what_was_credited_however_long_ago_and_only_once() {
     let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     let mut log = Log::default();
-    let half = Feedback { said: RewardInput::Number(0.5), ..feedback(1) };
+    let half = Feedback { reward_input: RewardInput::Number(0.5), ..feedback(1) };
     take(&mut home, &[half]);
     for sequence in 2..=60 {
         take(&mut home, &[feedback(sequence)]);
@@ -317,11 +317,11 @@ fn a_reward_and_its_retraction_in_one_request_come_to_nothing() {
 #[test]
 fn nonsense_leaves_the_sums_untouched_and_can_be_corrected() {
     let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
-    let said = |said| Feedback { said, ..feedback(1) };
+    let reported = |reported| Feedback { reward_input: reported, ..feedback(1) };
     let items = [
-        said(RewardInput::Number(f64::NAN)),
-        said(RewardInput::Number(1.5)),
-        said(RewardInput::Nothing),
+        reported(RewardInput::Number(f64::NAN)),
+        reported(RewardInput::Number(1.5)),
+        reported(RewardInput::Nothing),
         feedback(1),
     ];
     assert_eq!(
@@ -401,16 +401,16 @@ fn a_reward_stands_at_the_time_at_which_its_decision_is_counted_whichever_comes_
 fn a_home_that_has_lost_its_files_goes_on_where_the_log_is() {
     let disk = MemoryStore::default();
     let mut home = RewardJournal::open(disk.clone(), HOME, 2, LIMITS).unwrap();
-    assert!(home.has_lost_its_place());
+    assert!(home.has_lost_position());
     home.resume_after(57).unwrap();
-    assert!(!home.has_lost_its_place());
+    assert!(!home.has_lost_position());
     let of_before = feedback(1);
     let mut of_now = feedback(1);
     of_now.decision.boot = 2;
     assert_eq!(take(&mut home, &[of_before, of_now]), [Disposition::Late, Disposition::Recorded]);
     // The delta number is also kept if the node dies before its first delta.
     let mut home = RewardJournal::open(disk.after_crash(0), HOME, 3, LIMITS).unwrap();
-    assert!(!home.has_lost_its_place());
+    assert!(!home.has_lost_position());
     assert_eq!(home.seal().unwrap().unwrap().number, 58);
 }
 
@@ -450,7 +450,7 @@ fn a_folder_is_a_disk_like_the_one_in_memory() {
     }
     drop(home);
     let mut home = RewardJournal::open(disk(), HOME, 2, LIMITS).unwrap();
-    assert!(!home.has_lost_its_place());
+    assert!(!home.has_lost_position());
     let items = [feedback(1), feedback(50), retraction(50), feedback(51)];
     assert_eq!(
         take(&mut home, &items),

@@ -51,7 +51,7 @@ pub struct Segments {
 impl Segments {
     /// Finds the segments, and truncates an incomplete end.
     pub fn open(disk: &mut impl FileStore, name: &str, segment_bytes_max: u64) -> Result<Self, SegmentError> {
-        let mut lane = Self {
+        let mut segments = Self {
             name: name.to_owned(),
             segment_bytes_max,
             segments: BTreeMap::new(),
@@ -61,26 +61,26 @@ impl Segments {
         let prefix = format!("{name}/");
         for file in disk.list()? {
             if let Some(number) = file.strip_prefix(&prefix).and_then(|number| number.parse().ok()) {
-                lane.segments.insert(number, disk.bytes(&file)?);
+                segments.segments.insert(number, disk.bytes(&file)?);
             }
         }
-        if let Some((&last, &bytes)) = lane.segments.last_key_value() {
-            let file = lane.file(last);
-            let whole = whole_bytes(&disk.read(&file)?) as u64;
-            if whole < bytes {
+        if let Some((&last, &bytes)) = segments.segments.last_key_value() {
+            let file = segments.file(last);
+            let complete = complete_bytes(&disk.read(&file)?) as u64;
+            if complete < bytes {
                 tracing::warn!(
                     file,
                     bytes,
-                    whole,
+                    whole = complete,
                     "truncating an incomplete record at the end of a feedback segment"
                 );
-                disk.truncate(&file, whole)?;
-                lane.segments.insert(last, whole);
+                disk.truncate(&file, complete)?;
+                segments.segments.insert(last, complete);
             }
         } else {
-            lane.segments.insert(1, 0);
+            segments.segments.insert(1, 0);
         }
-        Ok(lane)
+        Ok(segments)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -237,7 +237,7 @@ pub fn record_bytes(record: &[u8]) -> u64 {
     (HEAD_BYTES + record.len()) as u64
 }
 
-fn whole_bytes(content: &[u8]) -> usize {
+fn complete_bytes(content: &[u8]) -> usize {
     frames::all(content).map(|record| HEAD_BYTES + record.len()).sum()
 }
 
@@ -246,53 +246,53 @@ mod tests {
     use super::super::memory_disk::MemoryStore;
     use super::*;
 
-    fn read(lane: &Segments, disk: &MemoryStore) -> Vec<String> {
+    fn read(segments: &Segments, disk: &MemoryStore) -> Vec<String> {
         let mut records = Vec::new();
         let look = |record: &[u8], _| {
             records.push(String::from_utf8(record.to_vec()).unwrap());
             true
         };
-        lane.scan(disk, Position::default(), u64::MAX, look).unwrap();
+        segments.scan(disk, Position::default(), u64::MAX, look).unwrap();
         records
     }
 
     #[test]
     fn what_was_synced_is_read_back_and_what_was_torn_is_not() {
         let mut disk = MemoryStore::default();
-        let mut lane = Segments::open(&mut disk, "lane", 1 << 20).unwrap();
-        lane.append(b"one");
-        lane.append(b"two");
-        assert!(!lane.sync(&mut disk).unwrap());
-        lane.append(b"three");
-        lane.flush(&mut disk).unwrap();
-        assert_eq!(read(&lane, &disk), ["one", "two", "three"]);
+        let mut segments = Segments::open(&mut disk, "lane", 1 << 20).unwrap();
+        segments.append(b"one");
+        segments.append(b"two");
+        assert!(!segments.sync(&mut disk).unwrap());
+        segments.append(b"three");
+        segments.flush(&mut disk).unwrap();
+        assert_eq!(read(&segments, &disk), ["one", "two", "three"]);
 
         for (kept, expected) in [(0, 2), (128, 2), (254, 2), (255, 3)] {
             let mut after = disk.after_crash(kept);
-            let mut lane = Segments::open(&mut after, "lane", 1 << 20).unwrap();
-            assert_eq!(read(&lane, &after).len(), expected, "{kept}");
-            lane.append(b"four");
-            lane.sync(&mut after).unwrap();
-            assert_eq!(read(&lane, &after).last().unwrap(), "four");
+            let mut segments = Segments::open(&mut after, "lane", 1 << 20).unwrap();
+            assert_eq!(read(&segments, &after).len(), expected, "{kept}");
+            segments.append(b"four");
+            segments.sync(&mut after).unwrap();
+            assert_eq!(read(&segments, &after).last().unwrap(), "four");
         }
     }
 
     #[test]
     fn full_segments_are_left_behind_and_removed_from_the_front() {
         let mut disk = MemoryStore::default();
-        let mut lane = Segments::open(&mut disk, "lane", 20).unwrap();
+        let mut segments = Segments::open(&mut disk, "lane", 20).unwrap();
         for record in [b"first", b"other"] {
-            lane.append(record);
-            if lane.sync(&mut disk).unwrap() {
-                lane.begin_segment();
+            segments.append(record);
+            if segments.sync(&mut disk).unwrap() {
+                segments.begin_segment();
             }
         }
-        lane.append(b"third");
-        lane.sync(&mut disk).unwrap();
-        assert_eq!(lane.last_segment(), 2);
-        assert_eq!(read(&lane, &disk), ["first", "other", "third"]);
-        lane.remove_before(&mut disk, 9).unwrap();
-        assert_eq!(read(&lane, &disk), ["third"]);
+        segments.append(b"third");
+        segments.sync(&mut disk).unwrap();
+        assert_eq!(segments.last_segment(), 2);
+        assert_eq!(read(&segments, &disk), ["first", "other", "third"]);
+        segments.remove_before(&mut disk, 9).unwrap();
+        assert_eq!(read(&segments, &disk), ["third"]);
         let reopened = Segments::open(&mut disk, "lane", 20).unwrap();
         assert_eq!((reopened.first_segment(), reopened.last_segment()), (2, 2));
     }
@@ -300,16 +300,16 @@ mod tests {
     #[test]
     fn damage_in_a_sealed_segment_is_named() {
         let mut disk = MemoryStore::default();
-        let mut lane = Segments::open(&mut disk, "lane", 1).unwrap();
-        lane.append(b"first");
-        lane.sync(&mut disk).unwrap();
-        lane.begin_segment();
-        lane.append(b"second");
-        lane.sync(&mut disk).unwrap();
+        let mut segments = Segments::open(&mut disk, "lane", 1).unwrap();
+        segments.append(b"first");
+        segments.sync(&mut disk).unwrap();
+        segments.begin_segment();
+        segments.append(b"second");
+        segments.sync(&mut disk).unwrap();
         let mut bytes = disk.read("lane/0000000000000001").unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         disk.replace("lane/0000000000000001", &bytes).unwrap();
-        let damaged = lane.scan(&disk, Position::default(), u64::MAX, |_, _| true).unwrap_err();
+        let damaged = segments.scan(&disk, Position::default(), u64::MAX, |_, _| true).unwrap_err();
         assert!(damaged.to_string().contains("lane/0000000000000001 is corrupt at byte 0"), "{damaged}");
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct CreditSender {
     pub(super) replicated: Arc<dyn ReplicatedLog>,
     /// True once this node has caught up with the log and knows which of its deltas the log has. Nothing may
     /// be sent before, because an old state would lead to an old format.
-    pub(super) has_place: Arc<watch::Sender<bool>>,
+    pub(super) has_position: Arc<watch::Sender<bool>>,
     pub(super) committed: Arc<watch::Sender<u64>>,
     pub(super) metrics: FeedbackMetrics,
     pub(super) flush_interval: Duration,
@@ -33,7 +33,7 @@ pub(super) struct CreditSender {
 impl CreditSender {
     /// Runs until the store has ended.
     pub(super) async fn run(self) {
-        self.find_place().await;
+        self.find_position().await;
         let every = self.flush_interval.max(FLUSH_INTERVAL_MIN);
         let mut ticks = tokio::time::interval(every);
         // A late tick must not be followed by an early one.
@@ -53,7 +53,7 @@ impl CreditSender {
     /// Called after [`CreditSender::run`] has ended. Sends the remaining rewards, so that they do not have to wait
     /// until this node is back. Gives up after `timeout`.
     pub(super) async fn finish(&self, timeout: Duration) {
-        if !*self.has_place.borrow() {
+        if !*self.has_position.borrow() {
             return;
         }
         if tokio::time::timeout(timeout, self.send_all()).await.is_err() {
@@ -63,8 +63,8 @@ impl CreditSender {
 
     /// Returns once the log has all rewards that were credited until now. Waits for a quorum without a limit.
     pub(super) async fn send_all(&self) -> Result<(), FeedbackError> {
-        if !*self.has_place.borrow() {
-            self.find_place().await;
+        if !*self.has_position.borrow() {
+            self.find_position().await;
         }
         while self.send_next().await? {}
         Ok(())
@@ -72,7 +72,7 @@ impl CreditSender {
 
     /// Finds the number of the last delta in the log. A home that has lost its files must not number its
     /// deltas from 1 again.
-    async fn find_place(&self) {
+    async fn find_position(&self) {
         while let Err(reason) = self.replicated.catch_up(CATCH_UP_TIMEOUT).await {
             tracing::debug!(reason, "this node cannot determine yet which of its rewards the Raft log has");
             tokio::time::sleep(RETRY_DELAY).await;
@@ -85,7 +85,7 @@ impl CreditSender {
             let _ = self.doubt_inherited_rewards().await;
         }
         self.confirm(confirmed).await;
-        self.has_place.send_replace(true);
+        self.has_position.send_replace(true);
     }
 
     /// The missing deltas may also have credited the decisions of removed nodes.

@@ -193,9 +193,9 @@ impl Learner {
     /// epochs, so one represents them all.
     fn credited_epoch(&self, decision: &Decision) -> Option<Epoch> {
         let rollout = &self.rollout;
-        let says_whom = || decision.drawn.is_some_and(|drawn| drawn.version < self.versions_end);
+        let identifies_unit = || decision.drawn.is_some_and(|drawn| drawn.version < self.versions_end);
         let is_known = rollout.epoch(decision.epoch).is_some()
-            || (rollout.stratum_at(decision.epoch).is_some() && says_whom());
+            || (rollout.stratum_at(decision.epoch).is_some() && identifies_unit());
         match rollout.spec.strategy {
             _ if !is_known => None,
             Strategy::Bandit(_) => rollout.epochs.last().map(|newest| newest.epoch),

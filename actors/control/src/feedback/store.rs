@@ -41,7 +41,7 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(10);
 const COUNTING_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Used if space has to be freed first.
-const RETRY_AFTER_ROOM: Duration = Duration::from_secs(5);
+const RETRY_AFTER_FULL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub(super) struct StoreConfig {
@@ -77,7 +77,7 @@ pub(super) struct Sizes {
 
 enum StoreRequest {
     Take { items: Vec<Feedback>, reply: oneshot::Sender<Result<Vec<PendingReceipt>, FeedbackError>> },
-    KeepAside { items: Vec<(Feedback, Disposition)>, reply: oneshot::Sender<()> },
+    Quarantine { items: Vec<(Feedback, Disposition)>, reply: oneshot::Sender<()> },
     Put { home: NodeId, items: Vec<Feedback>, reply: oneshot::Sender<Result<(), OutboxFull>> },
     Waiting { reply: oneshot::Sender<Vec<NodeId>> },
     First { home: NodeId, items_max: usize, reply: oneshot::Sender<Option<OutboxBatch>> },
@@ -86,10 +86,10 @@ enum StoreRequest {
     Seal { reply: oneshot::Sender<Option<SealedDelta>> },
     Committed { number: u64 },
     Following { reply: oneshot::Sender<FollowedNodes> },
-    Hear { node: NodeId, said: Vec<(LogTime, Credits)>, reply: oneshot::Sender<()> },
+    Receive { node: NodeId, credits: Vec<(LogTime, Credits)>, reply: oneshot::Sender<()> },
     Miss { node: NodeId },
     Forget { node: NodeId },
-    HeardUntil { until: LogIndex },
+    ReceivedUntil { until: LogIndex },
     Succeed { node: NodeId, newest: DecisionNumber, reply: oneshot::Sender<()> },
     Erase { erasure: Erasure, model_id: Option<u64>, reply: oneshot::Sender<u64> },
     Sizes { reply: oneshot::Sender<Sizes> },
@@ -102,7 +102,7 @@ enum StoreRequest {
 pub(super) struct RewardStore {
     orders: mpsc::Sender<StoreRequest>,
     folder: Arc<Path>,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     failure: Arc<OnceLock<String>>,
 }
 
@@ -126,37 +126,37 @@ impl RewardStore {
                 let _ = noted.set(error.to_string());
             }
         })?;
-        let room = Arc::new(Semaphore::new(ITEMS_WAITING_MAX));
-        Ok(Self { orders, folder: config.folder.into(), room, failure })
+        let permits = Arc::new(Semaphore::new(ITEMS_WAITING_MAX));
+        Ok(Self { orders, folder: config.folder.into(), permits, failure })
     }
 
     /// Evaluates feedback about decisions that this node is responsible for. The results are returned after
     /// the feedback is on disk. Returns [`FeedbackError::Behind`] if this node is not responsible for all of
     /// the decisions yet.
     pub(super) async fn take(&self, items: Vec<Feedback>) -> Result<Vec<PendingReceipt>, FeedbackError> {
-        let _room = self.room_for(items.len())?;
-        self.ask(|reply| StoreRequest::Take { items, reply }).await?
+        let _permit = self.reserve(items.len())?;
+        self.send_request(|reply| StoreRequest::Take { items, reply }).await?
     }
 
     /// Keeps feedback that no home can evaluate.
     pub(super) async fn park(&self, items: Vec<(Feedback, Disposition)>) -> Result<(), FeedbackError> {
-        let _room = self.room_for(items.len())?;
-        self.ask(|reply| StoreRequest::KeepAside { items, reply }).await
+        let _permit = self.reserve(items.len())?;
+        self.send_request(|reply| StoreRequest::Quarantine { items, reply }).await
     }
 
     /// Keeps all items for their home, or none.
     pub(super) async fn put(&self, home: NodeId, items: Vec<Feedback>) -> Result<(), FeedbackError> {
-        let _room = self.room_for(items.len())?;
-        let put = self.ask(|reply| StoreRequest::Put { home, items, reply }).await?;
+        let _permit = self.reserve(items.len())?;
+        let put = self.send_request(|reply| StoreRequest::Put { home, items, reply }).await?;
         put.map_err(|full| FeedbackError::Overloaded {
             text: full.to_string(),
-            retry_after: RETRY_AFTER_ROOM,
+            retry_after: RETRY_AFTER_FULL,
         })
     }
 
     /// Homes with feedback in the outbox.
     pub(super) async fn waiting(&self) -> Result<Vec<NodeId>, FeedbackError> {
-        self.ask(|reply| StoreRequest::Waiting { reply }).await
+        self.send_request(|reply| StoreRequest::Waiting { reply }).await
     }
 
     /// Returns the oldest feedback for a home.
@@ -165,87 +165,87 @@ impl RewardStore {
         home: NodeId,
         items_max: usize,
     ) -> Result<Option<OutboxBatch>, FeedbackError> {
-        self.ask(|reply| StoreRequest::First { home, items_max, reply }).await
+        self.send_request(|reply| StoreRequest::First { home, items_max, reply }).await
     }
 
     /// Notes that the home has received everything before `until`.
     pub(super) async fn delivered(&self, home: NodeId, until: Position) -> Result<(), FeedbackError> {
-        self.tell(StoreRequest::Delivered { home, until }).await
+        self.send(StoreRequest::Delivered { home, until }).await
     }
 
     /// See [`RewardJournal::resume_after`].
     pub(super) async fn resume_after(&self, number: u64) -> Result<bool, FeedbackError> {
-        self.ask(|reply| StoreRequest::GoOnAfter { number, reply }).await
+        self.send_request(|reply| StoreRequest::GoOnAfter { number, reply }).await
     }
 
     /// See [`RewardJournal::seal`].
     pub(super) async fn seal(&self) -> Result<Option<SealedDelta>, FeedbackError> {
-        self.ask(|reply| StoreRequest::Seal { reply }).await
+        self.send_request(|reply| StoreRequest::Seal { reply }).await
     }
 
     /// See [`RewardJournal::committed`].
     pub(super) async fn committed(&self, number: u64) -> Result<(), FeedbackError> {
-        self.tell(StoreRequest::Committed { number }).await
+        self.send(StoreRequest::Committed { number }).await
     }
 
     /// See [`RewardJournal::following`].
     pub(super) async fn following(&self) -> Result<FollowedNodes, FeedbackError> {
-        self.ask(|reply| StoreRequest::Following { reply }).await
+        self.send_request(|reply| StoreRequest::Following { reply }).await
     }
 
     pub(super) async fn apply_credits(
         &self,
         node: NodeId,
-        said: Vec<(LogTime, Credits)>,
+        credits: Vec<(LogTime, Credits)>,
     ) -> Result<(), FeedbackError> {
-        self.ask(|reply| StoreRequest::Hear { node, said, reply }).await
+        self.send_request(|reply| StoreRequest::Receive { node, credits, reply }).await
     }
 
     pub(super) async fn mark_gap(&self, node: NodeId) -> Result<(), FeedbackError> {
-        self.tell(StoreRequest::Miss { node }).await
+        self.send(StoreRequest::Miss { node }).await
     }
 
     pub(super) async fn forget_node(&self, node: NodeId) -> Result<(), FeedbackError> {
-        self.tell(StoreRequest::Forget { node }).await
+        self.send(StoreRequest::Forget { node }).await
     }
 
     pub(super) async fn mark_read(&self, until: LogIndex) -> Result<(), FeedbackError> {
-        self.tell(StoreRequest::HeardUntil { until }).await
+        self.send(StoreRequest::ReceivedUntil { until }).await
     }
 
     pub(super) async fn take_over(&self, node: NodeId, newest: DecisionNumber) -> Result<(), FeedbackError> {
-        self.ask(|reply| StoreRequest::Succeed { node, newest, reply }).await
+        self.send_request(|reply| StoreRequest::Succeed { node, newest, reply }).await
     }
 
     pub(super) async fn erase(&self, erasure: Erasure, model_id: Option<u64>) -> Result<u64, FeedbackError> {
-        self.ask(|reply| StoreRequest::Erase { erasure, model_id, reply }).await
+        self.send_request(|reply| StoreRequest::Erase { erasure, model_id, reply }).await
     }
 
     pub(super) async fn sizes(&self) -> Result<Sizes, FeedbackError> {
-        self.ask(|reply| StoreRequest::Sizes { reply }).await
+        self.send_request(|reply| StoreRequest::Sizes { reply }).await
     }
 
     /// Counts the last decisions, and refuses all later calls of [`RewardStore::take`]. Once the remaining deltas
     /// are confirmed, the log has every reward that this node has acknowledged.
     pub(super) async fn close(&self) -> Result<(), FeedbackError> {
-        self.ask(|reply| StoreRequest::Close { reply }).await
+        self.send_request(|reply| StoreRequest::Close { reply }).await
     }
 
     /// Called when this node makes no more decisions. Marks the end on disk and ends the thread.
     pub(super) async fn end(&self) -> Result<(), FeedbackError> {
-        self.ask(|reply| StoreRequest::End { reply }).await
+        self.send_request(|reply| StoreRequest::End { reply }).await
     }
 
     /// Checks that there is free space on the disk and in the queue. Feedback leaves some disk space to the
     /// log, as models do.
-    fn room_for(&self, items: usize) -> Result<tokio::sync::OwnedSemaphorePermit, FeedbackError> {
+    fn reserve(&self, items: usize) -> Result<tokio::sync::OwnedSemaphorePermit, FeedbackError> {
         // If the free space is unknown, a full disk shows when it is written to.
         if let Ok(Err(full)) = check_space(&self.folder, 0) {
-            return Err(FeedbackError::Overloaded { text: full.to_string(), retry_after: RETRY_AFTER_ROOM });
+            return Err(FeedbackError::Overloaded { text: full.to_string(), retry_after: RETRY_AFTER_FULL });
         }
         let items = u32::try_from(items).unwrap_or(u32::MAX);
-        match Arc::clone(&self.room).try_acquire_many_owned(items) {
-            Ok(room) => Ok(room),
+        match Arc::clone(&self.permits).try_acquire_many_owned(items) {
+            Ok(permits) => Ok(permits),
             Err(TryAcquireError::NoPermits | TryAcquireError::Closed) => Err(FeedbackError::Overloaded {
                 text: format!("{ITEMS_WAITING_MAX} feedback items wait for the disk of this node"),
                 retry_after: RETRY_AFTER,
@@ -253,20 +253,20 @@ impl RewardStore {
         }
     }
 
-    async fn tell(&self, order: StoreRequest) -> Result<(), FeedbackError> {
-        self.orders.send(order).await.map_err(|_| self.why_gone())
+    async fn send(&self, order: StoreRequest) -> Result<(), FeedbackError> {
+        self.orders.send(order).await.map_err(|_| self.stop_reason())
     }
 
-    async fn ask<T>(
+    async fn send_request<T>(
         &self,
         order: impl FnOnce(oneshot::Sender<T>) -> StoreRequest,
     ) -> Result<T, FeedbackError> {
         let (reply, answer) = oneshot::channel();
-        self.tell(order(reply)).await?;
-        answer.await.map_err(|_| self.why_gone())
+        self.send(order(reply)).await?;
+        answer.await.map_err(|_| self.stop_reason())
     }
 
-    fn why_gone(&self) -> FeedbackError {
+    fn stop_reason(&self) -> FeedbackError {
         let reason = self.failure.get().map_or("this node is stopping", String::as_str);
         FeedbackError::Unavailable(format!("feedback cannot be kept on this node: {reason}"))
     }
@@ -362,7 +362,7 @@ impl<D: FileStore> Writer<D> {
         }
         Ok(match order {
             StoreRequest::Take { items, reply } => later(reply, self.take(&items)?),
-            StoreRequest::KeepAside { items, reply } => {
+            StoreRequest::Quarantine { items, reply } => {
                 let now = unix_micros();
                 items.iter().for_each(|(feedback, verdict)| self.home.park(feedback, *verdict, now));
                 later(reply, ())
@@ -392,8 +392,8 @@ impl<D: FileStore> Writer<D> {
                 None
             }
             StoreRequest::Following { reply } => later(reply, self.home.following()),
-            StoreRequest::Hear { node, said, reply } => {
-                self.home.apply_credits(node, &said)?;
+            StoreRequest::Receive { node, credits, reply } => {
+                self.home.apply_credits(node, &credits)?;
                 later(reply, ())
             }
             StoreRequest::Miss { node } => {
@@ -404,7 +404,7 @@ impl<D: FileStore> Writer<D> {
                 self.home.forget_node(node)?;
                 None
             }
-            StoreRequest::HeardUntil { until } => {
+            StoreRequest::ReceivedUntil { until } => {
                 self.home.mark_read(until)?;
                 None
             }
@@ -416,9 +416,9 @@ impl<D: FileStore> Writer<D> {
                 let erased = erasure.requests();
                 let is_unwanted = |Feedback { decision, unit, .. }: &Feedback| {
                     let is_named = || erased.ids().any(|id| unit.as_deref() == Some(id));
-                    let is_whole = erased.extent(decision, "") == Some(Extent::Whole);
+                    let is_complete = erased.extent(decision, "") == Some(Extent::Complete);
                     // The id of a deleted model is not known.
-                    model_id.map_or(is_whole, |id| id == decision.model_id && (is_whole || is_named()))
+                    model_id.map_or(is_complete, |id| id == decision.model_id && (is_complete || is_named()))
                 };
                 later(reply, self.home.scrub()? + self.outbox.erase(is_unwanted)?)
             }
@@ -442,7 +442,7 @@ impl<D: FileStore> Writer<D> {
         if self.is_closed {
             return Ok(Err(FeedbackError::Unavailable("this node is stopping".to_owned())));
         }
-        if self.home.has_lost_its_place() {
+        if self.home.has_lost_position() {
             return Ok(Err(FeedbackError::Unavailable(
                 "this node has no reward journal and is recovering its position from the cluster; try again"
                     .to_owned(),
@@ -474,7 +474,7 @@ impl StoreRequest {
     fn items(&self) -> usize {
         match self {
             Self::Take { items, .. } | Self::Put { items, .. } => items.len(),
-            Self::KeepAside { items, .. } => items.len(),
+            Self::Quarantine { items, .. } => items.len(),
             _ => 0,
         }
     }

@@ -19,7 +19,7 @@ use super::replicated::{DecisionOwner, Predecessor, ReplicatedLog};
 use super::store::RewardStore;
 
 /// Time between checks for removed nodes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between readings of the other nodes' credits.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
 /// Most credits that are passed to the store at once, because its thread has other work as well.
@@ -37,26 +37,26 @@ impl From<FeedbackError> for CreditReadError {
     }
 }
 
-/// Runs until the store has ended. Begins when `has_place` is true, because a home that has lost its journal
+/// Runs until the store has ended. Begins when `has_position` is true, because a home that has lost its journal
 /// must not write before it knows the number of its next delta.
 pub(super) async fn run(
     store: RewardStore,
     replicated: Arc<dyn ReplicatedLog>,
-    mut has_place: watch::Receiver<bool>,
+    mut has_position: watch::Receiver<bool>,
 ) {
-    if has_place.wait_for(|has_place| *has_place).await.is_err() {
+    if has_position.wait_for(|has_position| *has_position).await.is_err() {
         return;
     }
     let mut following = match store.following().await {
         Ok(following) => following,
         Err(error) => return tracing::debug!(%error, "cannot start tracking the rewards of other nodes"),
     };
-    let mut last_heard: Option<Instant> = None;
+    let mut last_seen: Option<Instant> = None;
     loop {
         let is_new = |removed: &Predecessor| !following.answered.contains(&removed.node);
         let removed: Vec<_> = replicated.predecessors().into_iter().filter(is_new).collect();
-        if !removed.is_empty() || last_heard.is_none_or(|at| at.elapsed() >= FOLLOW_INTERVAL) {
-            last_heard = Some(Instant::now());
+        if !removed.is_empty() || last_seen.is_none_or(|at| at.elapsed() >= FOLLOW_INTERVAL) {
+            last_seen = Some(Instant::now());
             match take_over(&store, &*replicated, &mut following, &removed).await {
                 Ok(()) => {}
                 Err(CreditReadError::StoreEnded(error)) => {
@@ -72,7 +72,7 @@ pub(super) async fn run(
                 }
             }
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -148,20 +148,20 @@ async fn listen(
     while is_behind(next)
         && let Some(page) = replicated.deltas(next).await.map_err(CreditReadError::NotNow)?
     {
-        let mut heard: BTreeMap<NodeId, Vec<(LogTime, Credits)>> = BTreeMap::new();
+        let mut received: BTreeMap<NodeId, Vec<(LogTime, Credits)>> = BTreeMap::new();
         for delta in page.deltas {
             for node in have_missed(delta.previous, next) {
-                tell(store, &mut heard).await?;
+                send(store, &mut received).await?;
                 store.mark_gap(node).await?;
             }
             next = LogIndex::new(delta.index.get() + 1);
             for credits in delta.credits {
                 if nodes.contains(&credits.home) && delta.index >= start(&credits.home) {
-                    heard.entry(credits.home).or_default().push((delta.at, credits));
+                    received.entry(credits.home).or_default().push((delta.at, credits));
                 }
             }
         }
-        tell(store, &mut heard).await?;
+        send(store, &mut received).await?;
         next = next.max(page.next);
     }
     for node in have_missed(newest_delta, next) {
@@ -175,11 +175,11 @@ async fn listen(
     Ok(())
 }
 
-async fn tell(
+async fn send(
     store: &RewardStore,
-    heard: &mut BTreeMap<NodeId, Vec<(LogTime, Credits)>>,
+    received: &mut BTreeMap<NodeId, Vec<(LogTime, Credits)>>,
 ) -> Result<(), FeedbackError> {
-    for (node, credits) in std::mem::take(heard) {
+    for (node, credits) in std::mem::take(received) {
         for some in credits.chunks(CREDITS_AT_ONCE) {
             store.apply_credits(node, some.to_vec()).await?;
         }

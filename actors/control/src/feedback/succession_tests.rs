@@ -8,7 +8,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
-use starling_domain::rollouts::credits::CreditsOfLife;
+use starling_domain::rollouts::credits::BootCredits;
 use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::{LogIndex, LogTime, NodeId};
 
@@ -26,7 +26,7 @@ const LIMITS: JournalLimits = JournalLimits {
     journal_bytes: 1 << 30,
     parked_bytes: 1 << 20,
 };
-const HEARS_ALL: bool = true;
+const RECEIVES_ALL: bool = true;
 const NOW: LogTime = LogTime::from_micros(1_000_000);
 
 /// The sums in the log, and its event history.
@@ -61,16 +61,16 @@ impl Log {
     fn successor(&self, node: NodeId, missed: Range<usize>) -> RewardJournal<MemoryStore> {
         let mut successor = RewardJournal::open(MemoryStore::default(), node, 1, LIMITS).unwrap();
         let missed = missed.start.min(self.history.len())..missed.end.min(self.history.len());
-        for place in 0..=self.history.len() {
-            if place == missed.end && !missed.is_empty() {
+        for index in 0..=self.history.len() {
+            if index == missed.end && !missed.is_empty() {
                 successor.mark_gap(HOME).unwrap();
             }
-            if let Some(delta) = self.history.get(place)
-                && !missed.contains(&place)
+            if let Some(delta) = self.history.get(index)
+                && !missed.contains(&index)
             {
                 let of_home = delta.iter().filter(|credits| credits.home == HOME);
-                let said: Vec<_> = of_home.map(|credits| (NOW, credits.clone())).collect();
-                successor.apply_credits(HOME, &said).unwrap();
+                let reported: Vec<_> = of_home.map(|credits| (NOW, credits.clone())).collect();
+                successor.apply_credits(HOME, &reported).unwrap();
             }
         }
         successor.take_over(HOME, self.newest.get(&HOME).copied().unwrap_or_default(), NOW).unwrap();
@@ -97,11 +97,11 @@ fn take(home: &mut RewardJournal<MemoryStore>, items: &[Feedback]) -> Vec<Dispos
 
 /// Gives each decision a bit of the sum of its own.
 fn reward(sequence: u64) -> Feedback {
-    Feedback { said: RewardInput::Number(0.5_f64.powi(sequence as i32)), ..feedback(sequence) }
+    Feedback { reward_input: RewardInput::Number(0.5_f64.powi(sequence as i32)), ..feedback(sequence) }
 }
 
 fn retraction(sequence: u64) -> Feedback {
-    Feedback { retract: true, said: RewardInput::Nothing, ..feedback(sequence) }
+    Feedback { retract: true, reward_input: RewardInput::Nothing, ..feedback(sequence) }
 }
 
 /// The rewards that come to one node. The flag tells whether the log takes the deltas after that reward.
@@ -120,23 +120,24 @@ fn turn() -> impl Strategy<Value = Turn> {
 
 /// Lets the nodes take their turns, each of which loses what was not committed. Then sends all rewards to the
 /// last node again, twice.
-fn live(turns: &[Turn], hears_all: bool) -> Log {
+fn live(turns: &[Turn], receives_all: bool) -> Log {
     let mut log = Log::default();
     let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     for (number, turn) in turns.iter().enumerate() {
         if let Some(node) = number.checked_sub(1).and_then(|number| SUCCESSORS.get(number)) {
-            home = log.successor(*node, if hears_all { 0..0 } else { turn.missed.clone() });
+            home = log.successor(*node, if receives_all { 0..0 } else { turn.missed.clone() });
         }
-        for (sequence, is_heard) in &turn.rewards {
+        for (sequence, is_received) in &turn.rewards {
             take(&mut home, &[reward(*sequence)]);
-            if *is_heard {
+            if *is_received {
                 log.drain(&mut home);
             }
         }
     }
-    let said: Vec<Feedback> = turns.iter().flat_map(|turn| &turn.rewards).map(|(n, _)| reward(*n)).collect();
+    let credits: Vec<Feedback> =
+        turns.iter().flat_map(|turn| &turn.rewards).map(|(n, _)| reward(*n)).collect();
     for _ in 0..2 {
-        take(&mut home, &said);
+        take(&mut home, &credits);
         log.drain(&mut home);
     }
     log
@@ -147,16 +148,16 @@ proptest! {
 
     #[test]
     fn successors_in_a_row_come_to_what_a_single_home_would(turns in prop::collection::vec(turn(), 3)) {
-        let log = live(&turns, HEARS_ALL);
-        let said: BTreeSet<u64> = turns.iter().flat_map(|turn| &turn.rewards).map(|(n, _)| *n).collect();
-        prop_assert_eq!(log.count, said.len() as i64);
-        prop_assert_eq!(log.sum, said.iter().map(|sequence| 1_i128 << (24 - sequence)).sum::<i128>());
+        let log = live(&turns, RECEIVES_ALL);
+        let credits: BTreeSet<u64> = turns.iter().flat_map(|turn| &turn.rewards).map(|(n, _)| *n).collect();
+        prop_assert_eq!(log.count, credits.len() as i64);
+        prop_assert_eq!(log.sum, credits.iter().map(|sequence| 1_i128 << (24 - sequence)).sum::<i128>());
     }
 
     /// Some rewards are then too late, but each bit of the sum still stands for one reward.
     #[test]
     fn whoever_has_missed_something_doubles_nothing(turns in prop::collection::vec(turn(), 3)) {
-        let log = live(&turns, !HEARS_ALL);
+        let log = live(&turns, !RECEIVES_ALL);
         prop_assert_eq!(i64::from(log.sum.count_ones()), log.count);
     }
 }
@@ -245,7 +246,7 @@ fn a_successor_keeps_what_it_knows_across_restarts_until_the_horizon() {
         home: HOME,
         before: DecisionNumber::NONE,
         newest: DecisionNumber { boot: 1, sequence: 9 },
-        lives: vec![CreditsOfLife {
+        lives: vec![BootCredits {
             boot: 1,
             metric: None,
             rewarded: rewarded.iter().copied().collect(),
@@ -298,8 +299,8 @@ fn decisions_of_another_node_grow_old_as_well() {
     for (at, rewarded) in [(1, 5), (3, 9)] {
         take(&mut home, &[reward(rewarded)]);
         log.drain(&mut home);
-        let said = log.history.last().unwrap()[0].clone();
-        successor.apply_credits(HOME, &[(hour(at), said)]).unwrap();
+        let credits = log.history.last().unwrap()[0].clone();
+        successor.apply_credits(HOME, &[(hour(at), credits)]).unwrap();
     }
     successor.take_over(HOME, log.newest[&HOME], hour(3)).unwrap();
     successor.maintain(hour(3), 1_000).unwrap();

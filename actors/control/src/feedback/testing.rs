@@ -33,7 +33,7 @@ pub(super) fn feedback(sequence: u64) -> Feedback {
     Feedback {
         decision: decision(sequence),
         metric: None,
-        said: RewardInput::Number(1.0),
+        reward_input: RewardInput::Number(1.0),
         unit: None,
         retract: false,
         observed_unix_micros: None,

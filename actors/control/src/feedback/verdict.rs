@@ -15,7 +15,7 @@ pub enum FeedbackVerdict {
     /// Keep nothing, because the decision already has its reward or its retraction.
     Duplicate,
     /// Keep the feedback, without any effect on rewards.
-    Aside(Receipt),
+    Quarantine(Receipt),
     /// Keep it as the decision's reward, and credit an arm.
     Credit(Credit, Fixed),
     /// Keep it as the decision's reward, but credit no arm.
@@ -33,7 +33,7 @@ impl FeedbackVerdict {
         match &self {
             Self::Credit(credit, _) if credit.closes_at.is_some_and(|closes_at| now > closes_at) => {
                 let reason = "it came later than the test's `missing.after`, so its request counts as one without a reward";
-                Self::Aside(Receipt::because(Disposition::Late, reason))
+                Self::Quarantine(Receipt::because(Disposition::Late, reason))
             }
             _ => self,
         }
@@ -44,7 +44,7 @@ impl FeedbackVerdict {
     pub fn if_item_was_served(self, was_served: Option<bool>) -> Self {
         match (&self, was_served) {
             (Self::Credit(..) | Self::Uncredited(_) | Self::Duplicate, Some(false)) => {
-                Self::Aside(Receipt::not_served())
+                Self::Quarantine(Receipt::not_served())
             }
             _ => self,
         }
@@ -56,7 +56,7 @@ impl FeedbackVerdict {
             Self::Credit(credit, _) if credit.needs_request && is_lost => {
                 let reason =
                     "its node was killed before it had counted the request, so the reward is left out too";
-                Self::Aside(Receipt::because(Disposition::Late, reason))
+                Self::Quarantine(Receipt::because(Disposition::Late, reason))
             }
             _ => self,
         }
@@ -72,7 +72,7 @@ pub fn judge(
     reward_state: RewardState,
     ledger: &dyn ArmLookup,
 ) -> FeedbackVerdict {
-    if let RewardInput::Number(number) = feedback.said
+    if let RewardInput::Number(number) = feedback.reward_input
         && !number.is_finite()
     {
         return FeedbackVerdict::Refuse(Receipt::because(
@@ -82,8 +82,10 @@ pub fn judge(
     }
     match age {
         Age::Young => {}
-        Age::Late(reason) => return FeedbackVerdict::Aside(Receipt::because(Disposition::Late, reason)),
-        Age::Never(reason) => return FeedbackVerdict::Aside(Receipt::because(Disposition::Unknown, reason)),
+        Age::Late(reason) => return FeedbackVerdict::Quarantine(Receipt::because(Disposition::Late, reason)),
+        Age::Never(reason) => {
+            return FeedbackVerdict::Quarantine(Receipt::because(Disposition::Unknown, reason));
+        }
     }
     // Nothing is remembered for metrics that no rollout uses, because anybody can invent one.
     let credit = || ledger.credit_to(&feedback.decision, feedback.metric.as_ref(), counted);
@@ -105,20 +107,22 @@ pub fn judge(
     let credit = match credit() {
         Ok(credit) => credit,
         Err(NoCredit::Unknown(reason)) => {
-            return FeedbackVerdict::Aside(Receipt::because(Disposition::Unknown, reason));
+            return FeedbackVerdict::Quarantine(Receipt::because(Disposition::Unknown, reason));
         }
         Err(NoCredit::Late(reason)) => {
-            return FeedbackVerdict::Aside(Receipt::because(Disposition::Late, reason));
+            return FeedbackVerdict::Quarantine(Receipt::because(Disposition::Late, reason));
         }
         Err(NoCredit::NoSuchMetric(reason)) => {
             return FeedbackVerdict::Refuse(Receipt::because(Disposition::OutOfRange, reason));
         }
-        Err(NoCredit::NotInExperiment(_)) if feedback.said == RewardInput::Nothing => return nothing_said(),
+        Err(NoCredit::NotInExperiment(_)) if feedback.reward_input == RewardInput::Nothing => {
+            return unspecified();
+        }
         Err(NoCredit::NotInExperiment(reason)) => {
             return FeedbackVerdict::Uncredited(Receipt::because(Disposition::NotInExperiment, reason));
         }
     };
-    let reward = match credit.rule.reward(&feedback.said) {
+    let reward = match credit.rule.reward(&feedback.reward_input) {
         Ok(reward) => reward,
         Err(NoReward::Invalid(reason)) => {
             return FeedbackVerdict::Refuse(Receipt::because(Disposition::Invalid, reason));
@@ -137,17 +141,19 @@ pub fn judge(
 fn without_metric(nobody: NoCredit) -> FeedbackVerdict {
     match nobody {
         NoCredit::NotInExperiment(reason) => {
-            FeedbackVerdict::Aside(Receipt::because(Disposition::NotInExperiment, reason))
+            FeedbackVerdict::Quarantine(Receipt::because(Disposition::NotInExperiment, reason))
         }
-        NoCredit::Unknown(reason) => FeedbackVerdict::Aside(Receipt::because(Disposition::Unknown, reason)),
-        NoCredit::Late(reason) => FeedbackVerdict::Aside(Receipt::because(Disposition::Late, reason)),
+        NoCredit::Unknown(reason) => {
+            FeedbackVerdict::Quarantine(Receipt::because(Disposition::Unknown, reason))
+        }
+        NoCredit::Late(reason) => FeedbackVerdict::Quarantine(Receipt::because(Disposition::Late, reason)),
         NoCredit::NoSuchMetric(reason) => {
             FeedbackVerdict::Refuse(Receipt::because(Disposition::OutOfRange, reason))
         }
     }
 }
 
-fn nothing_said() -> FeedbackVerdict {
+fn unspecified() -> FeedbackVerdict {
     FeedbackVerdict::Refuse(Receipt::because(Disposition::Invalid, NoReward::empty().to_string()))
 }
 
@@ -164,14 +170,14 @@ mod tests {
         judge(feedback, Age::Young, None, reward_state, &OneRollout::default())
     }
 
-    fn said(said: RewardInput) -> Feedback {
-        Feedback { said, ..feedback(1) }
+    fn reward_input(reward_input: RewardInput) -> Feedback {
+        Feedback { reward_input, ..feedback(1) }
     }
 
     fn verdict(ruling: FeedbackVerdict) -> Disposition {
         match ruling {
             FeedbackVerdict::Refuse(answer)
-            | FeedbackVerdict::Aside(answer)
+            | FeedbackVerdict::Quarantine(answer)
             | FeedbackVerdict::Uncredited(answer) => answer.verdict,
             FeedbackVerdict::Duplicate => Disposition::Duplicate,
             FeedbackVerdict::Credit(..) => Disposition::Recorded,
@@ -183,12 +189,12 @@ mod tests {
     fn the_first_reward_counts_and_no_other_whatever_its_value() {
         assert!(matches!(ruling(&feedback(1), NEW), FeedbackVerdict::Credit(_, Fixed::ONE)));
         assert_eq!(ruling(&feedback(1), REWARDED), FeedbackVerdict::Duplicate);
-        assert_eq!(ruling(&said(RewardInput::Number(0.5)), REWARDED), FeedbackVerdict::Duplicate);
+        assert_eq!(ruling(&reward_input(RewardInput::Number(0.5)), REWARDED), FeedbackVerdict::Duplicate);
     }
 
     #[test]
     fn a_retraction_counts_once_and_may_come_first() {
-        let retraction = Feedback { retract: true, ..said(RewardInput::Nothing) };
+        let retraction = Feedback { retract: true, ..reward_input(RewardInput::Nothing) };
         assert_eq!(ruling(&retraction, REWARDED), FeedbackVerdict::TakeBack);
         assert_eq!(
             ruling(&retraction, RewardState { rewarded: true, retracted: true }),
@@ -204,15 +210,21 @@ mod tests {
 
     #[test]
     fn nonsense_is_refused_before_anything_is_known_of_the_decision() {
-        let nan = said(RewardInput::Number(f64::NAN));
+        let nan = reward_input(RewardInput::Number(f64::NAN));
         assert_eq!(
             verdict(judge(&nan, Age::Late("".into()), None, REWARDED, &OneRollout::default())),
             Disposition::Invalid
         );
-        assert_eq!(verdict(ruling(&said(RewardInput::Number(f64::INFINITY)), NEW)), Disposition::Invalid);
-        assert_eq!(verdict(ruling(&said(RewardInput::Nothing), NEW)), Disposition::Invalid);
-        assert_eq!(verdict(ruling(&said(RewardInput::Number(7.0)), NEW)), Disposition::OutOfRange);
-        assert_eq!(verdict(ruling(&said(RewardInput::Label("cow".into())), NEW)), Disposition::OutOfRange);
+        assert_eq!(
+            verdict(ruling(&reward_input(RewardInput::Number(f64::INFINITY)), NEW)),
+            Disposition::Invalid
+        );
+        assert_eq!(verdict(ruling(&reward_input(RewardInput::Nothing), NEW)), Disposition::Invalid);
+        assert_eq!(verdict(ruling(&reward_input(RewardInput::Number(7.0)), NEW)), Disposition::OutOfRange);
+        assert_eq!(
+            verdict(ruling(&reward_input(RewardInput::Label("cow".into())), NEW)),
+            Disposition::OutOfRange
+        );
     }
 
     #[test]
@@ -243,7 +255,7 @@ mod tests {
         for retract in [false, true] {
             assert_eq!(verdict(of("invented", retract, &known)), Disposition::OutOfRange);
             let nobody = OneRollout { instead: Some(NoCredit::NotInExperiment("".into())), ..known.clone() };
-            assert!(matches!(of("basket", retract, &nobody), FeedbackVerdict::Aside(_)));
+            assert!(matches!(of("basket", retract, &nobody), FeedbackVerdict::Quarantine(_)));
         }
     }
 }

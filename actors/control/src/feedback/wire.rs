@@ -9,7 +9,7 @@ use super::item::{Disposition, Feedback, Receipt, RewardInput, WORD_BYTES_MAX};
 pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
     let invalid = |reason: String| Receipt::because(Disposition::Invalid, reason);
     let decision = item.decision.parse().map_err(|error| invalid(format!("{error}")))?;
-    let said = reward_from_wire(item.said, item.retract)?;
+    let reward_input = reward_from_wire(item.said, item.retract)?;
     let metric = match item.metric.as_str() {
         "" => None,
         metric => Some(metric.parse().map_err(|error| invalid(format!("{error}")))?),
@@ -17,7 +17,7 @@ pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
     Ok(Feedback {
         decision,
         metric,
-        said,
+        reward_input,
         unit: if item.unit.is_empty() { None } else { Some(word("unit", item.unit)?) },
         retract: item.retract,
         observed_unix_micros: Some(item.observed_unix_us).filter(|micros| *micros > 0),
@@ -25,9 +25,12 @@ pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
     })
 }
 
-pub(super) fn reward_from_wire(said: Option<SaidWire>, is_retraction: bool) -> Result<RewardInput, Receipt> {
+pub(super) fn reward_from_wire(
+    reward_input: Option<SaidWire>,
+    is_retraction: bool,
+) -> Result<RewardInput, Receipt> {
     let invalid = |reason: String| Err(Receipt::because(Disposition::Invalid, reason));
-    match said {
+    match reward_input {
         None if !is_retraction => invalid("there is no value, label or flag".to_owned()),
         None => Ok(RewardInput::Nothing),
         Some(SaidWire::Value(number)) if !number.is_finite() => {
@@ -43,7 +46,7 @@ pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
     wire::FeedbackItem {
         decision: feedback.decision.to_string(),
         metric: feedback.metric.map(|metric| metric.to_string()).unwrap_or_default(),
-        said: match feedback.said {
+        said: match feedback.reward_input {
             RewardInput::Nothing => None,
             RewardInput::Number(number) => Some(SaidWire::Value(number)),
             RewardInput::Flag(flag) => Some(SaidWire::Flag(flag)),
@@ -105,14 +108,20 @@ mod tests {
     #[test]
     fn feedback_comes_back_as_it_was_sent() {
         let saids = [RewardInput::Number(-2.5), RewardInput::Flag(true), RewardInput::Label("cat".into())];
-        for said in saids {
+        for reward_input in saids {
             let unit = Some("u".into());
             let metric = Some("basket".parse().unwrap());
-            let sent =
-                Feedback { said, unit, metric, observed_unix_micros: Some(7), item: Some(0), ..feedback(3) };
+            let sent = Feedback {
+                reward_input,
+                unit,
+                metric,
+                observed_unix_micros: Some(7),
+                item: Some(0),
+                ..feedback(3)
+            };
             assert_eq!(from_wire(to_wire(sent.clone())), Ok(sent));
         }
-        let retraction = Feedback { said: RewardInput::Nothing, retract: true, ..feedback(3) };
+        let retraction = Feedback { reward_input: RewardInput::Nothing, retract: true, ..feedback(3) };
         assert_eq!(from_wire(to_wire(retraction.clone())), Ok(retraction));
         for verdict in Disposition::ALL {
             let answer = Receipt { counted: true, ..Receipt::because(verdict, "why") };

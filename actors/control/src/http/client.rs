@@ -255,7 +255,7 @@ async fn rejected(
 ) -> HttpError {
     let (head, mut body) = response.into_parts();
     let mut bytes = Vec::new();
-    let bytes_max = if request.reads_whole_errors { request.body_bytes_max } else { ERROR_BODY_BYTES_MAX };
+    let bytes_max = if request.reads_complete_errors { request.body_bytes_max } else { ERROR_BODY_BYTES_MAX };
     let reading = async {
         while bytes.len() <= bytes_max {
             match body.frame().await {
@@ -266,8 +266,8 @@ async fn rejected(
         false
     };
     // The status alone is enough if the body does not arrive.
-    let is_whole = timeout(ERROR_BODY_TIMEOUT, reading).await.unwrap_or(false);
-    if !is_whole {
+    let is_complete = timeout(ERROR_BODY_TIMEOUT, reading).await.unwrap_or(false);
+    if !is_complete {
         bytes.truncate(ERROR_BODY_BYTES_MAX);
     }
     let mut secrets = request.secrets(url);
@@ -275,7 +275,7 @@ async fn rejected(
     let location = next.map(|next| scrubbed(&redacted(next), &secrets));
     let rejection = HttpRejection {
         location,
-        is_whole,
+        is_complete,
         ..HttpRejection::new(head.status, &head.headers, &bytes, &secrets)
     };
     failed(url, ErrorKind::Rejected(Box::new(rejection)))

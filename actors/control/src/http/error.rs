@@ -62,7 +62,7 @@ pub struct HttpRejection {
     /// The beginning of the body, without secrets.
     pub body: String,
     /// Whether that is the whole body.
-    pub is_whole: bool,
+    pub is_complete: bool,
     /// Empty if the response names none.
     pub content_type: String,
     /// The server's explanation in one short line, without secrets. It may be empty.
@@ -132,7 +132,7 @@ impl HttpRejection {
         Self {
             status,
             body,
-            is_whole: true,
+            is_complete: true,
             content_type,
             message,
             retry_after,

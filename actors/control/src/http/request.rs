@@ -44,7 +44,7 @@ pub struct Request {
     pub(super) timeout: Duration,
     pub(super) body_bytes_max: usize,
     pub(super) follows_redirects: bool,
-    pub(super) reads_whole_errors: bool,
+    pub(super) reads_complete_errors: bool,
     /// Follows the query of the address.
     added_query: String,
     headers: HeaderMap,
@@ -64,7 +64,7 @@ impl Request {
             timeout: DEFAULT_TIMEOUT,
             body_bytes_max: DEFAULT_BODY_BYTES_MAX,
             follows_redirects: true,
-            reads_whole_errors: false,
+            reads_complete_errors: false,
             added_query: String::new(),
             headers: HeaderMap::from_iter([(USER_AGENT, agent)]),
             body: None,
@@ -105,8 +105,8 @@ impl Request {
     }
 
     /// Reads the body of an error up to the limit for any response.
-    pub fn read_whole_errors(self) -> Self {
-        Self { reads_whole_errors: true, ..self }
+    pub fn read_complete_errors(self) -> Self {
+        Self { reads_complete_errors: true, ..self }
     }
 
     pub fn retry(self, retry: Retry) -> Self {

@@ -42,9 +42,9 @@ impl InferenceLogInner {
                 let _sampling = self.sampling.lock().await;
                 self.freeze_all(&state, &mut tried).await;
             }
-            let news = applied.wait_for(|applied| has_changed(&state, applied));
+            let changed = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
-                news = news => if news.is_err() { return },
+                changed = changed => if changed.is_err() { return },
                 () = tokio::time::sleep(self.config.interval) => {}
             }
         }
@@ -65,7 +65,7 @@ impl InferenceLogInner {
                 continue;
             }
             for version in model.versions.values() {
-                if let Some(frozen) = frozen::of_version(&declared, version)
+                if let Some(frozen) = frozen::from_version(&declared, version)
                     && self.is_lost(&frozen.sha256).await
                 {
                     details.extend(frozen::removal(&declared, version));
@@ -118,12 +118,12 @@ impl InferenceLogInner {
             let cases = rows.cases(recorded_inputs(state, model.name.as_str(), version)).await?;
             let count = cases.decisions.len() as u64;
             if count < ROWS_MIN {
-                let unfit = match cases.unfit.as_str() {
+                let incompatible = match cases.unfit.as_str() {
                     "" => String::new(),
                     reason => format!("; some do not fit version {}: {reason}", version.label),
                 };
                 return Err(InferenceLogError::Mistake(format!(
-                    "the query gives {count} rows, and a background has {ROWS_MIN} at least{unfit}"
+                    "the query gives {count} rows, and a background has {ROWS_MIN} at least{incompatible}"
                 )));
             }
             let sha256 = self.save_background(&cases)?;
@@ -152,11 +152,11 @@ fn unknown_output(factors: &Factors, model: &Model) -> Option<String> {
     Some(problems.collect::<Option<Vec<_>>>()?.pop()?.to_string())
 }
 
-/// The status, if it has changed. `why` is the reason why no background data can be sampled.
-fn status(declared: &Resource, why: Option<&str>) -> Option<StatusUpdate> {
-    let status = match why {
+/// The status, if it has changed. `reason` is the reason why no background data can be sampled.
+fn status(declared: &Resource, reason: Option<&str>) -> Option<StatusUpdate> {
+    let status = match reason {
         None => json!({ "state": "ready" }),
-        Some(why) => json!({ "state": "waiting", "reason": why }),
+        Some(reason) => json!({ "state": "waiting", "reason": reason }),
     };
     status_update(declared, status.to_string())
 }

@@ -38,7 +38,7 @@ pub(super) const BACKGROUNDS: &str = "_backgrounds";
 /// Pause before a file that no peer had is requested again.
 const TRY_AGAIN: Duration = Duration::from_secs(5);
 /// Pause of a node that is still catching up with the cluster.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies the sources of a basis: the background's digest, and the revisions of `Factors` and `Capture`.
@@ -68,8 +68,8 @@ impl InferenceLog {
                 model.name
             ));
         };
-        let frozen = frozen::of_version(&declared, version);
-        let frozen = frozen.ok_or_else(|| why_not_frozen(&declared, version))?;
+        let frozen = frozen::from_version(&declared, version);
+        let frozen = frozen.ok_or_else(|| not_frozen_reason(&declared, version))?;
         let cases = self.record.read_background(&frozen.sha256).await?;
         let inputs = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
         Ok(VersionBackground { factors, sha256: frozen.sha256, inputs })
@@ -118,18 +118,18 @@ impl InferenceLogInner {
 
     /// Returns a background, if need be from another node. The error says why there is none.
     pub(super) async fn read_background(&self, sha256: &str) -> Result<Cases, String> {
-        let place = self.background(sha256);
-        let (heard, _) = self.others();
-        for node in heard {
+        let path = self.background(sha256);
+        let (reachable, _) = self.others();
+        for node in reachable {
             let _fetching = self.fetching.lock().await;
-            if place.is_file() {
+            if path.is_file() {
                 break;
             }
             if let Err(error) = transfer::fetch_background(&self.peers, node, sha256, &self.folder).await {
                 tracing::debug!(%node, %error, "a background was not fetched");
             }
         }
-        let content = match tokio::fs::read(&place).await {
+        let content = match tokio::fs::read(&path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err("no reachable node has its background data".to_owned());
             }
@@ -147,7 +147,7 @@ impl InferenceLogInner {
     pub(super) async fn follow_backgrounds(self: Arc<Self>, inference: Inference) {
         // An older state would not name the newest files.
         while !inference.has_caught_up() {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let mut named = self.backgrounds().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list the background data files");
@@ -166,11 +166,11 @@ impl InferenceLogInner {
                 }
             }
             named = now;
-            let is_whole = self.give_bases(&state, &inference, &mut known).await;
-            let news = applied.wait_for(|applied| has_changed(&state, applied));
+            let is_complete = self.give_bases(&state, &inference, &mut known).await;
+            let changed = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
-                news = news => if news.is_err() { return },
-                () = tokio::time::sleep(TRY_AGAIN), if !is_whole => {}
+                changed = changed => if changed.is_err() { return },
+                () = tokio::time::sleep(TRY_AGAIN), if !is_complete => {}
             }
         }
     }
@@ -188,13 +188,13 @@ impl InferenceLogInner {
             all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
         let mut bases = HashMap::new();
         let mut still_known = BackgroundCache::default();
-        let mut is_whole = true;
+        let mut is_complete = true;
         for (declared, factors, model) in declared(state) {
             let capture = captures.get(model.name.as_str()).copied();
             for version in model.versions.values() {
                 let id = VersionId { model_id: model.id, ordinal: version.ordinal };
-                let Some(frozen) = frozen::of_version(&declared, version) else {
-                    bases.insert(id, Err(why_not_frozen(&declared, version)));
+                let Some(frozen) = frozen::from_version(&declared, version) else {
+                    bases.insert(id, Err(not_frozen_reason(&declared, version)));
                     continue;
                 };
                 let made_of = (frozen.sha256.clone(), declared.revision, capture);
@@ -204,14 +204,14 @@ impl InferenceLogInner {
                 };
                 match &basis {
                     Ok(basis) => drop(still_known.insert(id, (made_of, Arc::clone(basis)))),
-                    Err(_) => is_whole = false,
+                    Err(_) => is_complete = false,
                 }
                 bases.insert(id, basis.map_err(|reason| format!("version {}: {reason}", version.label)));
             }
         }
         *known = still_known;
         inference.explaining().set_rules(bases);
-        is_whole
+        is_complete
     }
 
     async fn basis(
@@ -281,7 +281,7 @@ impl InferenceLogInner {
         let of_model = declared(&state).into_iter().filter(|(.., declared)| declared.name.as_str() == model);
         for (declared, _, model) in of_model {
             for version in model.versions.values() {
-                let Some(frozen) = frozen::of_version(&declared, version) else { continue };
+                let Some(frozen) = frozen::from_version(&declared, version) else { continue };
                 let before = self.read_background(&frozen.sha256).await.map_err(InferenceLogError::Failed)?;
                 let file = tempfile::NamedTempFile::new()?;
                 fs::write(file.path(), &before.rows)?;
@@ -323,7 +323,7 @@ fn allowed(cases: Cases, kept_out: &HashSet<&str>) -> ModelInferRequest {
 }
 
 /// Repeats the reason in the status of the declaration.
-fn why_not_frozen(declared: &Resource, version: &Version) -> String {
+fn not_frozen_reason(declared: &Resource, version: &Version) -> String {
     let status = declared.status.as_ref().and_then(|status| serde_json::from_str(status).ok());
     let status: serde_json::Value = status.unwrap_or_default();
     let reason = status["reason"].as_str().map(|reason| format!(": {reason}")).unwrap_or_default();

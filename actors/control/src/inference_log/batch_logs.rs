@@ -62,7 +62,8 @@ impl InferenceLogInner {
         }
         let mut accepted = Vec::new();
         for (attempt, fate) in self.judge_batches(&self.consensus.applied())? {
-            let files = if fate == AttemptOutcome::Log { journal::pieces_in(&attempt)? } else { Vec::new() };
+            let files =
+                if fate == AttemptOutcome::Log { journal::segments_in(&attempt)? } else { Vec::new() };
             if fate != AttemptOutcome::Wait && files.is_empty() {
                 // A process that is being killed may still write there. The next call tries again.
                 let _ = fs::remove_dir_all(attempt);

@@ -15,7 +15,7 @@ use starling_proto::peer::{RecordFilesResponse, TablesCopy};
 use starling_raft::test_speedup::shortened;
 
 use super::copy_stamps::{
-    Stamps, TableStamps, of_absent_nodes, stamp_to_wire, stamps_from_wire, stamps_to_wire,
+    Stamps, TableStamps, for_absent_nodes, stamp_to_wire, stamps_from_wire, stamps_to_wire,
 };
 use super::disk_mark::OWNER;
 use super::node_log::{InferenceLogError, InferenceLogInner, add_models_with_tables, table};
@@ -41,7 +41,7 @@ const CUSTODY: Duration = Duration::from_mins(10);
 /// The result of bringing the copies up to date.
 #[derive(Default)]
 pub(super) struct Copied {
-    pub places: Vec<String>,
+    pub locations: Vec<String>,
     /// The number of predictions that the other nodes could not log.
     pub missing: u64,
     /// Models with a table on another node. It was copied only if it was chosen.
@@ -53,19 +53,19 @@ pub(super) struct Copied {
 impl Copied {
     /// The paths of a table on all nodes.
     pub(super) fn tables(&self, name: &str) -> Vec<String> {
-        self.places.iter().map(|place| table(place, name)).collect()
+        self.locations.iter().map(|location| table(location, name)).collect()
     }
 }
 
 impl InferenceLogInner {
     /// Brings the chosen tables of all copies up to date.
     pub(super) async fn copy_others(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
-        let (heard, silent) = self.others();
+        let (reachable, silent) = self.others();
         notes.extend(silent.values().map(|problem| format!("{problem}: its newest rows are missing")));
         let copy = |node: NodeId| async move { (node, self.update_copy(node, choice).await) };
         // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
         // may be the receiver, so it must hold no lock meanwhile.
-        let (non_voting, ordinary) = self.non_voting_first(heard);
+        let (non_voting, ordinary) = self.non_voting_first(reachable);
         let mut results = join_all(non_voting.into_iter().map(copy)).await;
         let _transferring = self.transferring.lock().await;
         let copying = self.copying.lock().await;
@@ -84,11 +84,11 @@ impl InferenceLogInner {
                 Err(error) => notes.push(format!("the newest rows of node {node} are missing: {error}")),
             }
         }
-        if self.config.place.is_some() {
+        if self.config.location.is_some() {
             return copied;
         }
         let mut failures = Vec::new();
-        for (holder, node, offered) in of_absent_nodes(&offers) {
+        for (holder, node, offered) in for_absent_nodes(&offers) {
             if let Err(error) = self.adopt(holder, node, offered, choice).await {
                 failures.push((holder, node, offered, error));
             }
@@ -103,7 +103,7 @@ impl InferenceLogInner {
             notes.push(format!("the rows of other nodes are missing: {error}"));
             Vec::new()
         });
-        Copied { places: copies.iter().map(|copy| copy.display().to_string()).collect(), ..copied }
+        Copied { locations: copies.iter().map(|copy| copy.display().to_string()).collect(), ..copied }
     }
 
     /// Updates the chosen tables in the copy of a node from that node. For an ordinary node, the caller must hold
@@ -117,7 +117,7 @@ impl InferenceLogInner {
         let mut stamps = self.stamps_of(node).unwrap_or_default();
         let listing = if let Some(unchanged) = changed_among(&copy, choice)? {
             self.upkeep.release_copies().await;
-            let (incoming, listing) = self.fetch_aside(node, node, &copy, choice).await?;
+            let (incoming, listing) = self.fetch_to_temp(node, node, &copy, choice).await?;
             replace_tables(&copy, &incoming, choice, |_| true)?;
             match choice {
                 TableChoice::All => fs::remove_file(copy.join(CHANGED))?,
@@ -152,7 +152,7 @@ impl InferenceLogInner {
         if node == self.consensus.node_id() {
             return Ok(());
         }
-        let (incoming, listing) = self.fetch_aside(holder, node, &self.copy_of(node), &choice).await?;
+        let (incoming, listing) = self.fetch_to_temp(holder, node, &self.copy_of(node), &choice).await?;
         let fetched = TableStamps::from_listing(&listing).unwrap_or_default().part(&choice);
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
@@ -189,7 +189,7 @@ impl InferenceLogInner {
 
     /// Fetches tables into a temporary folder next to the copies, and syncs it. Data files that `present` has
     /// are linked.
-    pub(super) async fn fetch_aside(
+    pub(super) async fn fetch_to_temp(
         &self,
         holder: NodeId,
         node: NodeId,
@@ -221,11 +221,11 @@ impl InferenceLogInner {
         let tables = self.own_tables();
         let mut copies = self.kept_copies()?;
         copies.values_mut().for_each(|stamps| stamps.retain(|table| choice.has(table)));
-        let places = tables.iter().cloned().chain(copies.keys().map(|node| self.copy_of(*node)));
-        let places = if *choice == TableChoice::All { Vec::new() } else { places.collect() };
+        let locations = tables.iter().cloned().chain(copies.keys().map(|node| self.copy_of(*node)));
+        let locations = if *choice == TableChoice::All { Vec::new() } else { locations.collect() };
         Ok(RecordFilesResponse {
             files: tables.as_deref().map(|it| files_of(it, choice)).transpose()?.unwrap_or_default(),
-            models: Vec::from_iter(add_models_with_tables(BTreeSet::new(), places.iter())?),
+            models: Vec::from_iter(add_models_with_tables(BTreeSet::new(), locations.iter())?),
             missing: self.missing(),
             stamp: (tables.is_some() && !self.forwards_journal()).then(|| stamp_to_wire(stamp)),
             copies: stamps_to_wire(&copies),
@@ -319,11 +319,11 @@ impl InferenceLogInner {
     pub(super) fn kept_copies(&self) -> io::Result<Stamps> {
         let state = self.consensus.applied().state;
         let health = self.peers.health().borrow().clone();
-        let (heard, _) = self.others();
+        let (reachable, _) = self.others();
         let mut custody = self.custody.lock();
         custody.retain(|_, since| since.elapsed() < CUSTODY);
         let is_kept = |node: &NodeId| {
-            !heard.contains(node)
+            !reachable.contains(node)
                 || custody.contains_key(node)
                 || health.stopping.contains(node)
                 || state.members.handovers.stamp(*node).is_some()
@@ -371,7 +371,7 @@ pub(super) fn mark_tables_changed(copy: &Path, tables: &BTreeSet<String>) -> io:
 }
 
 fn mark_changed_except<'a>(copy: &Path, unchanged: impl Iterator<Item = &'a String>) -> io::Result<()> {
-    write_whole(&copy.join(CHANGED), &Vec::from_iter(unchanged.map(String::as_str)).join("\n"))
+    write_complete(&copy.join(CHANGED), &Vec::from_iter(unchanged.map(String::as_str)).join("\n"))
 }
 
 /// `None` unless a chosen table may differ from that of the copy's node. Otherwise returns the tables that do not.
@@ -409,11 +409,11 @@ fn node_of(copy: &Path) -> Option<NodeId> {
 /// Retention may commit meanwhile. So data files are listed after the commits that name them, and unfinished files not
 /// at all.
 fn files_of(tables: &Path, choice: &TableChoice) -> io::Result<Vec<File>> {
-    let is_whole = |path: &str| table_of(path).is_some() && !path.contains('#') && !path.ends_with(".tmp");
+    let is_complete = |path: &str| table_of(path).is_some() && !path.contains('#') && !path.ends_with(".tmp");
     let mut files = listed(tables, choice)?;
     files.retain(|path, _| !is_data(path));
     files.extend(listed(tables, choice)?.into_iter().filter(|(path, _)| is_data(path)));
-    let files = files.into_iter().filter(|(path, _)| is_whole(path));
+    let files = files.into_iter().filter(|(path, _)| is_complete(path));
     Ok(files.map(|(path, size_bytes)| File { path, size_bytes }).collect())
 }
 
@@ -467,15 +467,15 @@ pub(super) async fn sync_all(folder: PathBuf) -> io::Result<()> {
 }
 
 /// Readers find the old text or the new one.
-fn write_whole(file: &Path, text: &str) -> io::Result<()> {
-    let aside = file.with_extension("part");
+fn write_complete(file: &Path, text: &str) -> io::Result<()> {
+    let temp_path = file.with_extension("part");
     fs::create_dir_all(file.parent().unwrap_or(file))?;
-    fs::write(&aside, text)?;
-    fs::rename(aside, file)
+    fs::write(&temp_path, text)?;
+    fs::rename(temp_path, file)
 }
 
 pub(super) fn write_stamps(copy: &Path, stamps: &TableStamps) -> io::Result<()> {
-    write_whole(&copy.join(STAMP), &stamps.to_text())
+    write_complete(&copy.join(STAMP), &stamps.to_text())
 }
 
 pub(super) fn read_stamps(copy: &Path) -> TableStamps {
@@ -494,12 +494,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let copy = folder.path().join("copy");
         let incoming = folder.path().join("incoming");
-        for (place, name, tables) in [
+        for (location, name, tables) in [
             (&copy, "old", &["churn", "gone", "later", "other"][..]),
             (&incoming, "new", &["churn", "_labels/churn", "later", "other"]),
         ] {
             for table in tables {
-                write_whole(&place.join(table).join(name), "").unwrap();
+                write_complete(&location.join(table).join(name), "").unwrap();
             }
         }
         let choice = TableChoice::only(["churn", "_labels/churn", "gone", "later"]);

@@ -140,7 +140,7 @@ pub(super) fn stamps_from_wire(copies: &[TablesCopy]) -> Stamps {
 
 /// The copies of nodes that have not answered themselves, as holder, node and stamps. The newest come first, so that
 /// few tables are fetched twice.
-pub(super) fn of_absent_nodes(offers: &BTreeMap<NodeId, Stamps>) -> Vec<(NodeId, NodeId, &TableStamps)> {
+pub(super) fn for_absent_nodes(offers: &BTreeMap<NodeId, Stamps>) -> Vec<(NodeId, NodeId, &TableStamps)> {
     let all = offers.iter().flat_map(|(holder, copies)| copies.iter().map(|(node, it)| (*holder, *node, it)));
     let mut absent = Vec::from_iter(all.filter(|(_, node, _)| !offers.contains_key(node)));
     absent.sort_by_key(|(_, _, stamps)| std::cmp::Reverse((stamps.all, stamps.newest())));
@@ -162,7 +162,7 @@ mod tests {
             (a, Stamps::from([(gone, stamps("1 900")), (b, stamps("7 7"))])),
             (b, Stamps::from([(gone, stamps("2 100"))])),
         ]);
-        assert_eq!(of_absent_nodes(&offers), [(b, gone, &stamps("2 100")), (a, gone, &stamps("1 900"))]);
+        assert_eq!(for_absent_nodes(&offers), [(b, gone, &stamps("2 100")), (a, gone, &stamps("1 900"))]);
     }
 
     #[test]

@@ -108,8 +108,8 @@ pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, task
 
 impl Monitored for Capture {
     const SIGNALS: &'static [(Signal, Probe)] = &[
-        (Signal::Drift, |cluster| readings(cluster, of_columns)),
-        (Signal::PredictionDrift, |cluster| readings(cluster, of_predictions)),
+        (Signal::Drift, |cluster| readings(cluster, for_columns)),
+        (Signal::PredictionDrift, |cluster| readings(cluster, from_predictions)),
     ];
 }
 
@@ -129,14 +129,14 @@ fn readings(cluster: &ClusterView<'_>, read: fn(ObjectRef, &Drift) -> Option<Rea
             } else {
                 "inference logging (`capture`) is off for this model"
             };
-            return Reading { why: reason.to_owned(), is_incomplete, ..Reading::amount(about, None) };
+            return Reading { reason: reason.to_owned(), is_incomplete, ..Reading::amount(about, None) };
         };
         Reading { is_incomplete, ..reading }
     };
     cluster.models().map(reading).collect()
 }
 
-fn of_columns(about: ObjectRef, drift: &Drift) -> Option<Reading> {
+fn for_columns(about: ObjectRef, drift: &Drift) -> Option<Reading> {
     if drift.rows == 0 || drift.columns == 0 {
         return None;
     }
@@ -147,14 +147,14 @@ fn of_columns(about: ObjectRef, drift: &Drift) -> Option<Reading> {
         named => named,
     };
     let value = Some(f64::from(drift.drifted) / f64::from(drift.columns));
-    Some(Reading { requests: drift.rows, why: reason, ..Reading::amount(about, value) })
+    Some(Reading { requests: drift.rows, reason, ..Reading::amount(about, value) })
 }
 
-fn of_predictions(about: ObjectRef, drift: &Drift) -> Option<Reading> {
+fn from_predictions(about: ObjectRef, drift: &Drift) -> Option<Reading> {
     let reason = Some(drift.prediction_description.clone()).filter(|reason| !reason.is_empty())?;
     Some(Reading {
         requests: drift.prediction_rows,
-        why: reason,
+        reason,
         ..Reading::amount(about, drift.prediction_factor)
     })
 }

@@ -182,8 +182,8 @@ impl ReferenceColumn {
         } else if self.mean.as_ref().is_some_and(|mean| mean.read().is_none()) {
             Some("has a mean vector whose length or numbers are wrong")
         } else if self.kind.is_some() || !self.measurements.is_empty() {
-            let is_whole = self.kind.is_some() && !self.measurements.is_empty();
-            let incomplete = (!is_whole).then_some("must have both a kind and measurements");
+            let is_integer = self.kind.is_some() && !self.measurements.is_empty();
+            let incomplete = (!is_integer).then_some("must have both a kind and measurements");
             incomplete.or_else(|| self.measurements.values().find_map(Self::problem))
         } else if !numbers.into_iter().all(f64::is_finite) {
             Some("has numbers that are too large")
@@ -247,7 +247,7 @@ impl DriftReference {
 /// Splits `x[3]` into `x` and `[3]`. The second part is empty for a name that is no element.
 pub fn split_element(name: &str) -> (&str, &str) {
     let element = name.strip_suffix(']').and_then(|name| name.rsplit_once('['));
-    let input = element.filter(|(_, place)| place.parse::<u32>().is_ok()).map_or(name, |(input, _)| input);
+    let input = element.filter(|(_, index)| index.parse::<u32>().is_ok()).map_or(name, |(input, _)| input);
     name.split_at(input.len())
 }
 

@@ -57,7 +57,7 @@ impl ReferenceColumn {
 }
 
 /// A document as the audit log shows it.
-pub fn shown_document<'a>(key: &ResourceKey, document: &'a str) -> Cow<'a, str> {
+pub fn displayed_document<'a>(key: &ResourceKey, document: &'a str) -> Cow<'a, str> {
     let reference = (key.kind.as_str() == DriftReference::NAME).then(|| spec::<DriftReference>(document));
     let Some(mut reference) = reference.flatten() else { return document.into() };
     let is_word = |name: &str| name.len() <= TOKEN_BYTES_MAX && !name.contains(char::is_whitespace);
@@ -68,13 +68,13 @@ pub fn shown_document<'a>(key: &ResourceKey, document: &'a str) -> Cow<'a, str> 
 }
 
 /// An event as the audit log shows it.
-pub fn shown_event(event: &Event) -> Cow<'_, Event> {
+pub fn displayed_event(event: &Event) -> Cow<'_, Event> {
     if let Event::Resource(ResourceEvent::ResourcePut { key, document }) = event
-        && let Cow::Owned(shown) = shown_document(key, document)
+        && let Cow::Owned(formatted) = displayed_document(key, document)
     {
         return Cow::Owned(Event::Resource(ResourceEvent::ResourcePut {
             key: key.clone(),
-            document: shown.into(),
+            document: formatted.into(),
         }));
     }
     Cow::Borrowed(event)

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use starling_domain::models::DataType;
-use starling_engine::batching::request_rows::{repeat_single_rows, rows_beside_single};
+use starling_engine::batching::request_rows::{repeat_single_rows, rows_with_single};
 use starling_engine::error::bounded;
 use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
 use starling_engine::named_columns::to_listed_form;
@@ -105,7 +105,7 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     let no_notes = RunNotes::default();
     let notes = captured.notes.as_deref().unwrap_or(&no_notes);
     if notes.has_repeated_rows
-        && let Some(rows) = rows_beside_single(&request, |input| schema.input_type(&input.name).is_some())
+        && let Some(rows) = rows_with_single(&request, |input| schema.input_type(&input.name).is_some())
     {
         // The same rows were repeated when the version ran the request.
         let _ = repeat_single_rows(&mut request, rows, |input| schema.input_type(&input.name).is_some());
@@ -413,7 +413,7 @@ mod tests {
         let inputs = vec![spec("ssn"), spec("customer_id"), spec("age")];
         let signature = Signature { inputs, outputs: Vec::new(), batchable: true, matrix: None };
         let rules = CaptureRules {
-            sample: PartsPerMillion::WHOLE,
+            sample: PartsPerMillion::ALL,
             is_required: false,
             drop: vec!["SSN".to_owned()],
             hash: vec!["CustomerId".to_owned()],

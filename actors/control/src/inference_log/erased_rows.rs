@@ -47,9 +47,9 @@ pub(super) fn erasures(model: &str, found: &MatchedDecisions, namesakes: &Matche
     }
     let empty = named.clone();
     for (column, values) in found.ids.iter().cloned() {
-        let whole = |decision| ErasedRow { decision, ..ErasedRow::default() };
+        let complete = |decision| ErasedRow { decision, ..ErasedRow::default() };
         match column.as_str() {
-            "decision" => rows.extend(values.into_iter().map(whole)),
+            "decision" => rows.extend(values.into_iter().map(complete)),
             "request_id" => named.request_ids.extend(values),
             _ if column.contains('.') || column == "key" => named.ids.push((column, values)),
             _ => {}
@@ -76,13 +76,13 @@ fn label_span(id: &str, request: (i64, &str), answered: Option<&BTreeSet<(i64, &
 }
 
 /// Selects from a table that has only what all rows of a request share.
-pub(super) fn whole_requests(erasure: &Erasure) -> Vec<String> {
-    of_model(erasure, Vec::from_iter(is_one_of("decision", &whole(erasure))))
+pub(super) fn complete_requests(erasure: &Erasure) -> Vec<String> {
+    for_model(erasure, Vec::from_iter(is_one_of("decision", &complete(erasure))))
 }
 
 /// Selects from a table with the columns `decision` and `row`.
 pub(super) fn rows(erasure: &Erasure) -> Vec<String> {
-    of_model(erasure, by_decision(erasure))
+    for_model(erasure, by_decision(erasure))
 }
 
 /// Selects from a model's labels, which name their request by its decision or by the client's id.
@@ -113,22 +113,22 @@ pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
     alternatives.extend(is_one_of("concat(item_key, ':', decision, request_id)", &items));
     alternatives.extend(is_one_of("request_id", &ids));
     alternatives.extend(is_one_of("concat(\"row\", ':', request_id)", &rows));
-    of_model(erasure, alternatives)
+    for_model(erasure, alternatives)
 }
 
-fn whole(erasure: &Erasure) -> Vec<&str> {
+fn complete(erasure: &Erasure) -> Vec<&str> {
     erasure.rows.iter().filter(|erased| erased.row.is_none()).map(|erased| erased.decision.as_str()).collect()
 }
 
 fn by_decision(erasure: &Erasure) -> Vec<String> {
     let rows = erasure.rows.iter().filter_map(|erased| Some(format!("{}:{}", erased.row?, erased.decision)));
     let rows = is_one_of("concat(\"row\", ':', decision)", &Vec::from_iter(rows));
-    is_one_of("decision", &whole(erasure)).into_iter().chain(rows).collect()
+    is_one_of("decision", &complete(erasure)).into_iter().chain(rows).collect()
 }
 
 /// A condition may name the decision of another team's model. Only an erasure that an earlier release has stored names
 /// no model.
-fn of_model(erasure: &Erasure, alternatives: Vec<String>) -> Vec<String> {
+fn for_model(erasure: &Erasure, alternatives: Vec<String>) -> Vec<String> {
     let condition = |some: &[String]| match erasure.model.as_str() {
         "" => any_of(some),
         model => format!("model = {} AND ({})", quoted(model), any_of(some)),
@@ -180,7 +180,7 @@ mod tests {
     fn what_all_rows_share_stays_while_one_of_them_does() {
         let matched = found(&[("A", "a", 5, Some(&[3]))]);
         let [erasure] = &erasures("m", &matched, &found(&[("A", "a", 5, None)]))[..] else { panic!() };
-        assert_eq!(whole_requests(erasure), Vec::<String>::new());
+        assert_eq!(complete_requests(erasure), Vec::<String>::new());
         assert_eq!(rows(erasure), [r#"model = 'm' AND (concat("row", ':', decision) IN ('3:A'))"#]);
         assert!(labels(erasure)[0].ends_with(r#"OR (concat("row", ':', request_id) IN ('3:a')))"#));
     }

@@ -74,8 +74,8 @@ impl InferenceLog {
         let record = &self.record;
         let me = self.record.consensus.node_id();
         let model = model.as_str();
-        let (heard, mut problems) = record.others();
-        let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(heard).collect());
+        let (reachable, mut problems) = record.others();
+        let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(reachable).collect());
         let mut members = [non_voting, ordinary].concat();
         let mut copies = record.kept_copies_on(&members).await;
         let mut found = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
@@ -293,12 +293,12 @@ impl InferenceLogInner {
         for path in self.pending_erasures()? {
             let pending: PendingErasure =
                 serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
-            let (heard, silent) = self.others();
+            let (reachable, silent) = self.others();
             if silent.contains_key(&pending.node) {
                 continue;
             }
             // A node that was removed is not asked any more, so there is nothing to do.
-            if heard.contains(&pending.node) || pending.node == self.consensus.node_id() {
+            if reachable.contains(&pending.node) || pending.node == self.consensus.node_id() {
                 self.erase_on(pending.node, &pending.into_erasure(), &mut ErasedCounts::new()).await?;
             }
             match fs::remove_file(path) {
@@ -329,13 +329,14 @@ impl InferenceLogInner {
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_replaceable_copies().await?;
-        let places = self.copies()?.into_iter().map(|copy| copy.display().to_string()).chain([self.place()]);
-        let tables = places.map(|place| table(&place, model)).collect();
+        let locations =
+            self.copies()?.into_iter().map(|copy| copy.display().to_string()).chain([self.location()]);
+        let tables = locations.map(|location| table(&location, model)).collect();
         let which = self.which(condition);
         let mut found = self.found(model, tables, Vec::new(), &which).await?;
-        for piece in self.unwritten()? {
-            match self.found(model, Vec::new(), vec![piece], &which).await {
-                Ok(of_piece) => found.add(of_piece),
+        for segment in self.unwritten()? {
+            match self.found(model, Vec::new(), vec![segment], &which).await {
+                Ok(in_segment) => found.add(in_segment),
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
                 // `forget` meets the same journal file, and reports the error.
                 Err(error) => {
@@ -350,14 +351,14 @@ impl InferenceLogInner {
         &self,
         model: &str,
         tables: Vec<String>,
-        pieces: Vec<PathBuf>,
+        segments: Vec<PathBuf>,
         which: &RowFilter,
     ) -> Result<MatchedDecisions, InferenceLogError> {
         let folder = tempfile::tempdir()?;
         let out = folder.path().join("found");
         let name = model.to_owned();
         let which = which.clone();
-        work(&LogWork::Find { name, tables, pieces, which, out: out.clone() }).await?;
+        work(&LogWork::Find { name, tables, pieces: segments, which, out: out.clone() }).await?;
         let found = serde_json::from_slice(&tokio::fs::read(out).await?);
         found.map_err(|error| InferenceLogError::Failed(error.to_string()))
     }
@@ -372,13 +373,15 @@ impl InferenceLogInner {
         self.drop_replaceable_copies().await?;
         self.mark_change().await?;
         let which = self.which(condition);
-        let is_shared = self.config.place.is_some();
+        let is_shared = self.config.location.is_some();
         let is_clock_trusted = self.peers.trusted_time().is_some();
         let mut forgotten = 0;
         let mut outcome = Ok(());
-        for piece in self.unwritten()? {
-            let path = piece.display().to_string();
-            match work(&LogWork::ForgetPiece { piece, name: name.to_owned(), which: which.clone() }).await {
+        for segment in self.unwritten()? {
+            let path = segment.display().to_string();
+            match work(&LogWork::ForgetPiece { piece: segment, name: name.to_owned(), which: which.clone() })
+                .await
+            {
                 Ok(rows) => forgotten += rows,
                 Err(InferenceLogError::Mistake(reason)) => {
                     outcome = outcome.and(Err(InferenceLogError::Failed(reason)))
@@ -400,9 +403,13 @@ impl InferenceLogInner {
                 outcome = done.map(drop);
             }
         }
-        let done =
-            work(&LogWork::Forget { table: table(&self.place(), name), is_shared, is_clock_trusted, which })
-                .await;
+        let done = work(&LogWork::Forget {
+            table: table(&self.location(), name),
+            is_shared,
+            is_clock_trusted,
+            which,
+        })
+        .await;
         outcome.and(done).map(|rows| forgotten + rows)
     }
 

@@ -23,19 +23,19 @@ const SEGMENT_BYTES_MAX: u64 = 512 << 20;
 impl InferenceLogInner {
     /// Whether this node keeps no tables, and has its journal written by another node.
     pub(super) fn forwards_journal(&self) -> bool {
-        self.config.is_non_voting && self.config.place.is_none()
+        self.config.is_non_voting && self.config.location.is_none()
     }
 
     /// Returns once the rows of a journal file are in the tables of an ordinary node. That node stores them
     /// once, however often the call is repeated.
-    pub(super) async fn forward(&self, piece: &Path) -> Result<(), InferenceLogError> {
+    pub(super) async fn forward(&self, segment: &Path) -> Result<(), InferenceLogError> {
         let me = self.consensus.node_id();
         let health = self.peers.health().borrow().clone();
         let to =
             custodian(&self.consensus.applied().state, &health, me).map_err(InferenceLogError::Failed)?;
         // The process that writes tables skips such a file too.
-        let Some((boot, number)) = journal::number_of(piece) else { return Ok(()) };
-        let content = Bytes::from(tokio::fs::read(piece).await?);
+        let Some((boot, number)) = journal::number_of(segment) else { return Ok(()) };
+        let content = Bytes::from(tokio::fs::read(segment).await?);
         let size_bytes = content.len() as u64;
         let part = |chunk: &[u8]| {
             let chunk = content.slice_ref(chunk);
@@ -75,8 +75,8 @@ impl InferenceLogInner {
             )));
         }
         let folder = tempfile::tempdir().map_err(unavailable)?;
-        let piece = folder.path().join(format!("{boot:010}-{number:010}"));
-        let mut file = tokio::fs::File::create(&piece).await.map_err(unavailable)?;
+        let segment = folder.path().join(format!("{boot:010}-{number:010}"));
+        let mut file = tokio::fs::File::create(&segment).await.map_err(unavailable)?;
         let mut received = chunk.len() as u64;
         file.write_all(&chunk).await.map_err(unavailable)?;
         while received < size_bytes {
@@ -87,7 +87,7 @@ impl InferenceLogInner {
             file.write_all(&part.chunk).await.map_err(unavailable)?;
         }
         file.flush().await.map_err(unavailable)?;
-        self.write_for(NodeId::new(node_id), piece).await.map_err(|error| match error {
+        self.write_for(NodeId::new(node_id), segment).await.map_err(|error| match error {
             InferenceLogError::Mistake(_) | InferenceLogError::Died(_) => {
                 Status::invalid_argument(error.to_string())
             }

@@ -107,11 +107,11 @@ impl InferenceLog {
         let state = record.consensus.applied().state;
         let health = record.peers.health().borrow().clone();
         let copies = record.copies()?.into_iter().map(|copy| copy.display().to_string());
-        let models = record.recorded_models(&Vec::from_iter(copies.chain([record.place()])))?;
+        let models = record.recorded_models(&Vec::from_iter(copies.chain([record.location()])))?;
         let handed_over = state.members.handovers.stamp(member);
-        let needs_copy =
-            record.config.place.is_none() && !state.members.get(member).is_some_and(|it| is_non_voting(it));
-        let ask = |holder: NodeId| async move {
+        let needs_copy = record.config.location.is_none()
+            && !state.members.get(member).is_some_and(|it| is_non_voting(it));
+        let query = |holder: NodeId| async move {
             if holder == me {
                 record.stamps_of(member)
             } else {
@@ -120,7 +120,7 @@ impl InferenceLog {
         };
         let newest_copy = if needs_copy && handed_over.is_some() {
             let holders = staying(&state, &health, me, member).into_iter();
-            join_all(holders.map(ask)).await.into_iter().flatten().map(|it| it.all).max()
+            join_all(holders.map(query)).await.into_iter().flatten().map(|it| it.all).max()
         } else {
             None
         };
@@ -196,9 +196,10 @@ impl InferenceLogInner {
     /// Checks for data that exists only on this node, and that a copy of its tables lacks.
     fn check_nothing_is_left(&self) -> Result<(), HandoverError> {
         let unwritten = self.unwritten()?;
-        let reason = if let Some(piece) = unwritten.iter().find(|piece| journal::is_put_aside(piece)) {
-            format!("{} has predictions that fit into no table; delete it", piece.display())
-        } else if unwritten.iter().any(|piece| piece.starts_with(&self.batches)) {
+        let reason = if let Some(segment) = unwritten.iter().find(|segment| journal::is_quarantined(segment))
+        {
+            format!("{} has predictions that fit into no table; delete it", segment.display())
+        } else if unwritten.iter().any(|segment| segment.starts_with(&self.batches)) {
             "it has predictions of a batch job that is still running; wait until the run ends".to_owned()
         } else if !self.pending_erasures()?.is_empty() {
             "it still has to send an erasure to an unreachable node; start or remove that node first"

@@ -81,11 +81,11 @@ impl<'a> InputGaps<'a> {
             let gaps = self.positions.entry(name).or_default();
             let mut cells = Vec::with_capacity(raw.len());
             for (position, cell) in bytes_elements::slices(raw).enumerate() {
-                let meant = str::from_utf8(cell).ok().and_then(|cell| replaced.get(cell));
-                gaps.extend((meant == Some(&None)).then_some(position));
+                let matching = str::from_utf8(cell).ok().and_then(|cell| replaced.get(cell));
+                gaps.extend((matching == Some(&None)).then_some(position));
                 bytes_elements::push(
                     &mut cells,
-                    meant.map_or(cell, |it| it.as_deref().unwrap_or_default().as_bytes()),
+                    matching.map_or(cell, |it| it.as_deref().unwrap_or_default().as_bytes()),
                 );
             }
             gaps.sort_unstable();

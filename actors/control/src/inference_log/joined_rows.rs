@@ -173,7 +173,7 @@ mod tests {
 
     /// The journal's entries for three requests of one row to a classifier.
     fn logged(change: impl Fn(&mut ModelInferResponse), list: Option<&ServedList>) -> Vec<Entry> {
-        let sample = PartsPerMillion::WHOLE;
+        let sample = PartsPerMillion::ALL;
         let key = KeyCapture::Nothing;
         let rules = Arc::new(CaptureRules { sample, is_required: false, drop: vec![], hash: vec![], key });
         let version = test_states::routed_version("churn");
@@ -271,23 +271,23 @@ mod tests {
             kept: Vec::new(),
         };
         let folder = tempfile::tempdir().unwrap();
-        let piece = folder.path().join("0000000001-0000000001");
+        let segment = folder.path().join("0000000001-0000000001");
         let mut content = Vec::new();
         starling_raft::frames::push(
             &mut content,
             &Entry { entry: Some(OneOf::Joined(joined)) }.encode_to_vec(),
         );
-        std::fs::write(&piece, content).unwrap();
+        std::fs::write(&segment, content).unwrap();
 
         let is_b =
             |entry: &Entry| matches!(&entry.entry, Some(OneOf::Prediction(one)) if one.decision == "B");
-        assert_eq!(journal::erase(&piece, is_b).unwrap(), 1);
+        assert_eq!(journal::erase(&segment, is_b).unwrap(), 1);
         let left = |decision, tags: [&str; 2], gap, score| {
             let inputs = vec![texts(&[1, 2], &tags, &[gap])];
             let outputs = vec![scores(&[score])];
             Entry { entry: Some(OneOf::Prediction(Prediction { inputs, outputs, ..request(decision) })) }
         };
-        let found: Vec<Entry> = journal::read(&std::fs::read(&piece).unwrap().into()).collect();
+        let found: Vec<Entry> = journal::read(&std::fs::read(&segment).unwrap().into()).collect();
         assert_eq!(found, [left("A", ["a", ""], 1, 1), left("C", ["", "cc"], 0, 3)]);
     }
 }

@@ -36,14 +36,14 @@ const GATHER: Duration = Duration::from_millis(10);
 /// Written data survives a crash of the process at once, and a power loss after this time.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 /// A file of this size is finished, and the next one begins.
-const PIECE_BYTES_MAX: u64 = 64 << 20;
+const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// Most bytes that may wait on disk while the tables cannot be written.
 const JOURNAL_BYTES_MAX: u64 = 8 << 30;
 const OF_LATE: Duration = Duration::from_mins(5);
 /// Suffix of the file that is being written.
 const OPEN: &str = ".open";
 /// Extension of a file that cannot be written to any table.
-const ASIDE: &str = "aside";
+const QUARANTINE: &str = "aside";
 /// Extension that earlier releases gave to a file while they rewrote it.
 const FORMER_TEMP_EXTENSION: &str = "anew";
 
@@ -63,7 +63,7 @@ pub(super) struct Journal {
     pub(super) omissions: Omissions,
     /// Numbers of missing predictions at the times when they were requested.
     marks: Mutex<VecDeque<(Instant, u64)>>,
-    began: Instant,
+    started: Instant,
 }
 
 #[derive(Default)]
@@ -107,8 +107,8 @@ impl Journal {
         fs::create_dir_all(&folder)?;
         for left in fs::read_dir(&folder)? {
             let left = left?.path();
-            if let Some(whole) = left.to_str().and_then(|path| path.strip_suffix(OPEN)) {
-                fs::rename(&left, whole)?;
+            if let Some(final_path) = left.to_str().and_then(|path| path.strip_suffix(OPEN)) {
+                fs::rename(&left, final_path)?;
             }
         }
         let help = "Predictions, shadow predictions and rewards that this node has written to the inference log's \
@@ -132,9 +132,9 @@ impl Journal {
             recorded,
             omissions: Omissions::register(registry).map_err(io::Error::other)?,
             marks: Mutex::default(),
-            began: Instant::now(),
+            started: Instant::now(),
         });
-        let writer = Writer { journal: Arc::clone(&journal), boot, number: 0, piece: None };
+        let writer = Writer { journal: Arc::clone(&journal), boot, number: 0, segment: None };
         thread::Builder::new().name("record".to_owned()).spawn(move || writer.run())?;
         Ok(journal)
     }
@@ -154,7 +154,7 @@ impl Journal {
         stored.await.unwrap_or_else(|_| Err("the journal is closed".to_owned()))
     }
 
-    fn put(&self, noted: Queued, told: Option<Ack>) {
+    fn put(&self, noted: Queued, acks: Option<Ack>) {
         let (bytes, count) = match &noted {
             // The caller limits the memory of a group.
             Queued::Group(group) => (0, group.len()),
@@ -171,8 +171,8 @@ impl Journal {
             }
             _ => {
                 waiting.bytes += bytes;
-                waiting.is_urgent |= told.is_some();
-                waiting.entries.push((noted, told));
+                waiting.is_urgent |= acks.is_some();
+                waiting.entries.push((noted, acks));
                 let wakes = waiting.entries.len() == 1 || waiting.is_urgent;
                 drop(waiting);
                 if wakes {
@@ -183,8 +183,8 @@ impl Journal {
         };
         drop(waiting);
         self.dropped.with_label_values(&[reason]).inc_by(count as u64);
-        if let Some(told) = told {
-            let _ = told.send(Err("too many entries wait for the disk; try again later".to_owned()));
+        if let Some(acks) = acks {
+            let _ = acks.send(Err("too many entries wait for the disk; try again later".to_owned()));
         }
     }
 
@@ -210,8 +210,8 @@ impl Journal {
     }
 
     /// Finished files, the oldest first.
-    pub(super) fn pieces(&self) -> io::Result<Vec<PathBuf>> {
-        pieces_in(&self.folder)
+    pub(super) fn segments(&self) -> io::Result<Vec<PathBuf>> {
+        segments_in(&self.folder)
     }
 
     /// Finished files whose predictions may be in no table, those that were quarantined included.
@@ -221,11 +221,11 @@ impl Journal {
 
     /// Quarantines a file that cannot be written to the tables, so that later files are not blocked. The file
     /// stays on disk so that the cause can be found.
-    pub(super) fn quarantine(&self, piece: &Path, reason: &impl std::fmt::Display) -> io::Result<()> {
-        let count = read(&fs::read(piece)?.into()).flat_map(joined_rows::split).count() as u64;
-        let aside = piece.with_extension(ASIDE);
-        fs::rename(piece, &aside)?;
-        tracing::error!(path = %aside.display(), count, why = %reason, "quarantining a journal file whose predictions cannot be written to any table");
+    pub(super) fn quarantine(&self, segment: &Path, reason: &impl std::fmt::Display) -> io::Result<()> {
+        let count = read(&fs::read(segment)?.into()).flat_map(joined_rows::split).count() as u64;
+        let quarantined = segment.with_extension(QUARANTINE);
+        fs::rename(segment, &quarantined)?;
+        tracing::error!(path = %quarantined.display(), count, why = %reason, "quarantining a journal file whose predictions cannot be written to any table");
         self.dropped.with_label_values(&["put_aside"]).inc_by(count);
         Ok(())
     }
@@ -253,7 +253,7 @@ impl Journal {
         }
         marks.push_back((now, dropped));
         // Before the first call, nothing was missing.
-        let before = if now.saturating_duration_since(self.began) > OF_LATE { marks.front() } else { None };
+        let before = if now.saturating_duration_since(self.started) > OF_LATE { marks.front() } else { None };
         dropped - before.map_or(0, |(_, dropped)| *dropped)
     }
 
@@ -280,14 +280,14 @@ impl CaptureSink for Journal {
     }
 
     fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
-        let (told, receiver) = oneshot::channel();
-        self.put(Queued::Captured(noted), Some(told));
+        let (acks, receiver) = oneshot::channel();
+        self.put(Queued::Captured(noted), Some(acks));
         receiver
     }
 
     fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>> {
-        let (told, receiver) = oneshot::channel();
-        self.put(Queued::Group(group), Some(told));
+        let (acks, receiver) = oneshot::channel();
+        self.put(Queued::Group(group), Some(acks));
         receiver
     }
 }
@@ -297,7 +297,7 @@ struct Writer {
     journal: Arc<Journal>,
     boot: u32,
     number: u64,
-    piece: Option<OpenJournalFile>,
+    segment: Option<OpenJournalFile>,
 }
 
 /// The file that is being written.
@@ -313,7 +313,7 @@ struct OpenJournalFile {
 #[derive(Default)]
 struct Encoded {
     content: Vec<u8>,
-    told: Vec<Ack>,
+    acks: Vec<Ack>,
     needs_sync: bool,
     /// Number of predictions, shadow predictions, rewards and labels in it.
     count: u64,
@@ -336,7 +336,7 @@ impl Writer {
     fn run(mut self) {
         let mut rules = RulesCache::default();
         while let Some(waiting) = self.journal.next() {
-            let Encoded { content, told, count, needs_sync } = self.encode(waiting.entries, &mut rules);
+            let Encoded { content, acks, count, needs_sync } = self.encode(waiting.entries, &mut rules);
             let written = self.write(&content, needs_sync).map_err(|error| error.to_string());
             match &written {
                 Ok(()) => self.journal.recorded.inc_by(count),
@@ -345,11 +345,11 @@ impl Writer {
                     self.journal.dropped.with_label_values(&["disk"]).inc_by(count);
                 }
             }
-            for waiter in told {
+            for waiter in acks {
                 let _ = waiter.send(written.clone());
             }
             if !waiting.seal.is_empty()
-                || self.piece.as_ref().is_some_and(|piece| piece.bytes >= PIECE_BYTES_MAX)
+                || self.segment.as_ref().is_some_and(|segment| segment.bytes >= SEGMENT_BYTES_MAX)
             {
                 self.seal();
             }
@@ -393,7 +393,7 @@ impl Writer {
             }
             let too_large: u64 = entries.into_iter().map(|(entry, count)| encoded.push(&entry, count)).sum();
             if too_large == 0 {
-                encoded.told.extend(waiter);
+                encoded.acks.extend(waiter);
                 continue;
             }
             self.journal.dropped.with_label_values(&["too_large"]).inc_by(too_large);
@@ -423,8 +423,8 @@ impl Writer {
         let written = self.try_to_write(content, is_urgent);
         if written.is_err() {
             // Records after an incomplete one would not be found.
-            if let Some(piece) = &self.piece {
-                let _ = piece.file.set_len(piece.bytes);
+            if let Some(segment) = &self.segment {
+                let _ = segment.file.set_len(segment.bytes);
             }
             self.seal();
         }
@@ -436,7 +436,7 @@ impl Writer {
             let folder = &self.journal.folder;
             check_space(folder, content.len() as u64)?
                 .map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
-            if self.piece.is_none() {
+            if self.segment.is_none() {
                 if journal_bytes(folder)? > JOURNAL_BYTES_MAX {
                     let reason = format!(
                         "{} GiB wait for the tables, which cannot be written",
@@ -448,56 +448,56 @@ impl Writer {
                 let file = OpenOptions::new().create_new(true).append(true).open(&path)?;
                 // Makes the name of the file durable.
                 File::open(&self.journal.folder)?.sync_all()?;
-                self.piece =
+                self.segment =
                     Some(OpenJournalFile { file, path, bytes: 0, synced: Instant::now(), is_synced: true });
             }
         }
-        let Some(piece) = &mut self.piece else { return Ok(()) };
+        let Some(segment) = &mut self.segment else { return Ok(()) };
         if !content.is_empty() {
-            piece.file.write_all(content)?;
-            piece.is_synced = false;
+            segment.file.write_all(content)?;
+            segment.is_synced = false;
         }
-        if !piece.is_synced && (is_urgent || piece.synced.elapsed() >= SYNC_EVERY) {
-            piece.file.sync_data()?;
-            piece.is_synced = true;
-            piece.synced = Instant::now();
+        if !segment.is_synced && (is_urgent || segment.synced.elapsed() >= SYNC_EVERY) {
+            segment.file.sync_data()?;
+            segment.is_synced = true;
+            segment.synced = Instant::now();
         }
-        piece.bytes += content.len() as u64;
+        segment.bytes += content.len() as u64;
         Ok(())
     }
 
     /// Finishes the present file.
     fn seal(&mut self) {
-        let Some(piece) = self.piece.take() else { return };
-        let whole = piece.path.with_extension("");
-        let sealed = piece.file.sync_data().and_then(|()| fs::rename(&piece.path, &whole));
+        let Some(segment) = self.segment.take() else { return };
+        let final_path = segment.path.with_extension("");
+        let sealed = segment.file.sync_data().and_then(|()| fs::rename(&segment.path, &final_path));
         if let Err(error) = sealed {
             // The next start finishes the file.
-            tracing::warn!(path = %piece.path.display(), %error, "cannot finish a journal file of the inference log; the next start will finish it");
+            tracing::warn!(path = %segment.path.display(), %error, "cannot finish a journal file of the inference log; the next start will finish it");
         }
     }
 }
 
 /// The finished files in a folder, the oldest first.
-pub(super) fn pieces_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut pieces = Vec::new();
+pub(super) fn segments_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut segments = Vec::new();
     for file in fs::read_dir(folder)? {
         let path = file?.path();
         if path.extension().is_none() {
-            pieces.push(path);
+            segments.push(path);
         }
     }
-    pieces.sort();
-    Ok(pieces)
+    segments.sort();
+    Ok(segments)
 }
 
 /// The finished files in a folder, and those that were quarantined.
 pub(super) fn left_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut left = pieces_in(folder)?;
+    let mut left = segments_in(folder)?;
     for file in fs::read_dir(folder)? {
         let path = file?.path();
         match path.extension().and_then(|extension| extension.to_str()) {
-            Some(ASIDE) => left.push(path),
+            Some(QUARANTINE) => left.push(path),
             // The process was killed while it wrote this file.
             Some(atomic_file::TEMP_EXTENSION | FORMER_TEMP_EXTENSION) => fs::remove_file(path)?,
             _ => {}
@@ -516,15 +516,15 @@ pub fn read(content: &Bytes) -> impl Iterator<Item = Entry> + '_ {
 }
 
 /// Deletes entries from a file of the journal, and everything in it that cannot be read. Returns the number
-/// of deleted entries. `is_meant` sees joined predictions one by one.
-pub fn erase(piece: &Path, mut is_meant: impl FnMut(&Entry) -> bool) -> io::Result<u64> {
-    let content = fs::read(piece)?;
+/// of deleted entries. `is_match` sees joined predictions one by one.
+pub fn erase(segment: &Path, mut is_match: impl FnMut(&Entry) -> bool) -> io::Result<u64> {
+    let content = fs::read(segment)?;
     let mut kept = Vec::new();
     let mut gone = 0;
     for record in frames::all(&content) {
         let mut entries = Entry::decode(record).map(joined_rows::split).unwrap_or_default();
         let before = entries.len();
-        entries.retain(|entry| !is_meant(entry));
+        entries.retain(|entry| !is_match(entry));
         gone += (before - entries.len()) as u64;
         match entries.len() {
             left if left == before && left > 0 => frames::push(&mut kept, record),
@@ -532,16 +532,16 @@ pub fn erase(piece: &Path, mut is_meant: impl FnMut(&Entry) -> bool) -> io::Resu
         }
     }
     if kept.is_empty() {
-        fs::remove_file(piece)?;
+        fs::remove_file(segment)?;
     } else if kept != content {
-        atomic_file::replace(piece, |mut file| file.write_all(&kept))?;
+        atomic_file::replace(segment, |mut file| file.write_all(&kept))?;
     }
     Ok(gone)
 }
 
 /// Whether the file was quarantined, so that its rows will never be in a table.
-pub fn is_put_aside(piece: &Path) -> bool {
-    piece.extension().is_some_and(|extension| extension == ASIDE)
+pub fn is_quarantined(segment: &Path) -> bool {
+    segment.extension().is_some_and(|extension| extension == QUARANTINE)
 }
 
 /// Returns the node's boot that a file belongs to, and its number within the boot.
@@ -583,7 +583,7 @@ mod tests {
     #[test]
     fn what_is_taken_out_of_a_piece_is_gone_with_its_torn_end() {
         let folder = tempfile::tempdir().unwrap();
-        let piece = folder.path().join("0000000001-0000000001.aside");
+        let segment = folder.path().join("0000000001-0000000001.aside");
         let of = |decision: &str| {
             let reward = Reward { decision: decision.to_owned(), ..Reward::default() };
             Entry { entry: Some(OneOf::Reward(reward)) }
@@ -593,12 +593,12 @@ mod tests {
             frames::push(&mut content, &of(decision).encode_to_vec());
         }
         content.extend_from_slice(b"torn");
-        fs::write(&piece, content).unwrap();
-        assert_eq!(erase(&piece, |entry| *entry == of("A")).unwrap(), 2);
-        let left = Bytes::from(fs::read(&piece).unwrap());
+        fs::write(&segment, content).unwrap();
+        assert_eq!(erase(&segment, |entry| *entry == of("A")).unwrap(), 2);
+        let left = Bytes::from(fs::read(&segment).unwrap());
         assert_eq!(read(&left).collect::<Vec<_>>(), [of("B")]);
         assert_eq!(left.len(), frames::HEAD_BYTES + of("B").encoded_len());
-        assert_eq!(erase(&piece, |_| true).unwrap(), 1);
+        assert_eq!(erase(&segment, |_| true).unwrap(), 1);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }

@@ -92,7 +92,7 @@ impl Models<'_> {
         if self.inference_logger.rules_for(&feedback.decision).is_none() {
             return Ok(());
         }
-        let (value, label) = value_and_label(&feedback.said);
+        let (value, label) = value_and_label(&feedback.reward_input);
         add(OneOf::Reward(Reward {
             model: (*model).to_owned(),
             decision: feedback.decision.to_string(),
@@ -106,10 +106,13 @@ impl Models<'_> {
         // A reward has only one time. A correction with the same `observed_at` is recognised by its later arrival.
         let observed_unix_micros = feedback.observed_unix_micros;
         if observed_unix_micros.is_some() && feedback.metric.is_none() && self.has_labels() {
-            let said = if feedback.retract { RewardInput::Nothing } else { feedback.said.clone() };
+            let reward_input =
+                if feedback.retract { RewardInput::Nothing } else { feedback.reward_input.clone() };
             let request = RequestRef::Decision(feedback.decision);
-            add(self
-                .label_entry(model, &Label { request, row: None, item: None, said, observed_unix_micros }));
+            add(self.label_entry(
+                model,
+                &Label { request, row: None, item: None, reward_input, observed_unix_micros },
+            ));
         }
         Ok(())
     }
@@ -153,7 +156,7 @@ impl Models<'_> {
             );
         }
         add(self.label_entry(model, label));
-        Receipt::plain(match label.said {
+        Receipt::plain(match label.reward_input {
             RewardInput::Nothing => Disposition::Retracted,
             _ => Disposition::NotInExperiment,
         })
@@ -164,7 +167,7 @@ impl Models<'_> {
             RequestRef::Decision(decision) => (decision.to_string(), String::new()),
             RequestRef::RequestId { id, .. } => (String::new(), id.clone()),
         };
-        let (value, name) = value_and_label(&label.said);
+        let (value, name) = value_and_label(&label.reward_input);
         OneOf::Label(LabelEntry {
             model: model.to_owned(),
             decision,
@@ -180,7 +183,7 @@ impl Models<'_> {
             observed_unix_us: label.observed_unix_micros,
             value,
             label: name,
-            retracted: label.said == RewardInput::Nothing,
+            retracted: label.reward_input == RewardInput::Nothing,
         })
     }
 
@@ -193,8 +196,8 @@ fn foreign_decision() -> Receipt {
     Receipt::because(Disposition::Unknown, "it is no decision about a model that you may ask about")
 }
 
-fn value_and_label(said: &RewardInput) -> (Option<f64>, String) {
-    match said {
+fn value_and_label(reward_input: &RewardInput) -> (Option<f64>, String) {
+    match reward_input {
         RewardInput::Nothing => (None, String::new()),
         RewardInput::Number(number) => (Some(*number), String::new()),
         RewardInput::Flag(flag) => (Some(f64::from(u8::from(*flag))), flag.to_string()),

@@ -29,9 +29,9 @@ pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, field: &str,
     for (row, id) in list.order.iter().zip(&list.ids) {
         let Some(text) = id.text() else { continue };
         let key = redactor.hasher.hash(text);
-        let shown = if is_hashed { Some(key.clone()) } else { String::from_utf8(text.to_vec()).ok() };
+        let formatted = if is_hashed { Some(key.clone()) } else { String::from_utf8(text.to_vec()).ok() };
         if !is_dropped {
-            logged.items.extend(shown.map(|shown| (*row as u32, shown)));
+            logged.items.extend(formatted.map(|formatted| (*row as u32, formatted)));
         }
         if seen.insert(text) {
             logged.item_keys[*row] = key;
@@ -49,7 +49,7 @@ pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &Route
     }
     let of_input =
         |name: &str| among(&signature.inputs, name).or_else(|| Some(version.schema.input_type(name)?.1));
-    let mut room = REPEATED_BYTES_MAX;
+    let mut remaining = REPEATED_BYTES_MAX;
     let omissions = &mut logged.omissions;
     let mut stays = |tensor: &mut Tensor, declared: Option<&[i64]>| {
         let Some(declared) = declared else { return true };
@@ -61,7 +61,7 @@ pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &Route
         let outcome = if is_of_items {
             if tensor.shape[0] == rows { Ok(()) } else { Err(Reason::OtherLength) }
         } else {
-            repeat(tensor, declared, rows as usize, &mut room)
+            repeat(tensor, declared, rows as usize, &mut remaining)
         };
         outcome.map_err(|reason| omissions.push(omission(&tensor.name, reason))).is_ok()
     };
@@ -75,13 +75,13 @@ pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &Route
         .retain(|it| it.shape.is_empty() || of_input(&it.name).is_none_or(|it| list.item_axis.is_in(it)));
 }
 
-fn repeat(tensor: &mut Tensor, declared: &[i64], rows: usize, room: &mut usize) -> Result<(), Reason> {
+fn repeat(tensor: &mut Tensor, declared: &[i64], rows: usize, remaining: &mut usize) -> Result<(), Reason> {
     let own = usize::from(declared.first() == Some(&1) || tensor.lengths.len() == 1);
     if tensor.lengths.len() > 1 || own == 1 && tensor.shape[0] != 1 {
         return Err(Reason::OtherLength);
     }
     let bytes = tensor.raw.len() + size_of_val(&tensor.missing[..]);
-    *room = room.checked_sub(bytes.saturating_mul(rows)).ok_or(Reason::TooLarge)?;
+    *remaining = remaining.checked_sub(bytes.saturating_mul(rows)).ok_or(Reason::TooLarge)?;
     let elements = match tensor.lengths[..] {
         [length] => length.max(0).cast_unsigned(),
         _ => {

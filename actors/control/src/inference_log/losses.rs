@@ -48,10 +48,10 @@ impl InferenceLogInner {
     /// Returns the note for a query about these models and this period. The copies must be up to date.
     pub(super) fn note_on_losses(&self, models: &[&str], period: &Period) -> Option<String> {
         let state = self.consensus.applied().state;
-        let journal_lasts = self.config.interval * 2 + NOTICED_WITHIN;
+        let journal_ttl = self.config.interval * 2 + NOTICED_WITHIN;
         let gap = |loss: &Loss| {
-            if self.config.place.is_some() || loss.is_non_voting {
-                gap_of_journal(loss, journal_lasts)
+            if self.config.location.is_some() || loss.is_non_voting {
+                gap_of_journal(loss, journal_ttl)
             } else {
                 let restored = predecessors::writer_of(&state, loss.index)
                     .and_then(|cluster| self.stamps_of(id_in_later_clusters(cluster.uuid(), loss.node_id)));

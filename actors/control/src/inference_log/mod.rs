@@ -129,7 +129,7 @@ impl Capture {
     /// The rules for the nodes that answer requests.
     pub fn rules(&self) -> CaptureRules {
         CaptureRules {
-            sample: self.sampled().unwrap_or(PartsPerMillion::WHOLE),
+            sample: self.sampled().unwrap_or(PartsPerMillion::ALL),
             is_required: self.audit.is_some(),
             drop: self.drop.clone(),
             hash: self.hash.clone(),
@@ -150,7 +150,7 @@ impl Kind for Capture {
 
     fn check(&self) -> Result<(), FieldError> {
         let sampled = self.sampled().map_err(|problem| FieldError::new("spec.sample", problem))?;
-        if self.audit.is_some() && sampled != PartsPerMillion::WHOLE {
+        if self.audit.is_some() && sampled != PartsPerMillion::ALL {
             let problem = "is less than 100%, and `audit: required` needs every prediction to be logged";
             return Err(FieldError::new("spec.sample", problem.to_owned()));
         }
@@ -182,7 +182,7 @@ mod tests {
     fn nothing_said_means_everything_and_what_contradicts_itself_is_refused() {
         let read = |spec: serde_json::Value| serde_json::from_value::<Capture>(spec).unwrap();
         let all = read(json!({}));
-        assert_eq!((all.check(), all.rules().sample), (Ok(()), PartsPerMillion::WHOLE));
+        assert_eq!((all.check(), all.rules().sample), (Ok(()), PartsPerMillion::ALL));
         assert_eq!(read(json!({ "sample": "2.5%", "keep": "90d" })).summary(), "2.5% for 90d");
         for (spec, refusal) in [
             (json!({ "sample": "half" }), "spec.sample: is 'half' and must be written as 1%"),

@@ -14,9 +14,9 @@ pub const BUILT_IN_TABLES: [&str; 4] = ["predictions", "feedback", "shadows", "e
 
 /// Returns the names of a version's inputs or outputs that match.
 pub fn matching<'a>(declared: &[String], names: impl Iterator<Item = &'a str>) -> HashSet<&'a str> {
-    let mut meant = HashSet::new();
+    let mut matching = HashSet::new();
     if declared.is_empty() {
-        return meant;
+        return matching;
     }
     let mut by_form: [HashMap<String, Vec<&'a str>>; 3] = Default::default();
     for name in names {
@@ -26,9 +26,9 @@ pub fn matching<'a>(declared: &[String], names: impl Iterator<Item = &'a str>) -
     }
     for declared in declared {
         let nearest = by_form.iter().zip(forms(declared)).find_map(|(known, form)| known.get(&form));
-        meant.extend(nearest.into_iter().flatten().copied());
+        matching.extend(nearest.into_iter().flatten().copied());
     }
-    meant
+    matching
 }
 
 /// Adds the columns of each matrix that is declared, so that naming them does not bring their values into the log.

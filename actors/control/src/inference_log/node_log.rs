@@ -55,7 +55,7 @@ const TABLES: &str = "tables";
 #[derive(Debug, Clone)]
 pub struct InferenceLogConfig {
     /// A bucket that all nodes share; `None` if each node keeps its tables on its own disk.
-    pub place: Option<String>,
+    pub location: Option<String>,
     /// Time between two writes of the journal to the tables.
     pub interval: Duration,
     /// Whether this node leaves the cluster when it stops, and so must not keep tables on its own disk.
@@ -216,8 +216,8 @@ impl InferenceLog {
         tokio::spawn(Arc::clone(&record).check_disk(writing));
         peer_service.attach(&record);
         let tasks = TaskSupervisor::default();
-        let telling = Arc::clone(&record);
-        tasks.supervise("disk marks", move || Arc::clone(&telling).tell_changes());
+        let sending = Arc::clone(&record);
+        tasks.supervise("disk marks", move || Arc::clone(&sending).announce_changes());
         let backgrounds = Arc::clone(&record);
         let explaining = inference.clone();
         tasks.supervise("backgrounds", move || {
@@ -361,7 +361,7 @@ impl InferenceLogInner {
             let named = to_open(&sql, models.iter());
             let mut notes = Vec::new();
             let copied = self.bring_up_to_date(&to_copy(&sql, named.as_deref()), &mut notes).await;
-            let here = self.recorded_models(&copied.places)?;
+            let here = self.recorded_models(&copied.locations)?;
             models.extend(here.iter().chain(&copied.models).filter(|model| is_allowed(model)).cloned());
             // A model that does not log any more is known only to the nodes that have its table.
             if to_open(&sql, models.iter()) == named {
@@ -404,7 +404,7 @@ impl InferenceLogInner {
 
     /// Returns `None` if the tables are in a bucket.
     pub(super) fn own_tables(&self) -> Option<PathBuf> {
-        self.config.place.is_none().then(|| self.folder.join(TABLES))
+        self.config.location.is_none().then(|| self.folder.join(TABLES))
     }
 
     /// Number of predictions that are missing in the inference log since this node started.
@@ -419,32 +419,32 @@ impl InferenceLogInner {
             notes.push(format!("the newest predictions of this node are missing: {error}"));
         }
         let mut copied = self.copy_others(choice, notes).await;
-        copied.places.insert(0, self.place());
+        copied.locations.insert(0, self.location());
         copied
     }
 
-    pub(super) fn place(&self) -> String {
+    pub(super) fn location(&self) -> String {
         let own = || self.folder.join(TABLES).display().to_string();
-        self.config.place.clone().unwrap_or_else(own)
+        self.config.location.clone().unwrap_or_else(own)
     }
 
     /// Includes models that are not captured any more, as far as this node can see them.
-    pub(super) fn recorded_models(&self, places: &[String]) -> io::Result<BTreeSet<String>> {
+    pub(super) fn recorded_models(&self, locations: &[String]) -> io::Result<BTreeSet<String>> {
         let state = &self.consensus.applied().state;
         let logging = all_of::<Capture>(state).map(|capture| capture.key.name.to_string());
-        if self.config.place.is_some() {
+        if self.config.location.is_some() {
             return Ok(logging.collect());
         }
-        add_models_with_tables(logging.collect(), places.iter())
+        add_models_with_tables(logging.collect(), locations.iter())
     }
 }
 
 pub(super) fn add_models_with_tables(
     mut models: BTreeSet<String>,
-    places: impl Iterator<Item = impl AsRef<Path>>,
+    locations: impl Iterator<Item = impl AsRef<Path>>,
 ) -> io::Result<BTreeSet<String>> {
-    for place in places {
-        let tables = match fs::read_dir(place) {
+    for location in locations {
+        let tables = match fs::read_dir(location) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             tables => tables?,
         };
@@ -466,8 +466,8 @@ pub(super) fn add_models_with_tables(
     Ok(models)
 }
 
-pub(super) fn table(place: &str, name: &str) -> String {
-    format!("{}/{name}", place.trim_end_matches('/'))
+pub(super) fn table(location: &str, name: &str) -> String {
+    format!("{}/{name}", location.trim_end_matches('/'))
 }
 
 pub(super) async fn work(order: &LogWork) -> Result<u64, InferenceLogError> {
@@ -478,10 +478,10 @@ pub(super) async fn work(order: &LogWork) -> Result<u64, InferenceLogError> {
 }
 
 pub(super) async fn call_worker(order: &LogWork) -> Result<LogWorkReply, InferenceLogError> {
-    let mut said = None;
-    let hear = |line: &str| said = serde_json::from_str(line).ok();
-    worker_process::run(COMMAND, order.model(), order, order.secret_file(), SILENT_MAX, hear).await?;
-    match said {
+    let mut reply = None;
+    let on_line = |line: &str| reply = serde_json::from_str(line).ok();
+    worker_process::run(COMMAND, order.model(), order, order.secret_file(), SILENT_MAX, on_line).await?;
+    match reply {
         Some(LogWorkReply::NothingRecorded { why: reason }) => {
             Err(InferenceLogError::NothingRecorded(reason))
         }
@@ -494,6 +494,6 @@ pub(super) async fn call_worker(order: &LogWork) -> Result<LogWorkReply, Inferen
         Some(LogWorkReply::Working) | None => {
             Err(InferenceLogError::Failed("the worker process exited without a reply".to_owned()))
         }
-        Some(said) => Ok(said),
+        Some(reply) => Ok(reply),
     }
 }

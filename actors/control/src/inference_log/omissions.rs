@@ -12,9 +12,9 @@ use starling_serving::register_metrics::RegisterMetrics;
 
 use super::list_rows::REPEATED_BYTES_MAX;
 
-const SHOWN_FOR: Duration = Duration::from_mins(10);
+const VISIBLE_FOR: Duration = Duration::from_mins(10);
 /// Further fields are only counted.
-const SHOWN_MAX: usize = 64;
+const DISPLAYED_MAX: usize = 64;
 
 pub(super) struct Omissions {
     counts: IntCounterVec,
@@ -37,7 +37,7 @@ impl Omissions {
             self.counts.with_label_values(&[name(omission.reason())]).inc();
             let mut recent = self.recent.lock();
             let key = (logged.model.clone(), field.clone());
-            if recent.len() < SHOWN_MAX || recent.contains_key(&key) {
+            if recent.len() < DISPLAYED_MAX || recent.contains_key(&key) {
                 recent.insert(key, (omission.reason(), Instant::now()));
             }
         }
@@ -45,12 +45,12 @@ impl Omissions {
 
     pub(super) fn recent(&self) -> Vec<UnloggedField> {
         let mut recent = self.recent.lock();
-        recent.retain(|_, (_, at)| at.elapsed() < SHOWN_FOR);
-        let shown = recent.iter().map(|((model, field), (reason, _))| UnloggedField {
+        recent.retain(|_, (_, at)| at.elapsed() < VISIBLE_FOR);
+        let formatted = recent.iter().map(|((model, field), (reason, _))| UnloggedField {
             model: model.clone(),
             why: described(field, *reason),
         });
-        shown.collect()
+        formatted.collect()
     }
 }
 

@@ -243,7 +243,7 @@ pub(super) async fn find(
 ) -> Result<MatchedDecisions, InferenceLogError> {
     let request = FindHereRequest { model: model.to_owned(), condition: condition.to_owned() };
     let mut client = client(peers, node).map_err(InferenceLogError::Failed)?;
-    let asked = async {
+    let call = async {
         let mut parts = client.find_here(request).await?.into_inner();
         let mut found = MatchedDecisions::default();
         while let Some(part) = parts.message().await? {
@@ -256,7 +256,7 @@ pub(super) async fn find(
         }
         Ok::<_, Status>(found)
     };
-    let answer = Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, asked));
+    let answer = Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, call));
     let answer = while_healthy(peers, node, answer).await.map_err(InferenceLogError::Failed)?;
     let answer =
         answer.map_err(|_| InferenceLogError::Failed(format!("no answer within {FORGOTTEN_WITHIN:?}")))?;

@@ -83,7 +83,7 @@ pub struct QualityWork {
 }
 
 /// The reason why a version cannot be replayed on a log that has these names only as hashes, or not at all.
-pub fn why_not_replayed(signature: &Signature, hashed: &[String], dropped: &[String]) -> Option<String> {
+pub fn not_replayed_reason(signature: &Signature, hashed: &[String], dropped: &[String]) -> Option<String> {
     let inputs = || signature.inputs.iter();
     let hashed = names::matching(hashed, inputs().map(|input| input.name.as_str())).into_iter().min();
     let required = signature.essential_inputs().map(|input| input.name.as_str());

@@ -85,7 +85,7 @@ impl ResolvedRules {
 pub(super) fn depth(shape: &[i64], has_rows: bool) -> u32 {
     let axes = match shape {
         [first, inner @ ..] if has_rows || *first == 1 => inner,
-        whole => whole,
+        complete => complete,
     };
     if matches!(axes, [] | [1]) { 0 } else { axes.len() as u32 }
 }

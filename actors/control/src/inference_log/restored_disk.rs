@@ -114,8 +114,9 @@ impl InferenceLogInner {
         self.disk.has_changed.notify_one();
         // An older disk does not know all members.
         let _ = self.consensus.linearize(ANSWERED_WITHIN).await;
-        let (heard, silent) = self.others();
-        let answers = self.tell(heard.into_iter().chain(silent.into_keys()).collect(), change).await;
+        let (reachable, silent) = self.others();
+        let answers =
+            self.notify_nodes(reachable.into_iter().chain(silent.into_keys()).collect(), change).await;
         let is_older = self.disk.state.lock().older.iter().any(|start| start.last_change == change);
         if is_older {
             let mut own = TableStamps::for_all_tables(change);
@@ -140,7 +141,7 @@ impl InferenceLogInner {
             return Ok(());
         };
         let (incoming, listing) =
-            self.fetch_aside(holder, self.consensus.node_id(), &tables, &choice).await?;
+            self.fetch_to_temp(holder, self.consensus.node_id(), &tables, &choice).await?;
         let fetched = TableStamps::from_listing(&listing).unwrap_or_default().part(&choice);
         let diverged = diverged_tables(&tables, &incoming, &choice)?;
         replace_tables(&tables, &incoming, &choice, |table| {
@@ -172,24 +173,25 @@ impl InferenceLogInner {
     }
 
     /// Sends the last change to each voter. Runs until the node stops.
-    pub(super) async fn tell_changes(self: Arc<Self>) {
-        let mut told = BTreeMap::new();
+    pub(super) async fn announce_changes(self: Arc<Self>) {
+        let mut notified = BTreeMap::new();
         let mut pause = self.config.interval;
         loop {
             let _ = tokio::time::timeout(pause, self.disk.has_changed.notified()).await;
             let Some(change) = self.disk.state.lock().last else { continue };
             let mut voters = self.consensus.status().voters;
             voters.retain(|node| *node != self.consensus.node_id());
-            told.retain(|node, _| voters.contains(node));
+            notified.retain(|node, _| voters.contains(node));
             let (mut untold, _) = self.others();
-            untold.retain(|node| voters.contains(node) && told.get(node) != Some(&change));
-            told.extend(self.tell(untold, change).await.into_iter().map(|(node, _)| (node, change)));
+            untold.retain(|node| voters.contains(node) && notified.get(node) != Some(&change));
+            notified
+                .extend(self.notify_nodes(untold, change).await.into_iter().map(|(node, _)| (node, change)));
             // A voter that was away at the start may be the first to know of a later change.
             if !self.disk.state.lock().older.is_empty() {
                 let _writing = self.writing.lock().await;
                 self.report_older_disk().await;
             }
-            let is_settled = told.len() == voters.len() && self.disk.state.lock().older.is_empty();
+            let is_settled = notified.len() == voters.len() && self.disk.state.lock().older.is_empty();
             if is_settled && !std::mem::take(&mut self.disk.state.lock().unchecked).is_empty() {
                 let _ = fs::remove_file(self.folder.join(STARTS));
             }
@@ -199,9 +201,9 @@ impl InferenceLogInner {
     }
 
     /// Returns the nodes that have answered, each with the stamps of its copy of this node.
-    async fn tell(&self, nodes: Vec<NodeId>, change: CopyStamp) -> Vec<(NodeId, TableStamps)> {
+    async fn notify_nodes(&self, nodes: Vec<NodeId>, change: CopyStamp) -> Vec<(NodeId, TableStamps)> {
         let me = self.consensus.node_id();
-        let tell = |node: NodeId| async move {
+        let notify = |node: NodeId| async move {
             let request = NoteChangeRequest { node_id: me.get(), change: Some(stamp_to_wire(change)) };
             let mut client = client(&self.peers, node).ok()?;
             let answer =
@@ -214,10 +216,10 @@ impl InferenceLogInner {
             state.older.extend(older);
             Some((node, stamps_from_wire(&copies).remove(&me).unwrap_or_default()))
         };
-        join_all(nodes.into_iter().map(tell)).await.into_iter().flatten().collect()
+        join_all(nodes.into_iter().map(notify)).await.into_iter().flatten().collect()
     }
 
-    /// The other side of [`Self::tell`].
+    /// The other side of [`Self::notify`].
     pub(super) fn note_change(&self, node: NodeId, change: CopyStamp) -> io::Result<NoteChangeResponse> {
         let known = self.change_in(&self.mark_file_of(node), node);
         if known < Some(change) {

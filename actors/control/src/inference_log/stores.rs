@@ -108,8 +108,8 @@ impl InferenceLogInner {
                 let removed = inference.remove_decision_records(model, Unwanted::Erased(&requests));
                 inference.remove_served_lists(model, Unwanted::Erased(&requests));
                 // A request that is not logged may be known to the other stores by its decision alone.
-                let whole = |decision| ErasedRow { decision, ..ErasedRow::default() };
-                erasure.rows.extend(removed.iter().map(ToString::to_string).map(whole));
+                let complete = |decision| ErasedRow { decision, ..ErasedRow::default() };
+                erasure.rows.extend(removed.iter().map(ToString::to_string).map(complete));
                 return Ok(removed.len() as u64);
             }
             Store::ShadowExamples => {
@@ -125,7 +125,7 @@ impl InferenceLogInner {
                 let erased = self.feedback.erase(erasure.clone(), model_id).await;
                 return erased.map_err(|error| InferenceLogError::Failed(error.to_string()));
             }
-            Store::Feedback => (REWARDS.to_owned(), erased_rows::whole_requests(erasure)),
+            Store::Feedback => (REWARDS.to_owned(), erased_rows::complete_requests(erasure)),
             Store::Labels if model.is_empty() => return Ok(0),
             Store::Labels => (labels_table(model), erased_rows::labels(erasure)),
             Store::Shadows => (SHADOWS.to_owned(), erased_rows::rows(erasure)),

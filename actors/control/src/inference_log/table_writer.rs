@@ -11,7 +11,7 @@ use super::node_log::{InferenceLogError, InferenceLogInner, work};
 use super::worker_protocol::LogWork;
 
 /// Most journal files for one process. If a process fails, only its own journal files are repeated.
-const PIECES_AT_ONCE: usize = 16;
+const SEGMENTS_AT_ONCE: usize = 16;
 /// A journal file is quarantined if the process fails this often with that journal file alone.
 const TRIES_MAX: u32 = 3;
 
@@ -25,9 +25,9 @@ pub(super) struct WriterState {
 
 impl WriterState {
     /// Counts a try, and tells whether it was the last one for this journal file.
-    fn is_hopeless(&mut self, piece: &Path) -> bool {
-        let tries = self.stuck.take().filter(|(stuck, _)| stuck == piece).map_or(0, |(_, tries)| tries) + 1;
-        self.stuck = Some((piece.to_owned(), tries));
+    fn is_hopeless(&mut self, segment: &Path) -> bool {
+        let tries = self.stuck.take().filter(|(stuck, _)| stuck == segment).map_or(0, |(_, tries)| tries) + 1;
+        self.stuck = Some((segment.to_owned(), tries));
         tries >= TRIES_MAX
     }
 }
@@ -56,42 +56,42 @@ impl InferenceLogInner {
     async fn bring(&self, occasion: FlushReason) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
-        let mut at_once = if self.forwards_journal() { 1 } else { PIECES_AT_ONCE };
+        let mut at_once = if self.forwards_journal() { 1 } else { SEGMENTS_AT_ONCE };
         let mut batches = self.accepted_batches().await?;
         // In a spike, the journal can grow faster than it is written. Later files wait, so that others get the lock.
-        let mut due = self.journal.pieces()?;
+        let mut due = self.journal.segments()?;
         loop {
-            let mut pieces = self.journal.pieces()?;
-            pieces.retain(|piece| due.contains(piece));
-            pieces.truncate(at_once);
-            if pieces.is_empty() {
+            let mut segments = self.journal.segments()?;
+            segments.retain(|segment| due.contains(segment));
+            segments.truncate(at_once);
+            if segments.is_empty() {
                 if batches.is_empty() {
                     return Ok(());
                 }
                 // A few files at a time, because a full journal would refuse the predictions of requests.
-                self.journal.adopt(batches.split_off(batches.len().saturating_sub(PIECES_AT_ONCE))).await?;
-                due = self.journal.pieces()?;
+                self.journal.adopt(batches.split_off(batches.len().saturating_sub(SEGMENTS_AT_ONCE))).await?;
+                due = self.journal.segments()?;
                 continue;
             }
             let written = if self.forwards_journal() {
-                self.forward(&pieces[0]).await
+                self.forward(&segments[0]).await
             } else {
-                self.append(self.consensus.node_id(), pieces.clone(), occasion.priority()).await
+                self.append(self.consensus.node_id(), segments.clone(), occasion.priority()).await
             };
-            match (written, &pieces[..]) {
+            match (written, &segments[..]) {
                 (Ok(()), _) => {
-                    for piece in pieces {
-                        fs::remove_file(piece)?;
+                    for segment in segments {
+                        fs::remove_file(segment)?;
                     }
                     writing.commits += 1;
                 }
                 // Either one of the journal files or the disk is the cause, so the journal files are tried
                 // one by one.
                 (Err(_), [_, _, ..]) => at_once = 1,
-                (Err(error @ (InferenceLogError::Mistake(_) | InferenceLogError::Died(_))), [piece])
-                    if occasion == FlushReason::Timer && writing.is_hopeless(piece) =>
+                (Err(error @ (InferenceLogError::Mistake(_) | InferenceLogError::Died(_))), [segment])
+                    if occasion == FlushReason::Timer && writing.is_hopeless(segment) =>
                 {
-                    self.journal.quarantine(piece, &error)?;
+                    self.journal.quarantine(segment, &error)?;
                 }
                 (Err(error), _) => return Err(error),
             }
@@ -99,24 +99,24 @@ impl InferenceLogInner {
     }
 
     /// Writes a file of another node's journal to the tables of this node.
-    pub(super) async fn write_for(&self, node: NodeId, piece: PathBuf) -> Result<(), InferenceLogError> {
+    pub(super) async fn write_for(&self, node: NodeId, segment: PathBuf) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         self.check_not_sealed()?;
         writing.commits += 1;
-        self.append(node, vec![piece], Priority::Background).await
+        self.append(node, vec![segment], Priority::Background).await
     }
 
     /// The tables remember the last file of each node, and skip those that they have.
     async fn append(
         &self,
         node: NodeId,
-        pieces: Vec<PathBuf>,
+        segments: Vec<PathBuf>,
         priority: Priority,
     ) -> Result<(), InferenceLogError> {
         self.mark_change().await?;
         let cluster = self.consensus.cluster_id().uuid().simple().to_string();
         let writer = format!("starling-{}-{node}", &cluster[..8]);
-        work(&LogWork::Write { pieces, writer, place: self.place(), priority }).await.map(drop)
+        work(&LogWork::Write { pieces: segments, writer, place: self.location(), priority }).await.map(drop)
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
         let mut writing = WriterState::default();
         let one = Path::new("1");
         let other = Path::new("2");
-        let tries = [one, one, other, one, one, one].map(|piece| writing.is_hopeless(piece));
+        let tries = [one, one, other, one, one, one].map(|segment| writing.is_hopeless(segment));
         assert_eq!(tries, [false, false, false, false, false, true]);
     }
 }

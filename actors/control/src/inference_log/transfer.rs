@@ -92,9 +92,9 @@ pub(super) async fn fetch_tables(
     let transfer = async {
         for _ in 0..TRIES_MAX {
             let listing = source.list(choice).await?;
-            let is_whole = source.fetch_all(&listing, folder, choice, existing, kept).await?;
+            let is_complete = source.fetch_all(&listing, folder, choice, existing, kept).await?;
             // The holder may have replaced its copy by that of another node.
-            if is_whole && (copy_of == 0 || source.list(choice).await? == listing) {
+            if is_complete && (copy_of == 0 || source.list(choice).await? == listing) {
                 return Ok(listing);
             }
         }
@@ -192,12 +192,12 @@ impl Source {
                 Err(status) if status.code() == Code::NotFound => return Ok(false),
                 answer => answer?.into_inner().map_ok(|response| response.chunk),
             };
-        let whole = folder.join(path);
-        let aside = whole.with_extension("part");
-        fs::create_dir_all(whole.parent().unwrap_or(folder))?;
-        let received = file_transfer::receive(chunks, &aside, expected_bytes, CHUNK_WITHIN).await;
+        let final_path = folder.join(path);
+        let temp_path = final_path.with_extension("part");
+        fs::create_dir_all(final_path.parent().unwrap_or(folder))?;
+        let received = file_transfer::receive(chunks, &temp_path, expected_bytes, CHUNK_WITHIN).await;
         received.map_err(|error| error.to_string())?;
-        fs::rename(aside, whole)?;
+        fs::rename(temp_path, final_path)?;
         Ok(true)
     }
 }

@@ -26,7 +26,7 @@ const LOGGED_WITHIN: Duration = Duration::from_mins(2);
 /// After this many writes the tables are compacted, because each write adds a file to each table.
 const COMMITS_MAX: u32 = 20;
 /// `starling status` shows a failure after this many in a row.
-const FAILURES_SHOWN: u32 = 3;
+const FAILURES_DISPLAYED: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct Upkeep {
@@ -42,7 +42,7 @@ impl Upkeep {
     /// Empty unless maintenance fails repeatedly.
     pub(super) fn problem(&self) -> String {
         let (count, reason) = &*self.failures.lock();
-        if *count >= FAILURES_SHOWN { reason.clone() } else { String::new() }
+        if *count >= FAILURES_DISPLAYED { reason.clone() } else { String::new() }
     }
 
     /// Ends any process that uses copies. No other begins while the caller holds `copying`.
@@ -110,7 +110,7 @@ impl InferenceLogInner {
     async fn tidy(&self, state: &State, now: WallTime) -> Result<(), InferenceLogError> {
         let cutoffs = cutoffs(state, now);
         let tables = self.expire(&cutoffs);
-        let own = |tables, outcomes| LogWork::Tidy { place: self.place(), tables, outcomes };
+        let own = |tables, outcomes| LogWork::Tidy { place: self.location(), tables, outcomes };
         let mut stay = self.watch_copies().await;
         let mut outcomes = self.outcome_retention(&cutoffs, now).await;
         if stay.is_cancelled() {
@@ -166,8 +166,8 @@ impl InferenceLogInner {
         // From now on, an update replaces each of these tables as a whole.
         mark_tables_changed(copy, &stale)?;
         drop(copying);
-        let place = copy.display().to_string();
-        self.upkeep.while_copies_stay(stay, &LogWork::Tidy { place, tables, outcomes }).await
+        let location = copy.display().to_string();
+        self.upkeep.while_copies_stay(stay, &LogWork::Tidy { place: location, tables, outcomes }).await
     }
 
     /// Deletes the files of interrupted transfers, and the expired entries of the journal's files that were
@@ -176,10 +176,10 @@ impl InferenceLogInner {
         if let Ok(_transferring) = self.transferring.try_lock() {
             self.drop_incoming()?;
         }
-        for piece in self.journal.left()?.into_iter().filter(|piece| journal::is_put_aside(piece)) {
+        for segment in self.journal.left()?.into_iter().filter(|segment| journal::is_quarantined(segment)) {
             let cutoffs = cutoffs.clone();
             let _writing = self.writing.lock().await;
-            tokio::task::spawn_blocking(move || expire_in(&piece, &cutoffs))
+            tokio::task::spawn_blocking(move || expire_in(&segment, &cutoffs))
                 .await
                 .map_err(io::Error::other)??;
         }
@@ -222,8 +222,8 @@ impl InferenceLogInner {
 }
 
 /// No entry is later than its file, whose time is therefore kept.
-fn expire_in(piece: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
-    let Ok(written) = fs::metadata(piece).and_then(|file| file.modified()) else { return Ok(()) };
+fn expire_in(segment: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
+    let Ok(written) = fs::metadata(segment).and_then(|file| file.modified()) else { return Ok(()) };
     let micros =
         starling_timing::as_micros(written.duration_since(UNIX_EPOCH).unwrap_or_default()).cast_signed();
     let has_expired =
@@ -231,14 +231,14 @@ fn expire_in(piece: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
     if !cutoffs.keys().any(has_expired) {
         return Ok(());
     }
-    journal::erase(piece, |entry| match &entry.entry {
+    journal::erase(segment, |entry| match &entry.entry {
         Some(Entry::Prediction(one)) => has_expired(&one.model),
         Some(Entry::Shadow(one)) => has_expired(&one.model),
         Some(Entry::Reward(one)) => has_expired(&one.model),
         Some(Entry::Label(one)) => has_expired(&one.model),
         Some(Entry::Joined(_)) | None => false,
     })?;
-    if piece.exists() { fs::File::open(piece)?.set_modified(written) } else { Ok(()) }
+    if segment.exists() { fs::File::open(segment)?.set_modified(written) } else { Ok(()) }
 }
 
 fn cutoffs(state: &State, now: WallTime) -> Cutoffs {
@@ -259,19 +259,19 @@ mod tests {
     #[test]
     fn a_file_that_was_put_aside_keeps_each_entry_for_the_retention_of_its_model() {
         let folder = tempfile::tempdir().unwrap();
-        let piece = folder.path().join("0000000001-0000000001.aside");
+        let segment = folder.path().join("0000000001-0000000001.aside");
         let mut content = Vec::new();
         for model in ["brief", "lasting"] {
             let entry = Entry::Prediction(Prediction { model: model.to_owned(), ..Prediction::default() });
             starling_raft::frames::push(&mut content, &record::Entry { entry: Some(entry) }.encode_to_vec());
         }
-        fs::write(&piece, content).unwrap();
-        fs::File::open(&piece).unwrap().set_modified(UNIX_EPOCH + Duration::from_secs(1)).unwrap();
+        fs::write(&segment, content).unwrap();
+        fs::File::open(&segment).unwrap().set_modified(UNIX_EPOCH + Duration::from_secs(1)).unwrap();
         let left_after = |lasting| {
             let cutoffs =
                 Cutoffs::from([("brief".to_owned(), Some(2_000_000)), ("lasting".to_owned(), lasting)]);
-            expire_in(&piece, &cutoffs).unwrap();
-            fs::read(&piece).ok().map(|content| journal::read(&content.into()).count())
+            expire_in(&segment, &cutoffs).unwrap();
+            fs::read(&segment).ok().map(|content| journal::read(&content.into()).count())
         };
         assert_eq!([None, Some(500_000), Some(2_000_000)].map(left_after), [Some(1), Some(1), None]);
     }

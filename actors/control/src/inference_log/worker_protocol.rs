@@ -1,5 +1,7 @@
 //! The requests that a node sends to the inference log's worker process, and the replies.
 
+#![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -26,7 +26,7 @@ pub(super) struct AttemptLog {
     attempt: PathBuf,
     /// Folder of the process, within it.
     unfinished: TempDir,
-    piece: String,
+    part: String,
 }
 
 impl AttemptLog {
@@ -69,7 +69,7 @@ impl AttemptLog {
             pass_through: pass_through.map(|spec| spec.fields).unwrap_or_default(),
             hash_key: hash_key(consensus),
         };
-        Ok((Self { attempt, unfinished, piece: task.piece.clone() }, settings))
+        Ok((Self { attempt, unfinished, part: task.piece.clone() }, settings))
     }
 
     /// Keeps the files of a process that has succeeded. Blocks until that would survive a power loss.
@@ -77,7 +77,7 @@ impl AttemptLog {
         let keep = || {
             for file in fs::read_dir(self.unfinished.path())? {
                 let file = file?;
-                let name = format!("{}-{}", self.piece, file.file_name().display());
+                let name = format!("{}-{}", self.part, file.file_name().display());
                 fs::rename(file.path(), self.attempt.join(name))?;
             }
             self.attempt.ancestors().take(3).try_for_each(|folder| File::open(folder)?.sync_all())

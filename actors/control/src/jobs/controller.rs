@@ -63,7 +63,7 @@ impl Controller for JobController {
         let reports = self.reports.latest(REPORT_AGE_MAX);
         let workers = worker_nodes(state, &reports, &health);
         let healthy = state.members.iter().map(|member| member.node_id);
-        let knows_all = knows_places(healthy.filter(|node| problem(&health, *node).is_none()), &reports);
+        let knows_all = knows_locations(healthy.filter(|node| problem(&health, *node).is_none()), &reports);
         let state = Arc::clone(state);
         // Reconciling many jobs takes a while, and Raft must not wait.
         tokio::task::spawn_blocking(move || decide(&state, &workers, knows_all, now)).await.unwrap_or_else(
@@ -84,17 +84,23 @@ pub(super) fn worker_nodes(state: &State, reports: &[NodeReport], health: &Clust
         }
         let is_stopping = health.stopping.contains(&member.node_id);
         let is_draining = member.draining || is_stopping;
-        let places = report.work.as_ref()?.places.clone();
+        let locations = report.work.as_ref()?.places.clone();
         let memory = report.machine.as_ref().and_then(|machine| machine.memory);
         let is_full = is_draining || memory.is_some_and(|memory| memory > MEMORY_MAX);
         let assignee = Assignee { node: report.node_id, boot: report.boot };
-        (!places.is_empty()).then_some(WorkerNode { assignee, places, is_full, is_draining, is_stopping })
+        (!locations.is_empty()).then_some(WorkerNode {
+            assignee,
+            locations,
+            is_full,
+            is_draining,
+            is_stopping,
+        })
     };
     reports.iter().filter_map(worker).collect()
 }
 
 /// Whether each of these nodes has reported the addresses that it may use. A new leader does not know them yet.
-pub(super) fn knows_places(mut nodes: impl Iterator<Item = NodeId>, reports: &[NodeReport]) -> bool {
+pub(super) fn knows_locations(mut nodes: impl Iterator<Item = NodeId>, reports: &[NodeReport]) -> bool {
     nodes.all(|node| reports.iter().any(|report| report.node_id == node.get() && report.work.is_some()))
 }
 
@@ -171,7 +177,7 @@ mod tests {
     fn a_node_that_is_still_starting_has_not_said_what_it_may_use() {
         let started = NodeReport { node_id: 1, work: Some(Default::default()), ..NodeReport::default() };
         let reports = [started, NodeReport { node_id: 2, ..NodeReport::default() }];
-        let knows = |nodes: &[u64]| knows_places(nodes.iter().copied().map(NodeId::new), &reports);
+        let knows = |nodes: &[u64]| knows_locations(nodes.iter().copied().map(NodeId::new), &reports);
         assert_eq!([knows(&[1]), knows(&[1, 2]), knows(&[1, 3])], [true, false, false]);
     }
 }

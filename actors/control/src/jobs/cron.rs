@@ -50,19 +50,19 @@ fn around(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
     }
     let zone = now.time_zone();
     let change = |at: Timestamp| Some(zone.preceding(at + 1.nanosecond()).next()?.timestamp());
-    let when = |shown: Zoned| {
-        let shown = zone.to_ambiguous_zoned(shown.datetime());
-        let is_left_out = matches!(shown.offset(), AmbiguousOffset::Gap { .. });
-        let at = shown.compatible().ok()?.timestamp();
+    let when = |local_time: Zoned| {
+        let local_time = zone.to_ambiguous_zoned(local_time.datetime());
+        let is_left_out = matches!(local_time.offset(), AmbiguousOffset::Gap { .. });
+        let at = local_time.compatible().ok()?.timestamp();
         if is_left_out { change(at) } else { Some(at) }
     };
     // Before clocks went back, they showed a later time than now.
     let before =
         change(now.timestamp()).map(|change| (change - 1.second()).to_zoned(zone.clone()).datetime());
-    let shown = before.into_iter().fold(now.datetime(), DateTime::max);
-    let Ok(shown) = shown.to_zoned(TimeZone::UTC) else { return (None, None) };
-    let latest = cron.find_previous_occurrence(&shown, true).ok().and_then(when);
-    let next = cron.find_next_occurrence(&shown, false).ok().and_then(when);
+    let local_time = before.into_iter().fold(now.datetime(), DateTime::max);
+    let Ok(local_time) = local_time.to_zoned(TimeZone::UTC) else { return (None, None) };
+    let latest = cron.find_previous_occurrence(&local_time, true).ok().and_then(when);
+    let next = cron.find_next_occurrence(&local_time, false).ok().and_then(when);
     (latest, next)
 }
 

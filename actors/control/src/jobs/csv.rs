@@ -36,7 +36,7 @@ impl Csv {
     /// Returns the settings in the form of `starling run --csv KEY=VALUE`.
     pub fn pairs(&self) -> Vec<(&'static str, String)> {
         let flag = |flag: bool| if flag { "yes" } else { "no" }.to_owned();
-        let said = [
+        let specified = [
             ("delimiter", self.delimiter.clone()),
             ("decimal", self.decimal.clone()),
             ("names", self.names.map(flag)),
@@ -45,7 +45,7 @@ impl Csv {
             ("sheet", self.sheet.clone()),
         ];
         let missing = self.missing.iter().flat_map(OneOrMany::all).map(|word| ("missing", word));
-        said.into_iter().filter_map(|(key, value)| Some((key, value?))).chain(missing).collect()
+        specified.into_iter().filter_map(|(key, value)| Some((key, value?))).chain(missing).collect()
     }
 
     /// Returns the first wrong key and the reason.

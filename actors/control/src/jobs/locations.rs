@@ -79,10 +79,10 @@ fn is_topic(rest: &str) -> bool {
         .is_some_and(|(brokers, topic)| !brokers.is_empty() && !topic.is_empty() && !topic.contains('/'))
 }
 
-/// Whether a node that may use `place` may also use this address, which must be that location or below it.
-pub fn covers(place: &str, address: &str) -> bool {
-    let place = place.trim_end_matches('/');
-    address.strip_prefix(place).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+/// Whether a node that may use `location` may also use this address, which must be that location or below it.
+pub fn covers(location: &str, address: &str) -> bool {
+    let location = location.trim_end_matches('/');
+    address.strip_prefix(location).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_place_covers_what_lies_in_it_and_not_what_is_called_alike() {
-        for (place, address, expected) in [
+        for (location, address, expected) in [
             ("/data", "/data/a.csv", true),
             ("/data/", "/data", true),
             ("/data", "/database/a.csv", false),
@@ -101,7 +101,7 @@ mod tests {
             ("/", "/etc/passwd", true),
             ("/", "s3://lake/", false),
         ] {
-            assert_eq!(covers(place, address), expected, "{place} {address}");
+            assert_eq!(covers(location, address), expected, "{location} {address}");
         }
     }
 

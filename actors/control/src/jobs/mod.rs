@@ -301,13 +301,13 @@ impl Job {
     }
 
     /// Addresses that a node must be able to use for this job.
-    fn places(&self) -> impl Iterator<Item = String> {
+    fn locations(&self) -> impl Iterator<Item = String> {
         self.from.all().into_iter().chain([self.to.clone()])
     }
 
     /// Whether an address or a query contains the time of the run, such as `{date}`.
     fn names_its_time(&self) -> bool {
-        self.places()
+        self.locations()
             .chain(self.sql_with_placeholders().map(|(_, sql)| sql.clone()))
             .any(|text| text.contains('{'))
     }
@@ -391,7 +391,7 @@ impl Job {
             ("format", self.format.is_some()),
             ("partitionBy", self.partition_by.is_some()),
         ];
-        match of_files.iter().find(|(_, is_said)| *is_said) {
+        match of_files.iter().find(|(_, is_specified)| *is_specified) {
             Some((field, _)) => Err(invalid(field, "does not apply to topics")),
             None => Ok(()),
         }
@@ -473,7 +473,7 @@ impl Kind for Job {
             ("value", self.value.is_some()),
             ("values", self.values != Values::default()),
         ];
-        if let Some((field, _)) = of_topics.iter().find(|(_, is_said)| *is_said) {
+        if let Some((field, _)) = of_topics.iter().find(|(_, is_specified)| *is_specified) {
             return Err(invalid(field, "is for topics, as in from: kafka://HOST:PORT/TOPIC".to_owned()));
         }
         if let Some(zone) = &self.time_zone {
@@ -495,7 +495,7 @@ impl Kind for Job {
     fn needs(&self) -> FeatureLevel {
         match (self.on_outage.is_some() || self.params.is_some() || self.scores.is_some(), self.capture) {
             _ if self.partition_by.is_some()
-                || self.places().any(|it| locations::has_table_partition(&it)) =>
+                || self.locations().any(|it| locations::has_table_partition(&it)) =>
             {
                 PARTITIONS_SINCE
             }

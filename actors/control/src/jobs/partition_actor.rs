@@ -62,12 +62,12 @@ impl PartitionState {
     async fn score_next_range(&mut self, myself: ActorRef<WorkerEvent>) -> Result<(), ActorProcessingErr> {
         let Some(range) = self.ranges.next() else {
             let RowRanges { written, rows, bad_rows, .. } = &self.ranges;
-            let pieces = written.clone();
+            let parts = written.clone();
             let rows = *rows;
             let bad_rows = *bad_rows;
             let logged = self.attempt.logged();
             let done = self.attempt.update(&Partition {
-                pieces,
+                pieces: parts,
                 logged,
                 rows,
                 bad_rows,
@@ -76,8 +76,8 @@ impl PartitionState {
             });
             return self.attempt.finish(Ok(vec![done]), &myself).await;
         };
-        let piece = self.ranges.name(range);
-        let task = ScoreTask { plan: self.plan.clone(), partition: self.number, piece, range };
+        let part = self.ranges.name(range);
+        let task = ScoreTask { plan: self.plan.clone(), partition: self.number, piece: part, range };
         self.attempt.start_worker(WorkerTask::Score(task), myself);
         Ok(())
     }

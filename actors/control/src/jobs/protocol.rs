@@ -1,6 +1,8 @@
 //! Messages between a node and the worker process of a job: JSON, one message a line. The process is always the
 //! same binary as the node.
 
+#![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -71,7 +73,7 @@ pub struct WorkerRequest {
     pub log: Option<BatchLogSettings>,
     /// `None` unless the job is a stream that has had offsets.
     #[serde(default)]
-    pub begun: Option<BegunStream>,
+    pub begun: Option<StartedStream>,
     /// Whether a node of an earlier release may score or commit a part of a new plan.
     #[serde(default)]
     pub has_older_nodes: bool,
@@ -84,7 +86,7 @@ pub struct WorkerRequest {
 /// The consumer group and the topic in which a stream has had offsets. If they are gone later, its start position
 /// does not apply again. Stored as a detail of the job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BegunStream {
+pub struct StartedStream {
     pub group: String,
     /// Address of the topic.
     pub from: String,
@@ -158,7 +160,7 @@ pub enum WorkerEvent {
         bad_rows: u64,
     },
     StreamProgress(StreamReport),
-    StreamBegun(BegunStream),
+    StreamBegun(StartedStream),
     /// The model is about to get the rows `from..to` of the partition.
     BatchStarted {
         from: u64,

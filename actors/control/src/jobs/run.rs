@@ -11,7 +11,7 @@ use starling_domain::{LogIndex, Resource};
 
 pub use super::logged_attempts::LoggedAttempt;
 pub use super::plan::PlanRef;
-use super::protocol::{BegunStream, StreamReport};
+use super::protocol::{StartedStream, StreamReport};
 
 /// Most parts of one run. Each of them takes up space in the log.
 pub const PARTITIONS_MAX: u64 = 1_000;
@@ -22,8 +22,8 @@ pub const RUNS_KEPT: usize = 10;
 pub const CANCELLED_IT: &str = " cancelled it";
 /// Begins the `why` of a cancelled run that only records a period which the schedule has skipped.
 pub(super) const SKIPPED: &str = "it was skipped";
-/// Name of the detail that holds a [`BegunStream`].
-const BEGUN: &str = "begun";
+/// Name of the detail that holds a [`StartedStream`].
+const STARTED: &str = "begun";
 
 /// One run of a job, kept as the detail `run ID`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -374,14 +374,14 @@ pub fn set_detail(job: &Resource, about: String, after: LogIndex, value: &impl S
     DetailUpdate { key: job.key.clone(), uid: job.uid, about: about.into(), after, text, is_last: false }
 }
 
-pub(super) fn begun_stream(job: &Resource) -> Option<BegunStream> {
-    serde_json::from_str(&job.details.get(BEGUN)?.text).ok()
+pub(super) fn started_stream(job: &Resource) -> Option<StartedStream> {
+    serde_json::from_str(&job.details.get(STARTED)?.text).ok()
 }
 
 /// The log ignores the update if the consumer of another node was first.
-pub(super) fn set_begun_stream(job: &Resource, begun: &BegunStream) -> DetailUpdate {
-    let after = job.details.get(BEGUN).map(|detail| detail.index).unwrap_or_default();
-    set_detail(job, BEGUN.to_owned(), after, begun)
+pub(super) fn set_started_stream(job: &Resource, stream: &StartedStream) -> DetailUpdate {
+    let after = job.details.get(STARTED).map(|detail| detail.index).unwrap_or_default();
+    set_detail(job, STARTED.to_owned(), after, stream)
 }
 
 /// Deletes one detail of a job.

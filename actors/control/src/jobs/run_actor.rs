@@ -27,8 +27,8 @@ impl Actor for RunActor {
                 let parts = || run.parts.values().map(|stored| &stored.part);
                 let has_selected_nothing =
                     parts().all(|part| part.rows == 0) && spec.as_ref().is_some_and(Job::selects_by_time);
-                let pieces = parts().flat_map(|part| part.pieces.clone()).collect();
-                WorkerTask::Commit { pieces, plan, has_selected_nothing }
+                let part_names = parts().flat_map(|part| part.pieces.clone()).collect();
+                WorkerTask::Commit { pieces: part_names, plan, has_selected_nothing }
             }
             (_, Some(plan)) => WorkerTask::Compare(plan),
             (_, None) => {

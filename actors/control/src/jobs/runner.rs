@@ -160,7 +160,7 @@ impl JobRunner {
             device: settings.device,
             config: JobsConfig { python, ..config.clone() },
             log: None,
-            begun: super::run::begun_stream(resource),
+            begun: super::run::started_stream(resource),
             has_older_nodes: level < super::PARTITIONS_SINCE,
             has_output_types: level >= super::OUTPUT_TYPES_SINCE,
             task,

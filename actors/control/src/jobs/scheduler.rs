@@ -62,7 +62,7 @@ impl ParsedJob {
 pub(super) struct WorkerNode {
     pub assignee: Assignee,
     /// Folders, buckets and other locations that jobs may use on this node.
-    pub places: Vec<String>,
+    pub locations: Vec<String>,
     /// Whether the node takes no new work, because its memory is full or because it is being drained.
     pub is_full: bool,
     /// Whether the node is being drained, and gives up its streams too.
@@ -141,22 +141,22 @@ pub(super) fn next_steps(
     let mut work: Vec<_> =
         open.iter().map(|(parsed, run)| unassigned_work(parsed, run, &there, now)).collect();
     while !free.is_empty() {
-        let reaches = |place: usize| {
-            let job = open[place].0.job.as_ref()?;
+        let reaches = |index: usize| {
+            let job = open[index].0.job.as_ref()?;
             free.values().find(|worker| reaches_all(worker, job)).map(|worker| worker.assignee)
         };
-        let order = (0..open.len()).filter(|place| !work[*place].is_empty());
+        let order = (0..open.len()).filter(|index| !work[*index].is_empty());
         let next =
-            order.filter_map(|place| Some((place, reaches(place)?))).min_by_key(|(place, _)| had[*place]);
-        let Some((place, assignee)) = next else { break };
+            order.filter_map(|index| Some((index, reaches(index)?))).min_by_key(|(index, _)| had[*index]);
+        let Some((index, assignee)) = next else { break };
         free.remove(&assignee);
-        had[place] += 1;
-        let (parsed, run) = open[place];
+        had[index] += 1;
+        let (parsed, run) = open[index];
         let nodes = parsed
             .job
             .as_ref()
             .map_or(0, |job| workers.iter().filter(|worker| reaches_all(worker, job)).count());
-        updates.push(assign(parsed, run, work[place].remove(0), assignee, nodes, now));
+        updates.push(assign(parsed, run, work[index].remove(0), assignee, nodes, now));
     }
     updates
 }
@@ -166,16 +166,16 @@ pub(super) fn access_problem(workers: &[WorkerNode], job: &Job) -> Option<String
     if workers.iter().any(|worker| reaches_all(worker, job)) {
         return None;
     }
-    let allowed = || workers.iter().flat_map(|worker| &worker.places);
-    let denied = job.places().find(|address| !allowed().any(|place| covers(place, address)));
-    let which = denied.unwrap_or_else(|| format!("all of {}", Vec::from_iter(job.places()).join(", ")));
+    let allowed = || workers.iter().flat_map(|worker| &worker.locations);
+    let denied = job.locations().find(|address| !allowed().any(|index| covers(index, address)));
+    let which = denied.unwrap_or_else(|| format!("all of {}", Vec::from_iter(job.locations()).join(", ")));
     Some(format!(
         "no node that is there may use {which}; the keys `job_places` and `databases` of nodes say what they may"
     ))
 }
 
 fn reaches_all(worker: &WorkerNode, job: &Job) -> bool {
-    job.places().all(|address| worker.places.iter().any(|place| covers(place, &address)))
+    job.locations().all(|address| worker.locations.iter().any(|index| covers(index, &address)))
 }
 
 fn assignees(run: &StoredRun) -> impl Iterator<Item = Assignee> {

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use starling_domain::Resource;
 use starling_raft::health::ClusterHealth;
 
-use super::controller::{knows_places, worker_nodes};
+use super::controller::{knows_locations, worker_nodes};
 use super::protocol::StreamReport;
 use super::run::{Partition, Run, RunStage, active_run, runs_of};
 use super::scheduler::{WorkerNode, access_problem};
@@ -18,7 +18,7 @@ use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 /// A stream or a run is blocked after this many failures. The first one is often that of a node.
 const FAILURES_MIN: u32 = 2;
-const FAILED_DATE_SHOWN: jiff::SignedDuration = jiff::SignedDuration::from_hours(24);
+const FAILED_DATE_VISIBLE_FOR: jiff::SignedDuration = jiff::SignedDuration::from_hours(24);
 
 impl Monitored for Job {
     const SIGNALS: &'static [(Signal, Probe)] = &[
@@ -43,10 +43,13 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         );
         // The success of another date does not make up for a date of a backfill.
         let still_counts = |run: &Run, later: &[&Run]| {
-            let is_recent =
-                run.ended.parse().is_ok_and(|ended| cluster.now.duration_since(ended) < FAILED_DATE_SHOWN);
-            let is_asked_date = run.is_dated && !run.asked.is_empty();
-            later.is_empty() || (is_asked_date && is_recent && later.iter().all(|later| later.at != run.at))
+            let is_recent = run
+                .ended
+                .parse()
+                .is_ok_and(|ended| cluster.now.duration_since(ended) < FAILED_DATE_VISIBLE_FOR);
+            let is_requested_date = run.is_dated && !run.asked.is_empty();
+            later.is_empty()
+                || (is_requested_date && is_recent && later.iter().all(|later| later.at != run.at))
         };
         let is_failure =
             |(at, run): &(usize, &&Run)| run.state == RunStage::Failed && still_counts(run, &ended[at + 1..]);
@@ -140,7 +143,7 @@ fn stream_lags(cluster: &ClusterView<'_>) -> Vec<Reading> {
 }
 
 fn stream_errors(cluster: &ClusterView<'_>) -> Vec<Reading> {
-    let knows_all_nodes = knows_places(cluster.live.iter().copied(), cluster.reports);
+    let knows_all_nodes = knows_locations(cluster.live.iter().copied(), cluster.reports);
     // An unhealthy node has a signal of its own, so it counts as a worker here.
     let workers = worker_nodes(cluster.state, cluster.reports, &ClusterHealth::default());
     let reported = consumer_reports(cluster);

@@ -94,8 +94,8 @@ pub fn decide(
             || known.parts.values().any(|part| part.part.is_permanent);
         // An earlier release would resume without checking the input.
         if can_resume && !would_fail_again && (level >= PARTITIONS_SINCE || earlier.has_begun_commit) {
-            let asked = StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..known.clone() };
-            return start(&known.id, resume(resource, &asked, level));
+            let requested = StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..known.clone() };
+            return start(&known.id, resume(resource, &requested, level));
         }
         if earlier.has_begun_commit
             && earlier.rows > 0

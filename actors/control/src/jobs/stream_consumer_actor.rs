@@ -5,7 +5,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::attempt::Attempt;
 use super::protocol::{TaskOutput, WorkerEvent, WorkerTask};
-use super::run::set_begun_stream;
+use super::run::set_started_stream;
 
 pub(super) struct StreamConsumerActor;
 
@@ -33,8 +33,8 @@ impl Actor for StreamConsumerActor {
             WorkerEvent::StreamProgress(report) => {
                 attempt.host.report(&attempt.assignment, report.messages, report.dead, Some(&report));
             }
-            WorkerEvent::StreamBegun(begun) => {
-                let update = set_begun_stream(&attempt.assignment.job, &begun);
+            WorkerEvent::StreamBegun(stream) => {
+                let update = set_started_stream(&attempt.assignment.job, &stream);
                 if let Err(rejection) = attempt.host.propose(vec![update]).await {
                     tracing::warn!(%rejection, "if the stream's offsets expire, its start position applies again");
                 }

@@ -37,8 +37,8 @@ pub(super) fn replace(
     now: Timestamp,
 ) -> [DetailUpdate; 2] {
     let id = next_id(&parsed.runs, now);
-    let Run { at, is_dated, run_id, day, asked, .. } = stored.run.clone();
-    let successor = Run { at, is_dated, run_id, day, asked, ..Run::default() };
+    let Run { at, is_dated, run_id, day, asked: requested, .. } = stored.run.clone();
+    let successor = Run { at, is_dated, run_id, day, asked: requested, ..Run::default() };
     let replaced = StoredRun { run: Run { replaced_by: id.clone(), ..stored.run.clone() }, ..stored.clone() };
     [
         end_run(

@@ -93,7 +93,7 @@ impl TestNode {
             panic!("expected a proposal")
         };
         reply.send(result).unwrap();
-        let shown = |update: &DetailUpdate| {
+        let formatted = |update: &DetailUpdate| {
             let (head, tail) = update.text.split_once(r#""nodeSeconds":"#).unwrap_or((&update.text, ""));
             format!(
                 "{} after {}: {head}{}",
@@ -102,7 +102,7 @@ impl TestNode {
                 tail.trim_start_matches(char::is_numeric)
             )
         };
-        updates.iter().map(shown).collect()
+        updates.iter().map(formatted).collect()
     }
 }
 

@@ -55,10 +55,10 @@ impl Log {
 
     fn boot(&mut self, node: u64, boot: u64) {
         let assignee = Assignee { node, boot };
-        let places = vec!["/data".to_owned()];
+        let locations = vec!["/data".to_owned()];
         self.workers.insert(
             node,
-            WorkerNode { assignee, places, is_full: false, is_draining: false, is_stopping: false },
+            WorkerNode { assignee, locations, is_full: false, is_draining: false, is_stopping: false },
         );
     }
 
@@ -104,8 +104,8 @@ impl Log {
     }
 
     fn start(&mut self, id: &str) {
-        let begun = new_run(&self.job, id, self.now().wall);
-        self.take(vec![begun]);
+        let started = new_run(&self.job, id, self.now().wall);
+        self.take(vec![started]);
     }
 
     fn run(&self, id: &str) -> Run {
@@ -117,8 +117,8 @@ impl Log {
         let known = runs_of(&self.job).into_iter().find(|run| run.id == id).unwrap();
         let plan = Some(PlanRef { fencing_token: known.index.get(), chunks: 0 });
         let run = Run { state: RunStage::Scoring, on: None, plan, parts, ..known.run };
-        let said = set_detail(&self.job, format!("run {id}"), known.index, &run);
-        self.take(vec![said]);
+        let reported = set_detail(&self.job, format!("run {id}"), known.index, &run);
+        self.take(vec![reported]);
     }
 
     /// Returns the parts that nodes hold, each with its node.
@@ -128,20 +128,20 @@ impl Log {
     }
 
     /// Returns the update of a part that its assignee would propose.
-    fn say(&mut self, id: &str, number: u64, change: impl FnOnce(Partition) -> Partition) -> DetailUpdate {
+    fn report(&mut self, id: &str, number: u64, change: impl FnOnce(Partition) -> Partition) -> DetailUpdate {
         let known = runs_of(&self.job).into_iter().find(|run| run.id == id).unwrap().parts[&number].clone();
         set_detail(&self.job, format!("part {id}/{number:04}"), known.index, &change(known.part))
     }
 
     fn scored(&mut self, id: &str, number: u64) {
-        let said = self.say(id, number, |part| Partition {
+        let reported = self.report(id, number, |part| Partition {
             on: None,
             pieces: vec![format!("{number}")],
             rows: 10,
             node_seconds: 30,
             ..part
         });
-        assert_eq!(self.take(vec![said]), 1);
+        assert_eq!(self.take(vec![reported]), 1);
     }
 }
 
@@ -177,7 +177,7 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     let finish = |log: &mut Log, number: u32| {
         let token = runs_of(&log.job)[0].parts[&u64::from(number)].index.get();
         assert_eq!(fate(&log.job, "A", number, token), Some(AttemptOutcome::Wait));
-        let done = log.say("A", number.into(), |part| {
+        let done = log.report("A", number.into(), |part| {
             let logged = part.on.map(|on| LoggedAttempt { node: on.node, token });
             Partition { on: None, pieces: vec![number.to_string()], logged, rows: 10, ..part }
         });
@@ -220,7 +220,7 @@ fn what_a_dead_node_had_goes_to_another_and_its_late_words_are_void() {
     log.planned("A", 2);
     log.look();
     assert_eq!(log.held("A"), [(0, 1), (1, 2)]);
-    let late = log.say("A", 1, |part| Partition { on: None, pieces: vec!["late".to_owned()], ..part });
+    let late = log.report("A", 1, |part| Partition { on: None, pieces: vec!["late".to_owned()], ..part });
     log.workers.remove(&2);
     log.look();
     assert_eq!(log.held("A"), [(0, 1), (1, 2)], "node 1 is busy");
@@ -255,7 +255,7 @@ fn the_part_of_a_stopping_node_goes_to_another_at_once() {
 fn a_stream_keeps_nothing_of_a_removed_node() {
     let spec = r#"{"model": "churn", "from": "kafka://b:9092/in", "to": "kafka://b:9092/out"}"#;
     let mut log = Log::new(spec, &[1, 2]);
-    log.workers.values_mut().for_each(|worker| worker.places = vec!["kafka://b:9092".to_owned()]);
+    log.workers.values_mut().for_each(|worker| worker.locations = vec!["kafka://b:9092".to_owned()]);
     while log.look() > 0 {}
     let id = runs_of(&log.job).remove(0).id;
     assert_eq!(log.held(&id), [(1, 1), (2, 2)]);
@@ -269,7 +269,7 @@ fn a_node_with_a_large_id_gets_its_consumer() {
     let spec = r#"{"model": "churn", "from": "kafka://b:9092/in", "to": "kafka://b:9092/out"}"#;
     let node = 1 << 40;
     let mut log = Log::new(spec, &[node]);
-    log.workers.values_mut().for_each(|worker| worker.places = vec!["kafka://b:9092".to_owned()]);
+    log.workers.values_mut().for_each(|worker| worker.locations = vec!["kafka://b:9092".to_owned()]);
     while log.look() > 0 {}
     assert_eq!(log.held(&runs_of(&log.job)[0].id), [(node, node)]);
 }
@@ -282,15 +282,15 @@ fn what_fails_is_tried_again_later_and_later_and_then_given_up() {
     log.planned("A", 1);
     let mut pauses = Vec::new();
     for tries in 1..=5 {
-        let begun = log.seconds;
+        let started = log.seconds;
         while log.held("A").is_empty() {
             log.look();
             log.seconds += 1;
         }
-        pauses.push(log.seconds - begun - 1);
+        pauses.push(log.seconds - started - 1);
         let reason = "the bucket says: slow down".to_owned();
-        let said = log.say("A", 0, |part| Partition { on: None, tries, why: reason, ..part });
-        log.take(vec![said]);
+        let reported = log.report("A", 0, |part| Partition { on: None, tries, why: reason, ..part });
+        log.take(vec![reported]);
     }
     assert_eq!(pauses, [0, 5, 20, 80, 320]);
     log.look();
@@ -303,15 +303,15 @@ fn a_stream_begins_by_itself_on_every_node_and_is_never_given_up() {
     let spec = r#"{"model": "fraud", "from": "kafka://b:9092/in", "to": "kafka://b:9092/out"}"#;
     let mut log = Log::new(spec, &[1, 2, 3]);
     for node in [1, 2] {
-        log.workers.get_mut(&node).unwrap().places = vec!["kafka://b:9092".to_owned()];
+        log.workers.get_mut(&node).unwrap().locations = vec!["kafka://b:9092".to_owned()];
     }
     while log.look() > 0 {}
     let id = runs_of(&log.job)[0].id.clone();
     assert_eq!(log.held(&id), [(1, 1), (2, 2)], "node 3 may not use these brokers");
     let mut pauses = Vec::new();
     for tries in 1..=6 {
-        let said = log.say(&id, 1, |part| Partition { on: None, tries, ..part });
-        log.take(vec![said]);
+        let reported = log.report(&id, 1, |part| Partition { on: None, tries, ..part });
+        log.take(vec![reported]);
         let ended = log.seconds;
         while log.held(&id).len() < 2 {
             log.look();
@@ -335,14 +335,15 @@ fn a_stream_that_cannot_begin_says_why() {
         log.blocker().unwrap(),
         "no node that is there may use kafka://b:9092/in; the keys `job_places` and `databases` of nodes say what they may"
     );
-    log.workers.get_mut(&1).unwrap().places = vec!["kafka://b:9092".to_owned()];
+    log.workers.get_mut(&1).unwrap().locations = vec!["kafka://b:9092".to_owned()];
     log.look();
     assert_eq!(log.blocker(), None);
     let id = runs_of(&log.job)[0].id.clone();
     let reason = "there is no model 'froud'";
     for (tries, expected) in [(1, None), (2, Some(reason))] {
-        let said = log.say(&id, 1, |part| Partition { on: None, tries, why: reason.to_owned(), ..part });
-        log.take(vec![said]);
+        let reported =
+            log.report(&id, 1, |part| Partition { on: None, tries, why: reason.to_owned(), ..part });
+        log.take(vec![reported]);
         assert_eq!(log.blocker().as_deref(), expected);
         log.seconds += 5;
         log.look();
@@ -374,16 +375,20 @@ fn runs_of_one_job_go_one_after_the_other_and_a_deleted_job_ends_its_own() {
 #[test]
 fn nodes_without_access_or_memory_are_not_asked_and_too_many_bad_rows_end_a_run() {
     let mut log = Log::new(SPEC, &[1, 2, 3]);
-    log.workers.get_mut(&1).unwrap().places = vec!["/data/in".to_owned()];
+    log.workers.get_mut(&1).unwrap().locations = vec!["/data/in".to_owned()];
     log.workers.get_mut(&2).unwrap().is_full = true;
     log.start("A");
     log.look();
     assert_eq!(log.run("A").on.map(|on| on.node), Some(3));
     log.planned("A", 2);
     log.look();
-    let said =
-        log.say("A", 0, |part| Partition { on: None, pieces: vec!["0".to_owned()], bad_rows: 1_001, ..part });
-    log.take(vec![said]);
+    let reported = log.report("A", 0, |part| Partition {
+        on: None,
+        pieces: vec!["0".to_owned()],
+        bad_rows: 1_001,
+        ..part
+    });
+    log.take(vec![reported]);
     log.look();
     let run = log.run("A");
     assert_eq!(run.why, "1001 rows could not be scored; maxErrors allows 1000");
@@ -402,8 +407,8 @@ fn a_schedule_starts_each_run_once_and_old_ones_are_forgotten() {
         log.look();
         let known = runs_of(&log.job).pop().unwrap();
         let done = Run { state: RunStage::Done, on: None, ..known.run };
-        let said = set_detail(&log.job, format!("run {}", known.id), known.index, &done);
-        log.take(vec![said]);
+        let reported = set_detail(&log.job, format!("run {}", known.id), known.index, &done);
+        log.take(vec![reported]);
         log.look();
     }
     let runs = runs_of(&log.job);

@@ -18,7 +18,7 @@ use url::Url;
 
 use super::failing_ids::{self, CallFailure, Entity};
 use super::spec::{DEADLINE_MAX, FeastSpec};
-use super::store::{of_core, row_of};
+use super::store::{for_core, row_of};
 use crate::http::{Client, ClientOptions, Credentials, ErrorKind, Request, Retry};
 use crate::resources::connection::{Tls, read_secret};
 
@@ -29,7 +29,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// Shortest time between two replies of a failing server in the node's log.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Feast converts ids to the type of the entity, and fails the whole call with one of these texts if it cannot.
-const UNFIT_ID: [&str; 2] = ["invalid literal for int()", "Value out of range"];
+const INVALID_ID: [&str; 2] = ["invalid literal for int()", "Value out of range"];
 const NOT_A_NUMBER: &str = "the id is not a number of the type that Feast needs";
 
 pub(super) struct FeastClient {
@@ -94,7 +94,7 @@ impl FeastClient {
         Self { spec, pools, logged_at: Mutex::default(), answered: Mutex::default() }
     }
 
-    pub(super) fn why_unreachable(&self) -> Option<String> {
+    pub(super) fn unreachable_reason(&self) -> Option<String> {
         self.pools.iter().find_map(|pool| pool.unreachable.borrow().clone())
     }
 
@@ -107,7 +107,7 @@ impl FeastClient {
         query: StoreQuery<'_>,
         ids: &[&EntityId],
     ) -> Result<Vec<StoredRow>, String> {
-        let is_json = |place: usize| query.are_json.get(place) == Some(&true);
+        let is_json = |index: usize| query.are_json.get(index) == Some(&true);
         let entities: Vec<Entity> = ids.iter().map(|id| entity(id, is_json)).collect();
         let call =
             |entities: Vec<Entity>| async move { self.call(query.core, &entities, query.fields).await };
@@ -136,23 +136,23 @@ impl FeastClient {
             (part.parse::<i32>().is_ok(), part.parse::<i64>().is_ok())
         };
         let mut groups: BTreeMap<Vec<(bool, bool)>, Vec<usize>> = BTreeMap::new();
-        for (place, id) in ids.iter().enumerate() {
-            groups.entry(id.iter().map(fits).collect()).or_default().push(place);
+        for (index, id) in ids.iter().enumerate() {
+            groups.entry(id.iter().map(fits).collect()).or_default().push(index);
         }
         let mut rows = vec![StoredRow::Missing(NOT_A_NUMBER); ids.len()];
         if groups.len() == 1 {
             return Ok(rows);
         }
         let mut calls = Vec::with_capacity(groups.len());
-        for places in groups.values() {
-            let group: Vec<Entity> = places.iter().map(|place| ids[*place].clone()).collect();
+        for indexes in groups.values() {
+            let group: Vec<Entity> = indexes.iter().map(|index| ids[*index].clone()).collect();
             calls.push(async move { self.features(core, &group).await });
         }
         let answers = try_join_all(calls).await?;
-        for (places, features) in groups.values().zip(answers) {
+        for (indexes, features) in groups.values().zip(answers) {
             let Some(features) = features else { continue };
-            for (place, row) in places.iter().zip(features.rows(places.len(), fields)?) {
-                rows[*place] = row;
+            for (index, row) in indexes.iter().zip(features.rows(indexes.len(), fields)?) {
+                rows[*index] = row;
             }
         }
         Ok(rows)
@@ -164,7 +164,7 @@ impl FeastClient {
         id: &EntityId,
         keys: usize,
     ) -> Result<Vec<(String, StoredValue)>, String> {
-        let features = self.features(None, &[entity(id, |place| place >= keys)]).await;
+        let features = self.features(None, &[entity(id, |index| index >= keys)]).await;
         let Some(features) = features.map_err(CallFailure::into_text)? else { return Ok(Vec::new()) };
         let columns = features.metadata.feature_names.iter().zip(&features.results);
         let columns = columns.filter(|(name, _)| !self.spec.join_keys().contains(name));
@@ -179,13 +179,13 @@ impl FeastClient {
         core: Option<usize>,
         ids: &[Entity],
     ) -> Result<Option<FeastResponse>, CallFailure> {
-        let pool = of_core(&self.pools, core)?;
+        let pool = for_core(&self.pools, core)?;
         let endpoint =
             pool.endpoint.clone().wait_for(Option::is_some).await.ok().and_then(|known| known.clone());
         let endpoint = endpoint.ok_or_else(|| "this node is stopping".to_owned())??;
         let _call = pool.calls.acquire().await;
-        let column = |(place, key): (usize, &String)| {
-            (key.clone(), ids.iter().map(|id| id.get(place).cloned()).collect::<Value>())
+        let column = |(index, key): (usize, &String)| {
+            (key.clone(), ids.iter().map(|id| id.get(index).cloned()).collect::<Value>())
         };
         let fields = self.spec.join_keys().iter().chain(self.spec.request_data());
         let entities: Map<String, Value> = fields.enumerate().map(column).collect();
@@ -200,13 +200,13 @@ impl FeastClient {
         if sent.as_ref().is_err_and(|error| matches!(error.kind, ErrorKind::Interrupted(_))) {
             sent = endpoint.client.send(&request).await;
         }
-        let is_unfit_id = |message: &str| UNFIT_ID.iter().any(|text| message.contains(text));
+        let is_invalid_id = |message: &str| INVALID_ID.iter().any(|text| message.contains(text));
         match sent.and_then(|response| response.json()) {
             Ok(features) => {
                 *self.answered.lock() = ids.first().cloned();
                 Ok(Some(features))
             }
-            Err(error) if error.rejection().is_some_and(|it| is_unfit_id(&it.message)) => Ok(None),
+            Err(error) if error.rejection().is_some_and(|it| is_invalid_id(&it.message)) => Ok(None),
             // The address may be a secret.
             Err(error) => {
                 let reason = self.logged(&describe(&error.kind));
@@ -232,8 +232,8 @@ impl FeastClient {
 }
 
 fn entity(id: &EntityId, is_json: impl Fn(usize) -> bool) -> Entity {
-    let value = |(place, part): (usize, &String)| {
-        is_json(place)
+    let value = |(index, part): (usize, &String)| {
+        is_json(index)
             .then(|| serde_json::from_str(part).ok())
             .flatten()
             .unwrap_or_else(|| Value::from(part.as_str()))
@@ -318,7 +318,7 @@ impl Endpoint {
     }
 
     /// Any response counts as reachable, because a gateway may not pass `/health` on.
-    async fn why_unreachable(&self) -> Option<String> {
+    async fn unreachable_reason(&self) -> Option<String> {
         let request = Request::get(&self.url("health")).credentials(self.credentials.as_ref());
         let request = request.retry(Retry::NEVER).follow_redirects(false).timeout(DEADLINE_MAX);
         let error = self.client.send(&request).await.err()?;
@@ -341,7 +341,7 @@ async fn keep_checking(
         let endpoint = Endpoint::read(&spec, Option::as_ref(&tls), known).await;
         endpoints.send_replace(Some(endpoint.clone()));
         let problem = match &endpoint {
-            Ok(endpoint) => Box::pin(endpoint.why_unreachable()).await,
+            Ok(endpoint) => Box::pin(endpoint.unreachable_reason()).await,
             Err(reason) => Some(reason.clone()),
         };
         problems.send_replace(problem);

@@ -17,7 +17,7 @@ use super::spec::LOOKUPS_SINCE;
 use crate::duration::ManifestDuration;
 use crate::resources::document::spec_of;
 use crate::resources::reader::present;
-use crate::resources::{FieldError, Kind, Subject, all_of, shown};
+use crate::resources::{FieldError, Kind, Subject, all_of, describe_value};
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use crate::suggestions::did_you_mean;
 
@@ -69,7 +69,7 @@ impl Inputs {
     }
 
     /// Describes the first default that does not fit its input.
-    pub fn unfit_default(&self, schema: &RequestSchema) -> Option<String> {
+    pub fn invalid_default(&self, schema: &RequestSchema) -> Option<String> {
         self.0.iter().find_map(|(input, binding)| {
             let default = binding.default.as_ref()?;
             let (data_type, shape) = schema.input_type(input)?;
@@ -85,7 +85,7 @@ impl Inputs {
             (!fits).then(|| {
                 format!(
                     "the default of input '{input}' is {}, and must be {}",
-                    shown(default),
+                    describe_value(default),
                     column.expected()
                 )
             })
@@ -165,7 +165,7 @@ fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let absent = inputs.lookups().into_iter().find(|name| !exists(name));
         let reason = absent.map(|name| format!("lookup '{name}' does not exist"));
         let reason =
-            reason.or_else(|| inputs.unfit_default(&RequestSchema::from_state(state, model, None)))?;
+            reason.or_else(|| inputs.invalid_default(&RequestSchema::from_state(state, model, None)))?;
         Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), reason))
     };
     all_of::<Inputs>(state).filter_map(reading).collect()

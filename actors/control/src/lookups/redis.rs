@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant as Deadline, timeout_at};
 
-use super::redis_link::{CLOSED, Connector, Link, PATIENCE, stay_connected};
+use super::redis_link::{CLOSED, Connector, Link, WAIT_TIMEOUT, stay_connected};
 use super::spec::RedisSpec;
-use super::store::{ReadFailure, of_core, row_of};
+use super::store::{ReadFailure, for_core, row_of};
 use crate::resources::connection::Tls;
 
 pub(super) struct RedisClient {
@@ -56,14 +56,14 @@ impl Connection {
             // A pipeline could have the keys of only one slot. Commands for one node still share their writes.
             Self::Cluster(cluster) => {
                 let mut replies = vec![Err(ReadFailure::Late); commands.len()];
-                let send = |(place, command): (usize, Cmd)| {
+                let send = |(index, command): (usize, Cmd)| {
                     let mut cluster = cluster.clone();
-                    async move { (place, cluster.req_packed_command(&command).await) }
+                    async move { (index, cluster.req_packed_command(&command).await) }
                 };
                 let mut sent = FuturesUnordered::from_iter(commands.into_iter().enumerate().map(send));
                 let receive = async {
-                    while let Some((place, reply)) = sent.next().await {
-                        replies[place] = reply.or_else(|error| {
+                    while let Some((index, reply)) = sent.next().await {
+                        replies[index] = reply.or_else(|error| {
                             let of_server =
                                 error.clone().into_server_errors().and_then(|all| all.first().cloned());
                             of_server
@@ -103,7 +103,7 @@ impl RedisClient {
         })
     }
 
-    pub(super) fn why_unreachable(&self) -> Option<String> {
+    pub(super) fn unreachable_reason(&self) -> Option<String> {
         self.links.iter().find_map(|link| match &*link.borrow() {
             Link::Down(reason) => Some(reason.clone()),
             Link::Connecting | Link::Up(_) => None,
@@ -165,9 +165,9 @@ impl RedisClient {
     pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
         let mut command = redis::cmd("HGETALL");
         command.arg(self.template.key(id));
-        let replies = self.connection(None).await?.send(vec![command], Deadline::now() + PATIENCE).await;
+        let replies = self.connection(None).await?.send(vec![command], Deadline::now() + WAIT_TIMEOUT).await;
         let reply = replies.and_then(|mut replies| replies.pop().unwrap_or(Ok(Value::Nil)));
-        let pairs = match reply.map_err(|failure| failure.text(PATIENCE).to_string())? {
+        let pairs = match reply.map_err(|failure| failure.text(WAIT_TIMEOUT).to_string())? {
             Value::Map(pairs) => pairs,
             Value::Array(items) => {
                 let mut items = items.into_iter();
@@ -185,7 +185,7 @@ impl RedisClient {
     }
 
     async fn connection(&self, core: Option<usize>) -> Result<Connection, String> {
-        let link = of_core(&self.links, core)?;
+        let link = for_core(&self.links, core)?;
         if matches!(*link.borrow(), Link::Connecting) {
             // The state is read below, also if the task has ended.
             let _ = link.clone().wait_for(|link| !matches!(link, Link::Connecting)).await;

@@ -29,7 +29,7 @@ use crate::http::client_config;
 use crate::resources::connection::{Address, Tls};
 
 /// A connection that does not answer within this time is closed. That also bounds its unanswered commands.
-pub(super) const PATIENCE: Duration = DEADLINE_MAX;
+pub(super) const WAIT_TIMEOUT: Duration = DEADLINE_MAX;
 const PING_EVERY: Duration = Duration::from_secs(2);
 const RECONNECT_AFTER_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_AFTER_MAX: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ pub(super) enum Link {
 
 /// The reason why a cluster cannot be used.
 struct Diagnosis {
-    why: String,
+    reason: String,
     is_of_certificate: bool,
 }
 
@@ -86,12 +86,12 @@ pub(super) async fn stay_connected(connector: Arc<Connector>, link: watch::Sende
 /// Uses the server in `url`, or the cluster that it belongs to. Returns the reason why that has ended.
 async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> String {
     loop {
-        let (mut connection, mut driver, address) = match timeout(PATIENCE, Box::pin(connector.open())).await
-        {
-            Ok(Ok(opened)) => opened,
-            Ok(Err(reason)) => return reason,
-            Err(_) => return too_slow(PATIENCE),
-        };
+        let (mut connection, mut driver, address) =
+            match timeout(WAIT_TIMEOUT, Box::pin(connector.open())).await {
+                Ok(Ok(opened)) => opened,
+                Ok(Err(reason)) => return reason,
+                Err(_) => return too_slow(WAIT_TIMEOUT),
+            };
         let is_cluster = tokio::select! {
             biased;
             is_cluster = connector.is_cluster(&mut connection) => is_cluster,
@@ -123,7 +123,7 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
 async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> String {
     let mut cluster = match connector.open_cluster().await {
         Ok(cluster) => cluster,
-        Err(reason) => return connector.diagnose().await.map_or(reason, |found| found.why),
+        Err(reason) => return connector.diagnose().await.map_or(reason, |found| found.reason),
     };
     let mut failures = 0;
     let mut has_answered = false;
@@ -133,7 +133,7 @@ async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> St
             Err(error) if error.code() != Some("NOPERM") => {
                 failures += 1;
                 // The password may have changed.
-                let is_open = connector.open_cluster().await.map(|anew| cluster = anew).is_ok();
+                let is_open = connector.open_cluster().await.map(|fresh| cluster = fresh).is_ok();
                 // The client also opens if only the address in `url` fits its certificate.
                 let found = if has_answered && failures < CLUSTER_FAILURES_MAX {
                     None
@@ -142,7 +142,7 @@ async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> St
                 };
                 if let Some(found) = found.filter(|found| found.is_of_certificate) {
                     failures = CLUSTER_FAILURES_MAX;
-                    link.send_replace(Link::Down(found.why));
+                    link.send_replace(Link::Down(found.reason));
                 } else if !is_open && failures >= CLUSTER_FAILURES_MAX {
                     link.send_replace(Link::Down(describe(&error)));
                 }
@@ -172,20 +172,20 @@ async fn check_server(
         command.arg("SETNAME").arg(name);
         // Any other failure shows in the first `PING`.
         if let Ok(Ok(Value::ServerError(error))) =
-            timeout(PATIENCE, connection.send_packed_command(&command)).await
+            timeout(WAIT_TIMEOUT, connection.send_packed_command(&command)).await
         {
             return Err(format!("it answered {} to the `client_name` of its `url`", error.code()));
         }
     }
     loop {
-        match timeout(PATIENCE, connection.send_packed_command(&redis::cmd("PING"))).await {
+        match timeout(WAIT_TIMEOUT, connection.send_packed_command(&redis::cmd("PING"))).await {
             // A user that may only read hashes gets NOPERM.
             Ok(Ok(Value::ServerError(error))) if error.code() != "NOPERM" => {
                 return Err(unexpected(&Value::ServerError(error)));
             }
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return Err(describe(&error)),
-            Err(_) => return Err(too_slow(PATIENCE)),
+            Err(_) => return Err(too_slow(WAIT_TIMEOUT)),
         }
         if connector.has_redirected.load(Relaxed) && connector.is_cluster(&mut connection).await {
             return Ok(());
@@ -237,16 +237,16 @@ impl Connector {
     }
 
     async fn open_cluster(&self) -> Result<ClusterConnection, String> {
-        open_cluster(&self.address().await?, &self.other_nodes, PATIENCE).await
+        open_cluster(&self.address().await?, &self.other_nodes, WAIT_TIMEOUT).await
     }
 
     /// The cluster's client only says that it has no connections. This repeats its steps to find the cause.
     async fn diagnose(&self) -> Option<Diagnosis> {
-        timeout(PATIENCE, Box::pin(self.try_announced_node())).await.ok()?
+        timeout(WAIT_TIMEOUT, Box::pin(self.try_announced_node())).await.ok()?
     }
 
     async fn try_announced_node(&self) -> Option<Diagnosis> {
-        let other = |reason| Some(Diagnosis { why: reason, is_of_certificate: false });
+        let other = |reason| Some(Diagnosis { reason, is_of_certificate: false });
         let (mut connection, driver, address) = match self.open().await {
             Ok(opened) => opened,
             Err(reason) => return other(reason),
@@ -271,7 +271,7 @@ impl Connector {
             ""
         };
         Some(Diagnosis {
-            why: format!("the cluster announces a node at {host}:{port}: {reason}{cure}"),
+            reason: format!("the cluster announces a node at {host}:{port}: {reason}{cure}"),
             is_of_certificate,
         })
     }
@@ -283,7 +283,7 @@ impl Connector {
             return false;
         }
         let slots =
-            timeout(PATIENCE, connection.send_packed_command(redis::cmd("CLUSTER").arg("SLOTS"))).await;
+            timeout(WAIT_TIMEOUT, connection.send_packed_command(redis::cmd("CLUSTER").arg("SLOTS"))).await;
         self.knows_no_cluster.fetch_or(matches!(slots, Ok(Err(_))), Relaxed);
         matches!(slots, Ok(Ok(Value::Array(_))))
     }
@@ -292,8 +292,8 @@ impl Connector {
     async fn open(&self) -> Result<(MultiplexedConnection, BoxFuture<'static, ()>, RedisAddress), String> {
         let address = self.address().await?;
         let info = &address.info;
-        let patience = address.connect_timeout.unwrap_or(PATIENCE);
-        let stream = timeout(patience, self.stream(&address)).await.map_err(|_| too_slow(patience))??;
+        let time_limit = address.connect_timeout.unwrap_or(WAIT_TIMEOUT);
+        let stream = timeout(time_limit, self.stream(&address)).await.map_err(|_| too_slow(time_limit))??;
         let config = AsyncConnectionConfig::new().set_response_timeout(address.response_timeout);
         let opened = MultiplexedConnection::new_with_config(info.redis_settings(), stream, config).await;
         let (connection, driver) = opened.map_err(|error| address.describe(&error))?;

@@ -75,7 +75,7 @@ pub(super) async fn primary(address: &RedisAddress, spec: &SentinelSpec) -> Resu
     let certificates = certificates(address).await?;
     let others = spec.others().map(|other| address.at(other).info.addr().clone());
     let sentinels = Vec::from_iter([address.info.addr().clone()].into_iter().chain(others));
-    let ask = async |is_authenticated: bool| {
+    let query = async |is_authenticated: bool| {
         let mut builder =
             SentinelClientBuilder::new(sentinels.clone(), spec.service.clone(), SentinelServerType::Master)?;
         if let Some(user) = settings.username() {
@@ -96,8 +96,8 @@ pub(super) async fn primary(address: &RedisAddress, spec: &SentinelSpec) -> Resu
         }
         Ok::<_, RedisError>(builder.build()?.async_get_client().await?.get_connection_info().addr().clone())
     };
-    let found = match ask(false).await {
-        Err(first) if settings.password().is_some() => ask(true).await.map_err(|_| first),
+    let found = match query(false).await {
+        Err(first) if settings.password().is_some() => query(true).await.map_err(|_| first),
         found => found,
     };
     found.map_err(|error| {

@@ -142,8 +142,8 @@ impl LookupStore {
         let totals = self.metrics.totals();
         let recent = self.recent.lock().increase(totals, Instant::now());
         let unreachable = match &self.backend {
-            Backend::Redis(redis) => redis.why_unreachable(),
-            Backend::Feast(feast) => feast.why_unreachable(),
+            Backend::Redis(redis) => redis.unreachable_reason(),
+            Backend::Feast(feast) => feast.unreachable_reason(),
         };
         LookupReport {
             name: name.to_owned(),
@@ -277,7 +277,7 @@ pub(super) fn too_slow(wait: Duration) -> String {
 }
 
 /// Returns the item of a data-plane core. The last item serves all other threads.
-pub(super) fn of_core<T>(items: &[T], core: Option<usize>) -> Result<&T, String> {
+pub(super) fn for_core<T>(items: &[T], core: Option<usize>) -> Result<&T, String> {
     core.and_then(|core| items.get(core))
         .or_else(|| items.last())
         .ok_or_else(|| "it has no connection".to_owned())

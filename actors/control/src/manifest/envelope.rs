@@ -11,7 +11,7 @@ use crate::resources::document::API_VERSION;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct Whole<Spec> {
+struct Manifest<Spec> {
     #[expect(dead_code, reason = "looked at before the kind is known")]
     api_version: String,
     #[expect(dead_code, reason = "looked at before the kind is known")]
@@ -32,13 +32,13 @@ struct Metadata {
 /// Returns the name and the `spec` of a document. `written` is the same document, with numbers and booleans as
 /// the strings in the file.
 pub fn read<Spec: DeserializeOwned>(document: &Value, written: &Value) -> Parsed<(String, Spec)> {
-    let whole: Whole<Spec> = reader::read(document, written)?;
-    Ok((whole.metadata.name.0, whole.spec))
+    let manifest: Manifest<Spec> = reader::read(document, written)?;
+    Ok((manifest.metadata.name.0, manifest.spec))
 }
 
 /// Returns the schema of whole manifests of a kind.
 pub fn schema<Spec: JsonSchema>(kind: &str, generator: &mut SchemaGenerator) -> Value {
-    let mut schema = Whole::<Spec>::json_schema(generator).to_value();
+    let mut schema = Manifest::<Spec>::json_schema(generator).to_value();
     schema["properties"]["apiVersion"] = json!({ "const": API_VERSION });
     schema["properties"]["kind"] = json!({ "const": kind });
     schema

@@ -16,7 +16,7 @@ use super::reader::Parsed;
 use crate::duration::{self, ManifestDuration};
 use crate::percent::Percent;
 use crate::resources::FieldError;
-pub use crate::resources::shown;
+pub use crate::resources::describe_value;
 use crate::suggestions::did_you_mean;
 use crate::units::parse_bytes;
 
@@ -69,8 +69,8 @@ impl<'de, T: Words> Deserialize<'de> for Word<T> {
         let found = T::WORDS.iter().find(|(word, _)| *word == text);
         found.map(|(_, value)| Self(*value)).ok_or_else(|| {
             let known = words::<T>();
-            let meant = did_you_mean(&text, known.iter().copied());
-            D::Error::custom(format!("is '{text}' and must be one of {}{meant}", known.join(", ")))
+            let suggestion = did_you_mean(&text, known.iter().copied());
+            D::Error::custom(format!("is '{text}' and must be one of {}{suggestion}", known.join(", ")))
         })
     }
 }
@@ -166,8 +166,8 @@ pub fn parse<T: FromStr<Err: Display>>(text: &str) -> Parsed<T> {
 }
 
 /// Prefixes the path of an error with the location of its value.
-pub fn at<T>(place: &str, value: Parsed<T>) -> Parsed<T> {
-    value.map_err(|error| error.below(place))
+pub fn at<T>(path: &str, value: Parsed<T>) -> Parsed<T> {
+    value.map_err(|error| error.below(path))
 }
 
 /// Converts the elements of a list, which may be absent.
@@ -181,7 +181,7 @@ pub fn millis(ManifestDuration(time): ManifestDuration) -> Millis {
 }
 
 pub fn portion_or_all(portion: Option<Portion>) -> PartsPerMillion {
-    portion.map_or(PartsPerMillion::WHOLE, |portion| portion.0)
+    portion.map_or(PartsPerMillion::ALL, |portion| portion.0)
 }
 
 /// Returns a number in plain digits: `1_000` becomes 1000.
@@ -198,7 +198,7 @@ fn portion(value: &Value) -> Result<PartsPerMillion, String> {
     let text = digits(value);
     let number = text.trim();
     if number.parse::<f64>().is_ok_and(|number| number > 0.0 && number < 1.0) {
-        return Err(format!("is {}: say {}", shown(value), both_meanings(number)));
+        return Err(format!("is {}: say {}", describe_value(value), both_meanings(number)));
     }
     let percent: Percent = text.parse()?;
     PartsPerMillion::new(percent.ppm()).map_err(|error| error.to_string())
@@ -221,7 +221,7 @@ fn probability(value: &Value) -> Result<PartsPerMillion, String> {
     ppm.and_then(|ppm| PartsPerMillion::new(ppm).ok()).ok_or_else(|| {
         format!(
             "is {} and must be a probability from 0 to 1 such as 0.05, or a percentage such as 5%",
-            shown(value)
+            describe_value(value)
         )
     })
 }
@@ -246,12 +246,12 @@ fn nano(value: &Value) -> Result<u64, String> {
     let nano = number.map(|number| (number * 1e9).round());
     let is_possible = |nano: &f64| (0.0..=9e15).contains(nano) && (*nano > 0.0 || number == Some(0.0));
     let nano = nano.filter(is_possible).map(|nano| nano as u64);
-    nano.ok_or_else(|| format!("is {} and must be a number such as 1e-6", shown(value)))
+    nano.ok_or_else(|| format!("is {} and must be a number such as 1e-6", describe_value(value)))
 }
 
 fn size(value: &Value) -> Result<u64, String> {
     parse_bytes(&digits(value))
-        .ok_or_else(|| format!("is {} and must be a size such as 512MiB or 2GiB", shown(value)))
+        .ok_or_else(|| format!("is {} and must be a size such as 512MiB or 2GiB", describe_value(value)))
 }
 
 fn stands(value: &Value) -> Result<bool, String> {
@@ -280,14 +280,14 @@ fn until(text: &str) -> Result<Pause, String> {
 fn decimal(text: &str) -> Option<Micro> {
     const DECIMALS: usize = 6;
     let (negative, digits) = text.strip_prefix('-').map_or((false, text), |digits| (true, digits));
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
+    let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
     let digits_only = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-    if !digits_only(whole) || !digits_only(fraction) || fraction.len() > DECIMALS {
+    if !digits_only(integer) || !digits_only(fraction) || fraction.len() > DECIMALS {
         return None;
     }
-    let whole: i64 = whole.parse().ok()?;
+    let integer: i64 = integer.parse().ok()?;
     let fraction: i64 = format!("{fraction:0<DECIMALS$}").parse().ok()?;
-    let micro = whole.checked_mul(1_000_000)?.checked_add(fraction)?;
+    let micro = integer.checked_mul(1_000_000)?.checked_add(fraction)?;
     Some(Micro(if negative { -micro } else { micro }))
 }
 

@@ -57,11 +57,11 @@ impl Quality {
             let problem = format!(
                 "is {after}, but `capture.retention` is only {retention}, so predictions would be deleted before their labels are complete; make the retention longer than `after`"
             );
-            return Err(wrong("after", problem));
+            return Err(invalid("after", problem));
         }
         for (field, path) in self.logged_fields().chain(self.outputs()) {
             if names::is_match(&capture.drop, split(path).1) {
-                return Err(wrong(
+                return Err(invalid(
                     field,
                     format!("names '{path}', which `capture.drop` keeps out of the inference log"),
                 ));
@@ -69,7 +69,7 @@ impl Quality {
         }
         match self.outputs().find(|(_, path)| names::is_match(&capture.hash, split(path).1)) {
             Some((field, path)) => {
-                Err(wrong(field, format!("names '{path}', which `capture.hash` logs only as a hash")))
+                Err(invalid(field, format!("names '{path}', which `capture.hash` logs only as a hash")))
             }
             None => Ok(()),
         }
@@ -86,9 +86,9 @@ impl Quality {
             return Err(FieldError::new("quality.customMetrics", NOT_FOR_RANKERS));
         }
         match (self.k, self.ranking(state, model.name.as_str())) {
-            (Some(_), None) => return Err(wrong("k", "is for a model with `rank`")),
+            (Some(_), None) => return Err(invalid("k", "is for a model with `rank`")),
             (Some(k), Some(ranking)) if k > ranking.top => {
-                return Err(wrong(
+                return Err(invalid(
                     "k",
                     format!("is {k}, and only the {} items of `rank.top` are shown", ranking.top),
                 ));
@@ -110,7 +110,7 @@ impl Quality {
     fn check_among(&self, fields: &[&str], outputs: &[&str], logs_key: bool) -> Result<(), FieldError> {
         if let Some((field, path)) = self.outputs().find(|(_, path)| !is_among(outputs, path)) {
             let problem = format!("names '{path}', which is not an output of the model");
-            return Err(wrong(field, format!("{problem}; its outputs are {}", listed(outputs, path))));
+            return Err(invalid(field, format!("{problem}; its outputs are {}", listed(outputs, path))));
         }
         for (field, path) in self.logged_fields() {
             let is_known = match split(path) {
@@ -122,11 +122,11 @@ impl Quality {
                 {
                     let problem =
                         format!("names an element of '{name}'; it must name a field with one value per row");
-                    return Err(wrong(field, problem));
+                    return Err(invalid(field, problem));
                 }
                 ("", _) if is_among(fields, path) || is_among(outputs, path) => true,
                 ("", "key") if !logs_key => {
-                    return Err(wrong(
+                    return Err(invalid(
                         field,
                         "names the routing key, which is logged only with `capture.key`",
                     ));
@@ -141,24 +141,24 @@ impl Quality {
                     "names '{path}', which is not in the inference log; add `passThrough: [{name}]` to the model and send it with each request, or write parameters.{name} for a request parameter. Requests have {}",
                     listed(fields, path)
                 );
-                return Err(wrong(field, problem));
+                return Err(invalid(field, problem));
             }
         }
         Ok(())
     }
 }
 
-fn wrong(field: &str, problem: impl Into<String>) -> FieldError {
+fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
     FieldError::new(format!("quality.{field}"), problem)
 }
 
 /// Splits `outputs.probabilities[2]` into `outputs` and `probabilities`. The first part may be empty.
 fn split(path: &str) -> (&str, &str) {
-    let whole = OutputRef::parse(path, |_| false).output;
-    let grouped = whole.split_once('.');
+    let complete = OutputRef::parse(path, |_| false).output;
+    let grouped = complete.split_once('.');
     grouped
         .filter(|(group, _)| ["inputs", "outputs", "kept", "parameters"].contains(group))
-        .unwrap_or(("", whole))
+        .unwrap_or(("", complete))
 }
 
 fn is_among(known: &[&str], path: &str) -> bool {
@@ -175,8 +175,8 @@ fn unique<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
 
 fn listed(known: &[&str], path: &str) -> String {
     let more = if known.len() > LISTED_MAX { " and more" } else { "" };
-    let meant = did_you_mean(split(path).1, known.iter().copied());
-    format!("{}{more}{meant}", known[..known.len().min(LISTED_MAX)].join(", "))
+    let suggestion = did_you_mean(split(path).1, known.iter().copied());
+    format!("{}{more}{suggestion}", known[..known.len().min(LISTED_MAX)].join(", "))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use starling_domain::rollouts::CustomMetricName;
 use starling_statistics::quality::{CustomQuery, Metric};
 
-use super::{Quality, wrong};
+use super::{Quality, invalid};
 use crate::resources::FieldError;
 
 const METRICS_MAX: usize = 4;
@@ -34,13 +34,13 @@ impl Quality {
     /// A node has no parser for SQL. `starling apply` refuses invalid SQL, and a report gives it as the reason for no value.
     pub(super) fn check_custom_metrics(&self) -> Result<(), FieldError> {
         if self.custom_metrics.len() > METRICS_MAX {
-            return Err(wrong("customMetrics", format!("has more than {METRICS_MAX} metrics")));
+            return Err(invalid("customMetrics", format!("has more than {METRICS_MAX} metrics")));
         }
         for name in self.custom_metrics.keys() {
             let field = format!("customMetrics.{}", name.escape_debug());
-            name.parse::<CustomMetricName>().map_err(|error| wrong(&field, error.to_string()))?;
+            name.parse::<CustomMetricName>().map_err(|error| invalid(&field, error.to_string()))?;
             if Metric::ALL.iter().any(|metric| metric.name().eq_ignore_ascii_case(name)) {
-                return Err(wrong(&field, "is the name of a built-in metric; choose another"));
+                return Err(invalid(&field, "is the name of a built-in metric; choose another"));
             }
         }
         Ok(())

@@ -8,7 +8,7 @@ use starling_statistics::verdict::COMPARED_SHARE_MIN;
 
 use super::meaning::Meaning;
 use super::{Quality, QualityTask, document_of};
-use crate::inference_log::quality::why_not_replayed;
+use crate::inference_log::quality::not_replayed_reason;
 use crate::inference_log::{Capture, names};
 
 impl Quality {
@@ -65,7 +65,7 @@ impl Quality {
             for (version, other) in [(candidate, stable), (stable, candidate)] {
                 let weight = stage.weights.iter().find(|(ordinal, _)| *ordinal == other.ordinal);
                 let served = 1.0 - weight.map_or(0.0, |(_, weight)| f64::from(weight.get()) / 1e6);
-                let reason = why_not_replayed(&version.signature, &capture.hash, &capture.drop);
+                let reason = not_replayed_reason(&version.signature, &capture.hash, &capture.drop);
                 if let Some(reason) = reason
                     && served < COMPARED_SHARE_MIN
                 {

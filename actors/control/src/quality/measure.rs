@@ -49,7 +49,7 @@ pub enum QualityError {
 pub struct Measurement {
     pub request: QualityRequest,
     pub confidence: Confidence,
-    pub places: Vec<String>,
+    pub locations: Vec<String>,
     pub databases: BTreeMap<String, PathBuf>,
     /// Set if the request has two versions.
     pub comparison: Option<ComparisonRequest>,
@@ -127,7 +127,7 @@ impl Quality {
         log: &InferenceLog,
         measurement: Measurement,
     ) -> Result<QualityResponse, QualityError> {
-        let Measurement { request, confidence, places, databases, comparison, versions: known, ranking } =
+        let Measurement { request, confidence, locations, databases, comparison, versions: known, ranking } =
             measurement;
         let every = Every::from_wire(request.every_ms, request.calendar)?;
         let QualityRequest {
@@ -168,8 +168,14 @@ impl Quality {
             query.versions.first().map_or_else(|| model.clone(), |version| format!("{model} {version}"));
         let ignores_custom = query.ranking.is_some() && !self.custom_metrics.is_empty();
         let is_waited_for = confidence == Confidence::Report;
-        let work =
-            WorkerRequest { model: model.clone(), query, places, databases, comparison, is_waited_for };
+        let work = WorkerRequest {
+            model: model.clone(),
+            query,
+            places: locations,
+            databases,
+            comparison,
+            is_waited_for,
+        };
         let _permit = MEASURING.acquire().await;
         let report = log.quality(work).await.map_err(QualityError::Record)?;
         let mut response = response::from_report(&model, range, &report, confidence);

@@ -171,32 +171,32 @@ impl LabelSource {
     }
 
     fn check(&self) -> Result<(), FieldError> {
-        check_table(&self.from.all()).map_err(|problem| wrong("labels.from", problem))?;
+        check_table(&self.from.all()).map_err(|problem| invalid("labels.from", problem))?;
         let by = self.by.as_slice();
         if !(1..=KEY_FIELDS_MAX).contains(&by.len()) {
-            return Err(wrong("labels.by", format!("must name 1 to {KEY_FIELDS_MAX} columns")));
+            return Err(invalid("labels.by", format!("must name 1 to {KEY_FIELDS_MAX} columns")));
         }
         if let Some(twice) = repeated(by) {
-            return Err(wrong("labels.by", format!("has '{twice}' twice")));
+            return Err(invalid("labels.by", format!("has '{twice}' twice")));
         }
         if self.logged_key().1.len() != by.len() {
-            return Err(wrong("labels.loggedAs", "must name one field for each column in `by`"));
+            return Err(invalid("labels.loggedAs", "must name one field for each column in `by`"));
         }
         for (field, is_set) in
             [("labels.pick", self.pick.is_some()), ("labels.timeZone", self.time_zone.is_some())]
         {
             if is_set && self.time.is_none() {
-                return Err(wrong(field, "needs `labels.time`, the column with the time of the outcome"));
+                return Err(invalid(field, "needs `labels.time`, the column with the time of the outcome"));
             }
         }
         if let Some(zone) = self.time_zone.as_ref().filter(|zone| TimeZone::get(zone).is_err()) {
-            return Err(wrong(
+            return Err(invalid(
                 "labels.timeZone",
                 format!("is '{zone}' and must be a zone such as Europe/Berlin"),
             ));
         }
         let csv = self.csv.as_ref().map_or(Ok(()), Csv::check);
-        csv.map_err(|(key, problem)| wrong(&format!("labels.csv.{key}"), problem))
+        csv.map_err(|(key, problem)| invalid(&format!("labels.csv.{key}"), problem))
     }
 
     fn to_read(&self) -> LabelTable {
@@ -271,8 +271,8 @@ impl Quality {
     }
 
     /// Returns an address of the label table that lies in none of the storage locations of a node.
-    pub fn unreadable_address(&self, places: &[String]) -> Option<String> {
-        let is_covered = |address: &String| places.iter().any(|place| covers(place, address));
+    pub fn unreadable_address(&self, locations: &[String]) -> Option<String> {
+        let is_covered = |address: &String| locations.iter().any(|location| covers(location, address));
         self.table()?.from.all().into_iter().find(|address| !is_covered(address))
     }
 
@@ -312,7 +312,7 @@ fn document_of<K: Kind>(state: &State, model: &str) -> Option<K> {
     spec_of(state.resources.get(&key)?)
 }
 
-fn wrong(field: &str, problem: impl Into<String>) -> FieldError {
+fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
     FieldError::new(format!("spec.{field}"), problem)
 }
 
@@ -331,20 +331,20 @@ impl Kind for Quality {
             names.extend(table.time.as_deref().map(|time| ("labels.time", time)));
         }
         if let Some((field, _)) = names.iter().find(|(_, name)| name.trim().is_empty()) {
-            return Err(wrong(field, "is empty and must be a name"));
+            return Err(invalid(field, "is empty and must be a name"));
         }
         if self.segments.len() > SEGMENTS_MAX {
-            return Err(wrong("segments", format!("has more than {SEGMENTS_MAX} fields")));
+            return Err(invalid("segments", format!("has more than {SEGMENTS_MAX} fields")));
         }
         if let Some(twice) = repeated(&self.segments) {
-            return Err(wrong("segments", format!("has '{twice}' twice")));
+            return Err(invalid("segments", format!("has '{twice}' twice")));
         }
         if let Some(stray) = self.categorical.iter().find(|name| !self.segments.contains(name)) {
-            return Err(wrong("categorical", format!("has '{stray}', which is not in `segments`")));
+            return Err(invalid("categorical", format!("has '{stray}', which is not in `segments`")));
         }
         let has_time = self.table().is_some_and(|table| table.time.is_some());
         if has_time && self.after.is_some_and(|after| after.0.is_zero()) {
-            return Err(wrong(
+            return Err(invalid(
                 "after",
                 "is 0s, so no outcome in `labels.time` can follow its prediction in time",
             ));
@@ -352,10 +352,10 @@ impl Kind for Quality {
         if self.missing.is_some() && self.after.is_none() {
             let problem =
                 "needs `after`; without it, a label that has not arrived yet would count as missing";
-            return Err(wrong("missing", problem));
+            return Err(invalid("missing", problem));
         }
         if self.k == Some(0) || self.k.is_some() && self.task.is_some() {
-            return Err(wrong("k", "must be 1 or more, and is for rankings, which have no `task`"));
+            return Err(invalid("k", "must be 1 or more, and is for rankings, which have no `task`"));
         }
         let of_classes = [
             ("prediction", self.prediction.is_some()),
@@ -364,7 +364,7 @@ impl Kind for Quality {
             ("classes", !self.classes.is_empty()),
         ];
         match of_classes.iter().find(|(_, is_set)| *is_set && self.task == Some(QualityTask::Regression)) {
-            Some((field, _)) => Err(wrong(field, "does not apply to `task: regression`")),
+            Some((field, _)) => Err(invalid(field, "does not apply to `task: regression`")),
             None => Ok(()),
         }
     }

@@ -11,7 +11,11 @@ use super::spec::Format;
 /// Starling has no use for these parameters of the protocol, and a server may have.
 const FOR_TENSOR_SERVERS: [&str; 4] = ["content_type", "sequence_id", "sequence_start", "sequence_end"];
 
-pub(super) fn of_request(format: Format, request: &ModelInferRequest, body: Option<&RawBody>) -> CallerParts {
+pub(super) fn from_request(
+    format: Format,
+    request: &ModelInferRequest,
+    body: Option<&RawBody>,
+) -> CallerParts {
     let is_callers = |name: &str| !is_for_server(name) && name != WANTED;
     if format.has_tensors() {
         // The others describe how the tensor has reached this node.
@@ -28,7 +32,7 @@ pub(super) fn of_request(format: Format, request: &ModelInferRequest, body: Opti
                 .map(|(name, own)| (name.clone(), own))
                 .collect(),
             outputs: request.outputs.iter().map(|output| output.name.clone()).collect(),
-            is_whole: true,
+            is_complete: true,
             ..CallerParts::default()
         };
     }
@@ -87,7 +91,7 @@ mod tests {
         let query =
             "a=1+2&routing%5Fkey=u&a=%C3%A4&starling_quiet=true&token=mine&b=1;token=mine&flag".to_owned();
         let body = RawBody { query, ..RawBody::default() };
-        let parts = of_request(Format::Json, &ModelInferRequest::default(), Some(&body));
+        let parts = from_request(Format::Json, &ModelInferRequest::default(), Some(&body));
         assert_eq!(
             query_for(&"http://fraud/score?token=own".parse().unwrap(), &parts.query),
             "a=1+2&a=%C3%A4&flag"

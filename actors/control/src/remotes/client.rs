@@ -111,7 +111,7 @@ impl ServiceClient {
         let path = self.spec.health.as_ref()?;
         let mut url = endpoint.url.clone();
         url.set_path(path);
-        let error = self.ask(endpoint, Request::get(&url)).await.err()?;
+        let error = self.send_request(endpoint, Request::get(&url)).await.err()?;
         Some(format!("at {path}, {}", error.into_reason()))
     }
 
@@ -179,7 +179,7 @@ impl ServiceClient {
         let is_grpc = self.spec.format == Format::V2Grpc;
         let request =
             if is_grpc { grpc(address.grpc_metadata()) } else { Request::get(address.metadata_url()) };
-        let answer = self.ask(endpoint, request).await;
+        let answer = self.send_request(endpoint, request).await;
         let read = |body| if is_grpc { tensors::grpc_metadata(&body) } else { tensors::json_metadata(&body) };
         let metadata = answer.map_err(|error| error.into_reason().to_string()).and_then(read);
         let metadata = metadata.map_err(|reason| format!("the model's metadata cannot be read: {reason}"))?;
@@ -195,7 +195,7 @@ impl ServiceClient {
         let address = address_of(endpoint).ok()?;
         let is_grpc = self.spec.format == Format::V2Grpc;
         let request = if is_grpc { grpc(address.grpc_config()) } else { Request::get(&address.config_url()) };
-        ServerConfig::read(&self.ask(endpoint, request).await.ok()?, is_grpc)
+        ServerConfig::read(&self.send_request(endpoint, request).await.ok()?, is_grpc)
     }
 
     async fn answer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
@@ -204,7 +204,7 @@ impl ServiceClient {
         match &call.terms.parts.body {
             _ if format.has_tensors() => Ok(self.tensors(&endpoint, call).await?.into()),
             Some(body) => self.pass_on(&endpoint, body, call).await,
-            None if format == Format::Json => Err(unfit(ONLY_BODIES.to_owned())),
+            None if format == Format::Json => Err(invalid(ONLY_BODIES.to_owned())),
             None => self.rebuilt(&endpoint, call).await,
         }
     }
@@ -215,7 +215,7 @@ impl ServiceClient {
         body: &RawBody,
         call: &RemoteCall<'_>,
     ) -> Result<RemoteAnswer, RunError> {
-        let mut request = Request::post(&endpoint.url, JSON, body.bytes.clone()).read_whole_errors();
+        let mut request = Request::post(&endpoint.url, JSON, body.bytes.clone()).read_complete_errors();
         if let Ok(content_type) = HeaderValue::try_from(&body.content_type) {
             request = request.header(http::header::CONTENT_TYPE, content_type);
         }
@@ -246,7 +246,7 @@ impl ServiceClient {
         for (start, _) in path.match_indices('/') {
             let mut url = endpoint.url.clone();
             url.set_path(&format!("{}/schema.json", &path[..start]));
-            let Ok(body) = self.ask(endpoint, Request::get(&url)).await else { continue };
+            let Ok(body) = self.send_request(endpoint, Request::get(&url)).await else { continue };
             let schema: Value = serde_json::from_slice(&body).unwrap_or_default();
             let mut routes = schema["routes"].as_array().into_iter().flatten();
             if let Some(mut route) =
@@ -263,7 +263,7 @@ impl ServiceClient {
     async fn rebuilt(&self, endpoint: &Endpoint, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
         let format = self.spec.format;
         // No row is sent if a later one cannot be.
-        let bodies = json_rows::bodies(format, call.inputs, &call.terms.parts).map_err(unfit)?;
+        let bodies = json_rows::bodies(format, call.inputs, &call.terms.parts).map_err(invalid)?;
         let envelope = self.envelope.clone().unwrap_or_default();
         let post = async |(body, rows): (String, usize)| {
             let body = Bytes::from(envelope.wrap_request(body));
@@ -314,14 +314,14 @@ impl ServiceClient {
         };
         let address = address_of(endpoint).map_err(outage)?;
         let inputs = tensors::for_server(call.inputs, &declared);
-        let inputs = inputs.map_err(unfit)?;
+        let inputs = inputs.map_err(invalid)?;
         let parts = &call.terms.parts;
         if self.spec.format == Format::V2Grpc {
             let request = grpc(address.grpc_infer(inputs, parts, call.outputs));
             return tensors::grpc_outputs(&self.call(endpoint, request, call).await?.body)
                 .map_err(wrong_answer);
         }
-        let body = tensors::json_body(&inputs, parts, call.outputs).map_err(unfit)?;
+        let body = tensors::json_body(&inputs, parts, call.outputs).map_err(invalid)?;
         let response = self.call(endpoint, Request::post(&address.infer_url(), JSON, body), call).await?;
         tensors::json_outputs(&response.body).map_err(wrong_answer)
     }
@@ -365,7 +365,7 @@ impl ServiceClient {
     }
 
     /// Sends a request of this node's own, and returns the body of a success.
-    async fn ask(&self, endpoint: &Endpoint, request: Request) -> Result<Bytes, RunError> {
+    async fn send_request(&self, endpoint: &Endpoint, request: Request) -> Result<Bytes, RunError> {
         let sent = self.send(endpoint, request, &CallerParts::default()).await;
         sent.map(|response| response.body).map_err(|(outcome, _)| outcome.given(None))
     }
@@ -401,7 +401,7 @@ impl ServiceClient {
                     Some(status) if status.code() == Code::Ok => Ok(response),
                     Some(status) => {
                         let message = response.without_secrets(status.message());
-                        Err((outcome::of_status(status.code(), message.clone()), Some(message)))
+                        Err((outcome::from_status(status.code(), message.clone()), Some(message)))
                     }
                     None => {
                         Err((Outcome::Decided(wrong_answer("it has no status of gRPC".to_owned())), None))
@@ -409,7 +409,7 @@ impl ServiceClient {
                 }
             }
             Err(error) => {
-                let outcome = outcome::of_failure(&error.kind, self.spec.format, parts);
+                let outcome = outcome::from_failure(&error.kind, self.spec.format, parts);
                 Err((outcome, error.rejection().map(ToString::to_string)))
             }
         }
@@ -470,7 +470,7 @@ impl RemoteService for ServiceClient {
     }
 
     fn parts_of(&self, request: &ModelInferRequest, body: Option<&RawBody>) -> CallerParts {
-        caller_parts::of_request(self.spec.format, request, body)
+        caller_parts::from_request(self.spec.format, request, body)
     }
 
     fn timeout(&self) -> Option<Duration> {
@@ -516,6 +516,6 @@ fn outage(reason: String) -> RunError {
     RunError::Outage(reason.into())
 }
 
-fn unfit(problem: String) -> RunError {
+fn invalid(problem: String) -> RunError {
     RunError::WrongInput(problem.into())
 }

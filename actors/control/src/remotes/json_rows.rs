@@ -63,8 +63,8 @@ impl<'a> RowWriter<'a> {
             return Ok(());
         }
         json.extend(self.has_names.then_some('{'));
-        for (place, (input, writer)) in self.columns.iter_mut().enumerate() {
-            json.extend((place > 0).then_some(','));
+        for (index, (input, writer)) in self.columns.iter_mut().enumerate() {
+            json.extend((index > 0).then_some(','));
             if self.has_names {
                 push_quoted(&input.spec.name, json);
                 json.push(':');

@@ -46,7 +46,7 @@ impl Outcome {
 }
 
 /// A 401 or a 404 is not the caller's mistake: as one, it would hide an expired secret from the error rate.
-pub(super) fn of_failure(failure: &ErrorKind, format: Format, parts: &CallerParts) -> Outcome {
+pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerParts) -> Outcome {
     let reason = || Reason::from(described(failure));
     let rejection = match failure {
         ErrorKind::Rejected(rejection) => rejection,
@@ -99,7 +99,7 @@ fn reply(rejection: &HttpRejection, format: Format, error: &RunError) -> Option<
     } else {
         rejection.body.clone()
     };
-    rejection.is_whole.then(|| RawReply {
+    rejection.is_complete.then(|| RawReply {
         status: rejection.status.as_u16().into(),
         content_type: rejection.content_type.clone(),
         bytes: body.into(),
@@ -108,7 +108,7 @@ fn reply(rejection: &HttpRejection, format: Format, error: &RunError) -> Option<
 }
 
 /// The same for a status of gRPC.
-pub(super) fn of_status(code: Code, message: String) -> Outcome {
+pub(super) fn from_status(code: Code, message: String) -> Outcome {
     let reason = || format!("the service has answered with the status {code:?}").into();
     Outcome::Decided(match code {
         Code::ResourceExhausted => RunError::Overloaded(DEFAULT_RETRY_AFTER),
@@ -146,7 +146,7 @@ mod tests {
         ErrorKind::Rejected(Box::new(HttpRejection {
             status: status.try_into().unwrap(),
             body: body.to_owned(),
-            is_whole: true,
+            is_complete: true,
             content_type: String::new(),
             message: body.to_owned(),
             retry_after: None,
@@ -156,7 +156,7 @@ mod tests {
     }
 
     fn kind(failure: &ErrorKind, parts: &CallerParts, is_healthy: Option<bool>) -> String {
-        let error = of_failure(failure, Format::Mlflow, parts).given(is_healthy);
+        let error = from_failure(failure, Format::Mlflow, parts).given(is_healthy);
         format!("{error:?}").split('(').next().unwrap().to_owned()
     }
 

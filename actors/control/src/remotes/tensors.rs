@@ -184,8 +184,8 @@ pub(super) fn json_body(
     outputs: &[String],
 ) -> Result<String, String> {
     let mut body = r#"{"inputs":"#.to_owned();
-    write_list(inputs.len(), &mut body, |place, body| {
-        let RemoteInput { spec: TensorSpec { name, data_type, shape, .. }, raw, .. } = &inputs[place];
+    write_list(inputs.len(), &mut body, |index, body| {
+        let RemoteInput { spec: TensorSpec { name, data_type, shape, .. }, raw, .. } = &inputs[index];
         body.push_str(r#"{"name":"#);
         push_quoted(name, body);
         parts.for_input(name).into_iter().for_each(|own| push_parameters("parameters", own, body));
@@ -232,7 +232,7 @@ pub(super) fn json_outputs(answer: &[u8]) -> Result<Vec<(String, OutputColumn)>,
         Some((name, column_of(DataType::from_name(&datatype)?, shape, scalars.into_iter())?))
     };
     let outputs = outputs.ok_or("it is not JSON with `outputs`")?;
-    outputs.into_iter().map(output).collect::<Option<_>>().ok_or_else(unfit)
+    outputs.into_iter().map(output).collect::<Option<_>>().ok_or_else(invalid)
 }
 
 pub(super) fn grpc_outputs(answer: &Bytes) -> Result<Vec<(String, OutputColumn)>, String> {
@@ -243,10 +243,10 @@ pub(super) fn grpc_outputs(answer: &Bytes) -> Result<Vec<(String, OutputColumn)>
             OutputColumn::from_raw(tensor.data_type()?, tensor.shape.to_vec(), tensor.raw?),
         ))
     };
-    message_tensors::outputs(&response).into_iter().map(output).collect::<Option<_>>().ok_or_else(unfit)
+    message_tensors::outputs(&response).into_iter().map(output).collect::<Option<_>>().ok_or_else(invalid)
 }
 
-fn unfit() -> String {
+fn invalid() -> String {
     "the values of an output do not fit its type and shape".to_owned()
 }
 

@@ -11,7 +11,7 @@ use starling_domain::resources::Resource;
 use starling_domain::{FeatureLevel, KindName, ResourceKey};
 
 use super::aliases::use_released_name;
-use super::field_error::shown;
+use super::field_error::describe_value;
 use super::{FieldError, KindInfo};
 use crate::suggestions::did_you_mean;
 
@@ -105,15 +105,18 @@ pub fn check_kind(document: &Value, known: &[&str]) -> Result<usize, FieldError>
         return Err(FieldError::new("apiVersion", problem));
     };
     if *api_version != API_VERSION {
-        let problem = format!("is {}; this binary knows '{API_VERSION}'", shown(api_version));
+        let problem = format!("is {}; this binary knows '{API_VERSION}'", describe_value(api_version));
         return Err(FieldError::new("apiVersion", problem));
     }
     let Some(kind) = field("kind") else {
         return Err(FieldError::new("kind", format!("is missing; write one of {}", known.join(", "))));
     };
     known.iter().position(|name| kind == name).ok_or_else(|| {
-        let meant = did_you_mean(kind.as_str().unwrap_or_default(), known.iter().copied());
-        FieldError::new("kind", format!("is {}; this binary knows {}{meant}", shown(kind), known.join(", ")))
+        let suggestion = did_you_mean(kind.as_str().unwrap_or_default(), known.iter().copied());
+        FieldError::new(
+            "kind",
+            format!("is {}; this binary knows {}{suggestion}", describe_value(kind), known.join(", ")),
+        )
     })
 }
 

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use serde_json::Value;
 
 use super::aliases::alias_of;
-use crate::suggestions::did_you_mean_if_alike;
+use crate::suggestions::did_you_mean_if_similar;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{path}: {problem}")]
@@ -38,8 +38,8 @@ impl FieldError {
         if known.is_empty() {
             return Self::new(path, "is not known here: this object has no fields");
         }
-        let meant = did_you_mean_if_alike(name, known.iter().copied()).unwrap_or_default();
-        Self::new(path, format!("is not known here; known are {}{meant}", known.join(", ")))
+        let suggestion = did_you_mean_if_similar(name, known.iter().copied()).unwrap_or_default();
+        Self::new(path, format!("is not known here; known are {}{suggestion}", known.join(", ")))
     }
 
     /// The error for an object that has a field twice, which only an alias makes possible.
@@ -48,10 +48,10 @@ impl FieldError {
         Self::new(path, format!("has both `{alias}` and `{released}`, two names of one field; remove one"))
     }
 
-    /// Prefixes the error's path with `place`, the value's location in its parent, such as `gates` or `[0]`.
-    pub fn below(mut self, place: &str) -> Self {
-        let is_field = !self.path.is_empty() && !self.path.starts_with('[') && !place.is_empty();
-        self.path = format!("{place}{}{}", if is_field { "." } else { "" }, self.path);
+    /// Prefixes the error's path with `path`, the value's location in its parent, such as `gates` or `[0]`.
+    pub fn below(mut self, path: &str) -> Self {
+        let is_field = !self.path.is_empty() && !self.path.starts_with('[') && !path.is_empty();
+        self.path = format!("{path}{}{}", if is_field { "." } else { "" }, self.path);
         self
     }
 }
@@ -76,7 +76,7 @@ impl serde::de::Error for FieldError {
 }
 
 /// Describes a value in an error message.
-pub fn shown(value: &Value) -> String {
+pub fn describe_value(value: &Value) -> String {
     match value {
         Value::Null => "empty".to_owned(),
         Value::String(text) => format!("'{text}'"),

@@ -12,7 +12,7 @@ pub mod reader;
 pub mod secret;
 
 pub use document::Document;
-pub use field_error::{FieldError, FieldErrorKind, shown};
+pub use field_error::{FieldError, FieldErrorKind, describe_value};
 pub use kinds::{Kind, KindInfo, Subject, all_named, all_of};
 pub use one_or_many::OneOrMany;
 pub use secret::{Secret, SecretError};

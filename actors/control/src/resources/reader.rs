@@ -14,8 +14,8 @@ use serde::de::{
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-use super::{FieldError, shown};
-use crate::suggestions::did_you_mean_if_alike;
+use super::{FieldError, describe_value};
+use crate::suggestions::did_you_mean_if_similar;
 
 pub type Parsed<T> = Result<T, FieldError>;
 
@@ -79,8 +79,8 @@ impl<'a> Field<'a> {
         }
     }
 
-    fn wrong(self, wanted: &str) -> FieldError {
-        FieldError::custom(format!("is {} and must be {wanted}", shown(self.value)))
+    fn mismatch(self, wanted: &str) -> FieldError {
+        FieldError::custom(format!("is {} and must be {wanted}", describe_value(self.value)))
     }
 
     fn entries(self) -> Entries<'a> {
@@ -94,9 +94,9 @@ impl<'a> Field<'a> {
             Value::String(text) => text.replace('_', "").parse().ok(),
             _ => None,
         };
-        let number = number.ok_or_else(|| self.wrong("a whole number such as 1000"))?;
+        let number = number.ok_or_else(|| self.mismatch("a whole number such as 1000"))?;
         if number > max {
-            return Err(self.wrong(&format!("at most {max}")));
+            return Err(self.mismatch(&format!("at most {max}")));
         }
         self.store_as(number);
         Ok(number)
@@ -127,14 +127,14 @@ impl<'a> Field<'a> {
                 self.store_as(word.as_str());
                 (word.as_str(), Field { value: &Value::Null, written: &Value::Null, ..self })
             }
-            _ => return Err(self.wrong(&format!("one of {}", known.join(", ")))),
+            _ => return Err(self.mismatch(&format!("one of {}", known.join(", ")))),
         };
         if !known.contains(&word) {
-            let meant = did_you_mean_if_alike(word, known.iter().copied()).unwrap_or_default();
-            let problem = format!("'{word}' is not known; known are {}{meant}", known.join(", "));
+            let suggestion = did_you_mean_if_similar(word, known.iter().copied()).unwrap_or_default();
+            let problem = format!("'{word}' is not known; known are {}{suggestion}", known.join(", "));
             return Err(FieldError::custom(problem));
         }
-        Ok(Choice { variant: word, place: word, content })
+        Ok(Choice { variant: word, path: word, content })
     }
 }
 
@@ -158,7 +158,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
             Value::Number(_) | Value::Bool(_) if self.conversions.is_none() => {
                 visitor.visit_string(self.written.to_string())
             }
-            _ => Err(self.wrong("a string")),
+            _ => Err(self.mismatch("a string")),
         }
     }
 
@@ -167,7 +167,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
-        visitor.visit_bool(self.value.as_bool().ok_or_else(|| self.wrong("true or false"))?)
+        visitor.visit_bool(self.value.as_bool().ok_or_else(|| self.mismatch("true or false"))?)
     }
 
     fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
@@ -187,11 +187,11 @@ impl<'de> Deserializer<'de> for Field<'de> {
     }
 
     fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
-        visitor.visit_i64(self.value.as_i64().ok_or_else(|| self.wrong("an integer"))?)
+        visitor.visit_i64(self.value.as_i64().ok_or_else(|| self.mismatch("an integer"))?)
     }
 
     fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
-        visitor.visit_f64(self.value.as_f64().ok_or_else(|| self.wrong("a number such as 0.5"))?)
+        visitor.visit_f64(self.value.as_f64().ok_or_else(|| self.mismatch("a number such as 0.5"))?)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
@@ -208,7 +208,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
-        if self.value.is_array() { self.deserialize_any(visitor) } else { Err(self.wrong("a list")) }
+        if self.value.is_array() { self.deserialize_any(visitor) } else { Err(self.mismatch("a list")) }
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Parsed<V::Value> {
@@ -217,7 +217,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
         }
         // A type can give an example with `#[serde(expecting = "an object such as …")]`.
         let expected = (&visitor as &dyn Expected).to_string();
-        Err(self.wrong(if expected.starts_with("an object") { &expected } else { "an object" }))
+        Err(self.mismatch(if expected.starts_with("an object") { &expected } else { "an object" }))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -244,7 +244,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
             return visitor.visit_enum(self.choice(variants)?);
         }
         let variant = variants.iter().find(|variant| self.has_form(variant)).unwrap_or(&OTHERWISE);
-        visitor.visit_enum(Choice { variant, place: "", content: self })
+        visitor.visit_enum(Choice { variant, path: "", content: self })
     }
 
     serde::forward_to_deserialize_any! {
@@ -299,7 +299,7 @@ impl<'de> SeqAccess<'de> for Items<'de> {
 struct Choice<'de> {
     variant: &'de str,
     /// Path of the content below the value; empty if the content is the value itself.
-    place: &'de str,
+    path: &'de str,
     content: Field<'de>,
 }
 
@@ -318,15 +318,15 @@ impl<'de> VariantAccess<'de> for Choice<'de> {
 
     fn unit_variant(self) -> Parsed<()> {
         let nothing = self.content.value.is_null();
-        if nothing { Ok(()) } else { Err(self.content.wrong("left out").below(self.place)) }
+        if nothing { Ok(()) } else { Err(self.content.mismatch("left out").below(self.path)) }
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Parsed<T::Value> {
-        seed.deserialize(self.content).map_err(|error| error.below(self.place))
+        seed.deserialize(self.content).map_err(|error| error.below(self.path))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Parsed<V::Value> {
-        self.content.deserialize_seq(visitor).map_err(|error| error.below(self.place))
+        self.content.deserialize_seq(visitor).map_err(|error| error.below(self.path))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -334,6 +334,6 @@ impl<'de> VariantAccess<'de> for Choice<'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Parsed<V::Value> {
-        self.content.deserialize_struct("", fields, visitor).map_err(|error| error.below(self.place))
+        self.content.deserialize_struct("", fields, visitor).map_err(|error| error.below(self.path))
     }
 }

@@ -67,7 +67,7 @@ impl<'de> Deserialize<'de> for Secret {
         let value = Value::deserialize(deserializer)?;
         let entries = value.as_object().filter(|entries| entries.len() == 1);
         let entry = entries.and_then(|entries| entries.iter().next());
-        match entry.map(|(place, name)| (place.as_str(), name.as_str().unwrap_or_default())) {
+        match entry.map(|(location, name)| (location.as_str(), name.as_str().unwrap_or_default())) {
             Some(("env", name)) if !name.is_empty() && !name.contains(['=', '\0']) => {
                 Ok(Self::Env(name.to_owned()))
             }

@@ -79,8 +79,8 @@ pub(crate) async fn deferred_by(
             _ => plan.stages().get(stage as usize).is_some_and(|stage| stage.until_approved),
         };
         if needs_person {
-            all.extend(plan.webhooks.into_iter().zip(0..).map(|(to, place)| DeferredNotice {
-                id: UnsentNotification { index: record.log_index.get(), place },
+            all.extend(plan.webhooks.into_iter().zip(0..).map(|(to, position)| DeferredNotice {
+                id: UnsentNotification { index: record.log_index.get(), position },
                 to,
                 rollout: name.clone(),
                 stage,
@@ -121,12 +121,12 @@ pub(crate) fn take_due(
 fn message(
     rollout: &Rollout,
     waiting: &WaitingRollout,
-    UnsentNotification { index, place }: UnsentNotification,
+    UnsentNotification { index, position }: UnsentNotification,
     at: WallTime,
 ) -> Message {
     let name = &rollout.name;
     let model = &rollout.spec.model;
-    let why = &waiting.why;
+    let reason = &waiting.why;
     let (event, happened) = if waiting.has_winner {
         ("winner found", "has a winner")
     } else {
@@ -134,20 +134,20 @@ fn message(
     };
     let title = format!("Rollout {name} of model {model} {happened}");
     let details = json!({
-        "text": escaped(&format!("{title}: {why}")),
+        "text": escaped(&format!("{title}: {reason}")),
         "id": index,
         "rollout": name,
         "model": model,
         "strategy": rollout.spec.strategy_name(),
         "event": event,
-        "why": why,
+        "why": reason,
         "evidence": [],
         "index": index,
         "unixMicros": at,
         "by": rollout.started_by.as_str(),
     });
     Message {
-        id: format!("{index}-{place}"),
+        id: format!("{index}-{position}"),
         entry: Some(index),
         about: format!("rollout/{name}"),
         condition: SubjectState::Notice,
@@ -155,7 +155,7 @@ fn message(
         runbook: None,
         alerts: Vec::new(),
         title,
-        why: why.clone(),
+        reason: reason.clone(),
         labels: BTreeMap::from([("model", model.to_string()), ("rollout", name.to_string())]),
         command: format!("starling rollout status {name}"),
         at,

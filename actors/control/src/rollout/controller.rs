@@ -44,7 +44,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most commands that are proposed at the same time.
 const PROPOSALS_MAX: usize = 16;
 /// Longest pause between two passes, as a safety net and to notice missing nodes.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest pause between two passes.
 const PAUSE: Duration = Duration::from_millis(20);
 /// A live node counts as unreported if it has not reported for this many of its intervals.
@@ -56,7 +56,7 @@ pub struct RolloutController {
     peers: Peers,
     board: Arc<ReadinessBoard>,
     reports: Arc<NodeReports>,
-    heard_within: Duration,
+    report_timeout: Duration,
     kept: Mutex<SharedState>,
     /// A copy for this node's reports, which must not wait for the lock of `kept` during a long pass.
     waiting: Arc<Mutex<Vec<WaitingRollout>>>,
@@ -97,7 +97,7 @@ impl RolloutController {
             peers: cluster.peers.clone(),
             board: Arc::clone(inference.board()),
             reports: Arc::clone(inference.reports()),
-            heard_within: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(LOOK_AGAIN),
+            report_timeout: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(POLL_INTERVAL),
             kept: Mutex::default(),
             waiting,
             quality: Mutex::default(),
@@ -110,12 +110,12 @@ impl RolloutController {
     pub async fn run(self: Arc<Self>) {
         let mut status = self.consensus.watch_status();
         let mut applied = self.consensus.watch_applied();
-        let mut shown: Option<Instant> = None;
+        let mut published: Option<Instant> = None;
         let mut has_caught_up = false;
         loop {
-            if shown.is_none_or(|shown| shown.elapsed() >= LOOK_AGAIN) {
+            if published.is_none_or(|published| published.elapsed() >= POLL_INTERVAL) {
                 self.metrics.observe(&self.consensus.applied().state, &self.reports.traffic.own_ledger());
-                shown = Some(Instant::now());
+                published = Some(Instant::now());
             }
             let leads = status.borrow_and_update().is_leader;
             // A new leader may not have applied the end of a rollout yet. Evaluating it, without any counts,
@@ -137,7 +137,7 @@ impl RolloutController {
         self.kept.lock().rounds.clear();
         self.waiting.lock().clear();
         self.metrics.stop_leading();
-        LOOK_AGAIN
+        POLL_INTERVAL
     }
 
     /// Evaluates all rollouts that are due and proposes the next steps. Returns the time until the next one
@@ -157,7 +157,7 @@ impl RolloutController {
         }
         let next = self.kept.lock().rounds.next_due();
         let now = Instant::now();
-        next.map_or(LOOK_AGAIN, |next| next.saturating_duration_since(now)).min(LOOK_AGAIN)
+        next.map_or(POLL_INTERVAL, |next| next.saturating_duration_since(now)).min(POLL_INTERVAL)
     }
 
     fn evaluate(&self, applied: &AppliedState, due: &[Arc<Rollout>], at: Instant) -> Vec<RolloutCommand> {
@@ -218,7 +218,7 @@ impl RolloutController {
 
     fn failing_lookups(&self, state: &State, live: &BTreeSet<NodeId>) -> BTreeMap<String, String> {
         let is_needed = state.rollouts.active().next().is_some() && all_of::<Lookup>(state).next().is_some();
-        let reports = if is_needed { self.reports.latest(self.heard_within) } else { Vec::new() };
+        let reports = if is_needed { self.reports.latest(self.report_timeout) } else { Vec::new() };
         outages(&ClusterView {
             state,
             live,
@@ -230,10 +230,10 @@ impl RolloutController {
 
     /// Healthy members whose last report is too old.
     fn unreported(&self, state: &State, healthy: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let is_unheard = |node: &&NodeId| {
-            state.members.get(**node).is_some() && !self.reports.reported_within(**node, self.heard_within)
+        let is_unreachable = |node: &&NodeId| {
+            state.members.get(**node).is_some() && !self.reports.reported_within(**node, self.report_timeout)
         };
-        healthy.iter().filter(is_unheard).copied().collect()
+        healthy.iter().filter(is_unreachable).copied().collect()
     }
 
     /// Returns the counts of all nodes for some models, and the nodes that reported them; `None` if this node
@@ -255,9 +255,9 @@ impl RolloutController {
         let principal = Principal::node(self.consensus.node_id());
         let request_id = RequestId::new(Uuid::now_v7());
         let (step, details) = step_of(&command);
-        let (rollout, why) =
+        let (rollout, cause) =
             details.map_or(("", ""), |details| (details.name.as_str(), details.why.as_str()));
-        tracing::info!(rollout, step, why, "proposing the next step of a rollout");
+        tracing::info!(rollout, step, why = cause, "proposing the next step of a rollout");
         let command = Command::Rollout(command);
         let outcome = match self.consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await {
             Ok(_) => "taken",

@@ -40,18 +40,18 @@ pub fn describe(
 /// Reports the gates in order, then the guardrails.
 pub fn gate_reports(model: &Model, plan: &RolloutPlan) -> Vec<GateReport> {
     let gates = plan.gates.iter().map(|gate| GateReport {
-        asked: GateRequirement::Gate(gate.gate.clone()),
+        requirement: GateRequirement::Gate(gate.gate.clone()),
         version: gate.version(),
         verdict: verdict_of(gate),
-        says: gate.summary(model),
+        description: gate.summary(model),
         numbers: numbers(&gate.judgement, gate.gate.min_samples),
     });
     let guardrails = plan.arms.experiment().into_iter().flat_map(|look| &look.guardrails);
     let guardrails = guardrails.map(|guarded| GateReport {
-        asked: GateRequirement::Guardrail(guarded.guardrail.clone()),
+        requirement: GateRequirement::Guardrail(guarded.guardrail.clone()),
         version: guarded.version,
         verdict: guardrail_verdict(guarded),
-        says: guarded.summary(&label(model, guarded.version)),
+        description: guarded.summary(&label(model, guarded.version)),
         numbers: numbers(&guarded.judgement, guarded.min_rewards),
     });
     gates.chain(guardrails).collect()
@@ -60,7 +60,7 @@ pub fn gate_reports(model: &Model, plan: &RolloutPlan) -> Vec<GateReport> {
 /// A gate that must be evaluated once more is inconclusive.
 pub fn verdict_of(gate: &GateResult) -> GateVerdict {
     match gate.settled {
-        _ if !gate.is_enforced() => GateVerdict::NotAsked,
+        _ if !gate.is_enforced() => GateVerdict::NotRequested,
         StreakDecision::Pass => GateVerdict::Pass,
         StreakDecision::Fail => GateVerdict::Fail,
         StreakDecision::NotYet => GateVerdict::Inconclusive,
@@ -168,8 +168,8 @@ fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
 fn units_of(rollout: &Rollout, measures: &Measures, version: Ordinal) -> Option<u64> {
     let Strategy::AbTest(_) = &rollout.spec.strategy else { return None };
     // Units are not counted any more once the rollout is over.
-    let place = control_first(rollout).iter().position(|arm| *arm == version)?;
-    (!rollout.is_over()).then(|| measures.units_of(place))
+    let index = control_first(rollout).iter().position(|arm| *arm == version)?;
+    (!rollout.is_over()).then(|| measures.units_of(index))
 }
 
 fn quantile(latency: &LatencySketch, quantile: f64) -> Option<Duration> {

@@ -228,7 +228,7 @@ pub fn explain_key(
         let portion = rule.portion();
         if rule.takes(attributes, key) {
             decision.rule = Some(index);
-            let bucket = (portion != PartsPerMillion::WHOLE).then(|| rule.bucket(key));
+            let bucket = (portion != PartsPerMillion::ALL).then(|| rule.bucket(key));
             steps.push(rule_taken(rule, bucket));
             return finished(model, &decision, steps);
         }

@@ -75,7 +75,7 @@ impl fmt::Display for RoutingStep {
                         bucket.get(),
                         portion.get()
                     ),
-                    None if *portion == PartsPerMillion::WHOLE => Ok(()),
+                    None if *portion == PartsPerMillion::ALL => Ok(()),
                     None => write!(f, "; it takes {} of its segment", percent(*portion)),
                 }
             }

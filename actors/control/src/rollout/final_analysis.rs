@@ -18,7 +18,11 @@ pub(super) fn from_report(report: &RolloutReport, has_decided: bool, unix_us: u6
     let gate = |report: &GateReport| {
         let GateNumbers { value, lower, upper, samples, samples_needed } = report.numbers;
         Some(Gate {
-            gate: of_plan.iter().position(|asked| *asked == report.asked)?.try_into().ok()?,
+            gate: of_plan
+                .iter()
+                .position(|requirement| *requirement == report.requirement)?
+                .try_into()
+                .ok()?,
             ordinal: report.version.get(),
             verdict: verdict_wire(report.verdict).into(),
             value,
@@ -26,7 +30,7 @@ pub(super) fn from_report(report: &RolloutReport, has_decided: bool, unix_us: u6
             upper,
             samples,
             samples_needed,
-            says: report.says.clone(),
+            says: report.description.clone(),
         })
     };
     let nanos = |latency: Option<Duration>| u64::try_from(latency?.as_nanos()).ok();
@@ -66,16 +70,16 @@ pub(super) fn restore(report: &mut RolloutReport, last: Option<&LastLook>) {
     let gate = |gate: &Gate| {
         let Gate { value, lower, upper, samples, samples_needed, .. } = *gate;
         Some(GateReport {
-            asked: of_plan.get(usize::try_from(gate.gate).ok()?)?.clone(),
+            requirement: of_plan.get(usize::try_from(gate.gate).ok()?)?.clone(),
             version: Ordinal::new(gate.ordinal),
             verdict: match gate.verdict() {
                 RolloutVerdict::Pass => GateVerdict::Pass,
                 RolloutVerdict::Fail => GateVerdict::Fail,
                 RolloutVerdict::Inconclusive => GateVerdict::Inconclusive,
-                RolloutVerdict::NotAsked => GateVerdict::NotAsked,
+                RolloutVerdict::NotAsked => GateVerdict::NotRequested,
             },
             numbers: GateNumbers { value, lower, upper, samples, samples_needed },
-            says: gate.says.clone(),
+            description: gate.says.clone(),
         })
     };
     report.gates = last.gates.iter().filter_map(gate).collect();

@@ -43,7 +43,7 @@ pub(super) struct GateHistory {
 /// The history of one gate or guardrail for one version.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GateSeries {
-    pub asked: GateRequirement,
+    pub requirement: GateRequirement,
     pub version: Ordinal,
     /// From old to new.
     pub points: Vec<GatePoint>,
@@ -79,12 +79,12 @@ impl GateHistory {
         });
         let guardrails = plan.arms.experiment().into_iter().flat_map(|look| &look.guardrails);
         let guardrails = guardrails.map(|guarded| {
-            let asked = GateRequirement::Guardrail(guarded.guardrail.clone());
-            (asked, guarded.version, &guarded.judgement, guardrail_verdict(guarded))
+            let requirement = GateRequirement::Guardrail(guarded.guardrail.clone());
+            (requirement, guarded.version, &guarded.judgement, guardrail_verdict(guarded))
         });
-        for (asked, version, judgement, verdict) in gates.chain(guardrails) {
-            let gate = of_plan.iter().position(|one| *one == asked);
-            let gate = gate.and_then(|place| u32::try_from(place).ok());
+        for (requirement, version, judgement, verdict) in gates.chain(guardrails) {
+            let gate = of_plan.iter().position(|one| *one == requirement);
+            let gate = gate.and_then(|index| u32::try_from(index).ok());
             let Some((value, gate)) = judgement.estimate.zip(gate) else { continue };
             let finite = |bound: f64| bound.is_finite().then_some(bound);
             let point = GatePoint {
@@ -145,7 +145,7 @@ impl GateHistory {
     /// Replaces the points from the first of these on.
     fn extend(&mut self, key: Key, newer: Vec<GatePoint>) {
         let Some(from) = newer.first().map(|point| point.unix_us) else { return };
-        if !self.points.contains_key(&key) && self.points.len() >= GATES_MAX && !self.make_room(from) {
+        if !self.points.contains_key(&key) && self.points.len() >= GATES_MAX && !self.free_capacity(from) {
             return;
         }
         let points = self.points.entry(key).or_default();
@@ -163,7 +163,7 @@ impl GateHistory {
 
     /// Evicts the gate that has had no new point for longest. Returns false if all gates have recent points,
     /// because they would then evict each other at every evaluation.
-    fn make_room(&mut self, now_us: u64) -> bool {
+    fn free_capacity(&mut self, now_us: u64) -> bool {
         let newest = |points: &Vec<GatePoint>| points.last().map_or(0, |point| point.unix_us);
         let quiet = self.points.iter().map(|(key, points)| (newest(points), *key)).min();
         let quiet = quiet.filter(|(newest, _)| newest + QUIET_US <= now_us);
@@ -176,8 +176,8 @@ impl GateHistory {
         let run = rollout.started_at.get();
         let of_run = self.points.iter().filter(|((started_at, ..), _)| *started_at == run);
         let series = of_run.filter_map(|((_, gate, ordinal), points)| {
-            let asked = of_plan.get(usize::try_from(*gate).ok()?)?.clone();
-            Some(GateSeries { asked, version: Ordinal::new(*ordinal), points: points.clone() })
+            let requirement = of_plan.get(usize::try_from(*gate).ok()?)?.clone();
+            Some(GateSeries { requirement, version: Ordinal::new(*ordinal), points: points.clone() })
         });
         series.collect()
     }
@@ -229,16 +229,16 @@ pub fn verdict_wire(verdict: GateVerdict) -> RolloutVerdict {
         GateVerdict::Pass => RolloutVerdict::Pass,
         GateVerdict::Fail => RolloutVerdict::Fail,
         GateVerdict::Inconclusive => RolloutVerdict::Inconclusive,
-        GateVerdict::NotAsked => RolloutVerdict::NotAsked,
+        GateVerdict::NotRequested => RolloutVerdict::NotAsked,
     }
 }
 
 /// Removes the point whose neighbours are closest to each other, so that the rest covers the whole time
 /// evenly.
 fn thin(points: &mut Vec<GatePoint>) {
-    let apart = |place: &usize| points[place + 1].unix_us.saturating_sub(points[place - 1].unix_us);
-    if let Some(place) = (1..points.len() - 1).min_by_key(apart) {
-        points.remove(place);
+    let distance = |index: &usize| points[index + 1].unix_us.saturating_sub(points[index - 1].unix_us);
+    if let Some(index) = (1..points.len() - 1).min_by_key(distance) {
+        points.remove(index);
     }
 }
 
@@ -290,7 +290,7 @@ mod tests {
         let gates = history.get(&rollout);
         assert_eq!(gates.len(), 2);
         assert_eq!(
-            (&gates[0].asked, gates[0].version),
+            (&gates[0].requirement, gates[0].version),
             (&GateRequirement::Gate(max_error_rate(10_000)), CANDIDATE)
         );
         let GatePoint { unix_us, value, limit, verdict, .. } = gates[0].points[1];

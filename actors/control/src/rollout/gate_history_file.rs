@@ -9,19 +9,19 @@ use starling_proto::peer::GatePoints;
 use starling_raft::atomic_file;
 
 /// Files in the data directory.
-const WHOLE: &str = "gate-history";
+const SNAPSHOT_FILE: &str = "gate-history";
 const CHANGES: &str = "gate-history.changes";
 
 pub(super) struct GateHistoryFile {
     folder: PathBuf,
     /// Bytes that may still be appended before everything is written again. Nothing follows the end of an earlier
     /// run's file, which may be torn.
-    room: usize,
+    remaining: usize,
 }
 
 impl GateHistoryFile {
     pub(super) fn new(folder: &Path) -> Self {
-        Self { folder: folder.to_owned(), room: 0 }
+        Self { folder: folder.to_owned(), remaining: 0 }
     }
 
     /// Returns the parts in the order in which they are merged.
@@ -30,31 +30,31 @@ impl GateHistoryFile {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             read => read,
         };
-        let whole = GatePoints::decode(&*read(WHOLE)?)?;
+        let snapshot = GatePoints::decode(&*read(SNAPSHOT_FILE)?)?;
         let changes = read(CHANGES)?;
         let mut rest = &changes[..];
         let changes = std::iter::from_fn(|| GatePoints::decode_length_delimited(&mut rest).ok());
-        Ok([whole].into_iter().chain(changes).collect())
+        Ok([snapshot].into_iter().chain(changes).collect())
     }
 
-    /// `whole` returns the history with these changes. Blocking.
+    /// `snapshot` returns the history with these changes. Blocking.
     pub(super) fn save(
         &mut self,
         changes: &GatePoints,
-        whole: impl FnOnce() -> GatePoints,
+        snapshot: impl FnOnce() -> GatePoints,
     ) -> io::Result<()> {
         let changes = changes.encode_length_delimited_to_vec();
         let path = self.folder.join(CHANGES);
         // After a failure, the next call writes everything.
-        self.room = match std::mem::take(&mut self.room).checked_sub(changes.len()) {
+        self.remaining = match std::mem::take(&mut self.remaining).checked_sub(changes.len()) {
             Some(left) => {
                 File::options().append(true).create(true).open(path)?.write_all(&changes).map(|()| left)?
             }
             None => {
-                let whole = whole().encode_to_vec();
-                atomic_file::replace(&self.folder.join(WHOLE), |mut file| file.write_all(&whole))?;
+                let snapshot = snapshot().encode_to_vec();
+                atomic_file::replace(&self.folder.join(SNAPSHOT_FILE), |mut file| file.write_all(&snapshot))?;
                 File::create(path)?;
-                whole.len()
+                snapshot.len()
             }
         };
         Ok(())

@@ -91,8 +91,8 @@ impl GateHistoryStore {
     }
 
     /// The points that another node asks for.
-    pub fn points(&self, asked: &GatePointsRequest) -> GatePoints {
-        self.history.lock().to_wire(asked.started_at_index, asked.after_unix_us)
+    pub fn points(&self, call: &GatePointsRequest) -> GatePoints {
+        self.history.lock().to_wire(call.started_at_index, call.after_unix_us)
     }
 
     /// Copies the points of a run from the leader. The index 0 selects all runs.
@@ -109,8 +109,8 @@ impl GateHistoryStore {
         }
         let channel = self.peers.channel(leader).map_err(|error| error.to_string())?;
         let mut client = PeerRolloutsClient::new(channel).max_decoding_message_size(COPY_BYTES_MAX);
-        let asked = client.copy_gate_points(GatePointsRequest { started_at_index, after_unix_us });
-        let answer = tokio::time::timeout(COPY_TIMEOUT, asked).await;
+        let call = client.copy_gate_points(GatePointsRequest { started_at_index, after_unix_us });
+        let answer = tokio::time::timeout(COPY_TIMEOUT, call).await;
         let answer = answer.map_err(|_| format!("no answer within {COPY_TIMEOUT:?}"))?;
         let points = answer.map_err(|status| status.message().to_owned())?.into_inner();
         let of_points = points.series.iter().filter_map(|series| Some(series.points.last()?.unix_us));

@@ -140,24 +140,24 @@ impl Finding<'_> {
             && estimate.is_some_and(|estimate| estimate < 0.0);
         let title = if is_worse { "difference " } else { "" };
         let mut details = Vec::from_iter(estimate.and_then(|_| Some(format!("{title}{}", self.interval()?))));
-        details.push(format!("{bound} {}", self.shown(judgement.threshold)));
+        details.push(format!("{bound} {}", self.format_value(judgement.threshold)));
         details.push(format!("{}{period}", self.samples(judgement.samples)));
         format!("{claim} ({})", details.join("; "))
     }
 
     fn claim(&self, estimate: f64) -> String {
         let Self { version, baseline, .. } = self;
-        let shown = self.shown(estimate);
+        let formatted = self.format_value(estimate);
         let (above, below) = match self.quantity {
-            Quantity::Rate => return format!("{version} is at {shown}"),
-            Quantity::Agreement => return format!("{version} agrees with {baseline} on {shown}"),
+            Quantity::Rate => return format!("{version} is at {formatted}"),
+            Quantity::Agreement => return format!("{version} agrees with {baseline} on {formatted}"),
             Quantity::RateDifference | Quantity::Ratio => ("higher", "lower"),
             Quantity::Advantage { .. } | Quantity::Quality => ("better", "worse"),
         };
-        match shown.strip_prefix('-') {
+        match formatted.strip_prefix('-') {
             Some(size) => format!("{version} is {size} {below} than {baseline}"),
-            None if shown.trim_end_matches('%') == "0" => format!("{version} is the same as {baseline}"),
-            None => format!("{version} is {shown} {above} than {baseline}"),
+            None if formatted.trim_end_matches('%') == "0" => format!("{version} is the same as {baseline}"),
+            None => format!("{version} is {formatted} {above} than {baseline}"),
         }
     }
 
@@ -165,7 +165,7 @@ impl Finding<'_> {
     fn interval(&self) -> Option<String> {
         // A lower bound of 0 for a latency ratio carries no information.
         let is_known = |bound: f64| bound.is_finite() && (self.quantity != Quantity::Ratio || bound > 0.0);
-        let known = |bound: f64| is_known(bound).then(|| self.shown(bound));
+        let known = |bound: f64| is_known(bound).then(|| self.format_value(bound));
         match (known(self.judgement.interval.lower()), known(self.judgement.interval.upper())) {
             (Some(lower), Some(upper)) => Some(format!("{lower} to {upper}")),
             (Some(lower), None) => Some(format!("at least {lower}")),
@@ -200,7 +200,7 @@ impl Finding<'_> {
         format!("{count} {sample}{}", if count == 1 { "" } else { "s" })
     }
 
-    fn shown(&self, value: f64) -> String {
+    fn format_value(&self, value: f64) -> String {
         let limit = self.judgement.threshold;
         match self.quantity {
             Quantity::Advantage { is_rate: false } | Quantity::Quality => number(value),
@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn rounding_never_hides_on_which_side_of_the_limit_a_number_is() {
-        for (share, limit, shown) in [
+        for (share, limit, formatted) in [
             (0.0483, 0.005, "4.8%"),
             (0.0104, 0.01, "1.04%"),
             (-0.0396, -0.03992, "-3.96%"),
@@ -346,7 +346,7 @@ mod tests {
             (-0.0, 0.01, "0%"),
             (1.0, 0.01, "100%"),
         ] {
-            assert_eq!(percent(share, limit), shown);
+            assert_eq!(percent(share, limit), formatted);
         }
     }
 }

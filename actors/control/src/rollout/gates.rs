@@ -99,19 +99,19 @@ pub fn judge(
     let tried = tried_versions(rollout);
     let rewards_are_rates = rollout.spec.reward().is_some_and(|reward| reward.kind == RewardKind::Conversion);
     let mut judged = Vec::new();
-    for (place, gate) in gates_of(rollout, stage).enumerate() {
+    for (index, gate) in gates_of(rollout, stage).enumerate() {
         for version in &tried {
-            let key = (place, *version);
+            let key = (index, *version);
             let context = GateInput { rollout, stage, measures, version: *version };
             let effect = context.effect(gate);
             let uses_lookback = context.uses_lookback(&gate.test);
-            let whole = context.judge(gate);
+            let overall = context.judge(gate);
             let lately = if has_window(&gate.test) { lately.get(&gate.window) } else { None };
             let (judgement, span) = match lately {
-                None => (whole, GateWindow::Stage),
+                None => (overall, GateWindow::Stage),
                 Some(lately) => {
                     let recent = GateInput { measures: &lately.measures, ..context }.judge(gate);
-                    of_which_time(gate, recent, whole, lately.only)
+                    for_which_time(gate, recent, overall, lately.only)
                 }
             };
             let seen = lately.map_or(measures, |lately| &lately.measures);
@@ -153,21 +153,21 @@ fn has_window(test: &GateTest) -> bool {
 /// The last window decides if it gives a clear verdict. If not, the whole stage decides, because a model with
 /// little traffic would otherwise never advance. But the whole stage does not pass if the last requests point
 /// to a failure, or if the leader has seen `only` a part of the last window.
-fn of_which_time(
+fn for_which_time(
     gate: &Gate,
     recent: TestResult,
-    whole: TestResult,
+    overall: TestResult,
     only: Option<Duration>,
 ) -> (TestResult, GateWindow) {
     match (&recent.verdict, only) {
         (Verdict::Fail, _) | (Verdict::Pass, None) => (recent, GateWindow::Window),
-        _ if whole.verdict != Verdict::Pass => (whole, GateWindow::Stage),
+        _ if overall.verdict != Verdict::Pass => (overall, GateWindow::Stage),
         (_, Some(only)) => {
             let verdict = Verdict::Inconclusive(Reason::StillOpen);
-            (TestResult { verdict, ..whole }, GateWindow::NotAllSeen(only))
+            (TestResult { verdict, ..overall }, GateWindow::NotAllSeen(only))
         }
         (_, None) if speaks_against(gate, &recent) => (recent, GateWindow::Window),
-        (_, None) => (whole, GateWindow::Stage),
+        (_, None) => (overall, GateWindow::Stage),
     }
 }
 

@@ -58,7 +58,7 @@ impl Lookback {
         now: LogTime,
         is_complete: bool,
     ) -> Self {
-        let of = Some(stage_began(rollout));
+        let of = Some(stage_started(rollout));
         let known = if self.of == of { self.marks.clone() } else { BTreeMap::new() };
         let mut next = Self { of, marks: BTreeMap::new() };
         let mut counts = None;
@@ -90,7 +90,7 @@ impl Lookback {
         measures: &Measures,
         now: LogTime,
     ) -> Option<LastWindow> {
-        let started = stage_began(rollout);
+        let started = stage_started(rollout);
         if micros_between(started, now) <= window.as_micros() {
             return None;
         }
@@ -126,7 +126,7 @@ impl Counts {
 
 /// Returns the log time at which the stage began. Only the newest epochs are kept. If all of them have the
 /// first weights, the rollout is still in its first stage.
-fn stage_began(rollout: &Rollout) -> LogTime {
+fn stage_started(rollout: &Rollout) -> LogTime {
     let Some(newest) = rollout.epochs.last() else { return rollout.started };
     let of_stage = rollout.epochs.iter().rev().take_while(|known| known.stratum == newest.stratum);
     let (count, first) = of_stage.fold((0, newest), |(count, _), known| (count + 1, known));

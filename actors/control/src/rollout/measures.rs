@@ -114,9 +114,9 @@ impl Measures {
         self.requests.get(&version).map_or(0, |cell| cell.latency.count())
     }
 
-    /// Number of distinct units that an arm of an A/B test has served. `place` is the index of the arm.
-    pub fn units_of(&self, place: usize) -> u64 {
-        self.exposures.iter().filter_map(|stratum| stratum.counts().get(place)).sum()
+    /// Number of distinct units that an arm of an A/B test has served. `index` is the index of the arm.
+    pub fn units_of(&self, index: usize) -> u64 {
+        self.exposures.iter().filter_map(|stratum| stratum.counts().get(index)).sum()
     }
 
     /// Number of a version's copies that were compared in the present stage.

@@ -50,7 +50,7 @@ pub struct RolloutMetrics {
     pub steps: IntCounterVec,
     /// Duration of one pass over the rollouts that are due.
     pub pass: Histogram,
-    shown: Mutex<HashMap<RolloutName, RolloutSeries>>,
+    published: Mutex<HashMap<RolloutName, RolloutSeries>>,
 }
 
 #[derive(Debug, Default)]
@@ -58,13 +58,13 @@ struct RolloutSeries {
     /// The rollout whose rewards are shown. They are not added up again while it has not changed.
     rewards_of: Weak<Rollout>,
     model: String,
-    arms: HashMap<Ordinal, ShownArm>,
+    arms: HashMap<Ordinal, DisplayedArm>,
     /// The gates that have a series, by version and gate.
     gates: BTreeSet<(String, String)>,
 }
 
 #[derive(Debug)]
-struct ShownArm {
+struct DisplayedArm {
     labels: [String; 4],
     /// All requests to the version on this node so far, those before the rollout included. This total only
     /// grows, even when epochs are merged.
@@ -133,7 +133,7 @@ impl RolloutMetrics {
                 &DURATION_BUCKETS,
                 "Time that one pass over the rollouts that are due took the leader",
             )?,
-            shown: Mutex::default(),
+            published: Mutex::default(),
         })
     }
 
@@ -148,35 +148,36 @@ impl RolloutMetrics {
         let requests =
             models.flat_map(|model| own.cells_of(model.id)).map(|(key, cell)| (*key, cell.clone()));
         let traffic = Traffic { requests: requests.collect(), ..Traffic::default() };
-        let mut shown = self.shown.lock();
+        let mut published = self.published.lock();
         let mut active: BTreeSet<&RolloutName> = BTreeSet::new();
         for rollout in state.rollouts.active().take(ROLLOUTS_MAX) {
             active.insert(&rollout.name);
-            let entry = shown.entry(rollout.name.clone()).or_default();
+            let entry = published.entry(rollout.name.clone()).or_default();
             self.show(state, rollout, &traffic, entry);
         }
-        let over: Vec<RolloutName> = shown.keys().filter(|name| !active.contains(name)).cloned().collect();
+        let over: Vec<RolloutName> =
+            published.keys().filter(|name| !active.contains(name)).cloned().collect();
         for name in over {
-            if let Some(gone) = shown.remove(&name) {
+            if let Some(gone) = published.remove(&name) {
                 self.forget(&name, &gone);
             }
         }
     }
 
-    fn show(&self, state: &State, rollout: &Arc<Rollout>, traffic: &Traffic, shown: &mut RolloutSeries) {
+    fn show(&self, state: &State, rollout: &Arc<Rollout>, traffic: &Traffic, published: &mut RolloutSeries) {
         let Some(model) = state.models.get(rollout.spec.model.as_str()) else { return };
-        shown.model = model.name.to_string();
+        published.model = model.name.to_string();
         let newest = Arc::downgrade(rollout);
         // With time, more decisions without a reward count.
         let counts_missing = rollout.spec.reward().is_some_and(|reward| reward.missing.is_some());
-        let has_changed = counts_missing || !newest.ptr_eq(&shown.rewards_of);
+        let has_changed = counts_missing || !newest.ptr_eq(&published.rewards_of);
         let measures = has_changed.then(|| Measures::new(rollout, model.id, traffic, state.cluster.log_time));
-        shown.rewards_of = newest;
+        published.rewards_of = newest;
         let weights = weights_in_force(rollout);
         let started = rollout.started_at.get();
         for version in rollout.versions() {
             let id = VersionId { model_id: model.id, ordinal: version };
-            let arm = shown.arms.entry(version).or_insert_with(|| ShownArm {
+            let arm = published.arms.entry(version).or_insert_with(|| DisplayedArm {
                 labels: [
                     model.name.to_string(),
                     label(model, version),
@@ -194,7 +195,7 @@ impl RolloutMetrics {
             let weight = weights.get(&version).copied().unwrap_or(0);
             self.weight.with_label_values(&labels).set(f64::from(weight) / 1e6);
         }
-        let model = shown.model.as_str();
+        let model = published.model.as_str();
         let name = rollout.name.as_str();
         let phase = match rollout.phase {
             RolloutPhase::Paused { .. } => "paused",
@@ -208,7 +209,7 @@ impl RolloutMetrics {
     }
 
     /// Adds the requests since the last call.
-    fn count(&self, arm: &mut ShownArm, cell: TrafficCell) {
+    fn count(&self, arm: &mut DisplayedArm, cell: TrafficCell) {
         let labels = arm.labels.each_ref().map(String::as_str);
         let more = |now: u64, before: u64| now.saturating_sub(before);
         self.requests.with_label_values(&labels).inc_by(more(cell.requests, arm.counted.requests));
@@ -224,20 +225,20 @@ impl RolloutMetrics {
     }
 
     pub fn set_results(&self, model: &Model, looked: &PlannedRollout) {
-        let mut shown = self.shown.lock();
-        let Some(shown) = shown.get_mut(&looked.rollout.name) else { return };
+        let mut published = self.published.lock();
+        let Some(published) = published.get_mut(&looked.rollout.name) else { return };
         let name = looked.rollout.name.as_str();
         let verdicts = gate_verdicts(model, &looked.plan);
-        for (version, gate) in shown.gates.iter().filter(|gate| !verdicts.contains_key(*gate)) {
-            let _ = self.gate.remove_label_values(&[&shown.model, version, name, gate]);
+        for (version, gate) in published.gates.iter().filter(|gate| !verdicts.contains_key(*gate)) {
+            let _ = self.gate.remove_label_values(&[&published.model, version, name, gate]);
         }
         for ((version, gate), verdict) in &verdicts {
-            self.gate.with_label_values(&[&shown.model, version, name, gate]).set(*verdict);
+            self.gate.with_label_values(&[&published.model, version, name, gate]).set(*verdict);
         }
-        shown.gates = verdicts.into_keys().collect();
+        published.gates = verdicts.into_keys().collect();
         let ArmsAnalysis::Bandit(look) = &looked.plan.arms else { return };
         for (version, outlook) in &look.arms {
-            let Some(arm) = shown.arms.get(version) else { continue };
+            let Some(arm) = published.arms.get(version) else { continue };
             let labels = arm.labels.each_ref().map(String::as_str);
             self.posterior_mean.with_label_values(&labels).set(outlook.posterior_mean);
             let best = outlook.probability_best.unwrap_or_default();
@@ -289,7 +290,7 @@ fn gate_verdicts(model: &Model, plan: &RolloutPlan) -> BTreeMap<(String, String)
             GateVerdict::Pass => 1,
             GateVerdict::Inconclusive => 0,
             GateVerdict::Fail => -1,
-            GateVerdict::NotAsked => continue,
+            GateVerdict::NotRequested => continue,
         };
         let worst = verdicts.entry((label(model, version), what)).or_insert(1);
         *worst = verdict.min(*worst);
@@ -468,7 +469,7 @@ mod tests {
         metrics.set_results(world.cluster.state.models.get("digits").unwrap(), &looked);
         let families = registry.gather();
         let family = families.iter().find(|family| family.name() == "starling_rollout_gate").unwrap();
-        let shown: Vec<(String, f64)> = family
+        let published: Vec<(String, f64)> = family
             .get_metric()
             .iter()
             .map(|metric| {
@@ -477,6 +478,6 @@ mod tests {
             })
             .collect();
         let expected = [("errorRate", -1.0), ("latencyP50", 1.0), ("latencyP99", 1.0)];
-        assert_eq!(shown, expected.map(|(name, verdict)| (name.to_owned(), verdict)));
+        assert_eq!(published, expected.map(|(name, verdict)| (name.to_owned(), verdict)));
     }
 }

@@ -22,26 +22,26 @@ pub(crate) async fn messages(
     history: &impl AuditHistory,
 ) -> std::io::Result<Vec<(String, Message)>> {
     let Event::Rollout(event) = &record.event else { return Ok(Vec::new()) };
-    let (name, happened, why, evidence, condition) = match event {
-        RolloutEvent::RolloutFinished { name, ending, why, evidence, .. } => {
+    let (name, happened, reason, evidence, condition) = match event {
+        RolloutEvent::RolloutFinished { name, ending, why: reason, evidence, .. } => {
             let condition = match ending {
                 RolloutOutcome::RolledBack => SubjectState::Problem,
                 _ => SubjectState::Over,
             };
-            (name, outcome_name(*ending), why, evidence, condition)
+            (name, outcome_name(*ending), reason, evidence, condition)
         }
-        RolloutEvent::RolloutHeld { name, why, evidence } => {
-            (name, "held", why, evidence, SubjectState::Problem)
+        RolloutEvent::RolloutHeld { name, why: reason, evidence } => {
+            (name, "held", reason, evidence, SubjectState::Problem)
         }
-        RolloutEvent::RolloutArmsQuarantined { name, why, evidence, .. } => {
-            (name, "arms taken out", why, evidence, SubjectState::Problem)
+        RolloutEvent::RolloutArmsQuarantined { name, why: reason, evidence, .. } => {
+            (name, "arms taken out", reason, evidence, SubjectState::Problem)
         }
         _ => return Ok(Vec::new()),
     };
     let Some(plan) = plan_at(name, record.log_index, state, history).await? else { return Ok(Vec::new()) };
     let evidence: Vec<Value> = evidence.iter().map(with_decimals).collect();
     let title = title(name, &plan.model, happened);
-    let sentence = if why.is_empty() { title.clone() } else { format!("{title}: {why}") };
+    let sentence = if reason.is_empty() { title.clone() } else { format!("{title}: {reason}") };
     let details = json!({
         "text": escaped(&sentence),
         "id": record.log_index,
@@ -49,7 +49,7 @@ pub(crate) async fn messages(
         "model": plan.model,
         "strategy": plan.strategy_name(),
         "event": happened,
-        "why": why,
+        "why": reason,
         "evidence": evidence,
         "index": record.log_index,
         "unixMicros": record.wall_time,
@@ -64,7 +64,7 @@ pub(crate) async fn messages(
         runbook: None,
         alerts: Vec::new(),
         title,
-        why: why.clone(),
+        reason: reason.clone(),
         labels: BTreeMap::from([("model", plan.model.to_string()), ("rollout", name.to_string())]),
         command: format!("starling rollout status {name}"),
         at: record.wall_time,
@@ -131,11 +131,11 @@ mod tests {
     }
 
     /// Returns the messages about the events of the last log entry.
-    fn told(world: &World) -> Vec<(String, Message)> {
-        told_of(world, world.cluster.index)
+    fn sent(world: &World) -> Vec<(String, Message)> {
+        messages_for(world, world.cluster.index)
     }
 
-    fn told_of(world: &World, index: u64) -> Vec<(String, Message)> {
+    fn messages_for(world: &World, index: u64) -> Vec<(String, Message)> {
         let of_entry = world.cluster.events.iter().filter(|(context, _)| context.log_index.get() == index);
         let records = of_entry.map(|(context, event)| HistoryRecord::new(context, event.clone()));
         records.flat_map(|record| block_on(messages(&record, &world.cluster.state, world)).unwrap()).collect()
@@ -150,7 +150,7 @@ mod tests {
         world.requests(CANDIDATE, 12, 12, Duration::from_millis(1));
         let command = world.look().command.unwrap();
         world.apply(command).unwrap();
-        let body = told(&world)[0].1.details.clone();
+        let body = sent(&world)[0].1.details.clone();
         assert_eq!(body["event"], "arms taken out");
         assert!(body["why"].as_str().unwrap().starts_with("error rate: v2 is at 100% ("), "{body}");
     }
@@ -162,14 +162,14 @@ mod tests {
         let mut world = World::start(spec);
         let name = world.rollout().name.clone();
         world.apply(RolloutCommand::Pause { name }).unwrap();
-        assert_eq!(told(&world), []);
+        assert_eq!(sent(&world), []);
         world.requests(CANDIDATE, 12, 12, Duration::from_millis(1));
         let command = world.look().command.unwrap();
         world.apply(command).unwrap();
-        let told = told(&world);
-        let urls: Vec<&str> = told.iter().map(|(to, _)| to.as_str()).collect();
+        let messages = sent(&world);
+        let urls: Vec<&str> = messages.iter().map(|(to, _)| to.as_str()).collect();
         assert_eq!(urls, ["http://one.example/hook", "http://two.example/hook"]);
-        let body = told[0].1.details.clone();
+        let body = messages[0].1.details.clone();
         assert_eq!(body["event"], "rolled back");
         let text = body["text"].as_str().unwrap();
         assert!(
@@ -197,10 +197,10 @@ mod tests {
             let mut world = World::start(spec.clone());
             let name = world.rollout().name.clone();
             world.apply(RolloutCommand::Abort { name, why: reason.to_owned() }).unwrap();
-            let told = told(&world);
-            assert_eq!(told[0].1.details["text"], expected);
-            assert_eq!(told[1].0, "contact:ops");
-            assert!(expected.ends_with(&escaped(&told[1].1.why)));
+            let messages = sent(&world);
+            assert_eq!(messages[0].1.details["text"], expected);
+            assert_eq!(messages[1].0, "contact:ops");
+            assert!(expected.ends_with(&escaped(&messages[1].1.reason)));
         }
     }
 
@@ -222,9 +222,9 @@ mod tests {
         let spec = Box::new(plan("http://second.example/hook"));
         world.apply(RolloutCommand::Start { name, spec, again: true }).unwrap();
 
-        let told = told_of(&world, aborted);
-        assert_eq!(told.len(), 1, "{told:?}");
-        assert_eq!(told[0].0, "http://first.example/hook");
-        assert_eq!(told[0].1.details["event"], "aborted");
+        let messages = messages_for(&world, aborted);
+        assert_eq!(messages.len(), 1, "{messages:?}");
+        assert_eq!(messages[0].0, "http://first.example/hook");
+        assert_eq!(messages[0].1.details["event"], "aborted");
     }
 }

@@ -86,8 +86,8 @@ async fn newest_plan(
         }
         let Some(last) = records.last().map(|record| record.log_index.get()) else { break };
         for record in records.into_iter().filter(|record| (after..end).contains(&record.log_index.get())) {
-            if let Event::Rollout(RolloutEvent::RolloutStarted { name: begun, spec, .. }) = record.event
-                && begun == *name
+            if let Event::Rollout(RolloutEvent::RolloutStarted { name: started, spec, .. }) = record.event
+                && started == *name
             {
                 newest = Newest::Plan(spec);
             }

@@ -227,13 +227,13 @@ fn decide(
 /// Returns the tried versions that no node can serve, with the reasons. Each version was ready when it was
 /// chosen and cannot be deleted during the rollout, so the nodes must have lost it.
 fn unservable(input: &PlanInput<'_>) -> Vec<(Ordinal, String)> {
-    let why_not = |version: Ordinal| {
+    let refusal_reason = |version: Ordinal| {
         let reason = input.gone.get(&version)?;
         let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         Some(format!("no live node has {} loaded any more{reason}", input.label(version)))
     };
     let tried = tried_versions(input.rollout).into_iter();
-    tried.filter_map(|version| Some((version, why_not(version)?))).collect()
+    tried.filter_map(|version| Some((version, refusal_reason(version)?))).collect()
 }
 
 /// The stable version gets all traffic back. If an experiment has other arms left, only the traffic of these
@@ -259,19 +259,19 @@ fn take_back(
 /// A version that failed a gate or a guardrail, with the numbers.
 struct Failure {
     version: Ordinal,
-    says: String,
+    description: String,
     measure: Measure,
 }
 
 fn failures(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) -> Vec<Failure> {
     let gates = gates.iter().filter(|gate| gate.fails()).map(|gate| {
         let version = gate.version();
-        Failure { version, says: gate.summary(input.model), measure: gate.measure() }
+        Failure { version, description: gate.summary(input.model), measure: gate.measure() }
     });
     let guardrails = arms.experiment().into_iter().flat_map(ExperimentAnalysis::failed_guardrails);
     let guardrails = guardrails.map(|guarded| {
         let version = guarded.version;
-        Failure { version, says: guarded.summary(&input.label(version)), measure: guarded.measure() }
+        Failure { version, description: guarded.summary(&input.label(version)), measure: guarded.measure() }
     });
     gates.chain(guardrails).collect()
 }
@@ -284,10 +284,10 @@ fn taken_back(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) 
         return None;
     }
     let versions = failures.iter().map(|failure| failure.version).collect();
-    let (says, evidence): (Vec<String>, Vec<Measure>) =
-        failures.into_iter().map(|failure| (failure.says, failure.measure)).unzip();
+    let (description, evidence): (Vec<String>, Vec<Measure>) =
+        failures.into_iter().map(|failure| (failure.description, failure.measure)).unzip();
     let rollout = input.rollout;
-    let reason = says.join("; ");
+    let reason = description.join("; ");
     match (rollout.spec.on_failure, &rollout.phase) {
         (OnFailure::Rollback, _) => Some(take_back(input, &versions, reason, evidence)),
         (OnFailure::Hold, RolloutPhase::Running) => {

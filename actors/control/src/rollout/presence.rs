@@ -91,7 +91,7 @@ impl MissingVersions {
         for ordinal in rollout.versions() {
             let missed = self.missed.get(&VersionId { model_id: model.id, ordinal });
             let is_over =
-                |missed: &&Missed| at.saturating_duration_since(missed.since) >= missed.patience(rollout);
+                |missed: &&Missed| at.saturating_duration_since(missed.since) >= missed.timeout(rollout);
             if let Some(missed) = missed.filter(is_over) {
                 gone.insert(ordinal, missed.reason.clone());
             }
@@ -103,7 +103,7 @@ impl MissingVersions {
 impl Missed {
     /// A version that is being loaded gets as much time as its gates would need to see that it answers
     /// nothing. If a node has failed to load it and tries again, there is no extra time.
-    fn patience(&self, rollout: &Rollout) -> Duration {
+    fn timeout(&self, rollout: &Rollout) -> Duration {
         if !self.is_loading || self.reason.is_some() {
             return GONE_AFTER;
         }
@@ -126,7 +126,7 @@ mod tests {
     const CANDIDATE: Ordinal = Ordinal::new(2);
 
     /// Versions that a node reports as loaded; `None` if it has not reported anything yet.
-    type Says = Option<&'static [Ordinal]>;
+    type Reported = Option<&'static [Ordinal]>;
 
     /// The stable version is loaded, and the candidate is being loaded.
     fn loading(model: &Model) -> NodeReadiness {
@@ -157,10 +157,10 @@ mod tests {
             Self { state: cluster.state, nodes }
         }
 
-        fn view(&self, says: [Says; 2]) -> ReadinessView {
+        fn view(&self, reported: [Reported; 2]) -> ReadinessView {
             let model_id = self.state.models.get("digits").unwrap().id;
             let mut view = ReadinessView::default();
-            for (node, loaded) in self.nodes.into_iter().zip(says) {
+            for (node, loaded) in self.nodes.into_iter().zip(reported) {
                 let Some(loaded) = loaded else { continue };
                 let loaded = loaded.iter().map(|ordinal| (VersionId { model_id, ordinal: *ordinal }, 8_u32));
                 let readiness = NodeReadiness { loaded: loaded.collect(), ..NodeReadiness::default() };
@@ -178,9 +178,9 @@ mod tests {
 
     #[test]
     fn a_candidate_is_gone_once_no_live_node_has_had_it_for_three_seconds_while_one_has_the_stable_version() {
-        let both: Says = Some(&[STABLE, CANDIDATE]);
-        let stable: Says = Some(&[STABLE]);
-        let neither: Says = Some(&[]);
+        let both: Reported = Some(&[STABLE, CANDIDATE]);
+        let stable: Reported = Some(&[STABLE]);
+        let neither: Reported = Some(&[]);
         let cases = [
             ("both have both", [both, both], 2, false),
             ("one has it", [stable, both], 2, false),
@@ -191,9 +191,9 @@ mod tests {
             ("the silent one is dead", [stable, None], 1, true),
         ];
         let input = Scene::new();
-        for (case, says, live, expected) in cases {
+        for (case, reported, live, expected) in cases {
             let live: BTreeSet<NodeId> = input.nodes.into_iter().take(live).collect();
-            let view = input.view(says);
+            let view = input.view(reported);
             let started = Instant::now();
             let mut presence = MissingVersions::default();
             for millis in [0, 1_000, 2_999] {

@@ -101,7 +101,7 @@ pub(super) fn conclude(
         account,
         difference,
         gate.min_samples,
-        whole(margin),
+        from_millionths(margin),
         bar_of(gate).alpha,
     ) {
         Evidence::TooFewLabels => {
@@ -119,7 +119,7 @@ pub(super) fn conclude(
         }
         Evidence::Obstacle(obstacle) => {
             let QualityComparison { baseline, candidate, labeled, .. } = compared;
-            let why = match (obstacle, unknown) {
+            let cause = match (obstacle, unknown) {
                 (Obstacle::UnusableLabels, _) => {
                     format!("{} labels cannot be used: {}", counts.unusable_labels, compared.unusable_reason)
                 }
@@ -146,7 +146,7 @@ pub(super) fn conclude(
                 (_, Some(unknown)) => format!("it is unknown for {baseline}: {unknown}"),
                 (_, None) => format!("a {} model has no {}", response.task, metric.name()),
             };
-            return Err(QualityProgress::blocked(labels, &why));
+            return Err(QualityProgress::blocked(labels, &cause));
         }
         Evidence::Undefined => (QualityOutcome::Failed, None, Some(VerdictReason::UndefinedMetric)),
         Evidence::Uneven(judgement) => {
@@ -198,7 +198,7 @@ pub(super) fn judgement(
 ) -> TestResult {
     let Some(QualityVerdict { outcome, labels, advantage, lower, upper, reason, .. }) = verdict else {
         return TestResult::open(
-            -whole(margin),
+            -from_millionths(margin),
             labels,
             Reason::TooFew { have: labels, need: gate.min_samples },
         );
@@ -206,7 +206,7 @@ pub(super) fn judgement(
     if reason == Some(VerdictReason::UndefinedMetric) {
         return TestResult {
             verdict: Verdict::Fail,
-            ..TestResult::open(-whole(margin), labels, Reason::StillOpen)
+            ..TestResult::open(-from_millionths(margin), labels, Reason::StillOpen)
         };
     }
     TestResult {
@@ -215,9 +215,9 @@ pub(super) fn judgement(
             QualityOutcome::Failed => Verdict::Fail,
             QualityOutcome::Inconclusive => Verdict::Inconclusive(Reason::StillOpen),
         },
-        estimate: Some(whole(advantage)),
-        interval: Interval::new(whole(lower), whole(upper)).unwrap_or(Interval::UNKNOWN),
-        threshold: -whole(margin),
+        estimate: Some(from_millionths(advantage)),
+        interval: Interval::new(from_millionths(lower), from_millionths(upper)).unwrap_or(Interval::UNKNOWN),
+        threshold: -from_millionths(margin),
         samples: labels,
     }
 }
@@ -230,7 +230,7 @@ pub fn verdict_text(verdict: &QualityVerdict) -> String {
         QualityOutcome::Inconclusive => "is inconclusive",
     };
     let [advantage, lower, upper] =
-        [verdict.advantage, verdict.lower, verdict.upper].map(|it| number(whole(it)));
+        [verdict.advantage, verdict.lower, verdict.upper].map(|it| number(from_millionths(it)));
     let numbers = match verdict.reason {
         Some(VerdictReason::UndefinedMetric) => String::new(),
         _ => format!("; the candidate's advantage is {advantage} ({lower} to {upper})"),
@@ -254,7 +254,7 @@ pub(super) fn reason_text(reason: VerdictReason) -> String {
     }
 }
 
-fn whole(millionths: Micro) -> f64 {
+fn from_millionths(millionths: Micro) -> f64 {
     millionths.0 as f64 / 1e6
 }
 

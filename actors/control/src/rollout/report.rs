@@ -102,12 +102,12 @@ pub enum GateRequirement {
 /// Verdict of one gate or guardrail for one version.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GateReport {
-    pub asked: GateRequirement,
+    pub requirement: GateRequirement,
     pub version: Ordinal,
     pub verdict: GateVerdict,
     pub numbers: GateNumbers,
     /// The verdict and its numbers, for display.
-    pub says: String,
+    pub description: String,
 }
 
 /// The numbers behind a verdict.
@@ -134,7 +134,7 @@ pub enum GateVerdict {
     /// It is not clear yet whether the condition holds.
     Inconclusive,
     /// The gate has no effect in this stage.
-    NotAsked,
+    NotRequested,
 }
 
 /// The next step, and what it waits for.

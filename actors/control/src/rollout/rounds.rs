@@ -114,7 +114,7 @@ impl RoundInput<'_> {
                 .any(is_taken)
                 .then(|| format!("the store of lookup {} to work again ({reason})", lookup.name))
         };
-        bindings::of_model(self.state, model.name.as_str()).into_iter().filter_map(outage).collect()
+        bindings::for_model(self.state, model.name.as_str()).into_iter().filter_map(outage).collect()
     }
 }
 
@@ -224,14 +224,14 @@ mod tests {
     /// All nodes report these versions as loaded, and these as being loaded.
     fn readiness(world: &World, loaded: &[Ordinal], loading: &[Ordinal]) -> ReadinessView {
         let id = |ordinal: &Ordinal| VersionId { model_id: world.model_id(), ordinal: *ordinal };
-        let says = NodeReadiness {
+        let reported = NodeReadiness {
             loaded: loaded.iter().map(|ordinal| (id(ordinal), 8_u32)).collect(),
             loading: loading.iter().map(id).collect(),
             ..NodeReadiness::default()
         };
         let members = world.cluster.state.members.iter();
         members.fold(ReadinessView::default(), |view, member| {
-            view.with(member.node_id, says.clone(), 0).unwrap_or(view)
+            view.with(member.node_id, reported.clone(), 0).unwrap_or(view)
         })
     }
 

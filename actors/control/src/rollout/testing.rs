@@ -353,9 +353,9 @@ pub(crate) fn spec(strategy: Strategy<VersionRef>, gates: Vec<Gate>) -> RolloutS
 
 /// Arms for the versions in order, named a, b and c.
 pub(crate) fn arms(weights: &[u32]) -> Vec<Arm<VersionRef>> {
-    let arm = |(place, weight): (usize, &u32)| Arm {
-        name: ["a", "b", "c"][place].parse().unwrap(),
-        version: format!("v{}", place + 1).parse().unwrap(),
+    let arm = |(index, weight): (usize, &u32)| Arm {
+        name: ["a", "b", "c"][index].parse().unwrap(),
+        version: format!("v{}", index + 1).parse().unwrap(),
         weight: ppm(*weight),
     };
     weights.iter().enumerate().map(arm).collect()

@@ -529,14 +529,14 @@ impl Unit {
     pub fn show(self, amount: f64) -> String {
         match self {
             Self::Ratio if amount >= 0.1 => format!("{:.0}%", amount * 100.0),
-            Self::Ratio => shown(amount * 100.0, 2, "%"),
-            Self::Rate if amount >= 1.0 || amount == 0.0 => shown(amount, 1, "/s"),
-            Self::Rate => shown(amount * 60.0, 1, "/min"),
+            Self::Ratio => format_number(amount * 100.0, 2, "%"),
+            Self::Rate if amount >= 1.0 || amount == 0.0 => format_number(amount, 1, "/s"),
+            Self::Rate => format_number(amount * 60.0, 1, "/min"),
             Self::Time if amount >= HOUR_SECONDS => rounded(amount as i64),
-            Self::Time if amount >= 1.0 => shown(amount, 1, "s"),
-            Self::Time => shown(amount * 1e3, 1, "ms"),
+            Self::Time if amount >= 1.0 => format_number(amount, 1, "s"),
+            Self::Time => format_number(amount * 1e3, 1, "ms"),
             Self::Count => format!("{amount:.0}"),
-            Self::Number => shown(amount, decimals(amount), ""),
+            Self::Number => format_number(amount, decimals(amount), ""),
             Self::Fact => String::new(),
         }
     }
@@ -545,7 +545,7 @@ impl Unit {
 /// Suggests both readings of a number below 1 without a unit: `0.5` may mean 50% or 0.5%.
 fn both_readings(text: &str) -> Option<String> {
     let part = text.trim().parse::<f64>().ok().filter(|part| *part > 0.0 && *part < 1.0)?;
-    Some(format!("{} or {}%", shown(part * 100.0, 6, "%"), text.trim()))
+    Some(format!("{} or {}%", format_number(part * 100.0, 6, "%"), text.trim()))
 }
 
 /// The number of decimals, from 1 to 12, that shows three significant digits.
@@ -554,13 +554,13 @@ pub fn decimals(number: f64) -> usize {
 }
 
 /// Formats a number without trailing zeros.
-fn shown(number: f64, digits: usize, unit: &str) -> String {
+fn format_number(number: f64, digits: usize, unit: &str) -> String {
     let text = format!("{number:.digits$}");
     format!("{}{unit}", text.trim_end_matches('0').trim_end_matches('.'))
 }
 
 /// Formats a window in whole seconds, such as `5m`.
-pub(crate) fn window_in_words(over: Duration) -> String {
+pub(crate) fn describe_window(over: Duration) -> String {
     crate::duration::from_millis(over.as_secs() * 1_000)
 }
 
@@ -588,7 +588,7 @@ mod tests {
 
     #[test]
     fn amounts_are_read_and_shown_in_the_unit_of_the_signal() {
-        for (unit, text, amount, shown) in [
+        for (unit, text, amount, formatted) in [
             (Unit::Ratio, "1%", 0.01, "1%"),
             (Unit::Ratio, "0.25 %", 0.002_5, "0.25%"),
             (Unit::Ratio, "97.5%", 0.975, "98%"),
@@ -604,7 +604,7 @@ mod tests {
         ] {
             let read = unit.read(text).unwrap();
             assert!((read - amount).abs() < 1e-12, "{text}: {read}");
-            assert_eq!(unit.show(read), shown);
+            assert_eq!(unit.show(read), formatted);
         }
         for (unit, text, refusal) in [
             (Unit::Ratio, "1", "is '1' and must be written as 1%"),

@@ -61,7 +61,7 @@ pub struct Reading {
     /// Number of requests behind the value, or of rows for drift and model quality.
     pub requests: u64,
     /// The reason for a fact, and details for drift, for an expiry and for missing requests.
-    pub why: String,
+    pub reason: String,
     /// The time at which a fact became true, if it is known.
     pub since: Option<Timestamp>,
     /// Some of the rows could not be read, or some requests were not counted. Such a reading may fire an alert, but never resolves one.
@@ -75,14 +75,14 @@ impl Reading {
 
     /// A fact that is true of the subject.
     pub fn fact(subject: ObjectRef, reason: String) -> Self {
-        Self { why: reason, ..Self::amount(subject, Some(1.0)) }
+        Self { reason, ..Self::amount(subject, Some(1.0)) }
     }
 
     /// The seconds until the subject expires, which are negative afterwards.
     pub fn time_left(subject: ObjectRef, seconds: Option<i64>) -> Self {
         let reason =
             seconds.filter(|left| *left <= 0).map(|left| format!("it expired {} ago", rounded(left)));
-        Self { why: reason.unwrap_or_default(), ..Self::amount(subject, seconds.map(|left| left as f64)) }
+        Self { reason: reason.unwrap_or_default(), ..Self::amount(subject, seconds.map(|left| left as f64)) }
     }
 
     /// Name of the subject, without its kind.
@@ -99,7 +99,7 @@ impl Reading {
     pub(crate) fn describe_as(&self, signal: Signal, name: &str) -> String {
         let gap = match (self.is_incomplete, signal.is_of_requests()) {
             (false, _) => String::new(),
-            (true, true) => format!(" ({})", self.why),
+            (true, true) => format!(" ({})", self.reason),
             (true, false) => " (those of a node are missing)".to_owned(),
         };
         match (self.value, signal.unit()) {
@@ -107,9 +107,9 @@ impl Reading {
                 let reason = if value > 0.0 { ": scores are NaN or infinite" } else { "" };
                 format!("{name} is {}, of {} predictions{gap}{reason}", unit.show(value), self.requests)
             }
-            (_, Unit::Fact) => self.why.clone(),
+            (_, Unit::Fact) => self.reason.clone(),
             (Some(value), unit) if signal.is_drift() => {
-                format!("{name} is {}, of {} rows{gap}: {}", unit.show(value), self.requests, self.why)
+                format!("{name} is {}, of {} rows{gap}: {}", unit.show(value), self.requests, self.reason)
             }
             (Some(value), unit) if signal.is_of_labels() => {
                 let (low, high) = self.interval.unwrap_or((value, value));
@@ -118,10 +118,10 @@ impl Reading {
                 format!("{name} is {value} ({low} to {high}), of {} {rows}{gap}", self.requests)
             }
             (Some(value), _) if signal.is_time_left() && value <= 0.0 => {
-                format!("{name} is 0s: {}", self.why)
+                format!("{name} is 0s: {}", self.reason)
             }
-            (None, _) if self.why.is_empty() => format!("{name} has no data"),
-            (None, _) => format!("{name} has no data: {}", self.why),
+            (None, _) if self.reason.is_empty() => format!("{name} has no data"),
+            (None, _) => format!("{name} has no data: {}", self.reason),
             (Some(value), unit) if signal.is_of_requests() && signal != Signal::RequestRate => {
                 let plural = if self.requests == 1 { "" } else { "s" };
                 format!("{name} is {}, of {} request{plural}{gap}", unit.show(value), self.requests)

@@ -101,7 +101,7 @@ pub(super) async fn copy(
         copy_file(address, file.size_bytes, buckets, &model).await?;
     }
     for name in external_data(&model).await? {
-        let data = beside(address, &name);
+        let data = sibling(address, &name);
         let size_bytes = list(&data, buckets).await?.iter().map(|file| file.size_bytes).sum();
         copy_file(&data, size_bytes, buckets, &folder.join(&name)).await?;
     }
@@ -109,8 +109,8 @@ pub(super) async fn copy(
 }
 
 /// Returns the address of a file in the same folder.
-pub(super) fn beside(address: &str, name: &str) -> String {
-    format!("{}/{name}", address.rsplit_once('/').map_or("", |(place, _)| place))
+pub(super) fn sibling(address: &str, name: &str) -> String {
+    format!("{}/{name}", address.rsplit_once('/').map_or("", |(offset, _)| offset))
 }
 
 fn local_path(address: &str, folder: &Path) -> Result<PathBuf, SourceError> {

@@ -27,19 +27,19 @@ impl DownloadFile {
         let invalid = |error: std::io::Error| not_written(path, &error);
         let folder = path.parent().unwrap_or(path);
         fs::create_dir_all(folder).await.map_err(invalid)?;
-        require_room(folder, expected_bytes)?;
+        require_space(folder, expected_bytes)?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, File::create(path).await.map_err(invalid)?);
         Ok(Self { path: path.to_owned(), file, hasher: Sha256::new(), unchecked_bytes: 0 })
     }
 
-    pub(super) async fn write(&mut self, piece: &[u8]) -> Result<(), SourceError> {
-        self.unchecked_bytes += piece.len();
+    pub(super) async fn write(&mut self, chunk: &[u8]) -> Result<(), SourceError> {
+        self.unchecked_bytes += chunk.len();
         if self.unchecked_bytes > CHECK_INTERVAL_BYTES {
-            require_room(self.path.parent().unwrap_or(&self.path), 0)?;
+            require_space(self.path.parent().unwrap_or(&self.path), 0)?;
             self.unchecked_bytes = 0;
         }
-        self.hasher.update(piece);
-        self.file.write_all(piece).await.map_err(|error| not_written(&self.path, &error))
+        self.hasher.update(chunk);
+        self.file.write_all(chunk).await.map_err(|error| not_written(&self.path, &error))
     }
 
     /// Returns the SHA-256 of the file in hexadecimal digits.
@@ -49,9 +49,9 @@ impl DownloadFile {
     }
 }
 
-fn require_room(folder: &Path, bytes: u64) -> Result<(), SourceError> {
-    let room = check_space(folder, bytes).map_err(|error| not_written(folder, &error))?;
-    room.map_err(|full| {
+fn require_space(folder: &Path, bytes: u64) -> Result<(), SourceError> {
+    let free_space = check_space(folder, bytes).map_err(|error| not_written(folder, &error))?;
+    free_space.map_err(|full| {
         let free = full.free_bytes >> 20;
         let needed = full.needed_bytes >> 20;
         SourceError::NotWritten(format!(

@@ -71,7 +71,7 @@ impl Repository {
         let (revision, path) = match rest.strip_prefix('@') {
             Some(rest) => {
                 let slashes = if SPECIAL_REFS.iter().any(|prefix| rest.starts_with(prefix)) { 2 } else { 0 };
-                rest.split_at(rest.match_indices('/').nth(slashes).map_or(rest.len(), |(place, _)| place))
+                rest.split_at(rest.match_indices('/').nth(slashes).map_or(rest.len(), |(folder, _)| folder))
             }
             None => (MAIN, rest),
         };
@@ -141,7 +141,7 @@ impl Repository {
         let Revision { siblings, .. } = self.revision(server, &resolved.pin).await?;
         let all: Vec<&str> = siblings.iter().map(|sibling| sibling.rfilename.as_str()).collect();
         if let Some(file) = self.path.as_deref().filter(|path| all.contains(path)) {
-            let (place, name) = file.rsplit_once('/').unwrap_or(("", file));
+            let (prefix, name) = file.rsplit_once('/').unwrap_or(("", file));
             let model = folder.join(name);
             let digest = self.get(server, &resolved.pin, file, &model).await?;
             if resolved.digest.as_ref().is_some_and(|expected| *expected != digest) {
@@ -149,8 +149,8 @@ impl Repository {
                 return Err(SourceError::Unavailable(format!("{}: {reason}", resolved.source)));
             }
             for name in external_data(&model).await? {
-                let beside = if place.is_empty() { name.clone() } else { format!("{place}/{name}") };
-                self.get(server, &resolved.pin, &beside, &folder.join(&name)).await?;
+                let sibling_path = if prefix.is_empty() { name.clone() } else { format!("{prefix}/{name}") };
+                self.get(server, &resolved.pin, &sibling_path, &folder.join(&name)).await?;
             }
             return Ok(model);
         }
@@ -205,18 +205,18 @@ fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> 
     // The code of a model may read any file in its folder.
     let is_code = CODE.into_iter().any(has);
     let is_wanted = |(_, name): &(&str, &str)| {
-        let (place, file) = name.rsplit_once('/').unwrap_or(("", name));
+        let (prefix, file) = name.rsplit_once('/').unwrap_or(("", name));
         let ending = file.rsplit_once('.').map_or("", |(_, ending)| ending);
         // Variants of the usual graph are smaller, or for other devices.
-        let usual = format!("{place}/{GRAPH}");
+        let usual = format!("{prefix}/{GRAPH}");
         let is_variant =
             file.contains(".onnx") && !file.starts_with(GRAPH) && has(usual.trim_start_matches('/'));
         let is_shard = name.starts_with("model-") && ending == "safetensors";
         let is_twice = (*name == WEIGHTS || is_shard) && GRAPHS.into_iter().any(has);
         is_code || !(FOREIGN_EXTENSIONS.contains(&ending) || is_variant || is_twice)
     };
-    let is_shown = |(_, name): &(&str, &str)| !name.split('/').any(|part| part.starts_with('.'));
-    inner.iter().copied().filter(is_shown).filter(is_wanted).collect()
+    let is_visible = |(_, name): &(&str, &str)| !name.split('/').any(|part| part.starts_with('.'));
+    inner.iter().copied().filter(is_visible).filter(is_wanted).collect()
 }
 
 impl fmt::Display for Repository {

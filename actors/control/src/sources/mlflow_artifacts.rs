@@ -70,8 +70,8 @@ async fn in_run(tracking: &SourceServer, run_id: &str, path: &str) -> Result<Str
         Err(SourceError::Missing(_)) => Value::Null,
         other => other?,
     };
-    let is_meant = |model: &&Value| model["info"]["source_run_id"] == run_id && model["info"]["name"] == name;
-    let (root, path) = match logged["models"].as_array().and_then(|models| models.iter().find(is_meant)) {
+    let is_match = |model: &&Value| model["info"]["source_run_id"] == run_id && model["info"]["name"] == name;
+    let (root, path) = match logged["models"].as_array().and_then(|models| models.iter().find(is_match)) {
         Some(model) => (text_at(model, "/info/artifact_uri")?, below),
         None => (text_at(&run, "/run/info/artifact_uri")?, path),
     };

@@ -183,9 +183,9 @@ impl ModelSource {
         for name in names {
             let tag = match self {
                 Self::Bucket(address) => {
-                    buckets::resolve(&buckets::beside(address, name), config.buckets()?).await?.pin
+                    buckets::resolve(&buckets::sibling(address, name), config.buckets()?).await?.pin
                 }
-                Self::Web(file) => Box::pin(file.tag_beside(name, config)).await?,
+                Self::Web(file) => Box::pin(file.sibling_tag(name, config)).await?,
                 Self::Mlflow(_) | Self::HuggingFace(_) => String::new(),
             };
             resolved.fingerprint = identity::fingerprint([&resolved.fingerprint, name, &tag]);
@@ -259,17 +259,17 @@ fn has_password(after_scheme: &str) -> bool {
 /// Removes the user, the password and the parameters from a text that may be an address, even an invalid one.
 pub fn without_secrets(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
-    let place = rest.split('?').next().unwrap_or_default();
-    let has_login = has_credentials(&format!("{scheme}://{place}"));
+    let location = rest.split('?').next().unwrap_or_default();
+    let has_login = has_credentials(&format!("{scheme}://{location}"));
     // A password may contain a question mark, too.
     let has_open_login =
         rest.split_once('@').is_some_and(|(login, _)| login.contains('?') && has_password(rest));
-    let place = match rest.rsplit_once('@') {
+    let location = match rest.rsplit_once('@') {
         Some((_, host)) if has_open_login => host.split('?').next().unwrap_or_default(),
-        _ if has_login => place.rsplit('@').next().unwrap_or_default(),
-        _ => place,
+        _ if has_login => location.rsplit('@').next().unwrap_or_default(),
+        _ => location,
     };
-    format!("{scheme}://{place}")
+    format!("{scheme}://{location}")
 }
 
 fn changed(source: &dyn fmt::Display) -> SourceError {

@@ -20,7 +20,7 @@ const HUGGING_FACE: &str = include_str!("../../../../tests/interop/hugging-face.
 struct Replay {
     url: String,
     /// Heads of the requests so far.
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 /// Status with further headers, and body, by path.
@@ -30,15 +30,15 @@ impl Replay {
     async fn start(answers: Answers) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let heads = Arc::clone(&asked);
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let heads = Arc::clone(&requests);
         let answers = Arc::new(answers);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(answer(stream, Arc::clone(&answers), Arc::clone(&heads)));
             }
         });
-        Self { url, asked }
+        Self { url, requests }
     }
 
     fn config(&self, more: &[(&str, &str)]) -> SourceConfig {
@@ -147,8 +147,8 @@ async fn an_alias_of_mlflow_leads_to_a_version_with_its_run_and_files() {
 async fn a_refusal_says_what_to_do() {
     let mut answers = recorded(MLFLOW);
     let alias = |model: &str| format!("/api/2.0/mlflow/registered-models/alias?name={model}&alias=champion");
-    let said = "Invalid Host header - possible DNS rebinding attack detected";
-    answers.insert(alias("host"), ("403 Forbidden".to_owned(), said.into()));
+    let message = "Invalid Host header - possible DNS rebinding attack detected";
+    answers.insert(alias("host"), ("403 Forbidden".to_owned(), message.into()));
     answers.insert(alias("busy"), ("503 Busy".to_owned(), b"<html>".to_vec()));
     let config = Replay::start(answers).await.config(&[]);
     for (source, expected, is_transient) in [
@@ -200,8 +200,9 @@ async fn a_token_is_shown_to_its_server_and_not_where_that_leads() {
     let folder = tempfile::tempdir().unwrap();
     source.fetch(&resolved, &config, folder.path()).await.unwrap();
     assert_eq!(std::fs::read(folder.path().join("config.json")).unwrap(), b"{}");
-    let shown = |server: &Replay| server.asked.lock().iter().filter(|head| head.contains("hunter2")).count();
-    assert_eq!((shown(&hub), shown(&store)), (3, 0));
+    let formatted =
+        |server: &Replay| server.requests.lock().iter().filter(|head| head.contains("hunter2")).count();
+    assert_eq!((formatted(&hub), formatted(&store)), (3, 0));
 }
 
 #[tokio::test]
@@ -233,7 +234,7 @@ async fn a_file_is_found_in_a_pull_request_and_on_the_second_page_of_its_folder(
     let hub = Replay::start(answers.map(|(path, answer)| (path.to_owned(), answer)).into()).await;
     let source = ModelSource::parse("hf:a/b@refs/pr/1/b.onnx").unwrap();
     assert_eq!(source.resolve(&hub.config(&[])).await.unwrap().default_label, "hf-bb");
-    assert!(hub.asked.lock()[0].starts_with("GET /api/models/a/b/revision/refs%2Fpr%2F1 "));
+    assert!(hub.requests.lock()[0].starts_with("GET /api/models/a/b/revision/refs%2Fpr%2F1 "));
 }
 
 #[tokio::test]
@@ -248,8 +249,8 @@ async fn the_registry_and_the_workspace_of_mlflow_are_part_of_the_identity() {
         let config = tracking.config(&[more, ("MLFLOW_TRACKING_TOKEN", "hunter2")]);
         assert!(fingerprints.insert(source.resolve(&config).await.unwrap().fingerprint), "{more:?}");
     }
-    assert!(tracking.asked.lock()[1].contains("x-mlflow-workspace: team"));
-    assert!(!registry.asked.lock()[0].contains("hunter2"));
+    assert!(tracking.requests.lock()[1].contains("x-mlflow-workspace: team"));
+    assert!(!registry.requests.lock()[0].contains("hunter2"));
 }
 
 #[tokio::test]

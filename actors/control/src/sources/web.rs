@@ -73,15 +73,15 @@ impl WebFile {
             self.fetch_graph(resolved, config, folder).await?;
         }
         for name in external_data(&model).await? {
-            server.download(&beside(&server, &name), &folder.join(&name)).await?;
+            server.download(&sibling(&server, &name), &folder.join(&name)).await?;
         }
         Ok(model)
     }
 
     /// Returns the tag of a file in the same folder; empty if it has none.
-    pub(super) async fn tag_beside(&self, name: &str, config: &SourceConfig) -> Result<String, SourceError> {
+    pub(super) async fn sibling_tag(&self, name: &str, config: &SourceConfig) -> Result<String, SourceError> {
         let server = self.server(config);
-        Ok(server.tag(&beside(&server, name)).await?.unwrap_or_default())
+        Ok(server.tag(&sibling(&server, name)).await?.unwrap_or_default())
     }
 
     fn server(&self, config: &SourceConfig) -> SourceServer {
@@ -89,7 +89,7 @@ impl WebFile {
     }
 }
 
-fn beside(server: &SourceServer, name: &str) -> Url {
+fn sibling(server: &SourceServer, name: &str) -> Url {
     let mut url = server.base.clone();
     if let Ok(mut path) = url.path_segments_mut() {
         path.pop().extend(name.split('/'));

@@ -118,8 +118,8 @@ mod tests {
                 ..Reading::fact(ObjectRef::resource("token", "ci"), reason.to_owned())
             };
             assert_eq!(expiring(&view), Vec::from_iter(reason.map(fact)), "{now}");
-            let shown = token_status(ci, now).map(|text| serde_json::from_str(&text).unwrap());
-            assert_eq!(shown, status, "{now}");
+            let formatted = token_status(ci, now).map(|text| serde_json::from_str(&text).unwrap());
+            assert_eq!(formatted, status, "{now}");
             assert_eq!(time_left(&view).len(), 1, "a token that never expires has no time left");
         }
     }

@@ -163,7 +163,7 @@ impl Explaining {
 
 /// Adds a reason to a peer's response that has neither factors nor a reason.
 pub(crate) fn note_if_missing(response: &mut ModelInferResponse) {
-    if ![FACTORS, MISSING].iter().any(|told| response.parameters.contains_key(*told)) {
+    if ![FACTORS, MISSING].iter().any(|reported| response.parameters.contains_key(*reported)) {
         note(MISSING, "the node that answered runs an older release".to_owned(), response);
     }
 }
@@ -202,21 +202,21 @@ mod tests {
         let other = VersionId { model_id: 2, ordinal: Ordinal::new(1) };
         let explaining = Explaining::default();
         explaining.set_rules(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
-        let begun = |version, choice: ParameterChoice| {
+        let started = |version, choice: ParameterChoice| {
             let parameter = InferParameter { parameter_choice: Some(choice) };
             let parameters = HashMap::from([(WANTED.to_owned(), parameter)]);
             let request = ModelInferRequest { parameters, ..ModelInferRequest::default() };
             explaining.begin(&request, version).map(|pending| pending.map(|pending| pending.wanted))
         };
-        assert_eq!(begun(declared, ParameterChoice::Int64Param(4)).unwrap(), Some(4));
-        assert_eq!(begun(declared, ParameterChoice::Uint64Param(0)).unwrap(), None);
-        assert_eq!(begun(declared, ParameterChoice::BoolParam(true)).unwrap(), Some(usize::MAX));
+        assert_eq!(started(declared, ParameterChoice::Int64Param(4)).unwrap(), Some(4));
+        assert_eq!(started(declared, ParameterChoice::Uint64Param(0)).unwrap(), None);
+        assert_eq!(started(declared, ParameterChoice::BoolParam(true)).unwrap(), Some(usize::MAX));
         for odd in [ParameterChoice::Int64Param(-1), ParameterChoice::StringParam("gold".to_owned())] {
             assert_eq!(
-                begun(declared, odd.clone()).unwrap_err().to_string(),
+                started(declared, odd.clone()).unwrap_err().to_string(),
                 "parameter 'factors' must be an integer, 0 or more, or true"
             );
-            assert_eq!(begun(other, odd).unwrap(), None);
+            assert_eq!(started(other, odd).unwrap(), None);
         }
         assert_eq!(
             explaining.begin(&ModelInferRequest::default(), declared).unwrap().map(|one| one.wanted),
@@ -248,8 +248,8 @@ mod tests {
                 drawn: None,
             };
             explaining.explain(pending, version, None, &decision, None, &mut response).await;
-            let told = response.parameters[MISSING].parameter_choice.clone().unwrap();
-            assert_eq!(told, ParameterChoice::StringParam(expected.to_owned()));
+            let reported = response.parameters[MISSING].parameter_choice.clone().unwrap();
+            assert_eq!(reported, ParameterChoice::StringParam(expected.to_owned()));
         }
     }
 }

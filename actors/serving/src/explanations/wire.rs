@@ -74,12 +74,12 @@ mod tests {
             let target = ExplainedOutput { output: output.to_owned(), element, class: None };
             Attribution { target, scale: Scale::LogOdds, base: -0.25, values, error: None }
         };
-        let told = row(&signature, of("probabilities", 1), FactorSign::Both, 2);
+        let reported = row(&signature, of("probabilities", 1), FactorSign::Both, 2);
         let named: Vec<(&str, f64)> =
-            told.factors.iter().map(|factor| (factor.input.as_str(), factor.value)).collect();
+            reported.factors.iter().map(|factor| (factor.input.as_str(), factor.value)).collect();
         assert_eq!(named, [("late_payments", 0.75), ("debt_ratio", -0.5)]);
         assert_eq!(
-            (told.output.as_str(), told.scale.as_str(), told.others),
+            (reported.output.as_str(), reported.scale.as_str(), reported.others),
             ("probabilities[2]", "logOdds", 0.25)
         );
         let all = row(&signature, of("score", 0), FactorSign::Both, 9);

@@ -15,14 +15,14 @@ use super::plan::{Departures, FenceInput, FenceSteps, FirstSeen, plan};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a proposal that was not accepted, and longest pause in any case.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches the log for ever, and proposes steps while this node is the leader. If a leader dies in between,
 /// its successor finds the same steps again, and first waits for the leases that it does not know of.
 pub async fn run(consensus: Consensus, book: Arc<LeaseReports>) {
     let mut status = consensus.watch_status();
     let mut applied = consensus.watch_applied();
-    let mut news = book.watch_changes();
+    let mut change_signal = book.watch_changes();
     let mut leading: Option<(u64, Instant)> = None;
     let mut seen = FirstSeen::new();
     let mut departures = Departures::default();
@@ -34,7 +34,7 @@ pub async fn run(consensus: Consensus, book: Arc<LeaseReports>) {
             (status.is_leader, status.term)
         };
         let state = Arc::clone(&applied.borrow_and_update().state);
-        news.mark_unchanged();
+        change_signal.mark_unchanged();
         let now = Instant::now();
         departures.record(&state, now);
         let known = leading.filter(|(known, _)| leads && *known == term);
@@ -42,7 +42,7 @@ pub async fn run(consensus: Consensus, book: Arc<LeaseReports>) {
             seen.clear();
             leading = leads.then_some((term, now));
         }
-        let mut wait = LOOK_AGAIN;
+        let mut wait = POLL_INTERVAL;
         let is_settled =
             |name: &ModelName| state.routes.get(name.as_str()).is_none_or(|route| route.is_settled());
         let is_still_settled =
@@ -66,7 +66,7 @@ pub async fn run(consensus: Consensus, book: Arc<LeaseReports>) {
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
             changed = applied.changed() => if changed.is_err() { return },
-            changed = news.changed() => if changed.is_err() { return },
+            changed = change_signal.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(wait) => {}
         }
     }
@@ -80,7 +80,7 @@ async fn propose(consensus: &Consensus, command: FenceCommand) -> bool {
     let proposed = consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await;
     if let Err(error) = &proposed {
         tracing::warn!(%error, "a step behind a fence was not recorded; it is planned again");
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     proposed.is_ok()
 }

@@ -28,7 +28,7 @@ pub struct LeaseReport {
 #[derive(Debug, Default)]
 pub struct LeaseReports {
     words: Mutex<BTreeMap<NodeId, LeaseReport>>,
-    news: watch::Sender<u64>,
+    changed: watch::Sender<u64>,
 }
 
 impl LeaseReports {
@@ -52,11 +52,11 @@ impl LeaseReports {
         }
         let before = words.insert(node_id, word.clone());
         drop(words);
-        let is_news = before.is_none_or(|before| {
+        let is_changed = before.is_none_or(|before| {
             before.routed_index != word.routed_index || before.obstacles != word.obstacles
         });
-        if is_news {
-            self.news.send_modify(|count| *count += 1);
+        if is_changed {
+            self.changed.send_modify(|count| *count += 1);
         }
         true
     }
@@ -67,7 +67,7 @@ impl LeaseReports {
 
     /// Signals changed reports, but not repeated ones.
     pub fn watch_changes(&self) -> watch::Receiver<u64> {
-        self.news.subscribe()
+        self.changed.subscribe()
     }
 
     /// Removes the nodes for which `is_needed` returns false.

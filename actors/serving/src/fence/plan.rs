@@ -13,7 +13,7 @@ use super::LEASE_OUTLASTED;
 use super::lease_book::LeaseReport;
 
 /// If a step is delayed for this long, the log names the node it waits for.
-const DELAY_SAID_AFTER: Duration = Duration::from_secs(1);
+const REPORT_DELAY_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy)]
 pub struct FenceInput<'a> {
@@ -74,7 +74,7 @@ struct Due<'a> {
 enum NodeStatus {
     Acknowledged,
     CutOff,
-    Awaited { why: String, lease_ends: Option<Instant> },
+    Awaited { reason: String, lease_ends: Option<Instant> },
 }
 
 /// Examines all fenced routes. Keeps in `seen` what the next call needs.
@@ -110,7 +110,7 @@ fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
         match input.stand(node, &due) {
             NodeStatus::Acknowledged => witnesses.acknowledged.push(node),
             NodeStatus::CutOff => witnesses.cut_off.push(node),
-            NodeStatus::Awaited { why: reason, lease_ends } => {
+            NodeStatus::Awaited { reason, lease_ends } => {
                 waits_for.push(PendingNode { node, why: reason });
                 lease_ends.into_iter().for_each(&mut again_at);
             }
@@ -126,9 +126,9 @@ fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
         return;
     }
     waits_for.truncate(AWAITED_MAX);
-    let said_at = due.seen + DELAY_SAID_AFTER;
-    if input.now < said_at {
-        again_at(said_at);
+    let reported_at = due.seen + REPORT_DELAY_AFTER;
+    if input.now < reported_at {
+        again_at(reported_at);
     } else if due.fence.waits_for != waits_for {
         steps.commands.push(FenceCommand::Delay { model, waits_for });
     }
@@ -159,7 +159,7 @@ impl FenceInput<'_> {
             Some(reason) => reason.clone(),
             None => format!("it has not applied entry {} yet", due.index),
         };
-        NodeStatus::Awaited { why: reason, lease_ends: (!is_cut_off).then_some(lease_ends) }
+        NodeStatus::Awaited { reason, lease_ends: (!is_cut_off).then_some(lease_ends) }
     }
 }
 
@@ -168,8 +168,8 @@ impl FenceInput<'_> {
 /// fence, so it must have been a member when every member had.
 fn surely_knows(node: NodeId, fence: &Fence) -> bool {
     let joined_at = LogIndex::new(node.get().saturating_sub(NODE_ID_OFFSET));
-    let has_heard = fence.settled >= fence.since && joined_at <= fence.settled;
-    fence.when_cut_off == WhenCutOff::Freeze || has_heard
+    let has_received = fence.settled >= fence.since && joined_at <= fence.settled;
+    fence.when_cut_off == WhenCutOff::Freeze || has_received
 }
 
 #[cfg(test)]

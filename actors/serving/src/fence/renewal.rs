@@ -23,10 +23,10 @@ use crate::routing::routing_table::{RoutedModel, RoutingTable};
 /// The lease is renewed several times before it expires, so that a lost response does no harm.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that has just started or was paused finds its leader within this time. A node that is partitioned
 /// has failed for longer by the time its lease expires.
-const PATIENCE: Duration = Duration::from_secs(2);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct LeaseManager {
     /// Reports of the other nodes.
@@ -50,7 +50,7 @@ pub struct LeaseDeps {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseState {
     /// Start of the newest successful attempt; before the first one, the start of this node.
-    heard: Instant,
+    last_seen: Instant,
     /// The lease is valid until this time.
     expires: Instant,
     /// Start of the first and of the newest attempt that have failed since then.
@@ -68,31 +68,35 @@ struct UrgentFacts {
 
 impl LeaseState {
     /// State of a node that has just started.
-    fn unheard(now: Instant) -> Self {
-        Self { heard: now, expires: now, failed: None }
+    fn unanswered(now: Instant) -> Self {
+        Self { last_seen: now, expires: now, failed: None }
     }
 
-    /// State after an attempt that began at `asked_at`.
-    fn after(self, asked_at: Instant, has_lease: bool) -> Self {
+    /// State after an attempt that began at `requested_at`.
+    fn after(self, requested_at: Instant, has_lease: bool) -> Self {
         if has_lease {
-            return Self { heard: asked_at, expires: asked_at + LEASE, failed: None };
+            return Self { last_seen: requested_at, expires: requested_at + LEASE, failed: None };
         }
-        let first = self.failed.map_or(asked_at, |(first, _)| first);
-        Self { failed: Some((first, asked_at)), ..self }
+        let first = self.failed.map_or(requested_at, |(first, _)| first);
+        Self { failed: Some((first, requested_at)), ..self }
     }
 
     /// Since when this node has been partitioned; `None` if it is not. It counts as partitioned once its
     /// lease has expired and its attempts have failed for a while.
     pub fn cut_off_since(&self) -> Option<Instant> {
         let (first, newest) = self.failed?;
-        (newest >= self.expires && newest >= first + PATIENCE).then_some(self.heard)
+        (newest >= self.expires && newest >= first + WAIT_TIMEOUT).then_some(self.last_seen)
     }
 }
 
 impl LeaseManager {
     /// Starts without a lease.
     pub fn new(parts: LeaseDeps) -> Self {
-        Self { book: Arc::default(), parts, lease: watch::Sender::new(LeaseState::unheard(Instant::now())) }
+        Self {
+            book: Arc::default(),
+            parts,
+            lease: watch::Sender::new(LeaseState::unanswered(Instant::now())),
+        }
     }
 
     /// Watches the result of the last attempts.
@@ -109,20 +113,20 @@ impl LeaseManager {
             applied.mark_unchanged();
             // The index is read before the table, so that a report about the table also holds for this entry.
             let routed_index = self.parts.routing.applied_index();
-            let Some(news) = self.news() else {
+            let Some(update) = self.update() else {
                 // The last result belongs to an earlier fence.
-                self.lease.send_replace(LeaseState::unheard(Instant::now()));
+                self.lease.send_replace(LeaseState::unanswered(Instant::now()));
                 if applied.changed().await.is_err() {
                     return;
                 }
                 continue;
             };
-            let asked_at = Instant::now();
-            let renewed = self.renew(routed_index, &news, asked_at).await;
+            let requested_at = Instant::now();
+            let renewed = self.renew(routed_index, &update, requested_at).await;
             if let Err(reason) = &renewed {
                 tracing::debug!(%reason, "this node could not get a lease");
             }
-            self.lease.send_modify(|lease| *lease = lease.after(asked_at, renewed.is_ok()));
+            self.lease.send_modify(|lease| *lease = lease.after(requested_at, renewed.is_ok()));
             let wait = if renewed.is_ok() { RENEW_EVERY } else { RETRY_AFTER };
             let due = tokio::time::sleep(wait);
             tokio::pin!(due);
@@ -134,8 +138,8 @@ impl LeaseManager {
                     changed = status.changed() => if changed.is_err() { return },
                 }
                 // The table may contain the newest change a moment before the applied index shows it.
-                let said_too_little = routed_index < news.newest_change.get();
-                if renewed.is_ok() && (said_too_little || self.news().as_ref() != Some(&news)) {
+                let reported_too_little = routed_index < update.newest_change.get();
+                if renewed.is_ok() && (reported_too_little || self.update().as_ref() != Some(&update)) {
                     break;
                 }
             }
@@ -143,7 +147,7 @@ impl LeaseManager {
     }
 
     /// Facts for the leader; `None` if no route has a fence.
-    fn news(&self) -> Option<UrgentFacts> {
+    fn update(&self) -> Option<UrgentFacts> {
         let table = self.parts.routing.table();
         let newest_change = table.fenced().iter().filter_map(|model| model.newest_fenced_entry()).max()?;
         let obstacles = obstacles(&table, &self.parts.board.view());
@@ -155,9 +159,14 @@ impl LeaseManager {
         if status.has_quorum { status.leader } else { None }
     }
 
-    async fn renew(&self, routed_index: u64, news: &UrgentFacts, asked_at: Instant) -> Result<(), String> {
-        let leader = news.leader.ok_or("no leader is known")?;
-        let obstacles = news.obstacles.iter();
+    async fn renew(
+        &self,
+        routed_index: u64,
+        update: &UrgentFacts,
+        requested_at: Instant,
+    ) -> Result<(), String> {
+        let leader = update.leader.ok_or("no leader is known")?;
+        let obstacles = update.obstacles.iter();
         let request = RenewLeaseRequest {
             node_id: self.parts.consensus.node_id().get(),
             routed_index,
@@ -165,17 +174,17 @@ impl LeaseManager {
                 .map(|(id, reason)| Obstacle { model_id: *id, why: reason.clone() })
                 .collect(),
         };
-        let asked = tokio::time::timeout(ASK_TIMEOUT, self.ask(leader, request)).await;
-        let read_index = asked.map_err(|_| format!("no answer within {ASK_TIMEOUT:?}"))??;
-        let caught_up = self.parts.routing.wait_for(read_index.get(), ASK_TIMEOUT).await;
+        let call = tokio::time::timeout(REQUEST_TIMEOUT, self.send_request(leader, request)).await;
+        let read_index = call.map_err(|_| format!("no answer within {REQUEST_TIMEOUT:?}"))??;
+        let caught_up = self.parts.routing.wait_for(read_index.get(), REQUEST_TIMEOUT).await;
         caught_up
             .map_err(|behind| format!("{} of {read_index} entries are applied", behind.applied_index))?;
         // The current table contains all entries that the leader had committed.
-        self.parts.routing.table().lease.extend(asked_at + LEASE);
+        self.parts.routing.table().lease.extend(requested_at + LEASE);
         Ok(())
     }
 
-    async fn ask(&self, leader: NodeId, request: RenewLeaseRequest) -> Result<LogIndex, String> {
+    async fn send_request(&self, leader: NodeId, request: RenewLeaseRequest) -> Result<LogIndex, String> {
         if leader == self.parts.consensus.node_id() {
             return self.grant(&request).await;
         }
@@ -198,14 +207,15 @@ impl LeaseManager {
         // partitioned, and the step goes ahead once its old lease has expired.
         let is_unhealthy =
             self.parts.peers.health().borrow().problems.contains_key(&NodeId::new(request.node_id));
-        let is_behind = || self.news().is_some_and(|news| request.routed_index < news.newest_change.get());
+        let is_behind =
+            || self.update().is_some_and(|update| request.routed_index < update.newest_change.get());
         if is_unhealthy && (is_behind() || !request.obstacles.is_empty()) {
             return Err(format!("node {} is unhealthy, and not ready for the newest route", request.node_id));
         }
         if !self.book.record(request, Instant::now()) {
             return Err("more nodes ask for leases than a cluster has".to_owned());
         }
-        self.parts.consensus.confirm_leadership(ASK_TIMEOUT).await.map_err(|error| error.to_string())
+        self.parts.consensus.confirm_leadership(REQUEST_TIMEOUT).await.map_err(|error| error.to_string())
     }
 }
 
@@ -230,7 +240,7 @@ mod tests {
     #[test]
     fn a_node_that_asks_in_vain_is_cut_off_when_its_lease_runs_out() {
         let now = Instant::now();
-        let mut lease = LeaseState::unheard(now).after(now, true);
+        let mut lease = LeaseState::unanswered(now).after(now, true);
         for after in [1, 2, 3, 4] {
             lease = lease.after(now + seconds(after), false);
             assert_eq!(lease.cut_off_since(), None, "it has a lease after {after} s");
@@ -245,8 +255,8 @@ mod tests {
     fn a_node_that_was_paused_or_has_just_started_has_time_to_find_the_leader() {
         let now = Instant::now();
         for (what, lease, woke) in [
-            ("paused", LeaseState::unheard(now).after(now, true), now + seconds(60)),
-            ("started", LeaseState::unheard(now), now),
+            ("paused", LeaseState::unanswered(now).after(now, true), now + seconds(60)),
+            ("started", LeaseState::unanswered(now), now),
         ] {
             let lease = lease.after(woke, false).after(woke + seconds(1), false);
             assert_eq!(lease.cut_off_since(), None, "{what}");

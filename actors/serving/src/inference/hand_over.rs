@@ -117,16 +117,16 @@ mod tests {
         };
         let has = NodeReadiness { loaded: OrdMap::unit(id, 8), ..NodeReadiness::default() };
         let alone = ReadinessView::default().with(this, has.clone(), 0).unwrap();
-        let heard = alone.with(other, NodeReadiness::default(), 0).unwrap();
+        let received = alone.with(other, NodeReadiness::default(), 0).unwrap();
         let health =
             ClusterHealth { healthy: [this, other].into(), is_confirmed: true, ..ClusterHealth::default() };
-        assert!(waits(&health, &heard));
-        assert!(!waits(&health, &heard.with(other, has, 0).unwrap()), "the other node has it");
+        assert!(waits(&health, &received));
+        assert!(!waits(&health, &received.with(other, has, 0).unwrap()), "the other node has it");
         assert!(!waits(&health, &alone), "the other node cannot be reached");
         let failure = LoadFailure::new("it has no GPU", true);
         let failed = NodeReadiness { failed: OrdMap::unit(id, failure), ..NodeReadiness::default() };
-        assert!(!waits(&health, &heard.with(other, failed, 0).unwrap()), "the other node cannot load it");
-        assert!(!waits(&ClusterHealth { stopping: [this, other].into(), ..health.clone() }, &heard));
-        assert!(!waits(&ClusterHealth { is_confirmed: false, ..health }, &heard));
+        assert!(!waits(&health, &received.with(other, failed, 0).unwrap()), "the other node cannot load it");
+        assert!(!waits(&ClusterHealth { stopping: [this, other].into(), ..health.clone() }, &received));
+        assert!(!waits(&ClusterHealth { is_confirmed: false, ..health }, &received));
     }
 }

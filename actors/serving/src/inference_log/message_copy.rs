@@ -220,9 +220,10 @@ impl Row {
     /// The rows must have equal layouts.
     fn concatenate(rows: &[&Self]) -> (Vec<InferInputTensor>, Vec<Bytes>) {
         let layout = rows.first().map_or(&[][..], |row| &row.layout);
-        let room =
+        let capacity =
             |column: &Column| rows.len() * column.elements * column.data_type.element_bytes().unwrap_or(16);
-        let mut raw: Vec<Vec<u8>> = layout.iter().map(|column| Vec::with_capacity(room(column))).collect();
+        let mut raw: Vec<Vec<u8>> =
+            layout.iter().map(|column| Vec::with_capacity(capacity(column))).collect();
         for row in rows {
             let parts = raw.iter_mut().zip(bytes_elements::slices(&row.contents));
             parts.for_each(|(all, own)| all.extend_from_slice(own));

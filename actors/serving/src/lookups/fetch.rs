@@ -27,7 +27,7 @@ const TEXT_BYTES_PER_BYTE: usize = 16;
 pub(super) struct Wanted<'a> {
     pub binding: &'a BoundInput,
     /// Index of its field in the stored rows.
-    pub place: usize,
+    pub index: usize,
     pub data_type: DataType,
     pub shape: &'a [i64],
     /// Set if the request overrides the input, and has missing values in it.
@@ -72,23 +72,23 @@ impl Task<'_> {
 
     /// Fetches each distinct id from the store once.
     pub(super) async fn fetch(&self, fetching: &Fetching<'_>) -> Result<Vec<StoredRow>, InferError> {
-        let mut places: HashMap<&EntityId, usize> = HashMap::new();
-        let place_of = |id| {
-            let next = places.len();
-            *places.entry(id).or_insert(next)
+        let mut indexes: HashMap<&EntityId, usize> = HashMap::new();
+        let position_of = |id| {
+            let next = indexes.len();
+            *indexes.entry(id).or_insert(next)
         };
         let of_rows: Vec<usize> =
-            if self.ids.len() > 1 { self.ids.iter().map(place_of).collect() } else { Vec::new() };
-        if places.len() == of_rows.len() {
+            if self.ids.len() > 1 { self.ids.iter().map(position_of).collect() } else { Vec::new() };
+        if indexes.len() == of_rows.len() {
             return self.fetch_distinct(&self.ids, fetching).await;
         }
-        let mut distinct = vec![EntityId::new(); places.len()];
-        places.into_iter().for_each(|(id, place)| distinct[place].clone_from(id));
+        let mut distinct = vec![EntityId::new(); indexes.len()];
+        indexes.into_iter().for_each(|(id, index)| distinct[index].clone_from(id));
         let found = self.fetch_distinct(&distinct, fetching).await?;
         // The copies take memory like the rows that were fetched.
         let sizes = Vec::from_iter(found.iter().map(|row| self.sizes(std::slice::from_ref(row))));
         let (of_text, at_least) =
-            of_rows.iter().fold((0, 0), |sums, place| (sums.0 + sizes[*place].0, sums.1 + sizes[*place].1));
+            of_rows.iter().fold((0, 0), |sums, index| (sums.0 + sizes[*index].0, sums.1 + sizes[*index].1));
         if at_least > ADDED_BYTES_MAX {
             return Err(too_large(self.lookup));
         }
@@ -96,7 +96,7 @@ impl Task<'_> {
             .permit
             .lock()
             .grow((of_text - sizes.iter().map(|(of_text, _)| of_text).sum::<usize>()) as u64)?;
-        Ok(of_rows.into_iter().map(|place| found[place].clone()).collect())
+        Ok(of_rows.into_iter().map(|index| found[index].clone()).collect())
     }
 
     async fn fetch_distinct(
@@ -155,7 +155,7 @@ impl Task<'_> {
         let mut at_least = 0;
         for wanted in &self.wanted {
             let bytes = |row: &StoredRow| match row {
-                StoredRow::Found(values) => Some(values.get(wanted.place)?.as_ref()?.text.len()),
+                StoredRow::Found(values) => Some(values.get(wanted.index)?.as_ref()?.text.len()),
                 StoredRow::Missing(_) | StoredRow::Failed(_) => None,
             };
             let bytes: usize = rows.iter().filter_map(bytes).sum();

@@ -312,7 +312,7 @@ impl<'a> Filling<'a> {
                     // The version reports the invalid shape later.
                     return Ok(());
                 }
-            } else if let Err(gap) = push(&mut column, row, wanted.place, *max_age) {
+            } else if let Err(gap) = push(&mut column, row, wanted.index, *max_age) {
                 match gap {
                     MissReason::NoRow(_) => {}
                     MissReason::NoField => counts.missing += 1,
@@ -344,7 +344,7 @@ impl<'a> Filling<'a> {
         if has_failed {
             self.withhold_from_shadows(name, true);
         } else if (default.is_some() || *defaults_to_gap) && wanted.sent.is_none() {
-            tally.add_defaults(task, wanted.place, defaulted.len() as u64, defaulted.len() < rows.len());
+            tally.add_defaults(task, wanted.index, defaulted.len() as u64, defaulted.len() < rows.len());
         }
         counts.defaults += defaulted.len() as u64;
         self.defaults.add(name, &defaulted, rows.len());
@@ -431,7 +431,7 @@ fn wanted<'a>(
     let schema = &routed.model.schema;
     let version = &routed.version.version;
     let mut wanted = Vec::with_capacity(lookup.inputs.len());
-    for (place, binding) in lookup.inputs.iter().enumerate() {
+    for (index, binding) in lookup.inputs.iter().enumerate() {
         let name = binding.name.as_str();
         // The schema has the types of the main version, and finds them faster.
         let own = || version.signature.inputs.iter().find(|input| input.name == name);
@@ -439,10 +439,10 @@ fn wanted<'a>(
         let own = own.map(|input| (input.data_type, &input.shape[..]));
         let Some((data_type, shape)) = own.or_else(|| schema.input_type(name)) else { continue };
         if !sent.contains(name) {
-            wanted.push(Wanted { binding, place, data_type, shape, sent: None });
+            wanted.push(Wanted { binding, index, data_type, shape, sent: None });
         } else if binding.is_overridable {
             let sent = overrides::with_gaps(request, name, data_type);
-            wanted.extend(sent.map(|sent| Wanted { binding, place, data_type, shape, sent: Some(sent) }));
+            wanted.extend(sent.map(|sent| Wanted { binding, index, data_type, shape, sent: Some(sent) }));
         } else {
             return Err(InferError::InvalidArgument(format!(
                 "input '{name}' of model '{}' comes from lookup '{}', so a request must not have it; send '{}' instead, or set `override: true` for the input",

@@ -22,11 +22,11 @@ pub(super) enum MissReason<'a> {
 pub(super) fn push<'a>(
     column: &mut InputBuilder<'_>,
     row: &'a StoredRow,
-    place: usize,
+    index: usize,
     max_age: Option<Duration>,
 ) -> Result<(), MissReason<'a>> {
     let StoredValue { text, updated } = match row {
-        StoredRow::Found(values) => values.get(place).and_then(Option::as_ref).ok_or(MissReason::NoField)?,
+        StoredRow::Found(values) => values.get(index).and_then(Option::as_ref).ok_or(MissReason::NoField)?,
         StoredRow::Missing(reason) => return Err(MissReason::NoRow(reason)),
         StoredRow::Failed(reason) => return Err(MissReason::Failed(reason)),
     };
@@ -47,7 +47,7 @@ pub(super) fn no_value(
     waits: bool,
 ) -> InferError {
     let input = &wanted.binding.name;
-    let field = &lookup.fields[wanted.place];
+    let field = &lookup.fields[wanted.index];
     let reason = match gap {
         MissReason::NoRow(reason) => (*reason).to_owned(),
         MissReason::NoField => format!("the field '{field}' has no value"),

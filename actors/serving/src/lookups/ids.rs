@@ -32,10 +32,10 @@ pub(super) fn from_request(
     fields: &[(&String, Form)],
 ) -> Result<Vec<EntityId>, String> {
     let mut ids: Vec<EntityId> = Vec::new();
-    for (place, (field, form)) in fields.iter().enumerate() {
+    for (index, (field, form)) in fields.iter().enumerate() {
         let mut values = values(request, field, *form)?;
         // A single value belongs to all rows.
-        if place == 0 {
+        if index == 0 {
             ids.resize_with(values.len(), Vec::new);
         } else if let ([only], 2..) = (&ids[..], values.len()) {
             ids = repeated(only, values.len(), only.iter().map(String::len).sum())?;
@@ -58,14 +58,14 @@ fn repeated<T: Clone>(value: &T, rows: usize, bytes: usize) -> Result<Vec<T>, St
 }
 
 fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<String>, String> {
-    let mut places = (0..request.inputs.len()).filter(|place| request.inputs[*place].name == field);
-    let place = places.next().ok_or_else(|| format!("the request needs the field '{field}'"))?;
-    if places.next().is_some() {
+    let mut indexes = (0..request.inputs.len()).filter(|index| request.inputs[*index].name == field);
+    let index = indexes.next().ok_or_else(|| format!("the request needs the field '{field}'"))?;
+    if indexes.next().is_some() {
         return Err(format!("the request has the field '{field}' twice"));
     }
     let kinds = if form == Form::Json { "one value" } else { "one string or one integer" };
     let invalid = || format!("the field '{field}' must have {kinds} in each row");
-    let tensor = message_tensors::input(request, place);
+    let tensor = message_tensors::input(request, index);
     let rows = match tensor.shape {
         [] => 1,
         [rows] | [rows, 1] => *rows,
@@ -75,7 +75,7 @@ fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<St
         return Err(format!("the request has {rows} rows, and may have at most {ROWS_MAX}"));
     }
     let (data_type, raw) = tensor.data_type().zip(tensor.raw.as_ref()).ok_or_else(invalid)?;
-    let input = &request.inputs[place];
+    let input = &request.inputs[index];
     let unpacked =
         packing_of(input).map(|packing| packing.unpack_values(raw).ok_or_else(invalid)).transpose()?;
     let (data_type, raw, missing) = match &unpacked {

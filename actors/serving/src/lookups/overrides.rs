@@ -18,8 +18,8 @@ pub(super) struct SentRows {
 
 /// Returns `None` unless the request has a tensor of this name in which all values of some row are missing.
 pub(super) fn with_gaps(request: &ModelInferRequest, name: &str, declared: DataType) -> Option<SentRows> {
-    let place = request.inputs.iter().position(|input| input.name == name)?;
-    let tensor = message_tensors::input(request, place);
+    let index = request.inputs.iter().position(|input| input.name == name)?;
+    let tensor = message_tensors::input(request, index);
     let (sent, raw) = tensor.data_type().zip(tensor.raw)?;
     let (raw, missing) = if declared.is_float() {
         let is_nan = |element: &[u8]| float(sent, element).is_some_and(f64::is_nan);
@@ -29,7 +29,7 @@ pub(super) fn with_gaps(request: &ModelInferRequest, name: &str, declared: DataT
         let is_ready = sent == declared || missing.is_empty();
         (if is_ready { raw.clone() } else { cast(sent, &raw, declared)?.into() }, missing)
     } else {
-        gaps::read(&request.inputs[place], &raw, declared).map(|it| (Bytes::from(it.raw), it.missing))?
+        gaps::read(&request.inputs[index], &raw, declared).map(|it| (Bytes::from(it.raw), it.missing))?
     };
     if missing.is_empty() {
         return None;
@@ -46,7 +46,7 @@ pub(super) fn with_gaps(request: &ModelInferRequest, name: &str, declared: DataT
     };
     let rows: Vec<_> = (0..rows).map(row).collect();
     // A row with some missing values among other values cannot be written back, except among floats.
-    let is_whole =
+    let is_complete =
         declared.is_float() || rows.iter().filter(|row| row.is_none()).count() * width == missing.len();
-    (is_whole && rows.contains(&None)).then_some(SentRows { rows, width })
+    (is_complete && rows.contains(&None)).then_some(SentRows { rows, width })
 }

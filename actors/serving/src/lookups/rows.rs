@@ -1,6 +1,6 @@
 //! Adds the looked-up inputs to the rows of a stream, so that each gets what it would get alone.
 
-use starling_engine::batching::request_rows::{RequestRows, alike_rows, join};
+use starling_engine::batching::request_rows::{RequestRows, group_rows, join};
 use starling_proto::inference::ModelInferRequest;
 
 use super::FeatureStores;
@@ -13,9 +13,9 @@ use crate::scheduling::admission::AdmissionPermit;
 use crate::traffic::LookupOutcome;
 
 /// Rows of one version that have all their inputs, with the same schema.
-pub(crate) struct AlikeRows {
+pub(crate) struct RowGroup {
     /// Indexes among the rows of that version.
-    pub(crate) places: Vec<usize>,
+    pub(crate) indexes: Vec<usize>,
     pub(crate) request: RequestRows,
     /// For each row. Empty without lookups.
     defaults: Vec<RowDefaults>,
@@ -33,12 +33,12 @@ impl RowDefaults {
     }
 }
 
-impl AlikeRows {
+impl RowGroup {
     /// All rows of a request that needs no lookups. `None` if it cannot be divided into so many.
     pub(crate) fn all(request: ModelInferRequest, rows: usize) -> Option<Self> {
         Some(Self {
             request: RequestRows::new(request, rows)?,
-            places: (0..rows).collect(),
+            indexes: (0..rows).collect(),
             defaults: Vec::new(),
         })
     }
@@ -67,13 +67,13 @@ impl FeatureStores {
         routed: &Routed,
         context: &RequestContext<'_>,
         permit: &mut AdmissionPermit,
-    ) -> Vec<AlikeRows> {
-        let mut whole = request.clone();
-        let (filled, tally) = fetched.add(&mut whole);
+    ) -> Vec<RowGroup> {
+        let mut complete = request.clone();
+        let (filled, tally) = fetched.add(&mut complete);
         if let Some(filled) = filled.ok().filter(|filled| filled.is_by_row) {
-            let Some(all) = AlikeRows::all(whole, rows) else { return Vec::new() };
+            let Some(all) = RowGroup::all(complete, rows) else { return Vec::new() };
             tally.count();
-            return vec![AlikeRows {
+            return vec![RowGroup {
                 defaults: (0..rows).map(|row| RowDefaults::new(&filled, row)).collect(),
                 ..all
             }];
@@ -92,14 +92,14 @@ impl FeatureStores {
             Some((RowDefaults::new(&filled, 0), tally))
         };
         let mut filled = Vec::from_iter(by_row.iter().zip(&mut requests).map(fill));
-        let alike = alike_rows(&requests, (0..rows).filter(|row| filled[*row].is_some()));
-        let joined = alike.into_iter().filter_map(|places| {
-            let request = join(&Vec::from_iter(places.iter().map(|place| &requests[*place])));
-            let request = RequestRows::new(request, places.len())?;
+        let groups = group_rows(&requests, (0..rows).filter(|row| filled[*row].is_some()));
+        let joined = groups.into_iter().filter_map(|indexes| {
+            let request = join(&Vec::from_iter(indexes.iter().map(|index| &requests[*index])));
+            let request = RequestRows::new(request, indexes.len())?;
             let (defaults, tallies): (_, Vec<_>) =
-                places.iter().filter_map(|place| filled[*place].take()).unzip();
+                indexes.iter().filter_map(|index| filled[*index].take()).unzip();
             tallies.into_iter().for_each(Tally::count);
-            Some(AlikeRows { places, request, defaults })
+            Some(RowGroup { indexes, request, defaults })
         });
         joined.collect()
     }

@@ -19,9 +19,9 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// `place` is the index of a field of the lookup. `has_value` is true if another row had a value for it.
-    pub(super) fn add_defaults(&mut self, task: &'a Task<'_>, place: usize, rows: u64, has_value: bool) {
-        self.add(task, Count::Defaults { field: &task.lookup.fields[place], rows, has_value });
+    /// `index` is the index of a field of the lookup. `has_value` is true if another row had a value for it.
+    pub(super) fn add_defaults(&mut self, task: &'a Task<'_>, index: usize, rows: u64, has_value: bool) {
+        self.add(task, Count::Defaults { field: &task.lookup.fields[index], rows, has_value });
     }
 
     fn add(&mut self, task: &'a Task<'_>, count: Count<'a>) {

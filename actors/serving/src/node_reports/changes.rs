@@ -107,7 +107,7 @@ mod tests {
     }
 
     impl Pair {
-        fn ask(&self, model_id: u64, epoch: u64) {
+        fn send_request(&self, model_id: u64, epoch: u64) {
             let key = CellKey { version: VersionId { model_id, ordinal: Ordinal::new(1) }, epoch };
             self.recorder.record(key, RequestOutcome::Answered(Duration::from_micros(50)));
         }
@@ -147,7 +147,7 @@ mod tests {
         let idle_bytes = |models: u64| {
             let mut pair = Pair::default();
             pair.report(Fate::Delivered);
-            (1..=models).for_each(|model_id| pair.ask(model_id, 1));
+            (1..=models).for_each(|model_id| pair.send_request(model_id, 1));
             pair.report(Fate::Delivered);
             pair.report(Fate::Delivered)
         };
@@ -170,7 +170,7 @@ mod tests {
         ) {
             let mut pair = Pair::default();
             for (requests, deleted, fate) in rounds {
-                requests.into_iter().for_each(|(model_id, epoch)| pair.ask(model_id, epoch));
+                requests.into_iter().for_each(|(model_id, epoch)| pair.send_request(model_id, epoch));
                 // In an empty state, all models up to its index have been deleted.
                 pair.recorder.free(&pair.recorder.read(), &InUse::new(&State::default(), deleted.unwrap_or(0)));
                 pair.report(fate);

@@ -17,13 +17,13 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use super::{ASK_AGAIN, NodeReports, REPORT_TIMEOUT};
+use super::{NodeReports, REPORT_TIMEOUT, RETRY_INTERVAL};
 use crate::traffic::cluster_store::CountsFile;
 use crate::traffic::holder::{Holder, NewerTerm, Position, SnapshotAssembler};
 
 const COUNTS_FILE: &str = "counts";
 /// Longest time that a new leader waits for the positions of live nodes.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait for one part of a snapshot.
 const PART_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a voter, which may fetch a snapshot before it answers.
@@ -65,7 +65,7 @@ impl CountCopies {
     }
 
     /// The reason why the file cannot be written; empty if it can, or if this node no longer tries.
-    pub(super) fn why_unsaved(&self) -> String {
+    pub(super) fn unsaved_reason(&self) -> String {
         self.unsaved
             .lock()
             .as_ref()
@@ -101,7 +101,7 @@ impl NodeReports {
         while self.traffic.leads_in() != Some(term) {
             if let Err(status) = self.take_over(term, voters).await {
                 tracing::debug!(reason = status.message(), "the counts are not taken over yet");
-                sleep(ASK_AGAIN).await;
+                sleep(RETRY_INTERVAL).await;
             }
         }
         self.copies.confirmed.send_modify(|confirmed| confirmed.retain(|node, _| voters.contains(node)));
@@ -119,8 +119,8 @@ impl NodeReports {
         let mut awaited =
             BTreeSet::from_iter(self.peers.live().borrow().keys().copied().filter(|node| *node != this));
         let others = BTreeSet::from_iter(awaited.iter().chain(voters).copied().filter(|node| *node != this));
-        let ask = |node| async move { (node, self.send_copy(node, question(term), ASK_TIMEOUT).await) };
-        let mut answers: FuturesUnordered<_> = others.into_iter().map(ask).collect();
+        let query = |node| async move { (node, self.send_copy(node, question(term), REQUEST_TIMEOUT).await) };
+        let mut answers: FuturesUnordered<_> = others.into_iter().map(query).collect();
         let mut positions = BTreeMap::from([(this, own)]);
         while !(awaited.is_empty() && is_majority(voters, |voter| positions.contains_key(voter))) {
             let (node, answer) =
@@ -130,7 +130,7 @@ impl NodeReports {
         }
         let newer = positions.into_iter().filter(|(_, position)| *position > own && *position != NOT_AWAITED);
         if let Some((node, _)) = newer.max_by_key(|(_, position)| *position) {
-            self.fetch_whole(node, term).await?;
+            self.fetch_snapshot(node, term).await?;
         }
         Ok(self.traffic.change(|holder, (state, _)| holder.take_over(term, state, Instant::now()))?)
     }
@@ -194,7 +194,7 @@ impl NodeReports {
         // A new leader must not wait for a fetch from the one before.
         let _turn = if is_question { None } else { Some(self.copies.receiving.lock().await) };
         if self.traffic.change(|holder, _| holder.receive(message, Instant::now()))? {
-            self.fetch_whole(leader, term).await?;
+            self.fetch_snapshot(leader, term).await?;
         }
         let position = *self.traffic.position.borrow();
         if !is_question {
@@ -203,18 +203,18 @@ impl NodeReports {
         Ok(position)
     }
 
-    async fn fetch_whole(&self, from: NodeId, term: u64) -> Result<(), Status> {
+    async fn fetch_snapshot(&self, from: NodeId, term: u64) -> Result<(), Status> {
         let channel = self.peers.channel(from).map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(usize::MAX);
         let parts = timeout(PART_TIMEOUT, client.fetch_counts(FetchCountsRequest {})).await.map_err(late)?;
         let mut parts = parts?.into_inner();
-        let mut whole = SnapshotAssembler::default();
+        let mut snapshot = SnapshotAssembler::default();
         let started = Instant::now();
         while let Some(part) = timeout(PART_TIMEOUT, parts.message()).await.map_err(late)?? {
-            whole.add(&part);
+            snapshot.add(&part);
         }
-        let whole = whole.finish(started).ok_or_else(|| Status::data_loss("the copy is incomplete"))?;
-        Ok(self.traffic.change(|holder, _| holder.install(term, whole))?)
+        let snapshot = snapshot.finish(started).ok_or_else(|| Status::data_loss("the copy is incomplete"))?;
+        Ok(self.traffic.change(|holder, _| holder.install(term, snapshot))?)
     }
 
     /// Returns true once a majority of the voters has all counts that this node has now, and false if that takes long.

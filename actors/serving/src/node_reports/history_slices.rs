@@ -37,25 +37,25 @@ impl NodeReports {
         timeout: Duration,
     ) -> (Vec<Vec<Piece>>, Vec<NodeId>) {
         let request = &request;
-        let asked = nodes.into_iter().map(|node_id| async move {
-            let answer = tokio::time::timeout(timeout, self.pieces_of(node_id, request)).await;
+        let calls = nodes.into_iter().map(|node_id| async move {
+            let answer = tokio::time::timeout(timeout, self.buckets_of(node_id, request)).await;
             (node_id, answer.unwrap_or_else(|_| Err(format!("no answer within {timeout:?}"))))
         });
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let mut missing = Vec::new();
-        for (node_id, answer) in futures::future::join_all(asked).await {
+        for (node_id, answer) in futures::future::join_all(calls).await {
             match answer {
-                Ok(pieces) => heard.push(pieces),
+                Ok(buckets) => received.push(buckets),
                 Err(reason) => {
                     tracing::debug!(node = %node_id, %reason, "cannot fetch a node's traffic history, so plots are incomplete");
                     missing.push(node_id);
                 }
             }
         }
-        (heard, missing)
+        (received, missing)
     }
 
-    async fn pieces_of(&self, node_id: NodeId, request: &PiecesRequest) -> Result<Vec<Piece>, String> {
+    async fn buckets_of(&self, node_id: NodeId, request: &PiecesRequest) -> Result<Vec<Piece>, String> {
         if node_id == self.consensus.node_id() {
             return Ok(self.traffic.history.answer(request));
         }
@@ -65,12 +65,12 @@ impl NodeReports {
         let channel = self.peers.channel(node_id).map_err(|error| error.to_string())?;
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
         let answer = client.pieces(request.clone()).await.map_err(|status| status.to_string())?;
-        let pieces = answer.into_inner().pieces;
+        let buckets = answer.into_inner().pieces;
         // An earlier release does not support rates, and returns machine metrics instead.
-        if request.rates && pieces.iter().any(|piece| piece.machine.is_some()) {
+        if request.rates && buckets.iter().any(|bucket| bucket.machine.is_some()) {
             Err("its release does not report rates".to_owned())
         } else {
-            Ok(pieces)
+            Ok(buckets)
         }
     }
 }

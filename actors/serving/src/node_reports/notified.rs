@@ -15,7 +15,7 @@ pub struct UnsentNotification {
     /// Index of the log entry.
     pub index: u64,
     /// Position among the notifications of the entry.
-    pub place: u32,
+    pub position: u32,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,8 +41,8 @@ impl NotifiedMark {
         let through = read(file).trim().parse().unwrap_or(0);
         let unsent = read(&unsent_file(file));
         let unsent = unsent.lines().filter_map(|line| {
-            let (index, place) = line.split_once(' ')?;
-            Some(UnsentNotification { index: index.parse().ok()?, place: place.parse().ok()? })
+            let (index, position) = line.split_once(' ')?;
+            Some(UnsentNotification { index: index.parse().ok()?, position: position.parse().ok()? })
         });
         // Later notifications are found in the log.
         let unsent = unsent.filter(|unsent| unsent.index <= through).collect();
@@ -66,10 +66,15 @@ impl NotifiedMark {
 
     /// The part of a report's response that carries the progress.
     pub(crate) fn answer(&self) -> NodeReportResponse {
-        let NotifyProgress { through: webhooks_told_through, unsent } = self.get();
-        let unsent =
-            unsent.into_iter().map(|UnsentNotification { index, place }| OwedWebhook { index, place });
-        NodeReportResponse { webhooks_told_through, webhooks_owed: unsent.collect(), ..Default::default() }
+        let NotifyProgress { through: webhooks_notified_through, unsent } = self.get();
+        let unsent = unsent
+            .into_iter()
+            .map(|UnsentNotification { index, position }| OwedWebhook { index, place: position });
+        NodeReportResponse {
+            webhooks_told_through: webhooks_notified_through,
+            webhooks_owed: unsent.collect(),
+            ..Default::default()
+        }
     }
 
     /// Takes over the progress from the response to a report.
@@ -77,7 +82,7 @@ impl NotifiedMark {
         let unsent = answer
             .webhooks_owed
             .iter()
-            .map(|unsent| UnsentNotification { index: unsent.index, place: unsent.place });
+            .map(|unsent| UnsentNotification { index: unsent.index, position: unsent.place });
         self.advance(NotifyProgress { through: answer.webhooks_told_through, unsent: unsent.collect() });
     }
 
@@ -105,7 +110,7 @@ fn write(file: &Path, progress: &NotifyProgress) -> io::Result<()> {
         progress
             .unsent
             .iter()
-            .try_for_each(|UnsentNotification { index, place }| writeln!(file, "{index} {place}"))
+            .try_for_each(|UnsentNotification { index, position }| writeln!(file, "{index} {position}"))
     })?;
     atomic_file::replace(file, |mut file| write!(file, "{}", progress.through))
 }
@@ -121,7 +126,7 @@ mod tests {
     fn progress(through: u64, unsent: &[u64]) -> NotifyProgress {
         NotifyProgress {
             through,
-            unsent: unsent.iter().map(|index| UnsentNotification { index: *index, place: 1 }).collect(),
+            unsent: unsent.iter().map(|index| UnsentNotification { index: *index, position: 1 }).collect(),
         }
     }
 

@@ -11,7 +11,7 @@ use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_proto::peer::{NodeReport, NodeReportsRequest};
 use tokio::time::Instant;
 
-use super::{ASK_AGAIN, NodeReports, REPORT_BYTES_MAX, REPORT_TIMEOUT};
+use super::{NodeReports, REPORT_BYTES_MAX, REPORT_TIMEOUT, RETRY_INTERVAL};
 use crate::traffic::windows::{MARK_EVERY, has_windows};
 
 /// The leader's own report is renewed for a reader if it is older than this.
@@ -19,21 +19,21 @@ const OWN_REPORT_MAX_AGE: Duration = Duration::from_millis(100);
 /// A healthy node counts as unreported after this many report intervals, and no earlier than after this time.
 const UNREPORTED_AFTER: (u32, Duration) = (5, Duration::from_secs(5));
 /// How long reports are cached for read-only queries.
-const LOOK_LASTS: Duration = Duration::from_secs(1);
+const READING_TTL: Duration = Duration::from_secs(1);
 
 impl NodeReports {
     /// Whether this node, as the leader, has the counts that a node had within this time.
     pub fn reported_within(&self, node_id: NodeId, window: Duration) -> bool {
         self.traffic.leads_in().is_some()
-            && self.latest.lock().get(&node_id).is_some_and(|known| known.heard.elapsed() <= window)
+            && self.latest.lock().get(&node_id).is_some_and(|known| known.last_seen.elapsed() <= window)
     }
 
     /// Latest reports of all nodes without their counts, if this node leads. Nodes that have not reported all
     /// sections `within` this time are left out.
     pub fn latest(&self, within: Duration) -> Vec<NodeReport> {
         let latest = self.latest.lock();
-        let whole = latest.values().filter_map(|known| known.whole.as_ref());
-        whole.filter(|(at, _)| at.elapsed() <= within).map(|(_, report)| report.clone()).collect()
+        let full_report = latest.values().filter_map(|known| known.full_report.as_ref());
+        full_report.filter(|(at, _)| at.elapsed() <= within).map(|(_, report)| report.clone()).collect()
     }
 
     /// Like [`Self::latest`], with the windows that alerts read. `None` until this node has taken over the counts.
@@ -86,8 +86,8 @@ impl NodeReports {
         }
         if let Some(model_id) = request.sections_of_model {
             let mut latest = self.latest.lock();
-            let whole = latest.values_mut().filter_map(|known| known.whole.as_mut());
-            let parts = whole.map(|(_, report)| sections_of_model(report, model_id)).collect();
+            let full_report = latest.values_mut().filter_map(|known| known.full_report.as_mut());
+            let parts = full_report.map(|(_, report)| sections_of_model(report, model_id)).collect();
             drop(latest);
             return Ok(self.with_cluster_windows(parts, Some(model_id)));
         }
@@ -96,7 +96,7 @@ impl NodeReports {
             return Ok(self.traffic.with_counts_of(model_id));
         }
         let without_counts =
-            |node_id: NodeId| Some(self.latest.lock().get(&node_id)?.whole.as_ref()?.1.clone());
+            |node_id: NodeId| Some(self.latest.lock().get(&node_id)?.full_report.as_ref()?.1.clone());
         Ok(self.with_cluster_windows(self.traffic.with_counts(without_counts), None))
     }
 
@@ -112,7 +112,7 @@ impl NodeReports {
             |_| InferError::Unavailable(format!("other queries have waited for the leader for {timeout:?}"));
         let mut looked_at = tokio::time::timeout(timeout, self.looked_at.lock()).await.map_err(late)?;
         if let Some((at, reports)) = &*looked_at
-            && at.elapsed() < LOOK_LASTS
+            && at.elapsed() < READING_TTL
         {
             return Ok(Arc::clone(reports));
         }
@@ -163,13 +163,13 @@ impl NodeReports {
                 });
             }
             if let Some(leader) = self.consensus.status().leader {
-                match self.ask(leader, request.clone(), remaining).await {
+                match self.query(leader, request.clone(), remaining).await {
                     Ok(reports) if self.have_counted(&reports, windows) => return Ok(reports),
                     Ok(reports) => known = Some(reports),
                     Err(error) => reason = error,
                 }
             }
-            let wait = if known.is_some() { MARK_EVERY / 4 } else { ASK_AGAIN };
+            let wait = if known.is_some() { MARK_EVERY / 4 } else { RETRY_INTERVAL };
             tokio::time::sleep(wait.min(remaining)).await;
         }
     }
@@ -184,7 +184,7 @@ impl NodeReports {
             || self.peers.health().borrow().healthy.iter().all(has_all)
     }
 
-    async fn ask(
+    async fn query(
         &self,
         leader: NodeId,
         request: NodeReportsRequest,

@@ -136,7 +136,7 @@ impl Forwarder {
     pub(crate) fn timeout(&self, version: &RoutedVersion) -> Duration {
         // Giving up early would repeat the call of a service on a second peer.
         let is_open = version.schema.has_service && version.version.settings.max_run_time_millis == 0;
-        patience(
+        time_limit(
             version.version.settings.max_run_time_millis,
             if is_open { REMOTE_RUN_TIME_MAX } else { self.max_run_time },
         )
@@ -173,15 +173,15 @@ impl Forwarder {
         if remaining.is_some_and(|remaining| remaining.is_zero()) {
             return Err(too_late(model));
         }
-        let patience = self.timeout(forwarded.version);
-        let limit = remaining.map_or(patience, |remaining| remaining.min(patience));
+        let timeout = self.timeout(forwarded.version);
+        let limit = remaining.map_or(timeout, |remaining| remaining.min(timeout));
         let answer = async {
             if let Some(pending) = self.direct_pool.request(peer, forwarded, remaining) {
                 self.ways.with_label_values(&["short"]).inc();
                 return pending.answer().await;
             }
             self.ways.with_label_values(&["ordinary"]).inc();
-            self.ask_ordinarily(peer.node_id, forwarded, remaining).await
+            self.forward_over_grpc(peer.node_id, forwarded, remaining).await
         };
         let is_lost = async {
             tokio::time::sleep(limit.min(WATCH_PEER_AFTER)).await;
@@ -201,7 +201,7 @@ impl Forwarder {
     }
 
     /// Sends the request over the gRPC channel to the peer, where the control runtime serves it.
-    async fn ask_ordinarily(
+    async fn forward_over_grpc(
         &self,
         node_id: NodeId,
         forwarded: Forwarded<'_>,
@@ -225,7 +225,7 @@ impl Forwarder {
 }
 
 /// Longest wait for a version with this setting on a node with this default.
-fn patience(max_run_time_millis: u64, default: Duration) -> Duration {
+fn time_limit(max_run_time_millis: u64, default: Duration) -> Duration {
     default.max(Duration::from_millis(max_run_time_millis)) + QUEUE_ALLOWANCE
 }
 
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_peer_has_as_long_as_the_version_may_run_and_something_for_its_queue() {
-        let seconds = |millis| patience(millis, Duration::from_secs(30)).as_secs();
+        let seconds = |millis| time_limit(millis, Duration::from_secs(30)).as_secs();
         assert_eq!([0, 5_000, 120_000].map(seconds), [40, 40, 130]);
     }
 }

@@ -89,13 +89,15 @@ mod tests {
         let overflow = Overflow::default();
         let now = Instant::now();
         let (idle, _) = peer(2, 0);
-        let is_asked = |version, millis| {
+        let is_requested = |version, millis| {
             let at = now + Duration::from_millis(millis);
             overflow.choose(vec![idle.clone()], version, HERE, at, 7).is_some()
         };
         overflow.mark_full(idle.node_id, version(1), Duration::from_millis(20), now);
-        assert!(!is_asked(version(1), 19) && is_asked(version(2), 19) && is_asked(version(1), 20));
+        assert!(
+            !is_requested(version(1), 19) && is_requested(version(2), 19) && is_requested(version(1), 20)
+        );
         overflow.mark_full(idle.node_id, version(1), Duration::from_secs(30), now);
-        assert!(!is_asked(version(1), 99) && is_asked(version(1), 100));
+        assert!(!is_requested(version(1), 99) && is_requested(version(1), 100));
     }
 }

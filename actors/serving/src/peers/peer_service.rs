@@ -283,8 +283,8 @@ impl PeerInference for PeerInferenceService {
         &self,
         _: Request<FetchCountsRequest>,
     ) -> Result<Response<Self::FetchCountsStream>, Status> {
-        let whole = self.backend()?.reports.traffic.holder.lock().whole(Instant::now());
-        Ok(Response::new(Box::pin(tokio_stream::iter(whole.map(Ok)))))
+        let snapshot = self.backend()?.reports.traffic.holder.lock().snapshot(Instant::now());
+        Ok(Response::new(Box::pin(tokio_stream::iter(snapshot.map(Ok)))))
     }
 
     async fn cluster_traffic(
@@ -306,8 +306,8 @@ impl PeerInference for PeerInferenceService {
     }
 
     async fn pieces(&self, request: Request<PiecesRequest>) -> Result<Response<PiecesResponse>, Status> {
-        let pieces = self.backend()?.reports.traffic.history.answer(request.get_ref());
-        Ok(Response::new(PiecesResponse { pieces }))
+        let buckets = self.backend()?.reports.traffic.history.answer(request.get_ref());
+        Ok(Response::new(PiecesResponse { pieces: buckets }))
     }
 }
 

@@ -29,10 +29,10 @@ pub fn absences<'a>(
     view: &'a ReadinessView,
 ) -> impl Fn(&Model) -> BTreeMap<Ordinal, Vec<Absence>> + 'a {
     let assignments = LazyCell::new(|| Assignments::new(state, &candidates(state, live)));
-    move |model| of_model(state, live, view, &assignments, model)
+    move |model| for_model(state, live, view, &assignments, model)
 }
 
-fn of_model(
+fn for_model(
     state: &State,
     live: &BTreeSet<NodeId>,
     view: &ReadinessView,

@@ -65,7 +65,7 @@ impl TrafficChange {
         let is_freed = |ordinal: &Ordinal| {
             *ordinal != target
                 && has_traffic(state, model, *ordinal)
-                && route.is_some_and(|it| !it.names_beside_weights(*ordinal))
+                && route.is_some_and(|it| !it.extras_name(*ordinal))
         };
         Self { gaining: vec![target], freed: model.versions.keys().copied().filter(is_freed).collect() }
     }
@@ -89,10 +89,10 @@ pub struct PlacementView<'a> {
     reports: &'a [NodeReport],
     placement: OnceCell<(Vec<NodeId>, Assignments)>,
     /// For each node with a strict budget: the budget, and the versions that it never unloads for memory.
-    rooms: OnceCell<BTreeMap<NodeId, Room>>,
+    rooms: OnceCell<BTreeMap<NodeId, Capacity>>,
 }
 
-struct Room {
+struct Capacity {
     budget: u64,
     residents: Vec<(VersionId, Footprint)>,
 }
@@ -141,8 +141,9 @@ impl<'a> PlacementView<'a> {
         let mut reasons: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
         for node in self.nodes_of(model, ordinal) {
             let failure = self.view.node(node).and_then(|report| report.failed.get(&id));
-            let room = self.rooms().get(&node);
-            let fits = |freed: &[Ordinal]| room.is_none_or(|room| room.takes(id, footprint, freed));
+            let capacity = self.rooms().get(&node);
+            let fits =
+                |freed: &[Ordinal]| capacity.is_none_or(|capacity| capacity.takes(id, footprint, freed));
             let reason = match failure {
                 None if fits(&[]) => return Availability::Loadable,
                 Some(failure) if !failure.lacks_memory => failure.reason.clone(),
@@ -162,7 +163,7 @@ impl<'a> PlacementView<'a> {
             (true, _) => Availability::InPlace,
             // No node is known to be healthy, which is not the version's fault.
             (false, true) => Availability::Loadable,
-            (false, false) => Availability::Lost(in_words(&reasons)),
+            (false, false) => Availability::Lost(describe(&reasons)),
         }
     }
 
@@ -204,7 +205,7 @@ impl<'a> PlacementView<'a> {
         })
     }
 
-    fn rooms(&self) -> &BTreeMap<NodeId, Room> {
+    fn rooms(&self) -> &BTreeMap<NodeId, Capacity> {
         self.rooms.get_or_init(|| {
             let mut rooms = BTreeMap::new();
             for (node, budget) in budgets(self.state, &self.placement().0) {
@@ -221,14 +222,14 @@ impl<'a> PlacementView<'a> {
                         }
                     }
                 }
-                rooms.insert(node, Room { budget, residents });
+                rooms.insert(node, Capacity { budget, residents });
             }
             rooms
         })
     }
 }
 
-impl Room {
+impl Capacity {
     fn takes(&self, id: VersionId, footprint: Footprint, freed: &[Ordinal]) -> bool {
         let mut staying = Residents::default();
         for (other, footprint) in &self.residents {
@@ -240,7 +241,7 @@ impl Room {
     }
 }
 
-fn in_words(reasons: &BTreeMap<String, BTreeSet<NodeId>>) -> String {
+fn describe(reasons: &BTreeMap<String, BTreeSet<NodeId>>) -> String {
     let line = |(reason, nodes): (&String, &BTreeSet<NodeId>)| {
         format!("node {}: {reason}", Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", "))
     };

@@ -92,7 +92,7 @@ pub(super) enum Hold {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum Capacity {
     /// Unload these versions, which may be none, and ask again after the next change.
     After(Vec<VersionId>),
     /// Nothing more can be evicted, and no other load is running.
@@ -100,9 +100,9 @@ pub(super) enum Room {
 }
 
 /// Chooses which `held` versions to evict so that `needed` bytes fit.
-pub(super) fn make_room(budget: u64, needed: u64, held: &[(VersionId, u64, Hold)]) -> Room {
+pub(super) fn free_capacity(budget: u64, needed: u64, held: &[(VersionId, u64, Hold)]) -> Capacity {
     if held.iter().all(|(_, _, hold)| *hold == Hold::Fixed) {
-        return Room::Exhausted;
+        return Capacity::Exhausted;
     }
     let mut may_go: Vec<_> = held.iter().filter(|(_, _, hold)| *hold < Hold::Unloading).collect();
     may_go.sort_unstable_by_key(|(id, _, hold)| (*hold, *id));
@@ -115,7 +115,7 @@ pub(super) fn make_room(budget: u64, needed: u64, held: &[(VersionId, u64, Hold)
             excess = excess.saturating_sub(*bytes);
         }
     }
-    Room::After(unloads)
+    Capacity::After(unloads)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, Ve
 
 /// Longest time that a starting node waits for its peers' reports. After this, unresponsive peers count as
 /// absent.
-const PEERS_ARE_HEARD_WITHIN: Duration = Duration::from_secs(10);
+const PEER_DISCOVERY_TIME: Duration = Duration::from_secs(10);
 /// If some versions can already answer, the node waits no longer than this for versions that no node has yet.
 const OTHERS_WAIT_FOR: Duration = Duration::from_secs(30);
 /// Maximum number of characters of a load failure that are shown.
@@ -133,10 +133,10 @@ impl ReadinessInput<'_> {
     /// Whether no node has the version, and it is not being loaded for the first time either, or the node has
     /// waited long enough for it.
     fn has_been_given_up(&self, version: &RoutedVersion, known_for: Duration) -> bool {
-        let all_are_heard = self.members.iter().all(|member| self.view.node(*member).is_some());
+        let all_are_reachable = self.members.iter().all(|member| self.view.node(*member).is_some());
         let has_failed = matches!(version.version.phase, Phase::Failed(_) | Phase::Retired)
             || self.view.failure(version.id).is_some();
-        let nobody_else_has_it = all_are_heard || known_for >= PEERS_ARE_HEARD_WITHIN;
+        let nobody_else_has_it = all_are_reachable || known_for >= PEER_DISCOVERY_TIME;
         let timeout = if self.view.has_holders() { OTHERS_WAIT_FOR } else { self.load_timeout };
         (has_failed && nobody_else_has_it) || known_for >= timeout.min(self.load_timeout)
     }
@@ -155,12 +155,12 @@ fn missing<'a>(
 pub struct MissingVersion {
     model: String,
     label: String,
-    why: String,
+    reason: String,
 }
 
 impl fmt::Display for MissingVersion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "version '{}' of model '{}': {}", self.label, self.model, self.why)
+        write!(formatter, "version '{}' of model '{}': {}", self.label, self.model, self.reason)
     }
 }
 
@@ -173,13 +173,13 @@ pub(crate) fn missing_versions<'a>(
         .map(|version| MissingVersion {
             model: version.key.model.to_string(),
             label: version.version.label.to_string(),
-            why: why_missing(version, view),
+            reason: missing_reason(version, view),
         })
         .collect()
 }
 
 /// Describes why no node serves a version that should be loaded.
-pub(crate) fn why_missing(version: &RoutedVersion, view: &ReadinessView) -> String {
+pub(crate) fn missing_reason(version: &RoutedVersion, view: &ReadinessView) -> String {
     let on_node = |(node, failure): (NodeId, &super::readiness_view::LoadFailure)| {
         let reason = failure.reason.split_whitespace().collect::<Vec<_>>().join(" ");
         let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
@@ -227,7 +227,7 @@ mod tests {
         }
 
         /// Reports the models that a node has loaded, and those that it could not load.
-        fn says(&mut self, node: u64, loaded: &[&str], failed: &[&str]) {
+        fn report(&mut self, node: u64, loaded: &[&str], failed: &[&str]) {
             let failure = || LoadFailure::new("no such\n operator", false);
             let readiness = NodeReadiness {
                 loaded: loaded.iter().map(|model| (self.id(model), 8_u32)).collect(),
@@ -260,9 +260,9 @@ mod tests {
     #[test]
     fn a_version_that_nobody_can_load_keeps_no_node_from_being_ready_and_is_named() {
         let mut input = Scene::start();
-        input.says(HERE, &["digits"], &["irises"]);
+        input.report(HERE, &["digits"], &["irises"]);
         assert!(!input.is_ready(), "the other node may have it");
-        input.says(PEER, &["digits"], &["irises"]);
+        input.report(PEER, &["digits"], &["irises"]);
         assert!(input.is_ready());
         let named: Vec<String> =
             missing_versions(input.table.models(), &input.view).iter().map(ToString::to_string).collect();
@@ -271,23 +271,23 @@ mod tests {
             ["version 'v1' of model 'irises': no live node has it loaded; node 1: no such operator"]
         );
         // Both nodes try to load it again and again.
-        input.says(HERE, &["digits"], &[]);
+        input.report(HERE, &["digits"], &[]);
         assert!(input.is_ready());
     }
 
     #[test]
     fn a_node_that_starts_waits_for_what_is_being_loaded_and_for_what_its_peers_have() {
         let mut input = Scene::start();
-        input.says(HERE, &["digits"], &[]);
+        input.report(HERE, &["digits"], &[]);
         assert!(!input.is_ready());
-        input.says(PEER, &["irises"], &[]);
+        input.report(PEER, &["irises"], &[]);
         assert!(input.is_ready(), "the peer answers for it");
     }
 
     #[test]
     fn a_node_that_starts_waits_for_its_own_versions_although_a_peer_has_them() {
         let mut input = Scene::start();
-        input.says(PEER, &["digits", "irises"], &[]);
+        input.report(PEER, &["digits", "irises"], &[]);
         assert!(!input.is_ready(), "it does not know yet what is placed on it");
         input.loads("digits");
         input.now += OTHERS_WAIT_FOR;
@@ -296,7 +296,7 @@ mod tests {
             input.node.awaited_load().unwrap(),
             "this node is still loading version 'v1' of model 'digits'"
         );
-        input.says(HERE, &["digits"], &[]);
+        input.report(HERE, &["digits"], &[]);
         assert!(input.is_ready());
         input.loads("irises");
         assert!(input.is_ready(), "a running node stays ready while it loads");
@@ -306,16 +306,16 @@ mod tests {
     #[test]
     fn one_failure_or_the_load_timeout_ends_the_wait_for_an_own_version() {
         let mut hanging = Scene::start();
-        hanging.says(PEER, &["digits", "irises"], &[]);
+        hanging.report(PEER, &["digits", "irises"], &[]);
         hanging.loads("digits");
         assert!(!hanging.is_ready());
         hanging.now += LOAD_TIMEOUT;
         assert!(hanging.is_ready());
 
         let mut failing = Scene::start();
-        failing.says(HERE, &[], &["digits"]);
+        failing.report(HERE, &[], &["digits"]);
         assert!(!failing.is_ready(), "the peer has not been heard");
-        failing.says(PEER, &["digits", "irises"], &[]);
+        failing.report(PEER, &["digits", "irises"], &[]);
         failing.loads("digits");
         assert!(failing.is_ready());
     }
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn a_node_that_starts_waits_no_longer_than_loading_may_take() {
         let mut input = Scene::start();
-        input.says(HERE, &[], &[]);
+        input.report(HERE, &[], &[]);
         assert!(!input.is_ready());
         input.now += OTHERS_WAIT_FOR;
         assert!(!input.is_ready(), "there is nothing that it could answer");
@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn what_answers_is_not_kept_from_clients_for_minutes_by_another_model() {
         let mut input = Scene::start();
-        input.says(HERE, &["digits"], &[]);
+        input.report(HERE, &["digits"], &[]);
         assert!(!input.is_ready());
         input.now += OTHERS_WAIT_FOR;
         assert!(input.is_ready());
@@ -343,8 +343,8 @@ mod tests {
     #[test]
     fn a_version_that_goes_with_its_only_node_leaves_the_others_ready() {
         let mut input = Scene::start();
-        input.says(HERE, &["digits"], &[]);
-        input.says(PEER, &["irises"], &[]);
+        input.report(HERE, &["digits"], &[]);
+        input.report(PEER, &["irises"], &[]);
         assert!(input.is_ready());
         input.view = input.view.without(NodeId::new(PEER)).unwrap();
         assert!(input.is_ready());
@@ -355,13 +355,13 @@ mod tests {
     #[test]
     fn a_node_that_is_cut_off_from_those_who_have_a_version_is_not_ready() {
         let mut input = Scene::start();
-        input.says(HERE, &["digits"], &[]);
-        input.says(PEER, &["irises"], &[]);
+        input.report(HERE, &["digits"], &[]);
+        input.report(PEER, &["irises"], &[]);
         assert!(input.is_ready());
         input.has_quorum = false;
         input.view = input.view.without(NodeId::new(PEER)).unwrap();
         assert!(!input.is_ready());
-        input.says(PEER, &["irises"], &[]);
+        input.report(PEER, &["irises"], &[]);
         assert!(input.is_ready());
     }
 }

@@ -92,17 +92,17 @@ mod tests {
     #[test]
     fn unhealthy_and_stopping_peers_get_no_models_and_a_silent_one_becomes_unreachable() {
         let mut cluster = TestState::default();
-        let [this, heard, silent, _unhealthy, stopping] = [(); 5].map(|()| cluster.join());
+        let [this, reachable, silent, _unhealthy, stopping] = [(); 5].map(|()| cluster.join());
         let health = ClusterHealth {
-            healthy: [heard, silent, stopping].into(),
+            healthy: [reachable, silent, stopping].into(),
             stopping: [stopping].into(),
             ..ClusterHealth::default()
         };
-        let view = ReadinessView::default().with(heard, NodeReadiness::default(), 0).unwrap();
+        let view = ReadinessView::default().with(reachable, NodeReadiness::default(), 0).unwrap();
         let mut silences = NodeWatch::default();
         let now = Instant::now();
         let nodes = silences.nodes(this, &cluster.state, &health, &view, now);
-        assert_eq!(nodes.candidates, [this, heard, silent]);
+        assert_eq!(nodes.candidates, [this, reachable, silent]);
         assert_eq!((nodes.silent, nodes.unreachable), ([silent].into(), BTreeSet::new()));
         let later = silences.next_due(now).unwrap();
         assert_eq!(silences.nodes(this, &cluster.state, &health, &view, later).unreachable, [silent].into());

@@ -118,14 +118,14 @@ fn in_turn(state: &State) -> Vec<Claim<'_>> {
 
 /// The memory of one node.
 #[derive(Clone, Default)]
-struct Room {
+struct Capacity {
     budget: u64,
     residents: Residents,
     /// Below the feature level for ranks, a version must fit even if it is loaded last.
     has_best_order: bool,
 }
 
-impl Room {
+impl Capacity {
     fn new(state: &State, budget: u64) -> Self {
         Self { budget, residents: Residents::default(), has_best_order: has_ranks(state) }
     }
@@ -153,16 +153,16 @@ pub(super) fn pack(
     if budgets.values().min().is_none_or(|least| surely_fits(state, *least)) {
         return packing;
     }
-    let mut rooms: BTreeMap<NodeId, Room> =
-        budgets.iter().map(|(node, budget)| (*node, Room::new(state, *budget))).collect();
-    let mut new_node = Room::new(state, budgets.values().copied().max().unwrap_or(0));
+    let mut rooms: BTreeMap<NodeId, Capacity> =
+        budgets.iter().map(|(node, budget)| (*node, Capacity::new(state, *budget))).collect();
+    let mut new_node = Capacity::new(state, budgets.values().copied().max().unwrap_or(0));
     for claim in in_turn(state) {
         let Claim { turn, model, version, footprint } = claim;
         let ordinal = version.ordinal;
         let preferred = order(model, version.ordinal);
         let count =
             if model.replicas == 0 { preferred.len() } else { preferred.len().min(model.replicas as usize) };
-        let is_full = |node: &NodeId| rooms.get(node).is_none_or(|room| !room.takes(footprint));
+        let is_full = |node: &NodeId| rooms.get(node).is_none_or(|capacity| !capacity.takes(footprint));
         let mut nodes = preferred.clone();
         if count < nodes.len() {
             nodes.sort_by_cached_key(is_full);
@@ -179,13 +179,13 @@ pub(super) fn pack(
                 label: version.label.to_string(),
                 loading_bytes: footprint.while_loading(),
                 node,
-                left_bytes: rooms.get(&node).map_or(0, Room::left),
+                left_bytes: rooms.get(&node).map_or(0, Capacity::left),
             });
         }
         if claim.stays() {
             // A version that does not fit must not block smaller versions after it.
             for node in free {
-                rooms.entry(node).and_modify(|room| room.residents.add(footprint));
+                rooms.entry(node).and_modify(|capacity| capacity.residents.add(footprint));
             }
             if model.replicas == 0 {
                 new_node.residents.add(footprint);
@@ -205,7 +205,7 @@ pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u3
     if pack(state, &[(node, largest)].into(), |_, _| vec![node]).shortages.is_empty() {
         return 0;
     }
-    let mut room = largest;
+    let mut capacity = largest;
     let mut before = 0_u64;
     let mut copies_before = 0_u64;
     let mut enough = 0;
@@ -213,8 +213,8 @@ pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u3
         let replicas = u64::from(claim.model.replicas);
         let is_fixed = u64::from(claim.stays());
         if replicas == 0 {
-            room = room.saturating_sub(claim.footprint.stays * is_fixed);
-        } else if let Some(spare) = room.checked_sub(claim.footprint.while_loading()) {
+            capacity = capacity.saturating_sub(claim.footprint.stays * is_fixed);
+        } else if let Some(spare) = capacity.checked_sub(claim.footprint.while_loading()) {
             // A node is too full for this version only if it holds more than `spare`.
             let full = (before / spare.saturating_add(1)).min(copies_before);
             enough = enough.max(if full > 0 { full + replicas } else { 0 });

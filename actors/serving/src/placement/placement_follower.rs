@@ -71,7 +71,7 @@ const START_LOOK_AGAIN: Duration = Duration::from_millis(10);
 /// because memory is short.
 const REFUSALS_BELIEVED: u32 = 3;
 /// Time between two checks of a version that does not work, or that requests are waiting for.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(crate) struct PlacementFollower {
@@ -314,7 +314,7 @@ impl PlacementFollower {
         }
         let mut due = Vec::new();
         model.in_use.retain(|id| {
-            let until = self.usage.in_use_until(*id, idle_time(*id).max(LOOK_AGAIN), now);
+            let until = self.usage.in_use_until(*id, idle_time(*id).max(POLL_INTERVAL), now);
             due.extend(until);
             until.is_some()
         });
@@ -497,14 +497,14 @@ impl PlacementFollower {
         self.explaining.release(id);
         let host = self.host.clone();
         let key = entry.key.clone();
-        let makes_room = !matches!(done, Done::Unload);
+        let frees_memory = !matches!(done, Done::Unload);
         let last_request = last_request.unwrap_or_else(Instant::now);
         work.spawn(key.model.clone(), id, async move {
             tokio::time::sleep_until(last_request + QUIESCE).await;
             if tokio::time::timeout(UNLOAD_TIMEOUT, host.unload(&key)).await.is_err() {
                 tracing::warn!(model = %key.model, ordinal = %key.ordinal, "version is still busy; its memory is freed later");
             }
-            if makes_room {
+            if frees_memory {
                 freed_memory::release_now().await;
             }
             done

@@ -140,7 +140,7 @@ mod tests {
             let mut report = NodeReadiness::default();
             let mut sent = None;
             let mut from_changes = NodeReadiness::default();
-            let mut from_whole = NodeReadiness::default();
+            let mut from_snapshot = NodeReadiness::default();
             for changes in rounds {
                 for (model_id, state, is_in_use) in &changes {
                     set(&mut report, *model_id, *state, *is_in_use);
@@ -148,9 +148,9 @@ mod tests {
                 let message = report.to_wire(sent.as_ref());
                 prop_assert!(message.changed.len() <= changes.len());
                 from_changes.apply(&message);
-                from_whole.apply(&report.to_wire(None));
+                from_snapshot.apply(&report.to_wire(None));
                 prop_assert_eq!(&from_changes, &report);
-                prop_assert_eq!(&from_whole, &report);
+                prop_assert_eq!(&from_snapshot, &report);
                 sent = Some(report.clone());
             }
             let nothing = Readiness { only_changes: true, ..Readiness::default() };

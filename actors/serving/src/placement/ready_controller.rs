@@ -25,7 +25,7 @@ use crate::routing::routing_table::VersionId;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a proposal is repeated if the version's phase has not changed.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After a node has finished loading, the others get twice as long as it took, and at least this time.
 const STRAGGLER_WAIT_MIN: Duration = Duration::from_secs(20);
 
@@ -155,7 +155,7 @@ impl Pending {
             }
             self.by_model.entry(name.clone()).or_default().insert(id, progress);
         }
-        due.extend((!proposals.is_empty()).then_some(now + LOOK_AGAIN));
+        due.extend((!proposals.is_empty()).then_some(now + POLL_INTERVAL));
         self.timers.set(name, due.into_iter().min());
         proposals
     }

@@ -17,20 +17,20 @@ pub fn settle(
     if !is_bundle(&file)? {
         return Ok(file);
     }
-    let place = artifacts.unpacked_place(digest);
-    let io = |error| BundleError::io(&place, error);
-    if place.is_dir() {
-        if is_unpacked_in(&file, &place)? {
-            return Ok(place);
+    let path = artifacts.unpacked_path(digest);
+    let io = |error| BundleError::io(&path, error);
+    if path.is_dir() {
+        if is_unpacked_in(&file, &path)? {
+            return Ok(path);
         }
-        tracing::error!(folder = %place.display(), "files of an unpacked model are corrupt; it is unpacked again");
-        std::fs::remove_dir_all(&place).map_err(io)?;
+        tracing::error!(folder = %path.display(), "files of an unpacked model are corrupt; it is unpacked again");
+        std::fs::remove_dir_all(&path).map_err(io)?;
     }
     let size_bytes = file.metadata().map_err(io)?.len();
     let scratch = artifacts.scratch_folder(size_bytes).map_err(io)?;
     unpack(&file, scratch.path())?;
-    scratch.settle(&place).map_err(|error| BundleError::io(&place, error))?;
-    Ok(place)
+    scratch.settle(&path).map_err(|error| BundleError::io(&path, error))?;
+    Ok(path)
 }
 
 #[cfg(test)]
@@ -55,18 +55,18 @@ mod tests {
         Contents::new(model_file("external/model").parent().unwrap(), &[]).unwrap().write(&mut tar).unwrap();
         let digest = keep(tar).await;
         let settled = || settle(&artifacts, digest, artifacts.path(digest).unwrap()).unwrap();
-        let place = settled();
-        assert_eq!(place, artifacts.unpacked_place(digest));
-        let unpacked_at = place.metadata().unwrap().modified().unwrap();
-        assert_eq!(settled(), place);
-        assert_eq!(place.metadata().unwrap().modified().unwrap(), unpacked_at);
+        let path = settled();
+        assert_eq!(path, artifacts.unpacked_path(digest));
+        let unpacked_at = path.metadata().unwrap().modified().unwrap();
+        assert_eq!(settled(), path);
+        assert_eq!(path.metadata().unwrap().modified().unwrap(), unpacked_at);
 
-        fs::remove_dir_all(&place).unwrap();
-        assert_eq!(settled(), place);
-        inspect(&place).unwrap();
+        fs::remove_dir_all(&path).unwrap();
+        assert_eq!(settled(), path);
+        inspect(&path).unwrap();
 
         // Imitates a failing disk: one bit of the weights changes, or the file is truncated.
-        let weights = place.join("weights/w.bin");
+        let weights = path.join("weights/w.bin");
         let sound = fs::read(&weights).unwrap();
         let mut rotten = sound.clone();
         rotten[3] ^= 1;
@@ -78,8 +78,8 @@ mod tests {
         let scratch = data.path().join("artefacts/incoming");
         assert_eq!(fs::read_dir(scratch).unwrap().count(), 0);
 
-        let whole_in_itself = keep(fs::read(model_file("matmul")).unwrap()).await;
-        let file = artifacts.path(whole_in_itself).unwrap();
-        assert_eq!(settle(&artifacts, whole_in_itself, file.clone()).unwrap(), file);
+        let self_contained = keep(fs::read(model_file("matmul")).unwrap()).await;
+        let file = artifacts.path(self_contained).unwrap();
+        assert_eq!(settle(&artifacts, self_contained, file.clone()).unwrap(), file);
     }
 }

@@ -52,7 +52,7 @@ impl Drop for UsageGuard<'_> {
     fn drop(&mut self) {
         self.last.touch();
         if self.last.waiters.fetch_sub(1, Ordering::SeqCst) == 1 {
-            self.usage.tell_placement(self.version.clone());
+            self.usage.notify_placement(self.version.clone());
         }
     }
 }
@@ -70,7 +70,7 @@ impl VersionUsage {
         let last = self.last_request(version);
         let version = (version.key.model.clone(), version.id);
         if last.waiters.fetch_add(1, Ordering::SeqCst) == 0 {
-            self.tell_placement(version.clone());
+            self.notify_placement(version.clone());
         }
         UsageGuard { usage: self, version, last }
     }
@@ -81,7 +81,7 @@ impl VersionUsage {
         }
         let mut versions = self.versions.write();
         let last = versions.entry(version.id).or_insert_with(|| {
-            self.tell_placement((version.key.model.clone(), version.id));
+            self.notify_placement((version.key.model.clone(), version.id));
             let millis_after_first = AtomicU64::new(0);
             let waiters = AtomicUsize::new(0);
             Arc::new(LastRequest { first: Instant::now(), millis_after_first, waiters })
@@ -89,7 +89,7 @@ impl VersionUsage {
         Arc::clone(last)
     }
 
-    fn tell_placement(&self, version: (ModelName, VersionId)) {
+    fn notify_placement(&self, version: (ModelName, VersionId)) {
         self.added.lock().insert(version);
         self.was_added.notify_one();
     }

@@ -39,8 +39,8 @@ impl DecisionParameters {
 
     /// Adds the parameters to a response that is encoded later.
     pub fn write(&self, parameters: &mut ParameterMap) {
-        self.each(|name, said| {
-            parameters.insert(name.to_owned(), InferParameter { parameter_choice: Some(said.into()) });
+        self.each(|name, parameter| {
+            parameters.insert(name.to_owned(), InferParameter { parameter_choice: Some(parameter.into()) });
         });
     }
 
@@ -56,14 +56,14 @@ impl DecisionParameters {
     /// Lists the parameters by name, for callers with their own encoding.
     pub fn list(&self) -> Vec<(&'static str, ParameterChoice)> {
         let mut list = Vec::with_capacity(10);
-        self.each(|name, said| list.push((name, said.into())));
+        self.each(|name, parameter| list.push((name, parameter.into())));
         list
     }
 
     /// Appends the parameters to an encoded `ModelInferResponse`. This is valid because protobuf accepts the
     /// entries of a map at any position. It saves a dozen allocations for each small prediction.
     pub fn append_to_encoded(&self, message: &mut BytesMut) {
-        self.each(|name, said| append_entry(name, said, message));
+        self.each(|name, parameter| append_entry(name, parameter, message));
     }
 
     fn each(&self, mut see: impl FnMut(&'static str, ParamValue<'_>)) {
@@ -91,8 +91,8 @@ impl DecisionParameters {
 }
 
 impl From<ParamValue<'_>> for ParameterChoice {
-    fn from(said: ParamValue<'_>) -> Self {
-        match said {
+    fn from(parameter: ParamValue<'_>) -> Self {
+        match parameter {
             ParamValue::Text(text) => Self::StringParam(text.to_owned()),
             ParamValue::Number(number) => Self::Int64Param(i64::try_from(number).unwrap_or(i64::MAX)),
             ParamValue::Probability(number) => Self::DoubleParam(number),
@@ -102,12 +102,12 @@ impl From<ParamValue<'_>> for ParameterChoice {
 }
 
 /// Appends one entry of `map<string, InferParameter> parameters = 4` of a response.
-fn append_entry(name: &str, said: ParamValue<'_>, message: &mut BytesMut) {
+fn append_entry(name: &str, parameter: ParamValue<'_>, message: &mut BytesMut) {
     const PARAMETERS: u32 = 4;
     const NAME: u32 = 1;
     const VALUE: u32 = 2;
     // Names and values are short, so every length takes one byte, except that of a long label.
-    let value_length = match said {
+    let value_length = match parameter {
         ParamValue::Text(text) => 1 + encoded_len_varint(text.len() as u64) + text.len(),
         ParamValue::Number(number) => 1 + encoded_len_varint(as_int64(number)),
         ParamValue::Probability(_) => 1 + size_of::<f64>(),
@@ -124,7 +124,7 @@ fn append_entry(name: &str, said: ParamValue<'_>, message: &mut BytesMut) {
     encode_key(VALUE, WireType::LengthDelimited, message);
     encode_varint(value_length as u64, message);
     // The keys are the field numbers of `InferParameter`.
-    match said {
+    match parameter {
         ParamValue::Flag(flag) => {
             encode_key(1, WireType::Varint, message);
             encode_varint(u64::from(flag), message);
@@ -176,14 +176,14 @@ mod tests {
         let decided = DecisionParameters { routed, answered_by: NodeId::new(1_004), retried_on: None };
         let mut parameters = ParameterMap::new();
         decided.write(&mut parameters);
-        let said = |name: &str| parameters.get(name).unwrap().parameter_choice.clone().unwrap();
+        let parameter = |name: &str| parameters.get(name).unwrap().parameter_choice.clone().unwrap();
         assert_eq!(parameters.len(), 6);
-        assert_eq!(said("starling_decision"), ParameterChoice::StringParam(decision));
-        assert_eq!(said("starling_epoch"), ParameterChoice::Int64Param(3));
-        assert_eq!(said("starling_version"), ParameterChoice::StringParam("v1".into()));
-        assert_eq!(said("starling_propensity"), ParameterChoice::DoubleParam(1.0));
-        assert_eq!(said("starling_sticky"), ParameterChoice::BoolParam(true));
-        assert_eq!(said("starling_node"), ParameterChoice::Int64Param(1_004));
+        assert_eq!(parameter("starling_decision"), ParameterChoice::StringParam(decision));
+        assert_eq!(parameter("starling_epoch"), ParameterChoice::Int64Param(3));
+        assert_eq!(parameter("starling_version"), ParameterChoice::StringParam("v1".into()));
+        assert_eq!(parameter("starling_propensity"), ParameterChoice::DoubleParam(1.0));
+        assert_eq!(parameter("starling_sticky"), ParameterChoice::BoolParam(true));
+        assert_eq!(parameter("starling_node"), ParameterChoice::Int64Param(1_004));
 
         let others = ParameterMap::from([("mine".to_owned(), InferParameter::default())]);
         let response =
@@ -193,7 +193,10 @@ mod tests {
         let decoded = ModelInferResponse::decode(encoded.freeze()).unwrap();
         assert_eq!(decoded.model_name, "digits");
         assert_eq!(decoded.parameters.len(), 7);
-        assert_eq!(parameters.iter().find(|(name, said)| decoded.parameters.get(*name) != Some(said)), None);
+        assert_eq!(
+            parameters.iter().find(|(name, parameter)| decoded.parameters.get(*name) != Some(parameter)),
+            None
+        );
     }
 
     proptest! {
@@ -204,13 +207,13 @@ mod tests {
             probability in any::<f64>(),
             flag: bool,
         ) {
-            let said =
+            let parameter =
                 [ParamValue::Text(&text), ParamValue::Number(number), ParamValue::Probability(probability), ParamValue::Flag(flag)];
-            for said in said {
+            for parameter in parameter {
                 let mut encoded = BytesMut::new();
-                append_entry("starling_word", said, &mut encoded);
+                append_entry("starling_word", parameter, &mut encoded);
                 let decoded = ModelInferResponse::decode(encoded.freeze()).unwrap();
-                let expected = InferParameter { parameter_choice: Some(said.into()) };
+                let expected = InferParameter { parameter_choice: Some(parameter.into()) };
                 prop_assert_eq!(
                     decoded.parameters["starling_word"].encode_to_vec(),
                     expected.encode_to_vec()

@@ -122,7 +122,7 @@ impl ErrorTexts {
         }
         if texts.len() >= TEXTS_MAX {
             let oldest = texts.iter().enumerate().min_by_key(|(_, known)| known.newest_unix_micros);
-            let oldest = oldest.map_or(0, |(place, _)| place);
+            let oldest = oldest.map_or(0, |(offset, _)| offset);
             texts.swap_remove(oldest);
         }
         texts.push(ErrorText {

@@ -17,7 +17,7 @@ use starling_proto::inference::{
     ModelVersionPolicy, StatisticDuration,
 };
 
-use crate::placement::node_ready::why_missing;
+use crate::placement::node_ready::missing_reason;
 use crate::placement::readiness_view::ReadinessView;
 use crate::request_schema::bindings::BoundLookup;
 use crate::routing::routing_table::{RoutedModel, RoutedVersion};
@@ -170,17 +170,17 @@ pub fn config(
 /// State of a version in Triton's terms: READY, LOADING or UNAVAILABLE.
 pub fn index_entry(model: &RoutedModel, version: &RoutedVersion, view: &ReadinessView) -> ModelIndex {
     let (state, reason) = match &version.version.phase {
-        Phase::Ready if !view.can_serve(version) => ("UNAVAILABLE", why_missing(version, view)),
+        Phase::Ready if !view.can_serve(version) => ("UNAVAILABLE", missing_reason(version, view)),
         Phase::Ready => ("READY", String::new()),
         Phase::Registered => {
             let failure = view.failure(version.id);
             (
                 "LOADING",
-                failure.map_or_else(String::new, |(node, why)| format!("node {node}: {}", why.reason)),
+                failure.map_or_else(String::new, |(node, cause)| format!("node {node}: {}", cause.reason)),
             )
         }
         Phase::Failed(reason) => ("UNAVAILABLE", reason.clone()),
-        Phase::Retired => ("UNAVAILABLE", "another version has taken its place".to_owned()),
+        Phase::Retired => ("UNAVAILABLE", "another version has replaced it".to_owned()),
     };
     ModelIndex {
         name: model.model.name.to_string(),

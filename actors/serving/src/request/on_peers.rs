@@ -28,7 +28,7 @@ impl InferenceInner {
     /// Forwards a request for which this node is too busy to one less busy peer. If that peer has no capacity
     /// either, this node's refusal is returned: a peer does not forward requests, and no second peer is
     /// tried.
-    pub(super) async fn answer_where_there_is_room(
+    pub(super) async fn serve_on_free_replica(
         &self,
         ServeError { error, overflow }: ServeError,
         loaded: &LoadedVersion,
@@ -75,7 +75,7 @@ impl InferenceInner {
         attempt: &Attempt<'_>,
         refused_here: Option<InferError>,
     ) -> Result<NodeResponse, InferError> {
-        let Attempt { version, run, patience, .. } = *attempt;
+        let Attempt { version, run, timeout: time_limit, .. } = *attempt;
         let decision = attempt.decision.to_string();
         let is_serving = |node_id: NodeId| !self.routing.is_draining(node_id);
         let mut view = self.board.watch_view();
@@ -113,8 +113,8 @@ impl InferenceInner {
                 return Ok(self.own_answer(answer, account, run));
             }
             if waiter.is_none() {
-                let place = self.waiters.try_acquire().map_err(|_| no_replica(version))?;
-                waiter = Some((place, self.usage.wait_for(version)));
+                let permit = self.waiters.try_acquire().map_err(|_| no_replica(version))?;
+                waiter = Some((permit, self.usage.wait_for(version)));
             }
             let is_on_demand = self.board.view().is_available_on_demand(version);
             // If a version has failed to load after evicting the live one, the earlier split is about to
@@ -124,7 +124,7 @@ impl InferenceInner {
                 has_failed_in_place = true;
             }
             waits_in_place = is_on_demand && !version.loads_on_demand && request.model_version.is_empty();
-            let longest = if is_on_demand { self.config.load_timeout } else { patience };
+            let longest = if is_on_demand { self.config.load_timeout } else { time_limit };
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
             let left = bounded_by(run.deadline, longest.saturating_sub(waited));
             if !matches!(tokio::time::timeout(left, view.changed()).await, Ok(Ok(()))) {

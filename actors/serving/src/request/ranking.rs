@@ -117,10 +117,10 @@ impl Candidates {
         let Some(field) = schema.ranking.as_ref().and_then(|rules| schema.field(&rules.items)) else {
             return;
         };
-        let is_whole = |input: &InferInputTensor| {
+        let is_complete = |input: &InferInputTensor| {
             input.name == field.name && DataType::from_name(&input.datatype).is_some_and(is_integer)
         };
-        if let Some((index, to)) = request.inputs.iter().position(is_whole).zip(field.data_type) {
+        if let Some((index, to)) = request.inputs.iter().position(is_complete).zip(field.data_type) {
             message_tensors::round_to_floats(request, index, to, &self.missing_ids);
         }
     }

@@ -30,7 +30,7 @@ impl Inference {
                 let is_named = |(name, value): &(String, ParameterChoice)| {
                     erased.ids_of(&["parameters"], name).any(|id| id == value.to_text().into_owned())
                 };
-                erased.extent(&record.decision, &record.request_id) == Some(Extent::Whole)
+                erased.extent(&record.decision, &record.request_id) == Some(Extent::Complete)
                     || record.parameters.iter().any(is_named)
             }
         };
@@ -66,8 +66,9 @@ impl Inference {
             Unwanted::Before(time) => example.compared_unix_micros < time,
             Unwanted::Erased(erased) => {
                 let is_named = |input: &Excerpt| {
-                    let is_shown = |id: &str| input.values.iter().any(|value| value.trim_matches('"') == id);
-                    erased.ids_of(&["inputs", "kept"], &input.name).any(is_shown)
+                    let is_visible =
+                        |id: &str| input.values.iter().any(|value| value.trim_matches('"') == id);
+                    erased.ids_of(&["inputs", "kept"], &input.name).any(is_visible)
                 };
                 erased.extent(&example.decision, &example.request_id).is_some()
                     || example.inputs.iter().any(is_named)

@@ -428,8 +428,8 @@ mod tests {
     impl Scene {
         fn routed(&self, model: &str) -> Routed {
             let attributes = Attributes::default();
-            let asked = RouteRequest { model, version: "", key: None, attributes };
-            route(&self.table, asked, || self.ids.next()).unwrap()
+            let request = RouteRequest { model, version: "", key: None, attributes };
+            route(&self.table, request, || self.ids.next()).unwrap()
         }
 
         fn run(&self, request: &ModelInferRequest, answer: Result<(), InferError>) -> Decision {
@@ -470,10 +470,10 @@ mod tests {
         assert_eq!((record.request_id.as_str(), record.principal.as_str()), ("req-1", "ada"));
         assert_eq!((record.key, record.answered_by), (KeyOrigin::Header, Some(ANSWERED_BY)));
         assert_eq!((record.propensity, record.rollout.is_some(), record.arm_name()), (1.0, false, None));
-        let said: Vec<(&str, &ParameterChoice)> =
+        let reported: Vec<(&str, &ParameterChoice)> =
             record.parameters.iter().map(|(name, choice)| (name.as_str(), choice)).collect();
         assert_eq!(
-            said,
+            reported,
             [
                 ("amount", &ParameterChoice::DoubleParam(12.5)),
                 ("channel", &text("web")),
@@ -494,7 +494,7 @@ mod tests {
         for _ in 0..100 {
             input.run(&request("digits", &[]), Ok(()));
         }
-        let said = |record: &DecisionRecord| {
+        let reported = |record: &DecisionRecord| {
             assert_eq!(record.rollout.as_ref().map(|rollout| rollout.name.as_str()), Some("faster"));
             (
                 record.version.version.label.to_string(),
@@ -502,7 +502,7 @@ mod tests {
                 record.propensity.to_string(),
             )
         };
-        let of_both: BTreeSet<_> = input.newest(100).iter().map(said).collect();
+        let of_both: BTreeSet<_> = input.newest(100).iter().map(reported).collect();
         let expected = [("v1", "stable", "0.75"), ("v2", "candidate", "0.25")];
         assert_eq!(
             of_both,
@@ -627,13 +627,13 @@ mod tests {
             request("digits", &[("amount", ParameterChoice::DoubleParam(1.0)), ("channel", text("web"))]);
         let routed = input.routed("digits");
         for (what, request) in [("bare", bare), ("with two parameters", varied)] {
-            let begun = Instant::now();
+            let started = Instant::now();
             for _ in 0..RECORDS {
                 let pending =
                     input.recent.begin(&request, &input.context, &routed, Instant::now(), &Vec::new());
                 PendingRecord::finish(pending, LATENCY, Ok((ANSWERED_BY, None)));
             }
-            println!("a record, {what}: {:?}", begun.elapsed() / RECORDS);
+            println!("a record, {what}: {:?}", started.elapsed() / RECORDS);
         }
         assert_eq!(input.newest(usize::MAX).len(), RecordLimits::default().records);
     }

@@ -60,19 +60,20 @@ impl InferenceInner {
         context: &RequestContext<'_>,
         at: Instant,
     ) -> Result<(Routed, bool), InferError> {
-        let asked = RouteRequest {
+        let requested = RouteRequest {
             model: &request.model_name,
             version: &request.model_version,
             key: context.routing_key.as_ref().map(RoutingKey::as_str),
             attributes: Attributes { parameters: Some(&request.parameters), metadata: context.metadata },
         };
         let table = self.routing.table();
-        let mut routed = route(&table, asked, || self.decisions.next())?;
+        let mut routed = route(&table, requested, || self.decisions.next())?;
         if table.ids_include_draw {
             routed.record_draw(|| self.consensus.log_time_at(at));
         }
         // A request that names a version gets it, whatever the weights are.
-        let may_rely = routed.model.fence.is_none() || !asked.version.is_empty() || table.lease.covers(at);
+        let may_rely =
+            routed.model.fence.is_none() || !requested.version.is_empty() || table.lease.covers(at);
         Ok((routed, may_rely))
     }
 

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use super::prepare::{Prepared, RequestFacts};
 use super::serve::{Inference, InferenceInner, Prediction};
 use crate::context::{RequestContext, RoutingKey};
-use crate::lookups::{AlikeRows, FetchedRow};
+use crate::lookups::{FetchedRow, RowGroup};
 use crate::routing::router::Routed;
 use crate::versions::node_response::NodeResponse;
 use crate::versions::request_timer::RequestTimer;
@@ -75,7 +75,7 @@ struct Call<'a> {
 /// The rows of one run.
 struct Batch<'a> {
     rows: Vec<&'a Row<'a>>,
-    alike: &'a AlikeRows,
+    group: &'a RowGroup,
     /// A range within the rows that have the same schema.
     range: Range<usize>,
 }
@@ -174,7 +174,7 @@ impl<'a> Call<'a> {
         // For each row that has no outcome yet, whether its lookup is counted.
         let mut left = vec![Some(false); rows.len()];
         if let (Some(prepared), Some(mut permit)) = (prepared, permit) {
-            let all_alike = match &fetched {
+            let groups = match &fetched {
                 Some(fetched) => {
                     inner
                         .feature_stores
@@ -182,27 +182,27 @@ impl<'a> Call<'a> {
                         .await
                 }
                 None if has_lookups => Vec::new(),
-                None => Vec::from_iter(AlikeRows::all(request, rows.len())),
+                None => Vec::from_iter(RowGroup::all(request, rows.len())),
             };
             let mut runs = Vec::new();
-            for alike in &all_alike {
-                for (number, places) in alike.places.chunks(run_rows).enumerate() {
-                    let range = number * run_rows..number * run_rows + places.len();
+            for group in &groups {
+                for (number, indexes) in group.indexes.chunks(run_rows).enumerate() {
+                    let range = number * run_rows..number * run_rows + indexes.len();
                     let batch =
-                        Batch { rows: places.iter().map(|place| &rows[*place]).collect(), alike, range };
+                        Batch { rows: indexes.iter().map(|index| &rows[*index]).collect(), group, range };
                     let outcomes = batch.answer(inner, prepared.for_shared_run());
-                    runs.push(async move { (places, outcomes.await) });
+                    runs.push(async move { (indexes, outcomes.await) });
                 }
             }
             let mut runs = stream::iter(runs).buffer_unordered(RUNS_AT_ONCE);
-            while let Some((places, outcomes)) = runs.next().await {
-                places.iter().for_each(|place| left[*place] = outcomes.is_none().then_some(true));
+            while let Some((indexes, outcomes)) = runs.next().await {
+                indexes.iter().for_each(|index| left[*index] = outcomes.is_none().then_some(true));
                 outcomes.into_iter().flatten().for_each(self.emit);
             }
         }
-        let alone = rows.iter().zip(left).enumerate().filter_map(|(place, (row, is_counted))| {
+        let alone = rows.iter().zip(left).enumerate().filter_map(|(index, (row, is_counted))| {
             let is_counted = is_counted?;
-            let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: place, is_counted });
+            let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: index, is_counted });
             Some(self.answer_alone(row.index, row.context, Some(&row.routed), fetched))
         });
         join_all(Vec::from_iter(alone)).await;
@@ -215,7 +215,7 @@ impl Batch<'_> {
         let Row { routed, context, .. } = *self.rows.get(1)?;
         let run = context.for_run(Instant::now(), &prepared.facts);
         let facts = RequestFacts { context, routed, prepared: &prepared, run: &run };
-        let request = Box::new(self.alike.request.take(&Vec::from_iter(self.range.clone())));
+        let request = Box::new(self.group.request.take(&Vec::from_iter(self.range.clone())));
         let mut answer = inner.run_shared(request, facts).await.ok()?;
         let latency = run.arrived.elapsed();
         let Some(by_row) = ResponseRows::new(answer.response.clone(), self.rows.len()) else {
@@ -224,10 +224,10 @@ impl Batch<'_> {
         };
         let mut outcomes = Vec::new();
         let mut answered = Vec::with_capacity(self.rows.len());
-        for (place, recorded) in self.record(inner, facts, latency, &answer, &by_row).await {
+        for (index, recorded) in self.record(inner, facts, latency, &answer, &by_row).await {
             match recorded {
-                Ok(()) => answered.push(place),
-                Err(error) => outcomes.push(RowsOutcome::Alone(self.rows[place].index, Err(error))),
+                Ok(()) => answered.push(index),
+                Err(error) => outcomes.push(RowsOutcome::Alone(self.rows[index].index, Err(error))),
             }
         }
         answered.sort_unstable();
@@ -238,7 +238,7 @@ impl Batch<'_> {
             Ok(_) if answered.is_empty() => {}
             Ok(prediction) => outcomes.push(RowsOutcome::Together(self.answered_rows(prediction, &answered))),
             Err(error) => {
-                let failed = |place: &usize| RowsOutcome::Alone(self.rows[*place].index, Err(error.clone()));
+                let failed = |index: &usize| RowsOutcome::Alone(self.rows[*index].index, Err(error.clone()));
                 outcomes.extend(answered.iter().map(failed));
             }
         }
@@ -256,23 +256,23 @@ impl Batch<'_> {
     ) -> Vec<(usize, Result<(), InferError>)> {
         let mut recorded = Vec::with_capacity(self.rows.len());
         let mut audited = Vec::new();
-        for (place, (Row { routed, context, .. }, among_alike)) in
+        for (index, (Row { routed, context, .. }, index_in_group)) in
             self.rows.iter().zip(self.range.clone()).enumerate()
         {
             // Only the inference log needs the values of a row.
             let rules = inner.inference_logger.rules_for(&routed.decision);
-            let own_request = rules.as_ref().map(|_| self.alike.request.take(&[among_alike]));
+            let own_request = rules.as_ref().map(|_| self.group.request.take(&[index_in_group]));
             let own_answer = rules
                 .as_ref()
-                .map(|_| Box::new(NodeResponse::new(by_row.row(place), answer.notes.clone(), answer.by)));
-            let request = own_request.as_ref().unwrap_or_else(|| self.alike.request.frame());
+                .map(|_| Box::new(NodeResponse::new(by_row.row(index), answer.notes.clone(), answer.by)));
+            let request = own_request.as_ref().unwrap_or_else(|| self.group.request.frame());
             let open = inner.open_record(
                 request,
                 RequestFacts { context, routed, ..facts },
-                self.alike.record(among_alike),
+                self.group.record(index_in_group),
             );
             let outcome = async move {
-                (place, open.record(latency, Ok(own_answer.as_deref().unwrap_or(answer))).await)
+                (index, open.record(latency, Ok(own_answer.as_deref().unwrap_or(answer))).await)
             };
             // Only these wait for the disk, and they share its syncs.
             if rules.is_some_and(|rules| rules.is_required) {
@@ -288,16 +288,16 @@ impl Batch<'_> {
     fn answered_rows(
         &self,
         Prediction { mut response, decided, .. }: Prediction,
-        places: &[usize],
+        indexes: &[usize],
     ) -> AnsweredRows {
-        let rows = places.iter().map(|place| self.rows[*place]);
+        let rows = indexes.iter().map(|index| self.rows[*index]);
         let mut decisions = Vec::new();
         if let Some(decided) = decided {
             decided.write_shared(&mut response.parameters);
             decisions.extend(rows.clone().map(|row| row.routed.decision.to_text()));
         }
         let mut defaults =
-            Vec::from_iter(places.iter().map(|place| self.alike.default_names(self.range.start + place)));
+            Vec::from_iter(indexes.iter().map(|index| self.group.default_names(self.range.start + index)));
         if defaults.iter().all(String::is_empty) {
             defaults.clear();
         }

@@ -33,13 +33,13 @@ pub(super) struct Attempt<'a> {
     pub principal: &'a Principal,
     pub run: &'a RunContext<'a>,
     /// Longest wait for a node that has the version.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl<'a> Attempt<'a> {
     fn new(facts: RequestFacts<'a>, timeout: Duration) -> Self {
         let Routed { version, decision, .. } = facts.counted();
-        Self { version, decision, principal: &facts.context.principal, run: facts.run, patience: timeout }
+        Self { version, decision, principal: &facts.context.principal, run: facts.run, timeout }
     }
 }
 
@@ -74,7 +74,7 @@ impl InferenceInner {
         }
         self.metrics.retried_on_stable(&routed.version);
         tracing::debug!(%error, decision = %routed.decision, "retried on the stable version");
-        let attempt = Attempt { version: stable, patience: HOLDER_WAIT_MAX, ..attempt };
+        let attempt = Attempt { version: stable, timeout: HOLDER_WAIT_MAX, ..attempt };
         let answer = Box::pin(self.answer(request, &attempt)).await?;
         self.complete(NodeResponse { retried_on: Some(Arc::clone(stable)), ..answer }, facts)
     }
@@ -129,7 +129,7 @@ impl InferenceInner {
                     let request = Box::new(loaded.restore(&overflow));
                     Box::pin(self.answer_elsewhere(request, attempt, Some(error))).await
                 }
-                Err(refused) => Box::pin(self.answer_where_there_is_room(refused, &loaded, attempt)).await,
+                Err(refused) => Box::pin(self.serve_on_free_replica(refused, &loaded, attempt)).await,
             };
         }
         // Boxed, because every request holds space for the largest of its futures.

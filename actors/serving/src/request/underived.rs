@@ -13,9 +13,9 @@ use starling_tensors::missing::FRACTION_PARAMETER;
 
 use crate::register_metrics::RegisterMetrics;
 
-const SHOWN_FOR: Duration = Duration::from_mins(10);
+const VISIBLE_FOR: Duration = Duration::from_mins(10);
 /// Further models are only counted.
-const SHOWN_MAX: usize = 64;
+const DISPLAYED_MAX: usize = 64;
 const REQUEST: &str = "request";
 const RESPONSE: &str = "response";
 /// The metric has no such side, because no value is lost.
@@ -75,7 +75,7 @@ impl Underived {
         let mut recent = self.recent.lock();
         let key = (model.to_owned(), side);
         let now = Instant::now();
-        if recent.len() < SHOWN_MAX || recent.contains_key(&key) {
+        if recent.len() < DISPLAYED_MAX || recent.contains_key(&key) {
             recent.entry(key).or_insert_with(|| (reason(), now)).1 = now;
         }
     }
@@ -86,7 +86,7 @@ impl Underived {
 
     pub(crate) fn recent(&self) -> Vec<UnloggedField> {
         let mut recent = self.recent.lock();
-        recent.retain(|_, (_, at)| at.elapsed() < SHOWN_FOR);
+        recent.retain(|_, (_, at)| at.elapsed() < VISIBLE_FOR);
         recent
             .iter()
             .map(|((model, _), (reason, _))| UnloggedField { model: model.clone(), why: reason.clone() })

@@ -41,7 +41,7 @@ pub struct BoundInput {
 }
 
 /// The lookups of a model, in order of name.
-pub fn of_model(state: &State, model: &str) -> Vec<BoundLookup> {
+pub fn for_model(state: &State, model: &str) -> Vec<BoundLookup> {
     let Some(Value::Object(bindings)) = spec(state, INPUTS_KIND, model) else { return Vec::new() };
     let mut lookups: BTreeMap<&str, BoundLookup> = BTreeMap::new();
     for (input, binding) in &bindings {

@@ -58,7 +58,7 @@ impl DeclaredFields {
         let labels = versions.iter().flat_map(|it| it.versions.values()).map(|it| it.label.to_string());
         Self {
             kept,
-            lookups: bindings::of_model(state, model),
+            lookups: bindings::for_model(state, model),
             ranking,
             has_service: !services.is_empty(),
             remote_labels: labels

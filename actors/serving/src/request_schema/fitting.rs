@@ -15,20 +15,20 @@ impl RequestSchema {
     /// Renames each tensor to its matching field. If the request has that field already, another version's
     /// spelling stays.
     pub(crate) fn correct_names(&self, request: &mut ModelInferRequest) {
-        for place in 0..request.inputs.len() {
-            let name = &request.inputs[place].name;
+        for index in 0..request.inputs.len() {
+            let name = &request.inputs[index].name;
             let is_next =
-                place < self.main.field_count && self.fields.get(place).is_some_and(|it| it.name == *name);
+                index < self.main.field_count && self.fields.get(index).is_some_and(|it| it.name == *name);
             let is_known = is_next || self.knows(name);
             if is_next || is_known && (!self.has_rival_spellings || self.position(name).is_none()) {
                 continue;
             }
-            let Some(meant) = self.meant_by(name) else { continue };
+            let Some(matching) = self.resolve_name(name) else { continue };
             let means_it = |(at, other): (usize, &InferInputTensor)| {
-                at != place && self.meant_by(&other.name) == Some(meant)
+                at != index && self.resolve_name(&other.name) == Some(matching)
             };
             if !is_known || !request.inputs.iter().enumerate().any(means_it) {
-                request.inputs[place].name.clone_from(&self.fields[meant].name);
+                request.inputs[index].name.clone_from(&self.fields[matching].name);
             }
         }
     }

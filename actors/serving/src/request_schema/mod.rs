@@ -272,7 +272,7 @@ impl RequestSchema {
 
     /// The matrices whose names apply to the requests for a version.
     pub fn matrices_for(&self, version: &Version) -> impl Iterator<Item = &NamedMatrix> {
-        let applies = |(place, _): &(usize, _)| !self.rejected_names.contains(&(version.ordinal, *place));
+        let applies = |(index, _): &(usize, _)| !self.rejected_names.contains(&(version.ordinal, *index));
         self.matrices.iter().enumerate().filter(applies).map(|(_, matrix)| matrix)
     }
 
@@ -298,8 +298,8 @@ impl RequestSchema {
                 self.field_or_new(&name).is_kept = true;
             }
         }
-        if let Some(place) = declared.ranking.as_ref().and_then(|ranking| self.by_name.get(&ranking.items)) {
-            self.fields[*place].is_item_id = true;
+        if let Some(index) = declared.ranking.as_ref().and_then(|ranking| self.by_name.get(&ranking.items)) {
+            self.fields[*index].is_item_id = true;
         }
         self.ranking = declared.ranking;
         self.has_service = declared.has_service;
@@ -314,8 +314,8 @@ impl RequestSchema {
             let matrix = self.matrices.iter().find(|matrix| matrix.input.name == input.name);
             let names = matrix.map_or_else(|| std::slice::from_ref(&input.name), |matrix| &matrix.columns);
             // A binding may be declared before the version that takes its input.
-            for place in names.iter().filter_map(|name| self.by_name.get(name)) {
-                let field = &mut self.fields[*place];
+            for index in names.iter().filter_map(|name| self.by_name.get(name)) {
+                let field = &mut self.fields[*index];
                 if !field.is_input() {
                     continue;
                 }
@@ -343,12 +343,12 @@ impl RequestSchema {
     }
 
     fn field_or_new(&mut self, name: &str) -> &mut RequestField {
-        let place = self.position(name).unwrap_or_else(|| {
+        let index = self.position(name).unwrap_or_else(|| {
             self.by_name.insert(name.to_owned(), self.fields.len());
             self.fields.push(RequestField::named(name));
             self.fields.len() - 1
         });
-        &mut self.fields[place]
+        &mut self.fields[index]
     }
 
     /// Precomputes the indexes and flags that every request needs.
@@ -356,14 +356,14 @@ impl RequestSchema {
         let is_in_use = |field: &RequestField| field.is_used || field.is_kept || field.is_lookup_key;
         self.similar =
             self.fields.iter().map(|it| if is_in_use(it) { it.name.as_str() } else { "" }).collect();
-        let is_of_main = |(place, it): &(usize, &RequestField)| {
-            *place < self.main.field_count || it.is_kept || it.is_lookup_key
+        let is_of_main = |(index, it): &(usize, &RequestField)| {
+            *index < self.main.field_count || it.is_kept || it.is_lookup_key
         };
         let names =
             self.fields.iter().enumerate().map(|it| if is_of_main(&it) { it.1.name.as_str() } else { "" });
         self.of_main = names.collect();
         let mut others = self.fields.iter().enumerate().skip(self.main.field_count);
-        self.has_rival_spellings = others.any(|(place, field)| self.meant_by(&field.name) != Some(place));
+        self.has_rival_spellings = others.any(|(index, field)| self.resolve_name(&field.name) != Some(index));
         self.has_lookups = self.fields.iter().any(|field| field.looked_up.is_some());
         self.has_extra_fields = self.fields.iter().any(|field| field.is_kept || field.is_lookup_key);
     }
@@ -375,9 +375,9 @@ impl RequestSchema {
 
     /// Index of the field that a name in a request matches. Its spelling may differ in case and punctuation. The
     /// main version takes precedence, so that no push changes how its callers are read.
-    pub fn meant_by(&self, name: &str) -> Option<usize> {
+    pub fn resolve_name(&self, name: &str) -> Option<usize> {
         let exact = self.position(name);
-        if name.is_empty() || exact.is_some_and(|place| place < self.main.field_count) {
+        if name.is_empty() || exact.is_some_and(|index| index < self.main.field_count) {
             return exact;
         }
         self.of_main.find(name).or(exact).or_else(|| self.similar.find(name))
@@ -389,7 +389,7 @@ impl RequestSchema {
     }
 
     pub fn field(&self, name: &str) -> Option<&RequestField> {
-        self.position(name).map(|place| &self.fields[place])
+        self.position(name).map(|index| &self.fields[index])
     }
 
     /// Whether a request may have a tensor with this name.
@@ -400,9 +400,9 @@ impl RequestSchema {
     /// Whether the main version takes a tensor with this name, or the model declares it for all versions.
     pub fn main_knows(&self, name: &str) -> bool {
         self.main.matrix.as_ref().is_some_and(|matrix| matrix.name == name)
-            || self.position(name).is_some_and(|place| {
-                let field = &self.fields[place];
-                place < self.main.field_count || field.is_kept || field.is_lookup_key
+            || self.position(name).is_some_and(|index| {
+                let field = &self.fields[index];
+                index < self.main.field_count || field.is_kept || field.is_lookup_key
             })
     }
 
@@ -433,7 +433,7 @@ fn rejected_names(versions: &[(Role, &Version)], matrices: &[NamedMatrix]) -> Ha
     let named: Vec<(Ordinal, &NamedMatrix)> = named.collect();
     for (_, version) in versions.iter().filter(|(_, version)| version.signature.matrix.is_none()) {
         let own = version.ordinal;
-        for (place, matrix) in matrices.iter().enumerate() {
+        for (index, matrix) in matrices.iter().enumerate() {
             let TensorSpec { name, shape, .. } = &matrix.input;
             if !version.signature.knows_input(name) {
                 continue;
@@ -441,7 +441,7 @@ fn rejected_names(versions: &[(Role, &Version)], matrices: &[NamedMatrix]) -> Ha
             let rivals = named.iter().filter(|(_, other)| other.is(name, shape));
             let nearest = rivals.min_by_key(|(other, _)| (*other > own, other.get().abs_diff(own.get())));
             if nearest.is_some_and(|(_, nearest)| nearest.columns != matrix.columns) {
-                rejected.insert((own, place));
+                rejected.insert((own, index));
             }
         }
     }

@@ -42,26 +42,27 @@ impl SentFields {
                 _ => {}
             }
         }
-        let mut places = Vec::with_capacity(request.inputs.len().min(schema.fields.len()));
+        let mut indexes = Vec::with_capacity(request.inputs.len().min(schema.fields.len()));
         for input in &request.inputs {
-            if let Some(place) = schema.position(&input.name) {
-                places.push(place);
-                places.extend(schema.spellings_of(place));
+            if let Some(position) = schema.position(&input.name) {
+                indexes.push(position);
+                indexes.extend(schema.spellings_of(position));
             }
             if let Some(index) =
                 schema.matrices.iter().position(|one| one.is(schema.bound_name(&input.name), &input.shape))
             {
-                places.push(schema.fields.len() + index);
-                places.extend(schema.matrices[index].columns.iter().filter_map(|name| schema.position(name)));
+                indexes.push(schema.fields.len() + index);
+                indexes
+                    .extend(schema.matrices[index].columns.iter().filter_map(|name| schema.position(name)));
             }
             // Refuses nothing, but keeps a request that repeats a matrix from filling the memory.
-            if places.len() > 2 * (schema.fields.len() + schema.matrices.len()) {
+            if indexes.len() > 2 * (schema.fields.len() + schema.matrices.len()) {
                 break;
             }
         }
-        places.sort_unstable();
-        places.dedup();
-        Self::Some(places)
+        indexes.sort_unstable();
+        indexes.dedup();
+        Self::Some(indexes)
     }
 }
 
@@ -114,9 +115,9 @@ impl RecentFields {
                 counts.with_all += 1;
                 counts.with_matrix += 1;
             }
-            SentFields::Some(places) => {
+            SentFields::Some(indexes) => {
                 counts.with_field.resize(schema.fields.len() + schema.matrices.len(), 0);
-                places.iter().for_each(|place| counts.with_field[*place] += 1);
+                indexes.iter().for_each(|index| counts.with_field[*index] += 1);
             }
         }
     }
@@ -140,8 +141,8 @@ impl Counts {
         sum.requests += self.requests;
         let fields = schema.fields.iter().map(|field| (&field.name, self.with_all));
         let matrices = schema.matrices.iter().map(|matrix| (&matrix.input.name, self.with_matrix));
-        for (place, (name, implied)) in fields.chain(matrices).enumerate() {
-            let count = implied + self.with_field.get(place).copied().unwrap_or(0);
+        for (index, (name, implied)) in fields.chain(matrices).enumerate() {
+            let count = implied + self.with_field.get(index).copied().unwrap_or(0);
             if count > 0 {
                 *sum.with_field.entry(name.clone()).or_default() += count;
             }

@@ -15,21 +15,21 @@ impl RequestSchema {
     /// Two names that one version takes side by side are different inputs.
     pub(super) fn join_spellings(&mut self, versions: &[(Role, &Version)]) {
         let mut by_letters = HashMap::<String, Vec<usize>>::new();
-        for (place, field) in self.fields.iter().enumerate().filter(|(_, field)| field.is_input()) {
-            by_letters.entry(letters(&field.name)).or_default().push(place);
+        for (index, field) in self.fields.iter().enumerate().filter(|(_, field)| field.is_input()) {
+            by_letters.entry(letters(&field.name)).or_default().push(index);
         }
-        by_letters.retain(|_, places| places.len() > 1);
+        by_letters.retain(|_, indexes| indexes.len() > 1);
         if by_letters.is_empty() {
             return;
         }
         let takes = Vec::from_iter(versions.iter().map(|(_, version)| version.signature.known_inputs()));
-        for places in by_letters.values() {
-            for &one in places {
-                let name = |place: usize| self.fields[place].name.as_str();
-                let is_apart =
+        for indexes in by_letters.values() {
+            for &one in indexes {
+                let name = |index: usize| self.fields[index].name.as_str();
+                let is_separate =
                     |other: &usize| !takes.iter().any(|takes| takes(name(one)) && takes(name(*other)));
                 let others =
-                    Vec::from_iter(places.iter().copied().filter(|other| *other != one).filter(is_apart));
+                    Vec::from_iter(indexes.iter().copied().filter(|other| *other != one).filter(is_separate));
                 self.spellings.extend((!others.is_empty()).then_some((one, others)));
             }
         }
@@ -40,7 +40,7 @@ impl RequestSchema {
             if declared[one].0 == Some(DataType::Fp32) && others.iter().any(is_wider) {
                 self.fields[one].data_type = Some(DataType::Fp64);
             }
-            let numbers = others.iter().chain([&one]).filter_map(|place| declared[*place].0);
+            let numbers = others.iter().chain([&one]).filter_map(|index| declared[*index].0);
             let numbers: HashSet<_> =
                 numbers.filter(|it| !matches!(it, DataType::Bytes | DataType::Bool)).collect();
             if numbers.len() > 1 {
@@ -50,8 +50,8 @@ impl RequestSchema {
     }
 
     /// The indexes of the fields that are other spellings of this one.
-    pub(crate) fn spellings_of(&self, place: usize) -> &[usize] {
-        self.spellings.get(&place).map_or(&[], Vec::as_slice)
+    pub(crate) fn spellings_of(&self, index: usize) -> &[usize] {
+        self.spellings.get(&index).map_or(&[], Vec::as_slice)
     }
 
     pub fn has_respelled_inputs(&self) -> bool {
@@ -73,7 +73,7 @@ impl RequestSchema {
             };
             let is_lacking =
                 |name: &&String| takes(name) && request.inputs.iter().all(|it| it.name != **name);
-            if let Some(own) = others.iter().map(|place| &self.fields[*place].name).find(is_lacking) {
+            if let Some(own) = others.iter().map(|slot| &self.fields[*slot].name).find(is_lacking) {
                 request.inputs[index].name.clone_from(own);
             }
         }

@@ -83,11 +83,11 @@ fn an_idle_version_changes_nothing_about_the_main_inputs_and_the_kept_fields() {
     idle.signature.matrix =
         Some(NamedMatrix { input, columns: vec!["id".into(), "inputs".into()], is_renamed: true });
     let alone = RequestSchema::new(&[(Role::Main, &live)], keeping_id());
-    let beside = RequestSchema::new(&[(Role::Main, &live), (Role::Idle, &idle)], keeping_id());
-    assert_eq!((&beside.main, beside.field("id")), (&alone.main, alone.field("id")));
-    assert_eq!(beside.main.unnamed.as_deref(), Some("x"));
-    assert!(beside.knows("inputs") && !beside.main_knows("inputs"));
-    assert_eq!(RequestSchema::from_wire(beside.to_wire()).main, beside.main);
+    let extra = RequestSchema::new(&[(Role::Main, &live), (Role::Idle, &idle)], keeping_id());
+    assert_eq!((&extra.main, extra.field("id")), (&alone.main, alone.field("id")));
+    assert_eq!(extra.main.unnamed.as_deref(), Some("x"));
+    assert!(extra.knows("inputs") && !extra.main_knows("inputs"));
+    assert_eq!(RequestSchema::from_wire(extra.to_wire()).main, extra.main);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn each_version_gets_a_respelled_input_under_its_own_name() {
             for version in [main, other] {
                 let own = version.signature.inputs[0].name.clone();
                 for sent in ["Monthly Fee", "monthly_fee", "monthlyFee"] {
-                    assert_eq!(schema.meant_by(sent), Some(0));
+                    assert_eq!(schema.resolve_name(sent), Some(0));
                     assert_eq!(fed(&[sent, "age"], version), (own.clone(), sent.to_owned()), "{role:?}");
                 }
                 assert_eq!(

@@ -51,7 +51,7 @@ impl RequestSchema {
         };
         let mut schema = Self {
             main,
-            by_name: fields.iter().enumerate().map(|(place, field)| (field.name.clone(), place)).collect(),
+            by_name: fields.iter().enumerate().map(|(index, field)| (field.name.clone(), index)).collect(),
             fields,
             matrices: wire.matrices.into_iter().filter_map(matrix).collect(),
             ordinal: Ordinal::new(wire.ordinal),

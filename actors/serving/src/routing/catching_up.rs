@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::routing_feed::RoutingFeed;
 
 /// Limits the delay if a leader dies while it is queried.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// If a leader dies, the entry that it named may never arrive. After this time the next leader is asked.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -47,7 +47,7 @@ impl CatchingUp {
 }
 
 async fn catch_up(consensus: &Consensus, routing: &RoutingFeed) -> Result<(), String> {
-    let committed = consensus.read_index(ASK_TIMEOUT).await.map_err(|error| error.to_string())?;
+    let committed = consensus.read_index(REQUEST_TIMEOUT).await.map_err(|error| error.to_string())?;
     let reached = routing.wait_for(committed.get(), APPLY_TIMEOUT).await;
     reached.map_err(|behind| format!("{} of {committed} entries are applied", behind.applied_index))
 }

@@ -79,7 +79,7 @@ impl RoutedRollout {
 
     /// The bucket that decides whether a key takes part; `None` if all keys do.
     pub fn enrolment_bucket(&self, key: &[u8]) -> Option<Bucket> {
-        (self.enrolment != PartsPerMillion::WHOLE).then(|| Bucket::from_key(&self.enrolment_salt, key))
+        (self.enrolment != PartsPerMillion::ALL).then(|| Bucket::from_key(&self.enrolment_salt, key))
     }
 
     /// Whether a key in that bucket takes part.
@@ -124,7 +124,7 @@ mod tests {
         RoutingTable::default().updated(&cluster.state).unwrap()
     }
 
-    fn ask(table: &RoutingTable, version: &str, key: &str) -> Routed {
+    fn send_request(table: &RoutingTable, version: &str, key: &str) -> Routed {
         let ids = DecisionIds::new(NodeId::new(1_000), 1);
         let attributes = Attributes::default();
         let request = RouteRequest { model: "digits", version, key: Some(key), attributes };
@@ -135,7 +135,7 @@ mod tests {
     fn an_id_says_whom_a_rollout_drew_and_when_and_nothing_of_other_decisions() {
         let mut cluster = cluster();
         let noted = |cluster: &TestState, version: &str| {
-            let mut routed = ask(&table_of(cluster), version, "user-7");
+            let mut routed = send_request(&table_of(cluster), version, "user-7");
             routed.record_draw(|| LogTime::from_micros(5_000_999));
             (routed.version.id.ordinal, routed.decision.drawn)
         };
@@ -155,7 +155,7 @@ mod tests {
         assert!(before.updated(&cluster.state).unwrap().ids_include_draw);
     }
 
-    fn said(routed: &Routed) -> (Option<String>, Option<String>) {
+    fn reported(routed: &Routed) -> (Option<String>, Option<String>) {
         (routed.rollout().map(|rollout| rollout.name.to_string()), routed.arm_name().map(str::to_owned))
     }
 
@@ -169,14 +169,14 @@ mod tests {
         let table = table_of(&cluster);
         let mut counts: HashMap<(bool, u64), u32> = HashMap::new();
         for number in 0..20_000 {
-            let routed = ask(&table, "", &format!("user-{number}"));
+            let routed = send_request(&table, "", &format!("user-{number}"));
             let enrolled = routed.decision.arm.is_some();
             let ordinal = routed.version.id.ordinal.get();
             *counts.entry((enrolled, ordinal)).or_default() += 1;
             assert_eq!(enrolled, routed.decision.enrolment.unwrap().get() < 400_000);
             assert_eq!(routed.propensity, if enrolled { 0.2 } else { 0.6 });
             let arm = enrolled.then_some(if ordinal == 1 { "control" } else { "treatment" });
-            assert_eq!(said(&routed), (Some("ab".into()), arm.map(str::to_owned)));
+            assert_eq!(reported(&routed), (Some("ab".into()), arm.map(str::to_owned)));
         }
         assert_eq!(counts.get(&(false, 2)), None, "who takes no part gets the stable version");
         for (group, expected) in [((false, 1), 12_000_i64), ((true, 1), 4_000), ((true, 2), 4_000)] {
@@ -189,8 +189,8 @@ mod tests {
     fn pins_and_other_models_are_no_part_of_a_rollout() {
         let mut cluster = cluster();
         cluster.start_rollout("canary", canary("digits", "v1", "v2", 100_000));
-        let pinned = ask(&table_of(&cluster), "v2", "ada");
-        assert_eq!((pinned.propensity, said(&pinned)), (1.0, (None, None)));
+        let pinned = send_request(&table_of(&cluster), "v2", "ada");
+        assert_eq!((pinned.propensity, reported(&pinned)), (1.0, (None, None)));
     }
 
     #[test]
@@ -199,9 +199,9 @@ mod tests {
         cluster.start_rollout("canary", canary("digits", "v1", "v2", 500_000));
         let table = table_of(&cluster);
         for number in 0..100 {
-            let routed = ask(&table, "", &format!("user-{number}"));
+            let routed = send_request(&table, "", &format!("user-{number}"));
             let arm = if routed.version.id.ordinal == Ordinal::new(1) { "stable" } else { "candidate" };
-            assert_eq!(said(&routed), (Some("canary".into()), Some(arm.into())));
+            assert_eq!(reported(&routed), (Some("canary".into()), Some(arm.into())));
             assert_eq!((routed.decision.enrolment, routed.propensity), (None, 0.5));
         }
     }
@@ -217,7 +217,7 @@ mod tests {
         let same = (0..10_000)
             .filter(|number| {
                 let key = format!("user-{number}");
-                ask(&first, "", &key).version.id == ask(&second, "", &key).version.id
+                send_request(&first, "", &key).version.id == send_request(&second, "", &key).version.id
             })
             .count();
         assert!((4_800..=5_200).contains(&same), "{same} of 10000");
@@ -234,6 +234,6 @@ mod tests {
         cluster.abort_rollout("canary");
         let after = within.updated(&cluster.state).unwrap();
         assert!(after.model("digits").unwrap().rollout.is_none());
-        assert_eq!(said(&ask(&after, "", "ada")), (None, None));
+        assert_eq!(reported(&send_request(&after, "", "ada")), (None, None));
     }
 }

@@ -26,7 +26,7 @@ impl Portion {
     }
 
     fn takes(&self, key: &[u8]) -> bool {
-        self.of_million == PartsPerMillion::WHOLE || self.bucket(key).get() < self.of_million.get()
+        self.of_million == PartsPerMillion::ALL || self.bucket(key).get() < self.of_million.get()
     }
 }
 

@@ -232,7 +232,7 @@ mod tests {
         RoutingTable::default().updated(&cluster.state).unwrap()
     }
 
-    fn ask<'a>(version: &'a str, key: Option<&'a str>) -> RouteRequest<'a> {
+    fn route_request<'a>(version: &'a str, key: Option<&'a str>) -> RouteRequest<'a> {
         RouteRequest { model: "digits", version, key, attributes: Attributes::default() }
     }
 
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn an_unknown_model_is_refused_in_the_words_clients_know() {
-        let request = RouteRequest { model: "nope", ..ask("", None) };
+        let request = RouteRequest { model: "nope", ..route_request("", None) };
         let error = refusal(&table_of(&two_versions(0)), request);
         assert!(
             matches!(&error, InferError::NotFound(text) if text == "Request for unknown model: 'nope' is not found")
@@ -255,11 +255,11 @@ mod tests {
 
     #[test]
     fn an_unknown_version_is_refused_in_the_words_clients_know() {
-        let error = refusal(&table_of(&two_versions(0)), ask("9", None));
+        let error = refusal(&table_of(&two_versions(0)), route_request("9", None));
         assert!(
             matches!(&error, InferError::NotFound(text) if text == "Request for unknown model: 'digits' version 9 is not found")
         );
-        let error = refusal(&table_of(&two_versions(0)), ask("no such/label", None));
+        let error = refusal(&table_of(&two_versions(0)), route_request("no such/label", None));
         assert!(matches!(error, InferError::NotFound(_)));
     }
 
@@ -267,7 +267,7 @@ mod tests {
     fn a_version_is_pinned_by_ordinal_or_label_with_probability_one() {
         let table = table_of(&two_versions(0));
         for name in ["2", "v2"] {
-            let routed = route(&table, ask(name, Some("key")), || ids().next()).unwrap();
+            let routed = route(&table, route_request(name, Some("key")), || ids().next()).unwrap();
             assert_eq!(routed.version.id.ordinal, Ordinal::new(2));
             assert_eq!(routed.propensity, 1.0);
             assert!(!routed.sticky);
@@ -279,7 +279,7 @@ mod tests {
     fn a_pinned_version_that_is_being_loaded_is_unavailable() {
         let mut cluster = two_versions(0);
         cluster.register("digits");
-        let error = refusal(&table_of(&cluster), ask("v3", None));
+        let error = refusal(&table_of(&cluster), route_request("v3", None));
         assert!(matches!(&error, InferError::Unavailable(text) if text.contains("it is being loaded")));
     }
 
@@ -288,7 +288,7 @@ mod tests {
         let mut cluster = two_versions(0);
         let third = cluster.register("digits");
         cluster.failed("digits", third, "operator Foo is unknown");
-        let error = refusal(&table_of(&cluster), ask("3", None));
+        let error = refusal(&table_of(&cluster), route_request("3", None));
         assert!(
             matches!(&error, InferError::Unavailable(text) if text.ends_with("`starling get versions digits` shows the reason"))
         );
@@ -298,14 +298,14 @@ mod tests {
     fn a_model_without_a_ready_version_is_unavailable() {
         let mut cluster = TestState::default();
         cluster.register("digits");
-        let error = refusal(&table_of(&cluster), ask("", None));
+        let error = refusal(&table_of(&cluster), route_request("", None));
         assert!(matches!(&error, InferError::Unavailable(text) if text.contains("has no route")));
     }
 
     #[test]
     fn the_decision_names_node_boot_number_model_epoch_and_bucket() {
         let cluster = two_versions(250_000);
-        let routed = route(&table_of(&cluster), ask("", Some("ada")), || ids().next()).unwrap();
+        let routed = route(&table_of(&cluster), route_request("", Some("ada")), || ids().next()).unwrap();
         let decision = routed.decision;
         assert_eq!((decision.node.get(), decision.boot, decision.sequence), (1_000, 1, 1));
         assert_eq!(decision.model_id, 2);
@@ -321,7 +321,7 @@ mod tests {
         let table = table_of(&two_versions(100_000));
         for number in 0..100 {
             let key = format!("key-{number}");
-            let routed = route(&table, ask("", Some(&key)), || ids().next()).unwrap();
+            let routed = route(&table, route_request("", Some(&key)), || ids().next()).unwrap();
             let expected = if routed.version.id.ordinal == Ordinal::new(2) { 0.1 } else { 0.9 };
             assert_eq!(routed.propensity, expected);
         }
@@ -333,7 +333,7 @@ mod tests {
         let ids = ids();
         let mut counts: HashMap<Ordinal, u32> = HashMap::new();
         for _ in 0..10_000 {
-            let routed = route(&table, ask("", None), || ids.next()).unwrap();
+            let routed = route(&table, route_request("", None), || ids.next()).unwrap();
             assert!(!routed.sticky);
             *counts.entry(routed.version.id.ordinal).or_default() += 1;
         }
@@ -381,8 +381,8 @@ mod tests {
             // The other node has also applied every earlier state.
             let there = table_of(&two_versions(0)).updated(&cluster.state).unwrap();
             let elsewhere = DecisionIds::new(NodeId::new(1_009), 7);
-            let ours = route(&here, ask("", Some(&key)), || ids().next()).unwrap();
-            let theirs = route(&there, ask("", Some(&key)), || elsewhere.next()).unwrap();
+            let ours = route(&here, route_request("", Some(&key)), || ids().next()).unwrap();
+            let theirs = route(&there, route_request("", Some(&key)), || elsewhere.next()).unwrap();
             prop_assert_eq!(ours.version.id, theirs.version.id);
             prop_assert_eq!(ours.decision.arm, theirs.decision.arm);
             prop_assert_eq!(ours.decision.epoch, theirs.decision.epoch);
@@ -391,11 +391,11 @@ mod tests {
         #[test]
         fn a_ramp_keeps_whoever_was_in_it(key in ".{1,40}", small in 1..500_000_u32, more in 0..500_000_u32) {
             let mut cluster = two_versions(small);
-            let before = route(&table_of(&cluster), ask("", Some(&key)), || ids().next()).unwrap();
+            let before = route(&table_of(&cluster), route_request("", Some(&key)), || ids().next()).unwrap();
             if more > 0 {
                 cluster.route("digits", &[("v1", 1_000_000 - small - more), ("v2", small + more)]);
             }
-            let after = route(&table_of(&cluster), ask("", Some(&key)), || ids().next()).unwrap();
+            let after = route(&table_of(&cluster), route_request("", Some(&key)), || ids().next()).unwrap();
             if before.version.id.ordinal == Ordinal::new(2) {
                 prop_assert_eq!(after.version.id.ordinal, Ordinal::new(2));
             }

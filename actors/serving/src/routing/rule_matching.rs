@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn parameters_of_every_type_are_compared_as_text() {
-        let said = parameters(&[
+        let sent = parameters(&[
             ("vip", ParameterChoice::BoolParam(true)),
             ("visits", ParameterChoice::Int64Param(-7)),
             ("total", ParameterChoice::Uint64Param(u64::MAX)),
@@ -208,7 +208,7 @@ mod tests {
             ("tenth", ParameterChoice::DoubleParam(0.1)),
             ("one", ParameterChoice::DoubleParam(1.0)),
         ]);
-        let attributes = Attributes { parameters: Some(&said), metadata: None };
+        let attributes = Attributes { parameters: Some(&sent), metadata: None };
         for (condition, expected) in [
             (parameter("vip", equals("true")), true),
             (parameter("vip", equals("1")), false),
@@ -235,8 +235,8 @@ mod tests {
 
     #[test]
     fn metadata_is_found_by_name_and_any_of_its_values_is_enough() {
-        let said = metadata(&[("x-country", "de"), ("x-country", "at"), ("user-agent", "ios/17.2")]);
-        let attributes = Attributes { parameters: None, metadata: Some(&said) };
+        let sent = metadata(&[("x-country", "de"), ("x-country", "at"), ("user-agent", "ios/17.2")]);
+        let attributes = Attributes { parameters: None, metadata: Some(&sent) };
         for (condition, expected) in [
             (header("x-country", equals("at")), true),
             (header("x-country", one_of(&["ch", "de"])), true),
@@ -252,9 +252,9 @@ mod tests {
 
     #[test]
     fn all_conditions_must_hold_and_none_hold_for_everybody() {
-        let said = parameters(&[("tier", ParameterChoice::StringParam("gold".into()))]);
+        let sent = parameters(&[("tier", ParameterChoice::StringParam("gold".into()))]);
         let headers = metadata(&[("x-country", "de")]);
-        let attributes = Attributes { parameters: Some(&said), metadata: Some(&headers) };
+        let attributes = Attributes { parameters: Some(&sent), metadata: Some(&headers) };
         let both = [parameter("tier", equals("gold")), header("x-country", equals("de"))];
         assert!(Conditions::new(&both, "test").hold(attributes));
         let one = [parameter("tier", equals("gold")), header("x-country", equals("at"))];
@@ -265,8 +265,8 @@ mod tests {
 
     #[test]
     fn a_pattern_that_does_not_compile_is_found_nowhere() {
-        let said = parameters(&[("tier", ParameterChoice::StringParam("(".into()))]);
-        let attributes = Attributes { parameters: Some(&said), metadata: None };
+        let sent = parameters(&[("tier", ParameterChoice::StringParam("(".into()))]);
+        let attributes = Attributes { parameters: Some(&sent), metadata: None };
         assert!(!Conditions::new(&[parameter("tier", matches("("))], "test").hold(attributes));
     }
 
@@ -286,8 +286,8 @@ mod tests {
         let condition = [parameter("text", matches("a"))];
         let fits = parameters(&[("text", ParameterChoice::StringParam(long[1..].to_owned()))]);
         let does_not = parameters(&[("text", ParameterChoice::StringParam(long))]);
-        let holds = |said: &ParameterMap| {
-            Conditions::new(&condition, "test").hold(Attributes { parameters: Some(said), metadata: None })
+        let holds = |sent: &ParameterMap| {
+            Conditions::new(&condition, "test").hold(Attributes { parameters: Some(sent), metadata: None })
         };
         assert!(holds(&fits));
         assert!(!holds(&does_not));

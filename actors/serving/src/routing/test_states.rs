@@ -173,7 +173,7 @@ impl TestState {
         let strategy = Strategy::BlueGreen {
             to: VersionRef::Ordinal(green),
             validate: None,
-            steps: vec![PartsPerMillion::WHOLE],
+            steps: vec![PartsPerMillion::ALL],
             every: Millis(0),
             keep_warm: Millis(0),
         };
@@ -230,11 +230,11 @@ impl TestState {
 
     /// Sets the number of nodes that load a model.
     pub(crate) fn replicas(&mut self, model: &str, replicas: u32) {
-        self.place(model, replicas, None);
+        self.set_placement(model, replicas, None);
     }
 
     /// Sets the number of nodes that load a model, and its idle time.
-    pub(crate) fn place(&mut self, model: &str, replicas: u32, idle_millis: Option<u64>) {
+    pub(crate) fn set_placement(&mut self, model: &str, replicas: u32, idle_millis: Option<u64>) {
         if idle_millis.is_some() {
             self.raise(12);
         }
@@ -255,7 +255,7 @@ impl TestState {
 /// A canary whose first step gives the candidate `first_ppm` of the traffic.
 pub(crate) fn canary(model: &str, from: &str, to: &str, first_ppm: u32) -> RolloutSpec<VersionRef> {
     let step = |weight| CanaryStep { weight, pause: Pause::UntilApproved, gates: Vec::new() };
-    let steps = vec![step(PartsPerMillion::new(first_ppm).unwrap()), step(PartsPerMillion::WHOLE)];
+    let steps = vec![step(PartsPerMillion::new(first_ppm).unwrap()), step(PartsPerMillion::ALL)];
     spec(model, from, Strategy::Canary { to: to.parse().unwrap(), steps })
 }
 
@@ -264,7 +264,7 @@ pub(crate) fn shadowed(model: &str, from: &str, to: &str) -> RolloutSpec<Version
     let validation = Validation {
         hold: Millis::from_secs(3_600),
         min_requests: 0,
-        portion: PartsPerMillion::WHOLE,
+        portion: PartsPerMillion::ALL,
         when: Vec::new(),
         comparison: Comparison { outputs: Vec::new(), others: Agreement::Exact },
     };
@@ -279,7 +279,7 @@ pub(crate) fn ab_test(model: &str, arms: &[(&str, &str, u32)]) -> RolloutSpec<Ve
         alpha: PartsPerMillion::new(50_000).unwrap(),
         correction: Correction::Holm,
         decide_automatically: true,
-        enrolment: PartsPerMillion::WHOLE,
+        enrolment: PartsPerMillion::ALL,
         min_rewards: 100,
         max_duration: Millis::from_secs(3_600),
         guardrails: Vec::new(),
@@ -296,7 +296,7 @@ pub(crate) fn bandit(model: &str, arms: &[(&str, &str, u32)]) -> RolloutSpec<Ver
         floor: PartsPerMillion::new(10_000).unwrap(),
         half_life: None,
         publish_every: Millis::from_secs(60),
-        enrolment: PartsPerMillion::WHOLE,
+        enrolment: PartsPerMillion::ALL,
         stop: None,
     };
     spec(model, arms[0].1, Strategy::Bandit(bandit))

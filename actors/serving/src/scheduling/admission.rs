@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Requests that are still being received may use all of the memory except one part in this many. The rest is
 /// kept for complete requests, however many clients stop halfway.
-const PART_OF_THE_WHOLE: u64 = 4;
+const SHARE_DIVISOR: u64 = 4;
 
 /// Admission control of the data plane.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl ReceivePermit {
         let max_bytes = if bytes <= before {
             u64::MAX
         } else {
-            admission.max_bytes - admission.max_bytes / PART_OF_THE_WHOLE
+            admission.max_bytes - admission.max_bytes / SHARE_DIVISOR
         };
         if !admission.exchange(before, bytes, max_bytes) {
             return Err(admission.no_memory(bytes));
@@ -219,7 +219,7 @@ mod tests {
         Arc::new(Admission::new(inside, 100, refused))
     }
 
-    fn of_bytes(raw: usize, typed: usize) -> ModelInferRequest {
+    fn from_bytes(raw: usize, typed: usize) -> ModelInferRequest {
         let contents = InferTensorContents { fp32_contents: vec![0.0; typed / 4], ..Default::default() };
         let input = InferInputTensor { contents: Some(contents), ..Default::default() };
         ModelInferRequest {
@@ -232,9 +232,9 @@ mod tests {
     #[test]
     fn those_inside_have_so_many_bytes_together_and_no_more() {
         let admission = admission();
-        let first = admission.enter(&of_bytes(60, 0)).unwrap();
-        let _second = admission.enter(&of_bytes(0, 40)).unwrap();
-        let refused = admission.enter(&of_bytes(1, 0)).unwrap_err();
+        let first = admission.enter(&from_bytes(60, 0)).unwrap();
+        let _second = admission.enter(&from_bytes(0, 40)).unwrap();
+        let refused = admission.enter(&from_bytes(1, 0)).unwrap_err();
         assert!(
             matches!(&refused, InferError::Overloaded { reason: Overload::Memory, text, .. }
                 if text.contains("100 bytes") && text.contains("max_request_bytes_in_flight")),
@@ -242,17 +242,17 @@ mod tests {
         );
         assert_eq!((admission.inside(), admission.refused.get()), (2, 1));
         drop(first);
-        admission.enter(&of_bytes(60, 0)).expect("there is room again");
+        admission.enter(&from_bytes(60, 0)).expect("there is room again");
     }
 
     #[test]
     fn one_that_is_alone_is_never_too_large() {
         let admission = admission();
-        let large = admission.enter(&of_bytes(1_000, 0)).unwrap();
-        assert!(admission.enter(&of_bytes(1, 0)).is_err());
-        assert!(admission.enter(&of_bytes(0, 0)).is_err());
+        let large = admission.enter(&from_bytes(1_000, 0)).unwrap();
+        assert!(admission.enter(&from_bytes(1, 0)).is_err());
+        assert!(admission.enter(&from_bytes(0, 0)).is_err());
         drop(large);
-        assert!(admission.enter(&of_bytes(0, 0)).is_ok());
+        assert!(admission.enter(&from_bytes(0, 0)).is_ok());
     }
 
     #[test]
@@ -260,10 +260,10 @@ mod tests {
         let admission = admission();
         let mut arriving = admission.begin();
         arriving.keep(60).unwrap();
-        assert!(admission.enter(&of_bytes(41, 0)).is_err());
-        let _inside = admission.enter(&of_bytes(10, 0)).unwrap();
+        assert!(admission.enter(&from_bytes(41, 0)).is_err());
+        let _inside = admission.enter(&from_bytes(10, 0)).unwrap();
         drop(arriving);
-        let _whole = admission.enter(&of_bytes(90, 0)).expect("nothing of it counts twice");
+        let _all = admission.enter(&from_bytes(90, 0)).expect("nothing of it counts twice");
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
         assert!(matches!(refused, InferError::Overloaded { reason: Overload::Memory, .. }), "{refused}");
         let mut third = admission.begin();
         third.keep(35).expect("the room of the refused is free, although it is still there");
-        let _whole = admission.enter(&of_bytes(25, 0)).expect("a quarter of the room is left");
+        let _all = admission.enter(&from_bytes(25, 0)).expect("a quarter of the room is left");
         third.keep(34).expect("less than before always fits");
         assert_eq!(admission.refused.get(), 1);
     }
@@ -315,9 +315,9 @@ mod tests {
     #[tokio::test]
     async fn a_closed_door_lets_nobody_in_and_waits_for_those_inside() {
         let admission = admission();
-        let inside = admission.enter(&of_bytes(0, 0)).unwrap();
+        let inside = admission.enter(&from_bytes(0, 0)).unwrap();
         admission.close();
-        assert!(matches!(admission.enter(&of_bytes(0, 0)), Err(InferError::Unavailable(_))));
+        assert!(matches!(admission.enter(&from_bytes(0, 0)), Err(InferError::Unavailable(_))));
         assert_eq!(admission.inside(), 1);
         let waiting = tokio::spawn({
             let admission = Arc::clone(&admission);
@@ -331,7 +331,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_for_those_inside_is_bounded() {
         let admission = admission();
-        let _inside = admission.enter(&of_bytes(0, 0)).unwrap();
+        let _inside = admission.enter(&from_bytes(0, 0)).unwrap();
         admission.close();
         assert!(!admission.wait_until_empty(Duration::from_millis(10)).await);
     }

@@ -23,7 +23,7 @@ const FRUITLESS_SIZES_MAX: usize = 2;
 /// Rows per run for models that fail on generated rows or are too slow to measure.
 const UNMEASURED_ROWS: usize = 8;
 /// Up to this many measured sizes (1, 2 and 4 rows) are too few to predict larger ones.
-const SIZES_THAT_TELL_LITTLE: usize = 3;
+const UNINFORMATIVE_SIZES: usize = 3;
 
 /// Measured times of runs of 1, 2, 4, … rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl RunTimes {
 
     /// Number of rows that should run together.
     pub(crate) fn best(&self) -> BatchSize {
-        if self.cut_short && self.fruitless_sizes() == 0 && self.times.len() <= SIZES_THAT_TELL_LITTLE {
+        if self.cut_short && self.fruitless_sizes() == 0 && self.times.len() <= UNINFORMATIVE_SIZES {
             return BatchSize { rows: UNMEASURED_ROWS, time: None };
         }
         // If rows never get cheaper, sharing runs only makes requests wait.
@@ -235,12 +235,12 @@ mod tests {
 
     #[test]
     fn measuring_ends_once_runs_are_long_and_bring_nothing() {
-        let mut asked = Vec::new();
+        let mut requested = Vec::new();
         let times = RunTimes::measure(ROWS_MAX, |rows| {
-            asked.push(rows);
+            requested.push(rows);
             Some(Duration::from_millis(rows as u64))
         });
-        assert_eq!(asked, [1, 2, 4]);
+        assert_eq!(requested, [1, 2, 4]);
         assert_eq!(times.best(), size(1, 1_000));
     }
 

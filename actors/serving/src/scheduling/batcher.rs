@@ -30,20 +30,20 @@ pub(crate) fn take_batch<R: Batchable>(
     let too_large = |batch: &[R], candidate: &R| {
         max_bytes.is_some_and(|max| batch.iter().map(R::bytes).sum::<usize>() + candidate.bytes() > max)
     };
-    let mut place = 0;
+    let mut index = 0;
     let mut scanned = 0;
-    while rows < max_rows && place < waiting.len() && scanned < SCANNED_REQUESTS_MAX {
+    while rows < max_rows && index < waiting.len() && scanned < SCANNED_REQUESTS_MAX {
         scanned += 1;
-        let candidate = &waiting[place];
+        let candidate = &waiting[index];
         if rows + candidate.rows() > max_rows
             || !batch[0].fits_with(candidate)
             || too_large(&batch, candidate)
         {
-            place += 1;
+            index += 1;
             continue;
         }
         rows += candidate.rows();
-        batch.extend(waiting.remove(place));
+        batch.extend(waiting.remove(index));
     }
     batch
 }

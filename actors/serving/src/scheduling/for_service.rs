@@ -14,7 +14,7 @@ pub(crate) struct ForService {
 
 impl ForService {
     /// Whether two requests can share a call.
-    pub(crate) fn are_alike(one: Option<&Self>, other: Option<&Self>) -> bool {
+    pub(crate) fn are_compatible(one: Option<&Self>, other: Option<&Self>) -> bool {
         one.map(|it| &it.parts) == other.map(|it| &it.parts)
     }
 }

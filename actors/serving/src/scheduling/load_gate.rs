@@ -60,8 +60,8 @@ pub(crate) struct LoadGate {
     windows_overloaded: u32,
     /// Start of the period in which every request would have had to wait longer than for a burst.
     behind_since: Option<Instant>,
-    window_began: Option<Instant>,
-    asked: u32,
+    window_started: Option<Instant>,
+    requested: u32,
     refused: u32,
 }
 
@@ -78,8 +78,8 @@ impl LoadGate {
             overloaded: false,
             windows_overloaded: 0,
             behind_since: None,
-            window_began: None,
-            asked: 0,
+            window_started: None,
+            requested: 0,
             refused: 0,
         }
     }
@@ -98,7 +98,7 @@ impl LoadGate {
         now: Instant,
     ) -> Result<(), WaitTooLong> {
         self.turn_window(now, WINDOW.max(full_run.saturating_mul(WINDOW_RUNS)));
-        self.asked += 1;
+        self.requested += 1;
         if wait <= burst(full_run, parallelism) {
             self.behind_since = None;
         } else {
@@ -142,7 +142,7 @@ impl LoadGate {
     }
 
     fn turn_window(&mut self, now: Instant, window: Duration) {
-        let started = *self.window_began.get_or_insert(now);
+        let started = *self.window_started.get_or_insert(now);
         if now.saturating_duration_since(started) < window {
             return;
         }
@@ -150,13 +150,13 @@ impl LoadGate {
         let was_quiet = now.saturating_duration_since(started) >= window.saturating_mul(2);
         let goes_on = self.overloaded
             && !was_quiet
-            && self.refused.saturating_mul(OVER_BELOW_ONE_IN) >= self.asked.max(1);
+            && self.refused.saturating_mul(OVER_BELOW_ONE_IN) >= self.requested.max(1);
         self.windows_overloaded = if goes_on { self.windows_overloaded.saturating_add(1) } else { 0 };
         let is_trial =
             self.windows_overloaded >= WINDOWS_TO_TRIAL && self.windows_overloaded.is_power_of_two();
         self.overloaded = goes_on && !is_trial;
-        self.window_began = Some(now);
-        self.asked = 0;
+        self.window_started = Some(now);
+        self.requested = 0;
         self.refused = 0;
     }
 }

@@ -55,7 +55,7 @@ pub(crate) struct Arrival {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ArrivalKind {
     /// A caller's request, subject to every limit.
-    Asked,
+    Requested,
     /// A further part of an accepted request, limited only by its own deadline and timeout.
     Part,
     /// A request from this node that tests whether the queue works. Always accepted and not counted.
@@ -107,7 +107,7 @@ impl Batchable for QueuedRequest {
             && !self.alone
             && !other.alone
             && self.request.fits_with(&other.request)
-            && ForService::are_alike(self.for_service.as_deref(), other.for_service.as_deref())
+            && ForService::are_compatible(self.for_service.as_deref(), other.for_service.as_deref())
     }
 }
 
@@ -202,7 +202,7 @@ pub(crate) enum TakeResult {
 
 /// Position of a request that was queued, and how it gets an instance.
 struct Queued {
-    place: (u32, u64),
+    sort_key: (u32, u64),
     limits: TimeLimits,
     call: Wakeup,
     /// No thread waits for work, so a parked instance must be woken.
@@ -306,7 +306,7 @@ impl RequestQueue {
         let mut state = self.state.lock();
         self.check_open(&state.open, arrival.kind)?;
         let displaced = match arrival.kind {
-            ArrivalKind::Asked => self.admit(&mut state, arrival.request.rows, class, limits)?,
+            ArrivalKind::Requested => self.admit(&mut state, arrival.request.rows, class, limits)?,
             ArrivalKind::Part | ArrivalKind::Probe => None,
             ArrivalKind::Copy => self.admit_copy(&state, queued_at)?,
         };
@@ -338,7 +338,7 @@ impl RequestQueue {
         if let (Some(displaced), Some(retry_after)) = (displaced, retry_after) {
             let _ = displaced.reply.send(Err(refusals::displaced(&self.model, retry_after)));
         }
-        Ok(Queued { place: (class, id), limits, call, needs_thread })
+        Ok(Queued { sort_key: (class, id), limits, call, needs_thread })
     }
 
     fn check_open(&self, open: &Open, kind: ArrivalKind) -> Result<(), InferError> {
@@ -671,7 +671,7 @@ impl Ticket<'_> {
 
     /// Removes the request. Returns true if it was still waiting.
     pub(crate) fn give_up(&mut self) -> bool {
-        let removed = self.queue.state.lock().waiting.remove(self.queued.place);
+        let removed = self.queue.state.lock().waiting.remove(self.queued.sort_key);
         self.answered |= removed;
         removed
     }
@@ -681,7 +681,7 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         self.queue.ticketed.fetch_sub(1, Relaxed);
         if !self.answered {
-            self.queue.state.lock().waiting.remove(self.queued.place);
+            self.queue.state.lock().waiting.remove(self.queued.sort_key);
         }
     }
 }

@@ -224,16 +224,16 @@ mod tests {
     #[test]
     fn what_is_left_of_the_present_run_counts() {
         let mut pace = measured(&[(1, 10)]);
-        let begun = Instant::now();
-        pace.begin(1, begun, 1);
-        assert_eq!(pace.wait(busy(0, 0), ONE, begun + 4 * MS), Some(6 * MS));
-        assert_eq!(pace.wait(busy(2, 2), ONE, begun + 4 * MS), Some(26 * MS));
-        assert_eq!(pace.wait(busy(0, 0), ONE, begun + 99 * MS), Some(Duration::ZERO));
+        let started = Instant::now();
+        pace.begin(1, started, 1);
+        assert_eq!(pace.wait(busy(0, 0), ONE, started + 4 * MS), Some(6 * MS));
+        assert_eq!(pace.wait(busy(2, 2), ONE, started + 4 * MS), Some(26 * MS));
+        assert_eq!(pace.wait(busy(0, 0), ONE, started + 99 * MS), Some(Duration::ZERO));
         // One of the two instances has never run, so it is free.
         let two = Parallelism { instances: 2, ..ONE };
-        assert_eq!(pace.wait(busy(0, 0), two, begun + 4 * MS), Some(Duration::ZERO));
+        assert_eq!(pace.wait(busy(0, 0), two, started + 4 * MS), Some(Duration::ZERO));
         pace.end(1, 10 * MS);
-        assert_eq!(pace.wait(busy(0, 0), ONE, begun + 4 * MS), Some(Duration::ZERO));
+        assert_eq!(pace.wait(busy(0, 0), ONE, started + 4 * MS), Some(Duration::ZERO));
     }
 
     proptest! {

@@ -10,7 +10,7 @@ const NONE: u8 = 0;
 /// A task watches, and no request has arrived since its last check.
 const LOOKED: u8 = 1;
 /// A task watches, and a request has arrived since its last check.
-const ASKED: u8 = 2;
+const REQUESTED: u8 = 2;
 
 /// Shared by the requests and the task that watches.
 #[derive(Default)]
@@ -27,8 +27,8 @@ impl WatchSignal {
     }
 
     pub(crate) fn request(&self) {
-        if self.state.load(SeqCst) != ASKED
-            && self.state.swap(ASKED, SeqCst) == NONE
+        if self.state.load(SeqCst) != REQUESTED
+            && self.state.swap(REQUESTED, SeqCst) == NONE
             && let Some(call) = self.call.get()
         {
             call();
@@ -38,8 +38,8 @@ impl WatchSignal {
     /// Called after each check. Returns whether another one is needed; if not, the next request calls the
     /// callback. `busy` means that requests are still inside, however long ago they arrived.
     pub(crate) fn needs_check(&self, busy: bool) -> bool {
-        let asked = self.state.swap(LOOKED, SeqCst) == ASKED;
-        asked || busy || self.state.compare_exchange(LOOKED, NONE, SeqCst, SeqCst).is_err()
+        let was_requested = self.state.swap(LOOKED, SeqCst) == REQUESTED;
+        was_requested || busy || self.state.compare_exchange(LOOKED, NONE, SeqCst, SeqCst).is_err()
     }
 }
 

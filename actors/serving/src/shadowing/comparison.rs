@@ -295,10 +295,10 @@ impl Pair<'_> {
             else {
                 return Some(self.at(range.start, "a row that is not a distribution"));
             };
-            let apart: Vec<f64> =
+            let distances: Vec<f64> =
                 live.iter().zip(&shadow).map(|(live, shadow)| (live - shadow).abs()).collect();
-            if apart.iter().sum::<f64>() / 2.0 > max + DISTANCE_ROUNDING {
-                let largest = first_greatest(&apart).unwrap_or(0);
+            if distances.iter().sum::<f64>() / 2.0 > max + DISTANCE_ROUNDING {
+                let largest = first_greatest(&distances).unwrap_or(0);
                 return Some(self.at(range.start + largest, "the distributions differ too much"));
             }
         }

@@ -39,7 +39,7 @@ use crate::versions::local_versions::LocalVersions;
 /// copies that run together take much less time on the cores and space in their caches.
 const GATHER: Duration = Duration::from_millis(5);
 /// Pause before a busy node is checked again.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Share of the copies in progress that may be at other nodes: one in this many.
 const FORWARDED_ONE_IN: usize = 4;
 
@@ -105,7 +105,7 @@ impl Copier {
         let busy = self.local.requests_wait();
         self.node_is_busy.store(busy, Relaxed);
         if busy {
-            return tokio::time::sleep(LOOK_AGAIN).await;
+            return tokio::time::sleep(POLL_INTERVAL).await;
         }
         lines.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::QueueFull));
         let mut started = false;
@@ -115,11 +115,11 @@ impl Copier {
                 continue;
             }
             started = true;
-            let begun = running.begin(copy.shadow());
+            let started_at = running.begin(copy.shadow());
             let copier = Rc::clone(self);
             tokio::task::spawn_local(async move {
                 copier.run_copy(copy).await;
-                drop(begun);
+                drop(started_at);
             });
         }
         if started {
@@ -140,7 +140,7 @@ impl Copier {
 
     async fn run_copy(&self, copy: PendingCopy) {
         let started = Instant::now();
-        match self.ask(&copy, started + self.deadline).await {
+        match self.send_request(&copy, started + self.deadline).await {
             CopyOutcome::Answered(answer) => self.compare(&copy, &answer, started.elapsed()),
             CopyOutcome::Dropped(reason) => self.drop_copy(&copy, reason),
             CopyOutcome::Failed(error) if Fault::new(&error) == Fault::Declined => {
@@ -155,7 +155,7 @@ impl Copier {
 
     /// Runs the copy on this node if it has the version, otherwise on a node that has it. The run must begin
     /// by `start_by`. A run that has begun is awaited; the version's `max_run_time` limits it.
-    async fn ask(&self, copy: &PendingCopy, start_by: Instant) -> CopyOutcome {
+    async fn send_request(&self, copy: &PendingCopy, start_by: Instant) -> CopyOutcome {
         let shadow = &copy.shadow.version;
         let Some(request) = shadow.schema.fitted(&copy.original.request, &shadow.version) else {
             return CopyOutcome::Dropped(DropReason::InputMissing);
@@ -170,7 +170,7 @@ impl Copier {
         let run = RunContext::new(&copy.original.facts, Some(start_by));
         let answer = match self.local.get(copy.shadow()) {
             Some(version) => version.infer_copy(request, &run).await,
-            None => match self.ask_a_peer(copy, &request, run).await {
+            None => match self.send_to_peer(copy, &request, run).await {
                 Ok(answer) => answer,
                 Err(reason) => return CopyOutcome::Dropped(reason),
             },
@@ -189,7 +189,7 @@ impl Copier {
         }
     }
 
-    async fn ask_a_peer(
+    async fn send_to_peer(
         &self,
         copy: &PendingCopy,
         request: &ModelInferRequest,
@@ -204,7 +204,7 @@ impl Copier {
         thread_local! {
             static FORWARDED: Cell<usize> = const { Cell::new(0) };
         }
-        let Some(_place) = Counted::enter(&FORWARDED, (self.concurrency / FORWARDED_ONE_IN).max(1)) else {
+        let Some(_permit) = Counted::enter(&FORWARDED, (self.concurrency / FORWARDED_ONE_IN).max(1)) else {
             return Err(DropReason::PeersBusy);
         };
         let decision = copy.original.decision.to_string();

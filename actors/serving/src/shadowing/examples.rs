@@ -238,8 +238,8 @@ mod tests {
     fn routed_in(cluster: &TestState, model: &str) -> Routed {
         let table = RoutingTable::default().updated(&cluster.state).unwrap();
         let ids = DecisionIds::new(NodeId::new(1), 1);
-        let asked = RouteRequest { model, version: "", key: None, attributes: Attributes::default() };
-        route(&table, asked, || ids.next()).unwrap()
+        let request = RouteRequest { model, version: "", key: None, attributes: Attributes::default() };
+        route(&table, request, || ids.next()).unwrap()
     }
 
     fn answer(values: &[f32]) -> ModelInferResponse {

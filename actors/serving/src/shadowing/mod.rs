@@ -173,7 +173,7 @@ impl Shadowing {
         if self.node_is_busy.load(Relaxed) {
             return Err(DropReason::NodeBusy);
         }
-        self.sink.inbox.has_room()
+        self.sink.inbox.has_capacity()
     }
 
     /// The examples of this node, without those of deleted versions.

@@ -46,7 +46,7 @@ impl<T: QueuedCopy> Inbox<T> {
     }
 
     /// Whether there is capacity for one more copy. Checked first, so that no copy is made in vain.
-    pub(super) fn has_room(&self) -> Result<(), DropReason> {
+    pub(super) fn has_capacity(&self) -> Result<(), DropReason> {
         if self.copies.load(Relaxed) >= self.max_copies {
             return Err(DropReason::QueueFull);
         }
@@ -207,9 +207,9 @@ mod tests {
         inbox.push(copy(1, 1)).unwrap();
         inbox.push(copy(1, 2)).unwrap();
         assert_eq!(inbox.push(copy(1, 3)), Err((copy(1, 3), DropReason::QueueFull)));
-        assert_eq!(inbox.has_room(), Err(DropReason::QueueFull));
+        assert_eq!(inbox.has_capacity(), Err(DropReason::QueueFull));
         assert_eq!(lines.sort(), []);
-        assert_eq!(inbox.has_room(), Err(DropReason::QueueFull), "those in the lines count as well");
+        assert_eq!(inbox.has_capacity(), Err(DropReason::QueueFull), "those in the lines count as well");
         assert_eq!(lines.next(|_| true), Some(copy(1, 1)));
         inbox.push(copy(1, 3)).unwrap();
         assert_eq!(inbox.len(), 2);

@@ -77,7 +77,7 @@ impl CountsFile {
             tail.bytes += write(&tail.file, parts)?;
             self.tail = Some(tail);
         } else {
-            let whole = holder.whole(now).map(|mut part| {
+            let snapshot = holder.snapshot(now).map(|mut part| {
                 if let Some(head) = &mut part.head {
                     head.cluster_id = self.cluster_id.clone();
                     part.unix_ms = unix_ms;
@@ -86,7 +86,7 @@ impl CountsFile {
             });
             drop(holder);
             let (bytes, file) =
-                atomic_file::replace(&self.path, |file| Ok((write(file, whole)?, file.try_clone()?)))?;
+                atomic_file::replace(&self.path, |file| Ok((write(file, snapshot)?, file.try_clone()?)))?;
             self.tail = Some(Tail { file, bytes, rewrite_at: (2 * bytes).max(REWRITE_BYTES_MIN) });
         }
         self.saved = position;
@@ -116,10 +116,10 @@ fn read(content: &[u8], cluster_id: &str, wall: Duration, now: Instant) -> Optio
     let mut parts = frames::all(content).map_while(|record| CountsPart::decode(record).ok());
     let first = parts.next()?;
     let count = first.head.as_ref().filter(|head| head.cluster_id == cluster_id)?.parts;
-    let mut whole = SnapshotAssembler::default();
-    whole.add(&first);
-    parts.by_ref().take(usize::try_from(count).ok()?).for_each(|part| whole.add(&part));
-    let mut holder = whole.finish(now)?;
+    let mut snapshot = SnapshotAssembler::default();
+    snapshot.add(&first);
+    parts.by_ref().take(usize::try_from(count).ok()?).for_each(|part| snapshot.add(&part));
+    let mut holder = snapshot.finish(now)?;
     let mut written = [first.clock_ms, first.unix_ms];
     for part in parts {
         written = [part.clock_ms, part.unix_ms];
@@ -133,7 +133,7 @@ fn read(content: &[u8], cluster_id: &str, wall: Duration, now: Instant) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::traffic::holder::tests::{World, of_alerts, of_gates};
+    use crate::traffic::holder::tests::{World, for_alerts, for_gates};
     use crate::traffic::windows::WINDOWS;
 
     const WALL: Duration = Duration::from_hours(500_000);
@@ -166,9 +166,9 @@ mod tests {
             let expected = (reports > 0).then_some((2 * reports, reports));
             for tail in [&[][..], &[0xFF; 64]] {
                 let holder = read([&bytes[..cut], tail].concat().as_slice(), "one", WALL, now);
-                assert_eq!(holder.as_ref().map(of_gates), expected, "cut at {cut}");
+                assert_eq!(holder.as_ref().map(for_gates), expected, "cut at {cut}");
                 assert_eq!(
-                    holder.map(|holder| of_alerts(&holder, now, WINDOWS[0])),
+                    holder.map(|holder| for_alerts(&holder, now, WINDOWS[0])),
                     expected,
                     "cut at {cut}"
                 );
@@ -183,7 +183,7 @@ mod tests {
         let now = Instant::now();
         for (wall, expected) in [(WALL + WINDOWS[0] * 2, [0, 4]), (WALL / 2, [4, 4])] {
             let holder = read(bytes.as_slice(), "one", wall, now).unwrap();
-            assert_eq!([0, 1].map(|window| of_alerts(&holder, now, WINDOWS[window]).0), expected);
+            assert_eq!([0, 1].map(|window| for_alerts(&holder, now, WINDOWS[window]).0), expected);
         }
     }
 
@@ -191,6 +191,9 @@ mod tests {
     fn the_file_is_rewritten_before_it_grows_far() {
         let (bytes, sizes) = saved(12_000);
         assert!(!sizes.is_sorted() && sizes.iter().all(|size| (*size as u64) < REWRITE_BYTES_MIN + 1_000));
-        assert_eq!(of_gates(&read(bytes.as_slice(), "one", WALL, Instant::now()).unwrap()), (24_000, 12_000));
+        assert_eq!(
+            for_gates(&read(bytes.as_slice(), "one", WALL, Instant::now()).unwrap()),
+            (24_000, 12_000)
+        );
     }
 }

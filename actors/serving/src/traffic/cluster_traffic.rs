@@ -38,7 +38,7 @@ struct RunningBoot {
     /// The start of the member's first boot.
     known_since: Duration,
     /// The arrival of the report with these counts.
-    heard_at: Duration,
+    last_seen: Duration,
 }
 
 /// The counts of all nodes. Cheap to clone.
@@ -94,7 +94,7 @@ impl ClusterTraffic {
         if base.is_some() && changes == unchanged {
             let known = self.by_node.entry(NodeId::new(node_id)).or_default();
             known.sequence = sequence;
-            known.heard_at = now;
+            known.last_seen = now;
             return Ok(None);
         }
         Ok(Some(CountsUpdate {
@@ -116,7 +116,7 @@ impl ClusterTraffic {
         let ago = |millis| now.saturating_sub(Duration::from_millis(millis));
         if let Some(base) = base {
             // A replica does not receive the reports that changed nothing.
-            return Some(base.heard_at.max(report.uptime_ms.map_or(now, |_| ago(report.confirmed_ago_ms))));
+            return Some(base.last_seen.max(report.uptime_ms.map_or(now, |_| ago(report.confirmed_ago_ms))));
         }
         let booted = ago(report.uptime_ms?);
         let started = self.windows.started.unwrap_or(now);
@@ -148,7 +148,7 @@ impl ClusterTraffic {
         running.known_since = known.map(|(_, since)| since).or(booked).unwrap_or(now);
         running.boot = changes.boot;
         running.sequence = changes.sequence;
-        running.heard_at = now;
+        running.last_seen = now;
         let before = running.ledgers.clone();
         running.ledgers.apply_changes(changes);
         if let Some(booked) = booked {

@@ -68,26 +68,26 @@ impl ClusterWindows {
 
     /// The number of intervals, and each as a message that is made when it is needed.
     pub(super) fn intervals(&self) -> (usize, impl Iterator<Item = Interval> + Send + use<>) {
-        let versions = self.by_version.pieces();
-        let nodes = self.by_node.pieces();
+        let versions = self.by_version.buckets();
+        let nodes = self.by_node.buckets();
         let count = versions.len() + nodes.len();
-        let versions = versions.into_iter().map(|(tier, piece)| {
+        let versions = versions.into_iter().map(|(tier, bucket)| {
             let versions =
-                piece.counts.iter().map(|(version, counts)| to_wire(Some(*version), counts, Duration::ZERO));
+                bucket.counts.iter().map(|(version, counts)| to_wire(Some(*version), counts, Duration::ZERO));
             Interval {
                 tier,
-                first_ms: as_millis(piece.first),
+                first_ms: as_millis(bucket.first),
                 versions: versions.collect(),
                 nodes: Vec::new(),
             }
         });
-        let nodes = nodes.into_iter().map(|(tier, piece)| {
-            let nodes = piece.counts.iter().map(|(node, counts)| Node {
+        let nodes = nodes.into_iter().map(|(tier, bucket)| {
+            let nodes = bucket.counts.iter().map(|(node, counts)| Node {
                 node_id: node.get(),
                 seen_ms: 0,
                 counts: Some(to_wire(None, counts, Duration::ZERO)),
             });
-            Interval { tier, first_ms: as_millis(piece.first), versions: Vec::new(), nodes: nodes.collect() }
+            Interval { tier, first_ms: as_millis(bucket.first), versions: Vec::new(), nodes: nodes.collect() }
         });
         (count, versions.chain(nodes))
     }

@@ -28,7 +28,7 @@ pub struct ExposureRecorder {
 struct ExposureState {
     all: Exposures,
     /// Units that the listener has confirmed.
-    told: Exposures,
+    reported: Exposures,
     listener: Option<Listener>,
 }
 
@@ -65,11 +65,11 @@ impl ExposureRecorder {
         self.collect();
         let mut kept = self.kept.lock();
         kept.all.compact(state);
-        kept.told.compact(state);
+        kept.reported.compact(state);
         let nothing = Exposures::default();
         let listens = kept.listener.is_some_and(|listener| listener.node == node);
-        let told = if listens { &kept.told } else { &nothing };
-        kept.all.beyond(told, REPORT_BYTES_MAX)
+        let reported = if listens { &kept.reported } else { &nothing };
+        kept.all.beyond(reported, REPORT_BYTES_MAX)
     }
 
     /// Number of units that were left out because there were too many sets.
@@ -77,13 +77,13 @@ impl ExposureRecorder {
         self.kept.lock().all.dropped()
     }
 
-    pub fn confirm(&self, listener: Listener, news: &[WireExposures]) {
+    pub fn confirm(&self, listener: Listener, updates: &[WireExposures]) {
         let mut kept = self.kept.lock();
         if kept.listener != Some(listener) {
             kept.listener = Some(listener);
-            kept.told = Exposures::default();
+            kept.reported = Exposures::default();
         }
-        kept.told.add_from_wire(news);
+        kept.reported.add_from_wire(updates);
     }
 }
 
@@ -134,9 +134,9 @@ mod tests {
             record(&nodes[0], route, 0..1_000);
             record(&nodes[1], route, 500..1_500);
             for node in &nodes {
-                let news = node.unsent_to(FIRST, &cluster.state);
-                leader.add_from_wire(&news);
-                leader.add_from_wire(&news);
+                let updates = node.unsent_to(FIRST, &cluster.state);
+                leader.add_from_wire(&updates);
+                leader.add_from_wire(&updates);
             }
         }
         assert_eq!(known(&leader, route), 1_500);
@@ -146,21 +146,21 @@ mod tests {
     fn only_news_are_told_and_all_of_it_to_a_new_listener_and_one_that_has_restarted() {
         let (cluster, route) = tested();
         let recorder = ExposureRecorder::default();
-        let told = |node, boot| {
-            let news = recorder.unsent_to(node, &cluster.state);
-            let mut heard = Exposures::default();
-            heard.add_from_wire(&news);
-            recorder.confirm(Listener { node, boot }, &news);
-            known(&heard, route)
+        let reported = |node, boot| {
+            let updates = recorder.unsent_to(node, &cluster.state);
+            let mut received = Exposures::default();
+            received.add_from_wire(&updates);
+            recorder.confirm(Listener { node, boot }, &updates);
+            known(&received, route)
         };
         record(&recorder, route, 0..1_000);
-        assert_eq!([told(FIRST, 1), told(FIRST, 1)], [1_000, 0]);
+        assert_eq!([reported(FIRST, 1), reported(FIRST, 1)], [1_000, 0]);
         record(&recorder, route, 900..1_100);
-        assert_eq!(told(FIRST, 1), 100);
-        assert_eq!([told(SECOND, 7), told(SECOND, 7)], [1_100, 0]);
+        assert_eq!(reported(FIRST, 1), 100);
+        assert_eq!([reported(SECOND, 7), reported(SECOND, 7)], [1_100, 0]);
         record(&recorder, route, 1_100..1_101);
         // The listener reports that it has restarted, so it gets the rest next time.
-        assert_eq!([told(SECOND, 8), told(SECOND, 8), told(SECOND, 8)], [1, 1_100, 0]);
+        assert_eq!([reported(SECOND, 8), reported(SECOND, 8), reported(SECOND, 8)], [1, 1_100, 0]);
     }
 
     #[test]
@@ -201,14 +201,14 @@ mod tests {
         let (cluster, route) = tested();
         let recorder = ExposureRecorder::default();
         record(&recorder, route, 0..1_000_000);
-        let mut news = recorder.unsent_to(FIRST, &cluster.state);
-        assert!(news[0].buckets.len() < 132_000, "{} bytes", news[0].buckets.len());
+        let mut updates = recorder.unsent_to(FIRST, &cluster.state);
+        assert!(updates[0].buckets.len() < 132_000, "{} bytes", updates[0].buckets.len());
         let mut leader = Exposures::default();
-        leader.add_from_wire(&news);
+        leader.add_from_wire(&updates);
         assert_eq!(known(&leader, route), 1_000_000);
-        news[0].buckets.truncate(1_000);
-        news[0].epoch += 1;
-        leader.add_from_wire(&news);
+        updates[0].buckets.truncate(1_000);
+        updates[0].epoch += 1;
+        leader.add_from_wire(&updates);
         assert_eq!(leader.at(RouteEpoch { epoch: route.epoch + 1, ..route }), None);
     }
 }

@@ -86,22 +86,22 @@ impl Exposures {
         });
     }
 
-    /// The sets that have units missing in `told`, as many as fit into a report.
-    pub fn beyond(&self, told: &Self, bytes_max: usize) -> Vec<WireExposures> {
+    /// The sets that have units missing in `reported`, as many as fit into a report.
+    pub fn beyond(&self, reported: &Self, bytes_max: usize) -> Vec<WireExposures> {
         let mut left = bytes_max;
         let mut beyond = Vec::new();
         for (route, units) in &self.sets {
-            let known = told.at(*route);
+            let known = reported.at(*route);
             if known.is_some_and(|known| known.len() == units.len()) {
                 continue;
             }
-            let news = known.map_or_else(|| RoaringBitmap::clone(units), |known| &**units - known);
-            let bytes = news.serialized_size();
+            let updates = known.map_or_else(|| RoaringBitmap::clone(units), |known| &**units - known);
+            let bytes = updates.serialized_size();
             if bytes > left {
                 break;
             }
             left -= bytes;
-            beyond.push(to_wire(*route, &news));
+            beyond.push(to_wire(*route, &updates));
         }
         beyond
     }

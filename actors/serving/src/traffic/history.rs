@@ -65,17 +65,17 @@ impl PlotSteps {
     /// The newest steps that are over, for a plot that goes back `span_s` and has about `points` values.
     pub fn until(now_s: u64, span_s: u64, points: u64) -> Self {
         let span_s = span_s.clamp(MINUTE_S, TENS_KEPT_S);
-        let piece_s = if span_s <= MINUTES_KEPT_S { MINUTE_S } else { TEN_MINUTES_S };
-        let step_s = piece_s * span_s.div_ceil(piece_s * points.clamp(POINTS_MIN, POINTS_MAX));
+        let bucket_s = if span_s <= MINUTES_KEPT_S { MINUTE_S } else { TEN_MINUTES_S };
+        let step_s = bucket_s * span_s.div_ceil(bucket_s * points.clamp(POINTS_MIN, POINTS_MAX));
         let count = span_s.div_ceil(step_s);
         let end_s = begin_of(now_s.saturating_sub(SETTLED_AFTER_S), step_s);
         Self { start_s: end_s.saturating_sub(count * step_s), step_s, count: count as usize }
     }
 
     /// Index of the step in which a time bucket began.
-    pub fn place(&self, start_s: u64) -> Option<usize> {
-        let place = start_s.checked_sub(self.start_s)? / self.step_s;
-        usize::try_from(place).ok().filter(|place| *place < self.count)
+    pub fn index_of(&self, start_s: u64) -> Option<usize> {
+        let index = start_s.checked_sub(self.start_s)? / self.step_s;
+        usize::try_from(index).ok().filter(|index| *index < self.count)
     }
 
     /// The end of the last step.
@@ -121,8 +121,8 @@ impl TrafficHistory {
         let seen_ms = starling_timing::as_millis(seen);
         let rest = Piece { start_s, seen_ms, requests, versions, is_cut, machine, streams };
         let known = self.minutes.remove(&start_s);
-        let pieces: Vec<&Piece> = known.iter().chain([&rest]).collect();
-        self.minutes.insert(start_s, merged(start_s, &pieces));
+        let buckets: Vec<&Piece> = known.iter().chain([&rest]).collect();
+        self.minutes.insert(start_s, merged(start_s, &buckets));
     }
 
     /// Merges old minutes into ten-minute buckets, and drops expired ones. Buckets in the future come from a
@@ -132,40 +132,40 @@ impl TrafficHistory {
         self.minutes.retain(|start_s, _| *start_s <= now_s);
         self.tens.retain(|start_s, _| *start_s < over_s);
         let from_s = self.tens.last_key_value().map_or(0, |(start_s, _)| start_s + TEN_MINUTES_S);
-        let whole = thinned(self.minutes.range(from_s..over_s).map(|(_, piece)| piece), TEN_MINUTES_S);
-        self.tens.extend(whole.into_iter().map(|piece| (piece.start_s, piece)));
+        let complete = thinned(self.minutes.range(from_s..over_s).map(|(_, bucket)| bucket), TEN_MINUTES_S);
+        self.tens.extend(complete.into_iter().map(|bucket| (bucket.start_s, bucket)));
         self.minutes.retain(|start_s, _| start_s + MINUTES_KEPT_S + 2 * MINUTE_S >= now_s);
         self.tens.retain(|start_s, _| start_s + TENS_KEPT_S + 2 * TEN_MINUTES_S >= now_s);
     }
 
     /// The time buckets that a node has requested, with times converted to its clock.
     fn answer(&self, now_s: u64, request: &PiecesRequest) -> Vec<Piece> {
-        let (piece_s, pieces) = if request.step_s.is_multiple_of(TEN_MINUTES_S) {
+        let (bucket_s, buckets) = if request.step_s.is_multiple_of(TEN_MINUTES_S) {
             (TEN_MINUTES_S, &self.tens)
         } else {
             (MINUTE_S, &self.minutes)
         };
-        let ahead_s = ahead(now_s, request.now_s, piece_s);
+        let ahead_s = ahead(now_s, request.now_s, bucket_s);
         let from_s = request.from_s.saturating_add_signed(ahead_s);
         let until_s = request.until_s.saturating_add_signed(ahead_s).max(from_s);
-        let by_their_clock = |piece: Piece| {
-            let start_s = piece.start_s.saturating_add_signed(ahead_s.saturating_neg());
-            Piece { start_s, ..piece }
+        let by_their_clock = |bucket: Piece| {
+            let start_s = bucket.start_s.saturating_add_signed(ahead_s.saturating_neg());
+            Piece { start_s, ..bucket }
         };
-        let wanted = pieces.range(from_s..until_s).filter_map(|(_, piece)| about(piece, request));
+        let wanted = buckets.range(from_s..until_s).filter_map(|(_, bucket)| about(bucket, request));
         let wanted: Vec<Piece> = wanted.map(by_their_clock).collect();
-        thinned(wanted.iter(), request.step_s.max(piece_s))
+        thinned(wanted.iter(), request.step_s.max(bucket_s))
     }
 
     fn to_file(&self) -> PiecesFile {
-        let all = |pieces: &BTreeMap<u64, Piece>| pieces.values().cloned().collect();
+        let all = |buckets: &BTreeMap<u64, Piece>| buckets.values().cloned().collect();
         PiecesFile { minutes: all(&self.minutes), tens: all(&self.tens) }
     }
 
     fn from_file(file: PiecesFile) -> Self {
-        let all = |pieces: Vec<Piece>, piece_s: u64| {
-            let pieces = pieces.into_iter().map(|piece| (begin_of(piece.start_s, piece_s), piece));
-            pieces.collect::<BTreeMap<u64, Piece>>()
+        let all = |buckets: Vec<Piece>, bucket_s: u64| {
+            let buckets = buckets.into_iter().map(|bucket| (begin_of(bucket.start_s, bucket_s), bucket));
+            buckets.collect::<BTreeMap<u64, Piece>>()
         };
         let PiecesFile { minutes, tens } = file;
         Self { minutes: all(minutes, MINUTE_S), tens: all(tens, TEN_MINUTES_S), open: Open::default() }
@@ -177,19 +177,19 @@ fn begin_of(at_s: u64, length_s: u64) -> u64 {
 }
 
 /// By how many whole time buckets our clock is ahead of theirs, in seconds.
-fn ahead(ours_s: u64, theirs_s: u64, piece_s: u64) -> i64 {
+fn ahead(ours_s: u64, theirs_s: u64, bucket_s: u64) -> i64 {
     let ours = i64::try_from(ours_s);
     let theirs = i64::try_from(theirs_s);
-    let (Ok(ours), Ok(theirs), Ok(piece)) = (ours, theirs, i64::try_from(piece_s)) else { return 0 };
-    (ours - theirs + piece / 2).div_euclid(piece) * piece
+    let (Ok(ours), Ok(theirs), Ok(bucket)) = (ours, theirs, i64::try_from(bucket_s)) else { return 0 };
+    (ours - theirs + bucket / 2).div_euclid(bucket) * bucket
 }
 
 /// The requested part of a time bucket. `None` if it was not among the busiest, and so was not recorded.
-fn about(piece: &Piece, request: &PiecesRequest) -> Option<Piece> {
-    let Piece { start_s, seen_ms, requests, is_cut, .. } = *piece;
+fn about(bucket: &Piece, request: &PiecesRequest) -> Option<Piece> {
+    let Piece { start_s, seen_ms, requests, is_cut, .. } = *bucket;
     let known = Piece { start_s, seen_ms, requests, is_cut, ..Piece::default() };
     if request.rates {
-        let wanted = piece.versions.iter().filter(|version| request.model_ids.contains(&version.model_id));
+        let wanted = bucket.versions.iter().filter(|version| request.model_ids.contains(&version.model_id));
         let in_short = |&Version { model_id, ordinal, requests, .. }: &Version| Version {
             model_id,
             ordinal,
@@ -197,19 +197,19 @@ fn about(piece: &Piece, request: &PiecesRequest) -> Option<Piece> {
             ..Version::default()
         };
         let versions = wanted.map(in_short).collect();
-        let streams = piece.streams.clone();
+        let streams = bucket.streams.clone();
         return Some(Piece { versions, streams, ..known });
     }
     if request.model_id > 0 {
-        let of_model = piece.versions.iter().filter(|version| version.model_id == request.model_id);
+        let of_model = bucket.versions.iter().filter(|version| version.model_id == request.model_id);
         let versions: Vec<_> = of_model.cloned().collect();
         return (!is_cut || !versions.is_empty()).then_some(Piece { versions, ..known });
     }
     if request.job_uid > 0 {
-        let streams = piece.streams.iter().filter(|stream| stream.uid == request.job_uid).copied().collect();
+        let streams = bucket.streams.iter().filter(|stream| stream.uid == request.job_uid).copied().collect();
         return Some(Piece { streams, ..known });
     }
-    Some(Piece { machine: piece.machine, ..known })
+    Some(Piece { machine: bucket.machine, ..known })
 }
 
 #[cfg(test)]

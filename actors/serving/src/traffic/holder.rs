@@ -61,7 +61,7 @@ pub(crate) struct Holder {
     clock: (Duration, Instant),
 }
 
-/// Collects the messages of [`Holder::whole`].
+/// Collects the messages of [`Holder::snapshot`].
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotAssembler {
     traffic: ClusterTraffic,
@@ -124,9 +124,9 @@ impl Holder {
     }
 
     /// Replaces the copy, on behalf of the leader of this term.
-    pub(crate) fn install(&mut self, term: u64, whole: Self) -> Result<(), NewerTerm> {
+    pub(crate) fn install(&mut self, term: u64, snapshot: Self) -> Result<(), NewerTerm> {
         self.follow(term)?;
-        *self = Self { term, ..whole };
+        *self = Self { term, ..snapshot };
         Ok(())
     }
 
@@ -224,7 +224,7 @@ impl Holder {
     }
 
     /// A snapshot of the counts, as lazily built messages.
-    pub(crate) fn whole(&self, now: Instant) -> impl Iterator<Item = CountsPart> + Send + use<> {
+    pub(crate) fn snapshot(&self, now: Instant) -> impl Iterator<Item = CountsPart> + Send + use<> {
         let (head, parts) = self.traffic.parts();
         let head = Some(Head { position: Some(self.position.into()), ..head });
         std::iter::once(CountsPart { head, clock_ms: as_millis(self.time(now)), ..CountsPart::default() })

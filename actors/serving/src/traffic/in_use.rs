@@ -73,7 +73,7 @@ mod tests {
     use crate::traffic::stage_traffic::stage_starts;
     use crate::traffic::{CellKey, EPOCHS_KEPT_MAX, Ledger, RequestOutcome, TrafficRecorder};
 
-    fn ask(recorder: &TrafficRecorder, cluster: &TestState, ordinal: Ordinal) {
+    fn send_request(recorder: &TrafficRecorder, cluster: &TestState, ordinal: Ordinal) {
         let version = VersionId { model_id: cluster.state.models.get("digits").unwrap().id, ordinal };
         let epoch = cluster.state.routes.get("digits").map_or(0, |route| route.epoch.get());
         recorder.record(CellKey { version, epoch }, RequestOutcome::Failed(Fault::Version));
@@ -102,8 +102,8 @@ mod tests {
             };
             cluster.route("digits", &[(&from, 1_000_000)]);
             cluster.start_rollout("release", spec);
-            ask(&recorder, &cluster, Ordinal::new(release));
-            ask(&recorder, &cluster, ordinal);
+            send_request(&recorder, &cluster, Ordinal::new(release));
+            send_request(&recorder, &cluster, ordinal);
             let confirmed = recorder.read_by_stage(&stage_starts(&cluster.state));
             let kept = free(&recorder, &cluster, &confirmed);
             assert!(kept.contains(&release) && kept.contains(&ordinal.get()));
@@ -117,10 +117,10 @@ mod tests {
         let mut cluster = TestState::with_ready_versions("digits", 2);
         let recorder = TrafficRecorder::default();
         let second = Ordinal::new(2);
-        ask(&recorder, &cluster, Ordinal::new(1));
-        ask(&recorder, &cluster, second);
+        send_request(&recorder, &cluster, Ordinal::new(1));
+        send_request(&recorder, &cluster, second);
         let confirmed = recorder.read();
-        ask(&recorder, &cluster, second);
+        send_request(&recorder, &cluster, second);
         let newer = recorder.read();
         assert_eq!(free(&recorder, &TestState::default(), &newer), [1, 2], "that state is too old to know");
         cluster.delete_version("digits", second);

@@ -261,13 +261,13 @@ mod tests {
             cut in any::<prop::sample::Index>(),
         ) {
             let (left, right) = latencies.split_at(cut.index(latencies.len() + 1).min(latencies.len()));
-            let whole = sketch_of(&latencies);
+            let complete = sketch_of(&latencies);
             let mut left_first = sketch_of(left);
             left_first.merge(&sketch_of(right));
             let mut right_first = sketch_of(right);
             right_first.merge(&sketch_of(left));
-            prop_assert_eq!(&left_first, &whole);
-            prop_assert_eq!(&right_first, &whole);
+            prop_assert_eq!(&left_first, &complete);
+            prop_assert_eq!(&right_first, &complete);
         }
 
         #[test]
@@ -275,9 +275,9 @@ mod tests {
             before in prop::collection::vec(0..5_000_000_000_u64, 0..100),
             after in prop::collection::vec(0..5_000_000_000_u64, 0..100),
         ) {
-            let mut whole = sketch_of(&before);
-            whole.merge(&sketch_of(&after));
-            prop_assert_eq!(whole.without(&sketch_of(&before)), sketch_of(&after));
+            let mut complete = sketch_of(&before);
+            complete.merge(&sketch_of(&after));
+            prop_assert_eq!(complete.without(&sketch_of(&before)), sketch_of(&after));
         }
 
         #[test]

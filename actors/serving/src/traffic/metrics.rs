@@ -77,8 +77,8 @@ impl VersionMetrics {
         let Some(series) = self.for_requests() else { return };
         match error {
             InferError::Overloaded { reason, .. } => {
-                let place = Overload::ALL.iter().position(|other| other == reason);
-                if let Some(counter) = place.and_then(|place| series.refusals.get(place)) {
+                let index = Overload::ALL.iter().position(|other| other == reason);
+                if let Some(counter) = index.and_then(|index| series.refusals.get(index)) {
                     counter.inc();
                 }
             }

@@ -193,7 +193,7 @@ mod tests {
         let rule = Rule {
             name: "staff".parse().unwrap(),
             when: vec![Condition { attribute: Attribute::Parameter("group".to_owned()), test }],
-            portion: PartsPerMillion::WHOLE,
+            portion: PartsPerMillion::ALL,
             version: "v2".parse().unwrap(),
         };
         cluster.configure("digits", vec![rule], Vec::new());
@@ -217,19 +217,19 @@ mod tests {
         let staff = InferParameter { parameter_choice: Some(ParameterChoice::StringParam("staff".into())) };
         let staff = ParameterMap::from([("group".to_owned(), staff)]);
         let counts = RequestCounts::default();
-        let ask = |version: &str, parameters: Option<&ParameterMap>, key: &str, ending: RequestOutcome| {
+        let query = |version: &str, parameters: Option<&ParameterMap>, key: &str, ending: RequestOutcome| {
             let attributes = Attributes { parameters, metadata: None };
             let request = RouteRequest { model: "digits", version, key: Some(key), attributes };
             counts.count(&route(&table, request, || ids.next()).unwrap(), ending);
         };
         for number in 0..100 {
             let key = format!("user-{number}");
-            ask("v2", None, &key, RequestOutcome::Failed(Fault::Version));
-            ask("", Some(&staff), &key, ANSWERED);
+            query("v2", None, &key, RequestOutcome::Failed(Fault::Version));
+            query("", Some(&staff), &key, ANSWERED);
         }
         assert_eq!((requests(&counts.drawn), requests(&counts.directed)), (0, 200));
         for number in 0..1_000 {
-            ask("", None, &format!("user-{number}"), ANSWERED);
+            query("", None, &format!("user-{number}"), ANSWERED);
         }
         let drawn = requests(&counts.drawn);
         assert!((350..450).contains(&drawn), "{drawn} of 1000 take part");
@@ -269,12 +269,12 @@ mod tests {
         end(Some(&"long".repeat(20)), None);
         end(None, None);
         assert_eq!(requests(&counts.directed), 4, "these count at once");
-        let shown = prometheus::TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        let formatted = prometheus::TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
         for line in [
             r#"code="OK",model="digits",version="v2"} 3"#,
             r#"code="INTERNAL",model="digits",version="v2"} 1"#,
         ] {
-            assert!(shown.contains(line), "{line} is not in\n{shown}");
+            assert!(formatted.contains(line), "{line} is not in\n{formatted}");
         }
     }
 }

@@ -229,7 +229,7 @@ mod tests {
     use crate::routing::test_states::TestState;
     use crate::traffic::series_end::KEPT_FOR;
 
-    fn shown(registry: &Registry) -> String {
+    fn render(registry: &Registry) -> String {
         TextEncoder::new().encode_to_string(&registry.gather()).unwrap()
     }
 
@@ -245,7 +245,7 @@ mod tests {
         metrics.answered(version, Duration::from_micros(400));
         metrics.failed(version, code_of(&InferError::Cancelled));
         metrics.refused(&InferError::NotFound("no".into()));
-        let text = shown(&registry);
+        let text = render(&registry);
         for line in [
             r#"starling_inference_requests_total{code="OK",model="digits",version="v1"} 2"#,
             r#"starling_inference_requests_total{code="CANCELLED",model="digits",version="v1"} 1"#,
@@ -267,7 +267,7 @@ mod tests {
         metrics.answered(version, Duration::from_micros(400));
         cluster.delete("digits");
         metrics.retain(&table.updated(&cluster.state).unwrap(), Instant::now());
-        assert!(!shown(&registry).contains("digits"));
+        assert!(!render(&registry).contains("digits"));
     }
 
     #[test]
@@ -284,7 +284,7 @@ mod tests {
         let started = Instant::now();
         let left_after = |tenths: u32| {
             metrics.retain(&table, started + shortened(KEPT_FOR) * tenths / 10);
-            let text = shown(&registry);
+            let text = render(&registry);
             ["v1", "v2", "v3"].map(|label| text.contains(&format!("version=\"{label}\"")))
         };
         assert_eq!(left_after(0), [true; 3]);
@@ -293,6 +293,6 @@ mod tests {
         assert_eq!(left_after(10), [false, true, true]);
         assert_eq!(left_after(19), [false, false, true]);
         metrics.answered(version("v1"), Duration::from_micros(400));
-        assert!(shown(&registry).contains(r#"_total{code="OK",model="digits",version="v1"} 1"#));
+        assert!(render(&registry).contains(r#"_total{code="OK",model="digits",version="v1"} 1"#));
     }
 }

@@ -37,7 +37,7 @@ fn route_of(
         .weights
         .iter()
         .map(|(ordinal, weight)| WeightedVersion { version: label(*ordinal), weight_ppm: weight.get() });
-    let traffic = of_model(model.model.id, cells).into_iter().map(|(key, cell)| VersionTraffic {
+    let traffic = for_model(model.model.id, cells).into_iter().map(|(key, cell)| VersionTraffic {
         version: label(key.version.ordinal),
         epoch: key.epoch,
         requests: cell.requests,
@@ -49,7 +49,7 @@ fn route_of(
         latency_p50_us: cell.latency.quantile_micros(0.5).unwrap_or(0.0),
         latency_p99_us: cell.latency.quantile_micros(0.99).unwrap_or(0.0),
     });
-    let copies = of_model(model.model.id, copies);
+    let copies = for_model(model.model.id, copies);
     let of_shadow =
         |(key, cell): (&CellKey, &ShadowCell)| shadow_traffic_of(label(key.version.ordinal), key.epoch, cell);
     Some(Route {
@@ -64,7 +64,7 @@ fn route_of(
 }
 
 /// The counts of a model, by epoch and then version.
-fn of_model<C>(model_id: u64, cells: &BTreeMap<CellKey, C>) -> Vec<(&CellKey, &C)> {
+fn for_model<C>(model_id: u64, cells: &BTreeMap<CellKey, C>) -> Vec<(&CellKey, &C)> {
     let first = |model_id| CellKey { version: VersionId { model_id, ordinal: Ordinal::new(0) }, epoch: 0 };
     let mut cells: Vec<(&CellKey, &C)> = cells.range(first(model_id)..first(model_id + 1)).collect();
     cells.sort_by_key(|(key, _)| (key.epoch, key.version.ordinal));

@@ -19,7 +19,7 @@ struct Tier<K> {
     every: Duration,
     kept: Duration,
     latency_kept: Duration,
-    pieces: BTreeMap<Duration, Arc<TimeBucket<K>>>,
+    buckets: BTreeMap<Duration, Arc<TimeBucket<K>>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(super) struct Summed<K> {
 
 impl<K> Default for Tiers<K> {
     fn default() -> Self {
-        let tier = |every, kept, latency_kept| Tier { every, kept, latency_kept, pieces: BTreeMap::new() };
+        let tier = |every, kept, latency_kept| Tier { every, kept, latency_kept, buckets: BTreeMap::new() };
         let [minute, .., days] = WINDOWS;
         Self([
             tier(MARK_EVERY, minute, minute),
@@ -72,9 +72,9 @@ impl<K: Ord + Copy> Tiers<K> {
         let tier = self.0.iter().find(|tier| tier.kept >= over).unwrap_or(coarsest);
         let start = tier.start_of(now.saturating_sub(over));
         let mut summed = Summed { start, first: None, counts: BTreeMap::new() };
-        for (_, piece) in tier.pieces.range(start..) {
-            summed.first.get_or_insert(piece.first);
-            for (key, came) in piece.counts.range(keys.clone()) {
+        for (_, bucket) in tier.buckets.range(start..) {
+            summed.first.get_or_insert(bucket.first);
+            for (key, came) in bucket.counts.range(keys.clone()) {
                 summed.counts.entry(*key).or_default().merge(came);
             }
         }
@@ -82,17 +82,17 @@ impl<K: Ord + Copy> Tiers<K> {
     }
 
     /// All time buckets, each with the number of its tier.
-    pub(super) fn pieces(&self) -> Vec<(u32, Arc<TimeBucket<K>>)> {
+    pub(super) fn buckets(&self) -> Vec<(u32, Arc<TimeBucket<K>>)> {
         let of_tiers = (0..).zip(&self.0);
         of_tiers
-            .flat_map(|(number, tier)| tier.pieces.values().map(move |piece| (number, Arc::clone(piece))))
+            .flat_map(|(number, tier)| tier.buckets.values().map(move |bucket| (number, Arc::clone(bucket))))
             .collect()
     }
 
-    /// Restores one of [`Self::pieces`].
-    pub(super) fn restore(&mut self, tier: u32, piece: TimeBucket<K>) {
+    /// Restores one of [`Self::buckets`].
+    pub(super) fn restore(&mut self, tier: u32, bucket: TimeBucket<K>) {
         if let Some(tier) = self.0.get_mut(tier as usize) {
-            tier.pieces.insert(tier.start_of(piece.first), Arc::new(piece));
+            tier.buckets.insert(tier.start_of(bucket.first), Arc::new(bucket));
         }
     }
 }
@@ -109,17 +109,17 @@ impl<K: Ord + Copy> Tier<K> {
             return;
         }
         let with_latency = self.start_of(now.saturating_sub(self.latency_kept));
-        if !self.pieces.contains_key(&start) {
+        if !self.buckets.contains_key(&start) {
             self.forget(oldest, with_latency);
         }
-        let piece = self
-            .pieces
+        let bucket = self
+            .buckets
             .entry(start)
             .or_insert_with(|| Arc::new(TimeBucket { first: at, counts: BTreeMap::new() }));
-        let piece = Arc::make_mut(piece);
-        piece.first = piece.first.min(at);
+        let bucket = Arc::make_mut(bucket);
+        bucket.first = bucket.first.min(at);
         for (key, counts) in came {
-            let sum = piece.counts.entry(*key).or_default();
+            let sum = bucket.counts.entry(*key).or_default();
             sum.merge_counts(counts);
             if !self.latency_kept.is_zero() && start >= with_latency {
                 sum.latency.merge(&counts.latency);
@@ -128,13 +128,13 @@ impl<K: Ord + Copy> Tier<K> {
     }
 
     fn forget(&mut self, oldest: Duration, with_latency: Duration) {
-        self.pieces = self.pieces.split_off(&oldest);
+        self.buckets = self.buckets.split_off(&oldest);
         if self.latency_kept.is_zero() {
             return;
         }
-        for (_, piece) in self.pieces.range_mut(..with_latency) {
-            if piece.counts.values().any(|counts| counts.latency.count() > 0) {
-                Arc::make_mut(piece)
+        for (_, bucket) in self.buckets.range_mut(..with_latency) {
+            if bucket.counts.values().any(|counts| counts.latency.count() > 0) {
+                Arc::make_mut(bucket)
                     .counts
                     .values_mut()
                     .for_each(|counts| counts.latency = LatencySketch::default());

@@ -174,7 +174,7 @@ impl TrafficSection {
     /// Moves the counts from a node's report to those of the cluster. Returns false unless this node has taken over
     /// and [`Holder::accept`] takes them.
     pub(crate) fn take_counts(&self, report: &mut NodeReport) -> bool {
-        let is_news = self.leads_in().is_some()
+        let is_changed = self.leads_in().is_some()
             && self.change(|holder, state| holder.accept(report, state, Instant::now()));
         report.cells = Vec::new();
         report.directed = Vec::new();
@@ -182,7 +182,7 @@ impl TrafficSection {
         report.exposures = Vec::new();
         report.queues = Vec::new();
         report.changes_since = 0;
-        is_news
+        is_changed
     }
 
     /// Returns the report of each member with its counts. `without_counts` returns its other sections.

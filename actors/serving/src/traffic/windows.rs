@@ -261,10 +261,10 @@ mod tests {
         let (_, counts) = windows.counts_in(now, LATENCY_WINDOW_MAX);
         assert_eq!(counts[&version(7)].latency.count(), counts[&version(7)].answered);
         let mut kept = [(0, 0); 3];
-        for (tier, piece) in windows.tiers.pieces() {
+        for (tier, bucket) in windows.tiers.buckets() {
             kept[tier as usize].0 += 1;
             kept[tier as usize].1 +=
-                usize::from(piece.counts.values().any(|counts| counts.latency.count() > 0));
+                usize::from(bucket.counts.values().any(|counts| counts.latency.count() > 0));
         }
         assert_eq!(kept, [(30, 30), (61, 16), (7, 0)]);
     }

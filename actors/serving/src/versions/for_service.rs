@@ -19,8 +19,8 @@ impl ForService {
     ) -> Option<Box<Self>> {
         let service = version.plan.remote.as_ref()?.0.service().ok()?;
         let mut parts = service.parts_of(request, run.facts.body.as_deref());
-        parts.is_whole &= !version.effective.batchable && !run.facts.is_shared;
-        if parts.is_whole && version.plan.input_rules.takes_any_output {
+        parts.is_complete &= !version.effective.batchable && !run.facts.is_shared;
+        if parts.is_complete && version.plan.input_rules.takes_any_output {
             request.outputs.clear()
         } else {
             parts.outputs.clear()

@@ -86,10 +86,10 @@ mod tests {
         let name = format!("{name}::what_is_free_after_a_load_goes_back_to_the_system");
         let mut alone = Command::new(env::current_exe().unwrap());
         let alone = alone.args(["--exact", &name, "--nocapture"]).env(ALONE, "1").output().unwrap();
-        let said = String::from_utf8_lossy(&alone.stdout);
+        let output = String::from_utf8_lossy(&alone.stdout);
         assert!(
-            alone.status.success() && said.contains("1 passed"),
-            "{said}{}",
+            alone.status.success() && output.contains("1 passed"),
+            "{output}{}",
             String::from_utf8_lossy(&alone.stderr)
         );
     }

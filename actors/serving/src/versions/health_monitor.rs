@@ -17,7 +17,7 @@ use crate::routing::routing_table::VersionId;
 use crate::versions::host::LoadedVersion;
 
 /// Time between two checks of the watched versions.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of idle versions that are probed in one probe interval.
 const IDLE_PROBES_MAX: usize = 16;
 
@@ -72,7 +72,7 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
         if changed {
             local.health_changed();
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         called = local.take_unwatched();
     }
 }

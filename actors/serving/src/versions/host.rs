@@ -112,15 +112,15 @@ impl LoadedVersion {
         const BYTES_MAX: usize = 1 << 20;
         let rules = &self.version.plan.input_rules;
         let mut found = ModelCategoriesResponse { takes_gaps: rules.is_table, ..Default::default() };
-        let mut room = BYTES_MAX;
-        for (place, known) in &rules.categories {
-            let Some(name) = self.version.effective.inputs.get(*place).map(|input| input.name.clone()) else {
+        let mut remaining = BYTES_MAX;
+        for (index, known) in &rules.categories {
+            let Some(name) = self.version.effective.inputs.get(*index).map(|input| input.name.clone()) else {
                 continue;
             };
             // Each category is encoded with a length and a tag.
-            match room.checked_sub(known.iter().map(|category| category.len() + 4).sum()) {
+            match remaining.checked_sub(known.iter().map(|category| category.len() + 4).sum()) {
                 Some(left) => {
-                    room = left;
+                    remaining = left;
                     found.inputs.push(Input {
                         name,
                         categories: known.iter().map(|it| it.to_vec().into()).collect(),
@@ -180,21 +180,21 @@ impl LoadedVersion {
 
     /// Number of runs that can be in progress at once.
     pub(crate) fn parallel_runs(&self) -> usize {
-        match &self.version.lanes {
-            Some(lanes) if !lanes.is_closed() => self.version.plan.cores,
+        match &self.version.local_instances {
+            Some(local_instances) if !local_instances.is_closed() => self.version.plan.cores,
             _ => self.version.queue.instances(),
         }
     }
 
     /// Returns true if the version lacks an instance that only its setting `instances` can give it.
     pub(crate) fn note_use(&self, used: &InstanceUse, now: Instant) -> bool {
-        let ServedVersion { plan, lanes, extra_instances, .. } = &*self.version;
+        let ServedVersion { plan, local_instances, extra_instances, .. } = &*self.version;
         if plan.may_add_instances {
             extra_instances.lock().note(used, plan.instances_in_all(), now);
             return false;
         }
         used.lacks_an_instance()
-            && lanes.as_ref().is_none_or(|lanes| lanes.is_closed())
+            && local_instances.as_ref().is_none_or(|local_instances| local_instances.is_closed())
             && plan.devices().is_ok_and(|devices| devices == [Device::Cpu])
     }
 

@@ -14,10 +14,10 @@ const STRETCHES: usize = 64;
 /// Ages of the requests in flight, accurate to the length of a time bucket.
 #[derive(Debug)]
 pub(crate) struct InFlightAges {
-    began: Instant,
+    started: Instant,
     stretch: Duration,
     counts: [AtomicU32; STRETCHES],
-    /// Nanoseconds from `began` to the latest success, plus one; 0 if there was none.
+    /// Nanoseconds from `started` to the latest success, plus one; 0 if there was none.
     last_success: AtomicU64,
 }
 
@@ -28,7 +28,7 @@ impl InFlightAges {
     /// Ages up to sixty times the length of a time bucket can be distinguished.
     pub(crate) fn new(started: Instant, stretch: Duration) -> Self {
         Self {
-            began: started,
+            started,
             stretch: stretch.max(Duration::from_millis(1)),
             counts: std::array::from_fn(|_| AtomicU32::new(0)),
             last_success: AtomicU64::new(0),
@@ -49,7 +49,7 @@ impl InFlightAges {
 
     /// Notes that a request was answered.
     pub(crate) fn succeed(&self, now: Instant) {
-        let nanos = nanos(now.saturating_duration_since(self.began));
+        let nanos = nanos(now.saturating_duration_since(self.started));
         self.last_success.store(nanos.saturating_add(1), Relaxed);
     }
 
@@ -57,7 +57,7 @@ impl InFlightAges {
     pub(crate) fn last_success(&self) -> Option<Instant> {
         match self.last_success.load(Relaxed) {
             0 => None,
-            nanos => self.began.checked_add(Duration::from_nanos(nanos - 1)),
+            nanos => self.started.checked_add(Duration::from_nanos(nanos - 1)),
         }
     }
 
@@ -69,11 +69,11 @@ impl InFlightAges {
         let back = older.into_iter().find(is_filled)?;
         // The age counts from the end of the time bucket.
         let end = self.stretch.saturating_mul(u32::try_from(newest - back + 1).unwrap_or(u32::MAX));
-        Some(now.saturating_duration_since(self.began).saturating_sub(end))
+        Some(now.saturating_duration_since(self.started).saturating_sub(end))
     }
 
     fn number(&self, now: Instant) -> u64 {
-        let since = now.saturating_duration_since(self.began);
+        let since = now.saturating_duration_since(self.started);
         nanos(since) / nanos(self.stretch).max(1)
     }
 }

@@ -33,7 +33,7 @@ pub(crate) enum InstanceExit {
 }
 
 /// State of an instance that the version's actor can see.
-pub(crate) struct InstanceLife {
+pub(crate) struct InstanceLifecycle {
     ending: Mutex<Option<InstanceExit>>,
     /// Whether the session is open, so that the instance has begun to work.
     pub is_working: AtomicBool,
@@ -43,7 +43,7 @@ pub(crate) struct InstanceLife {
     pub is_extra: bool,
 }
 
-impl InstanceLife {
+impl InstanceLifecycle {
     pub(crate) fn new(device: Device, is_extra: bool) -> Self {
         Self { ending: Mutex::new(None), is_working: AtomicBool::new(false), device, is_extra }
     }
@@ -68,7 +68,7 @@ pub(crate) struct InstanceActor;
 
 pub(crate) struct InstanceArguments {
     pub version: Arc<ServedVersion>,
-    pub life: Arc<InstanceLife>,
+    pub lifecycle: Arc<InstanceLifecycle>,
     /// An open session; `None` if the instance has to open one.
     pub session: Option<ModelSession>,
 }
@@ -99,9 +99,9 @@ impl Actor for InstanceActor {
         myself: ActorRef<Self::Msg>,
         arguments: Self::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
-        let InstanceArguments { version, life, session } = arguments;
+        let InstanceArguments { version, lifecycle, session } = arguments;
         Ok(InstanceState {
-            instance: InstanceThread::begin(version, life, session, myself)?,
+            instance: InstanceThread::begin(version, lifecycle, session, myself)?,
             is_watching: false,
         })
     }
@@ -130,7 +130,7 @@ impl Actor for InstanceActor {
                 Ok(())
             }
             InstanceMessage::Ended(ending) => {
-                state.instance.life.end(ending.clone());
+                state.instance.lifecycle.end(ending.clone());
                 match ending {
                     InstanceExit::Died(reason) => Err(reason.into()),
                     InstanceExit::Drained | InstanceExit::TimedOut => {
@@ -153,8 +153,8 @@ impl InstanceState {
 
     /// Answers the requests of the run or returns them to the queue, without waiting for the thread.
     fn give_up_run(&self) {
-        let InstanceThread { version, life, .. } = &*self.instance;
-        life.end(InstanceExit::TimedOut);
+        let InstanceThread { version, lifecycle, .. } = &*self.instance;
+        lifecycle.end(InstanceExit::TimedOut);
         version.queue.requeue(version.after_ended_run(self.close()));
     }
 
@@ -167,9 +167,9 @@ impl InstanceState {
 
 impl Drop for InstanceState {
     fn drop(&mut self) {
-        let InstanceThread { version, life, .. } = &*self.instance;
+        let InstanceThread { version, lifecycle, .. } = &*self.instance;
         let mut jobs = self.close();
-        if life.ended_by_itself() {
+        if lifecycle.ended_by_itself() {
             let are_several = jobs.len() > 1;
             for job in &mut jobs {
                 job.lost_instances += 1;
@@ -179,14 +179,14 @@ impl Drop for InstanceState {
         }
         let (again, lost): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
             jobs.into_iter().partition(|job| job.lost_instances < LOST_INSTANCES_MAX);
-        let why = match life.ending() {
+        let cause = match lifecycle.ending() {
             InstanceExit::Died(reason) if version.plan.kind.needs_python() => format!(": {reason}"),
             _ => String::new(),
         };
         for job in lost {
             version.fatal_runs.fetch_add(1, Relaxed);
             let text = format!(
-                "{LOST_INSTANCES_MAX} instances of model '{}' ended while they ran this request; it is not tried again{why}",
+                "{LOST_INSTANCES_MAX} instances of model '{}' ended while they ran this request; it is not tried again{cause}",
                 version.model()
             );
             let _ = job.reply.send(Err(InferError::Internal(text)));

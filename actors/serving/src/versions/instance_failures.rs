@@ -30,12 +30,12 @@ impl DeviceFailures {
     /// by a fault of the node.
     pub(crate) fn record(
         &mut self,
-        had_begun: bool,
+        had_started: bool,
         by_itself: bool,
         now: Instant,
         last_answer: Option<Instant>,
     ) {
-        self.fruitless_restarts = if had_begun { 0 } else { self.fruitless_restarts.saturating_add(1) };
+        self.fruitless_restarts = if had_started { 0 } else { self.fruitless_restarts.saturating_add(1) };
         let too_many = by_itself && self.endings.record(now, last_answer);
         self.is_broken = too_many || self.fruitless_restarts > FRUITLESS_RESTARTS_MAX;
     }

@@ -13,7 +13,7 @@ use starling_engine::process_groups::ProcessGroups;
 use starling_engine::runtime::panic_text;
 use starling_engine::session::ModelSession;
 
-use super::instance::{InstanceExit, InstanceLife, InstanceMessage};
+use super::instance::{InstanceExit, InstanceLifecycle, InstanceMessage};
 use super::served_version::ServedVersion;
 use super::warm_up::warm_up_another;
 use super::worker::{BatchWorker, StopReason};
@@ -39,7 +39,7 @@ impl ThreadStarter {
 /// The part of an instance that passes from one of its threads to the next.
 pub(super) struct InstanceThread {
     pub version: Arc<ServedVersion>,
-    pub life: Arc<InstanceLife>,
+    pub lifecycle: Arc<InstanceLifecycle>,
     pub slot: RunSlot,
     actor: ActorRef<InstanceMessage>,
     /// `None` while a thread uses the session, and until it is opened.
@@ -52,14 +52,14 @@ impl InstanceThread {
     /// An instance with a `session` is parked until its first request. Without one, it opens a session at once.
     pub(super) fn begin(
         version: Arc<ServedVersion>,
-        life: Arc<InstanceLife>,
+        lifecycle: Arc<InstanceLifecycle>,
         session: Option<ModelSession>,
         actor: ActorRef<InstanceMessage>,
     ) -> ort::Result<Arc<Self>> {
         let slot = RunSlot::new()?;
         let threads = AtomicUsize::new(0);
         version.live_workers.fetch_add(1, Relaxed);
-        let instance = Arc::new(Self { version, life, slot, actor, session: Mutex::default(), threads });
+        let instance = Arc::new(Self { version, lifecycle, slot, actor, session: Mutex::default(), threads });
         if !session.is_some_and(|session| instance.park(instance.adopt(session))) {
             Arc::clone(&instance).wake();
         }
@@ -144,11 +144,11 @@ impl InstanceThread {
 
     fn open(&self) -> Result<OpenSession, String> {
         let mut plan = self.version.plan.clone();
-        if self.life.is_extra {
+        if self.lifecycle.is_extra {
             // An extra instance's memory does not count toward the version's size, so it causes no evictions.
             plan.runtime.processes = ProcessGroups::default();
         }
-        let options = plan.session_options(self.life.device);
+        let options = plan.session_options(self.lifecycle.device);
         let _at_work = self.version.suspect.is_working();
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let mut session = plan.open(&options)?;
@@ -164,12 +164,12 @@ impl InstanceThread {
     }
 
     fn adopt(&self, session: ModelSession) -> OpenSession {
-        self.life.is_working.store(true, Relaxed);
+        self.lifecycle.is_working.store(true, Relaxed);
         // Between runs, nothing else would notice the end of the process.
         let actor = self.actor.clone();
         session.when_lost(move |reason| drop(actor.cast(InstanceMessage::Ended(InstanceExit::Died(reason)))));
         self.version.open_sessions.fetch_add(1, Relaxed);
-        let extra = isize::from(self.life.is_extra);
+        let extra = isize::from(self.lifecycle.is_extra);
         self.version.queue.add_instances(extra);
         OpenSession { session, version: Arc::clone(&self.version), extra }
     }

@@ -16,7 +16,7 @@ use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::{batching::declared_batching, onnx::category_rows};
 
 use super::crashes::CrashSuspect;
-use super::lanes::LocalInstances;
+use super::local_instances::LocalInstances;
 use super::served_version::{INSTANCES_MAX, Unbatched, VersionPlan};
 use super::warm_up::{warm_up, warm_up_another};
 use crate::scheduling::local::{Mode, ModeInput, choose};
@@ -29,7 +29,7 @@ pub(super) struct Opened {
     pub device: Device,
     pub max_batch: usize,
     pub run_cost: Option<RunCost>,
-    pub lanes: Option<LocalInstances>,
+    pub local_instances: Option<LocalInstances>,
     pub one_row: Option<Duration>,
     /// A row with categories that the model knows, for a version without a sample.
     pub example: Option<Arc<CheckedRequest>>,
@@ -127,8 +127,8 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     if on_a_core.is_none() && (!device.is_gpu() || plan.kind.needs_python()) {
         plan.copies = plan.instances_in_all() + if matches!(mode, Mode::Local) { plan.cores } else { 0 };
     }
-    let (max_batch, lanes) = match mode {
-        Mode::Local => (local_rows, Some(open_lanes(&plan, on_a_core, local_rows)?)),
+    let (max_batch, local_instances) = match mode {
+        Mode::Local => (local_rows, Some(open_local_instances(&plan, on_a_core, local_rows)?)),
         Mode::Dedicated => (max_batch(&plan, best.rows.min(session.rows_max().unwrap_or(usize::MAX))), None),
     };
     let may_grow = plan.batching()
@@ -142,7 +142,16 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     plan.may_add_instances = session.is_stateless_process() && plan.settings.instances == 0 && adapts_to_load;
     let is_onnx = plan.kind == ModelKind::Onnx;
     let example = is_onnx.then(|| category_rows::example(&plan.file, session.declared())).flatten();
-    Ok(Opened { plan, session, device, max_batch, run_cost, lanes, one_row: times.one_row(), example })
+    Ok(Opened {
+        plan,
+        session,
+        device,
+        max_batch,
+        run_cost,
+        local_instances,
+        one_row: times.one_row(),
+        example,
+    })
 }
 
 /// Maximum number of rows that run together. The settings decide or, if they set no limit, the measurement.
@@ -161,14 +170,14 @@ fn local_session(plan: &VersionPlan, session: &ModelSession, device: Device) -> 
     (options == SessionOptions::INSPECTION).then(|| session.another()).flatten()
 }
 
-fn open_lanes(
+fn open_local_instances(
     plan: &VersionPlan,
     shared: Option<ModelSession>,
     max_batch: usize,
 ) -> Result<LocalInstances, String> {
     let one_more = |_| match shared.as_ref().and_then(ModelSession::another) {
         Some(session) => Ok(session),
-        None => open_for_lane(plan, max_batch),
+        None => open_for_local_instance(plan, max_batch),
     };
     // The copier gets a session if this costs no memory.
     let for_copies = usize::from(shared.is_some());
@@ -178,7 +187,7 @@ fn open_lanes(
         .map_err(|error| error.to_string())
 }
 
-pub(super) fn open_for_lane(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, String> {
+pub(super) fn open_for_local_instance(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, String> {
     let _at_work = CrashSuspect::new(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let mut session = plan.open(&SessionOptions::INSPECTION)?;

@@ -55,11 +55,11 @@ impl RequestTimer {
     }
 
     /// Counts the request. If it has run, but the caller cannot get the response, it counts as a failure.
-    pub fn close<T>(account: Option<Self>, told: Result<T, InferError>) -> Result<T, InferError> {
-        if let (Some(mut account), Err(error)) = (account, &told) {
+    pub fn close<T>(account: Option<Self>, result: Result<T, InferError>) -> Result<T, InferError> {
+        if let (Some(mut account), Err(error)) = (account, &result) {
             account.refused = Some(error.clone());
         }
-        told
+        result
     }
 }
 

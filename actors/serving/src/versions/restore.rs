@@ -66,7 +66,7 @@ impl OverflowRequest {
             });
         }
         restored.parameters.extend(model_parameters(signature, &self.request));
-        let wanted = self.request.wanted.iter().flatten().map(|place| output_name(signature, *place));
+        let wanted = self.request.wanted.iter().flatten().map(|index| output_name(signature, *index));
         restored.outputs = wanted
             .map(|name| InferRequestedOutputTensor { name: name.to_owned(), ..Default::default() })
             .collect();
@@ -77,12 +77,12 @@ impl OverflowRequest {
     fn parameters(&self) -> HashMap<String, InferParameter> {
         let QueuePolicy { class, timeout } = self.terms;
         let timeout_micros = timeout.map(starling_timing::as_micros);
-        let whole_number = |number| InferParameter::from(ParameterChoice::Uint64Param(number));
+        let integer = |number| InferParameter::from(ParameterChoice::Uint64Param(number));
         let named = [("priority", Some(u64::from(class))), ("timeout", timeout_micros)];
         named
             .into_iter()
             .filter(|(name, _)| !self.of_model.iter().any(|taken| taken == name))
-            .filter_map(|(name, number)| Some((name.to_owned(), whole_number(number?))))
+            .filter_map(|(name, number)| Some((name.to_owned(), integer(number?))))
             .collect()
     }
 }

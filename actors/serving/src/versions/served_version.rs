@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
-use super::lanes::LocalInstances;
+use super::local_instances::LocalInstances;
 use crate::context::RunContext;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ pub const INSTANCES_MAX: u32 = 64;
 /// Maximum number of intra-op threads per session.
 pub const THREADS_MAX: u32 = 256;
 /// Maximum number of bytes of a request that runs unsplit although it has more rows than the batch size.
-const WHOLE_BYTES_MAX: usize = 4 << 20;
+const UNSPLIT_BYTES_MAX: usize = 4 << 20;
 /// One request runs and one is next. If more are in flight, some of them wait.
 const REQUESTS_PER_CORE: usize = 2;
 
@@ -255,7 +255,7 @@ pub(crate) struct ServedVersion {
     /// Queue of the dedicated instances. Local instances have queues of their own.
     pub queue: RequestQueue,
     /// Set if the version runs on the cores of the data plane.
-    pub lanes: Option<LocalInstances>,
+    pub local_instances: Option<LocalInstances>,
     /// The batch size of the settings, or else the one that was measured at load.
     pub max_batch: usize,
     /// Set if runs may have more rows than `max_batch`.
@@ -288,7 +288,7 @@ impl ServedVersion {
         run_cost: Option<RunCost>,
         max_batch_bytes: Option<usize>,
         metrics: VersionMetrics,
-        lanes: Option<LocalInstances>,
+        local_instances: Option<LocalInstances>,
     ) -> Self {
         let effective = Signature { batchable: plan.batching(), ..plan.signature.native().into_owned() };
         let liveness = VersionLiveness::new(&effective, plan.max_run_time()).with_probes(plan.takes_probes);
@@ -300,7 +300,7 @@ impl ServedVersion {
             usual_size: UsualSize::new(&effective),
             effective,
             queue: queue.with_capacity_of_batches(measured_rows),
-            lanes,
+            local_instances,
             max_batch,
             run_cost: run_cost.map(Mutex::new),
             max_batch_bytes,
@@ -348,8 +348,8 @@ impl ServedVersion {
         let request = &arrival.request;
         match &self.run_cost {
             Some(cost) if request.rows > self.max_batch && arrival.kind != ArrivalKind::Copy => {
-                let by_bytes = WHOLE_BYTES_MAX / request.bytes().div_ceil(request.rows).max(1);
-                cost.lock().limits().whole.min(by_bytes).max(self.max_batch)
+                let by_bytes = UNSPLIT_BYTES_MAX / request.bytes().div_ceil(request.rows).max(1);
+                cost.lock().limits().complete.min(by_bytes).max(self.max_batch)
             }
             _ => self.max_batch,
         }
@@ -411,7 +411,7 @@ impl ServedVersion {
         let rules = &self.plan.input_rules;
         let notes = RunNotes {
             has_repeated_rows: rules.rows_to_repeat(&self.effective, request).is_some(),
-            resolved_cells: resolved_cells::of_request(rules, &self.effective, request),
+            resolved_cells: resolved_cells::from_request(rules, &self.effective, request),
             feast_times: feast_times::marked(&rules.times, request),
             absent_as: absent_keys::note(&rules.absent_as, request),
         };
@@ -421,7 +421,7 @@ impl ServedVersion {
     fn check(&self, request: ModelInferRequest, run: &RunContext<'_>) -> Result<Arrival, InferError> {
         let of_model = &self.plan.input_rules.parameters;
         let terms = QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters, of_model)?;
-        self.arrival(request, run, terms, ArrivalKind::Asked)
+        self.arrival(request, run, terms, ArrivalKind::Requested)
     }
 
     /// A body that is passed on need not fit the signature. A copy needs only the version's own inputs.
@@ -450,8 +450,8 @@ impl ServedVersion {
     }
 
     fn count_unknown_categories(&self, request: &CheckedRequest) {
-        for (place, count) in self.plan.input_rules.unknown_categories(request) {
-            self.metrics.count_unknown_categories(&self.effective.inputs[place].name, count);
+        for (index, count) in self.plan.input_rules.unknown_categories(request) {
+            self.metrics.count_unknown_categories(&self.effective.inputs[index].name, count);
         }
     }
 
@@ -495,7 +495,7 @@ impl ServedVersion {
         let mut answer = if self.is_oversize(&arrival.request, max_rows) {
             Box::pin(self.answer_oversize(arrival, max_rows)).await
         } else {
-            self.answer_whole(arrival).await
+            self.serve_unsplit(arrival).await
         };
         if self.plan.keeps_lists
             && let Ok(answer) = &mut answer
@@ -510,9 +510,9 @@ impl ServedVersion {
     }
 
     /// Answers a request that has no more rows than a run may have.
-    pub(crate) async fn answer_whole(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
-        match &self.lanes {
-            Some(lanes) => lanes.answer(self, arrival).await,
+    pub(crate) async fn serve_unsplit(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
+        match &self.local_instances {
+            Some(local_instances) => local_instances.answer(self, arrival).await,
             None => self.queue.answer(arrival).await,
         }
     }
@@ -526,7 +526,7 @@ impl ServedVersion {
         if self.in_flight() == 0 || self.plan.remote.is_some() {
             return false;
         }
-        if self.lanes.is_some() && self.in_flight() > self.plan.cores * REQUESTS_PER_CORE {
+        if self.local_instances.is_some() && self.in_flight() > self.plan.cores * REQUESTS_PER_CORE {
             return true;
         }
         let instances = self.plan.instances_in_all();
@@ -575,8 +575,8 @@ impl ServedVersion {
         self.failure.store(Some(Arc::new(reason.to_owned())));
         self.liveness.mark_suspect();
         self.queue.fail(reason);
-        if let Some(lanes) = &self.lanes {
-            lanes.fail(reason);
+        if let Some(local_instances) = &self.local_instances {
+            local_instances.fail(reason);
         }
     }
 }

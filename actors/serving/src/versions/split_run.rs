@@ -67,7 +67,7 @@ impl ServedVersion {
             };
             let for_service = arrival.for_service.clone();
             let arrival = Arrival { request: Arc::new(part), check, terms, deadline, for_service, kind };
-            async move { self.answer_whole(&arrival).await }
+            async move { self.serve_unsplit(&arrival).await }
         };
         let answers: Vec<TimedResponse> = stream::iter(oversize.parts(max_rows).enumerate())
             .map(answer_part)

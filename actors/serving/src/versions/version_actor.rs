@@ -14,13 +14,13 @@ use starling_engine::thread_priority::in_background;
 
 use super::golden_requests;
 use super::host::LoadedVersion;
-use super::instance::{InstanceActor, InstanceArguments, InstanceExit, InstanceLife, InstanceMessage};
+use super::instance::{InstanceActor, InstanceArguments, InstanceExit, InstanceLifecycle, InstanceMessage};
 use super::instance_failures::DeviceFailures;
-use super::lanes::LocalInstances;
-use super::opening::{Opened, kind_of, open_for_lane, open_on_any};
+use super::local_instances::LocalInstances;
+use super::opening::{Opened, kind_of, open_for_local_instance, open_on_any};
 use super::served_version::{ServedVersion, VersionPlan};
 use super::supervisor::SupervisorMessage;
-use crate::scheduling::local::{LOOK_EVERY, Mode};
+use crate::scheduling::local::{Mode, POLL_INTERVAL};
 use crate::traffic::metrics::InferenceMetrics;
 
 /// Delay of the first restart. Each further restart waits twice as long as the one before, until an instance
@@ -53,7 +53,7 @@ pub(crate) enum VersionMessage {
     /// Accepts no more requests. Replies and ends when all requests are answered.
     Drain(Option<RpcReplyPort<()>>),
     /// Checks the local instances.
-    WatchLanes,
+    WatchLocalInstances,
     /// Kills one instance as a fault would. The reply says whether there was one.
     KillInstance(RpcReplyPort<bool>),
 }
@@ -61,7 +61,7 @@ pub(crate) enum VersionMessage {
 pub(crate) struct VersionState {
     phase: Phase,
     supervisor: ActorRef<SupervisorMessage>,
-    instances: HashMap<ActorId, (ActorRef<InstanceMessage>, Arc<InstanceLife>)>,
+    instances: HashMap<ActorId, (ActorRef<InstanceMessage>, Arc<InstanceLifecycle>)>,
     failures: HashMap<Device, DeviceFailures>,
     draining: Option<Vec<RpcReplyPort<()>>>,
 }
@@ -106,8 +106,8 @@ impl Actor for VersionActor {
                 state.drain(&myself, reply);
                 Ok(())
             }
-            VersionMessage::WatchLanes => {
-                state.watch_lanes(&myself).await;
+            VersionMessage::WatchLocalInstances => {
+                state.watch_local_instances(&myself).await;
                 Ok(())
             }
             VersionMessage::KillInstance(reply) => {
@@ -135,8 +135,8 @@ impl Actor for VersionActor {
         };
         // Dropping the event drops the state of the instance, which returns its requests to the queue.
         drop(event);
-        if let Some((_, life)) = state.instances.remove(&ended) {
-            state.instance_ended(&myself, &life);
+        if let Some((_, lifecycle)) = state.instances.remove(&ended) {
+            state.instance_ended(&myself, &lifecycle);
         }
         Ok(())
     }
@@ -168,28 +168,30 @@ impl VersionState {
         } else {
             tokio::task::spawn_blocking(open).await
         };
-        let Opened { plan, session, device, max_batch, run_cost, lanes, one_row, example } = opened??;
+        let Opened { plan, session, device, max_batch, run_cost, local_instances, one_row, example } =
+            opened??;
         let mut devices = plan.devices()?;
         let instances = plan.instances_in_all();
         // The first instance gets the open session.
         devices.sort_by_key(|other| *other != device);
         let sample = session.sample();
         let correction = session.correction().map(str::to_owned);
-        let mode = if lanes.is_some() { Mode::Local } else { Mode::Dedicated };
+        let mode = if local_instances.is_some() { Mode::Local } else { Mode::Dedicated };
         let max_bytes = session.shared_bytes_max();
         let metrics = metrics.for_version(&key);
-        let version = Arc::new(ServedVersion::new(plan, max_batch, run_cost, max_bytes, metrics, lanes));
-        if let Some(lanes) = &version.lanes {
+        let version =
+            Arc::new(ServedVersion::new(plan, max_batch, run_cost, max_bytes, metrics, local_instances));
+        if let Some(local_instances) = &version.local_instances {
             let myself = myself.clone();
             // Sending fails only after the actor has ended, when nothing runs here any more.
-            lanes.on_use(move || drop(myself.cast(VersionMessage::WatchLanes)));
+            local_instances.on_use(move || drop(myself.cast(VersionMessage::WatchLocalInstances)));
         }
         self.phase = Phase::Served(Arc::clone(&version));
         let mut further: Vec<_> = (1..instances).map(|_| session.another()).collect();
         further.push(Some(session));
         for device in devices.iter().cycle().take(instances) {
-            let life = InstanceLife::new(*device, false);
-            self.start_instance(myself, &version, life, further.pop().flatten()).await?;
+            let lifecycle = InstanceLifecycle::new(*device, false);
+            self.start_instance(myself, &version, lifecycle, further.pop().flatten()).await?;
         }
         if let Some(sample) = &sample {
             version.example_input.offer(&version.effective, sample);
@@ -221,34 +223,35 @@ impl VersionState {
         &mut self,
         myself: &ActorRef<VersionMessage>,
         version: &Arc<ServedVersion>,
-        life: InstanceLife,
+        lifecycle: InstanceLifecycle,
         session: Option<ModelSession>,
     ) -> Result<(), ActorProcessingErr> {
-        let life = Arc::new(life);
-        let arguments = InstanceArguments { version: Arc::clone(version), life: Arc::clone(&life), session };
+        let lifecycle = Arc::new(lifecycle);
+        let arguments =
+            InstanceArguments { version: Arc::clone(version), lifecycle: Arc::clone(&lifecycle), session };
         let (actor, _) = Actor::spawn_linked(None, InstanceActor, arguments, myself.get_cell()).await?;
-        self.instances.insert(actor.get_id(), (actor, life));
+        self.instances.insert(actor.get_id(), (actor, lifecycle));
         Ok(())
     }
 
-    fn instance_ended(&mut self, myself: &ActorRef<VersionMessage>, life: &InstanceLife) {
+    fn instance_ended(&mut self, myself: &ActorRef<VersionMessage>, lifecycle: &InstanceLifecycle) {
         let Phase::Served(version) = &self.phase else { return };
-        let ending = life.ending();
+        let ending = lifecycle.ending();
         if ending == InstanceExit::Drained {
             self.finish_draining(myself);
             return;
         }
-        if life.is_extra {
+        if lifecycle.is_extra {
             tracing::warn!(model = version.model(), version = %version.plan.key.ordinal, ?ending, "an extra instance ended");
             version.extra_instances.lock().note_failure(Instant::now());
             self.finish_draining(myself);
             return;
         }
-        let device = life.device;
-        let failures = self.failures.entry(life.device).or_default();
-        let had_begun = life.is_working.load(Relaxed);
+        let device = lifecycle.device;
+        let failures = self.failures.entry(lifecycle.device).or_default();
+        let had_started = lifecycle.is_working.load(Relaxed);
         let last_answer = version.liveness.ages.last_success();
-        failures.record(had_begun, life.ended_by_itself(), Instant::now(), last_answer);
+        failures.record(had_started, lifecycle.ended_by_itself(), Instant::now(), last_answer);
         let is_broken = failures.is_broken;
         let fruitless_restarts = failures.fruitless_restarts;
         if is_broken && !self.has_another_device(version, device) {
@@ -289,7 +292,7 @@ impl VersionState {
                 || self
                     .instances
                     .values()
-                    .any(|(_, life)| life.device == *device && life.is_working.load(Relaxed))
+                    .any(|(_, lifecycle)| lifecycle.device == *device && lifecycle.is_working.load(Relaxed))
         };
         version.plan.devices().unwrap_or_default().iter().filter(|device| **device != broken).any(works)
     }
@@ -310,7 +313,7 @@ impl VersionState {
             return Ok(());
         }
         version.metrics.instance_restarts.inc();
-        self.start_instance(myself, &version, InstanceLife::new(device, false), None).await
+        self.start_instance(myself, &version, InstanceLifecycle::new(device, false), None).await
     }
 
     /// The requests that an instance runs when it is ended here return to the queue.
@@ -324,8 +327,12 @@ impl VersionState {
         }
         let version = Arc::clone(version);
         let wanted = version.extra_instances.lock().count();
-        let extra: Vec<ActorId> =
-            self.instances.iter().filter(|(_, (_, life))| life.is_extra).map(|(id, _)| *id).collect();
+        let extra: Vec<ActorId> = self
+            .instances
+            .iter()
+            .filter(|(_, (_, lifecycle))| lifecycle.is_extra)
+            .map(|(id, _)| *id)
+            .collect();
         tracing::info!(
             model = version.model(),
             version = %version.plan.key.ordinal,
@@ -336,7 +343,7 @@ impl VersionState {
             actor.stop(None);
         }
         for _ in extra.len()..wanted {
-            self.start_instance(myself, &version, InstanceLife::new(Device::Cpu, true), None).await?;
+            self.start_instance(myself, &version, InstanceLifecycle::new(Device::Cpu, true), None).await?;
         }
         Ok(())
     }
@@ -349,12 +356,12 @@ impl VersionState {
             return;
         };
         version.metrics.close();
-        if let Some(lanes) = &version.lanes {
-            lanes.drain();
+        if let Some(local_instances) = &version.local_instances {
+            local_instances.drain();
         }
         // The instances have to stay, because requests that the local instances cannot run themselves still
         // come to the queue. So do the parts of a large request, one after the other.
-        if version.in_flight() > 0 || version.lanes.as_ref().is_some_and(LocalInstances::are_busy) {
+        if version.in_flight() > 0 || version.local_instances.as_ref().is_some_and(LocalInstances::are_busy) {
             myself.send_after(DRAIN_LOOK_AGAIN, || VersionMessage::Drain(None));
             return;
         }
@@ -364,23 +371,24 @@ impl VersionState {
 
     /// Ends runs that take too long, and replaces sessions that broke. While the local instances are in use,
     /// the check is repeated soon.
-    async fn watch_lanes(&self, myself: &ActorRef<VersionMessage>) {
+    async fn watch_local_instances(&self, myself: &ActorRef<VersionMessage>) {
         let Phase::Served(version) = &self.phase else { return };
-        let Some(lanes) = &version.lanes else { return };
-        for index in lanes.watch(version) {
+        let Some(local_instances) = &version.local_instances else { return };
+        for index in local_instances.watch(version) {
             let of = Arc::clone(version);
-            let opened = tokio::task::spawn_blocking(move || open_for_lane(&of.plan, of.max_batch)).await;
+            let opened =
+                tokio::task::spawn_blocking(move || open_for_local_instance(&of.plan, of.max_batch)).await;
             match opened.unwrap_or_else(|panic| Err(panic.to_string())) {
                 Ok(session) => {
                     version.metrics.instance_restarts.inc();
-                    lanes.replace(index, session);
+                    local_instances.replace(index, session);
                 }
-                Err(reason) => lanes.close(version, &reason),
+                Err(reason) => local_instances.close(version, &reason),
             }
         }
-        if lanes.needs_check() {
-            let period = version.plan.watch_period(LOOK_EVERY);
-            myself.send_after(period, || VersionMessage::WatchLanes);
+        if local_instances.needs_check() {
+            let period = version.plan.watch_period(POLL_INTERVAL);
+            myself.send_after(period, || VersionMessage::WatchLocalInstances);
         }
     }
 

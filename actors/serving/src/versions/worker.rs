@@ -50,7 +50,7 @@ pub(crate) enum BatchOutcome {
     /// The requests are answered.
     Answered(TimingScope),
     /// The slot was closed before the run began.
-    NotBegun(Vec<QueuedRequest>),
+    NotStarted(Vec<QueuedRequest>),
     /// The slot was closed during the run, or is closed by the end of the instance. The closer has the
     /// requests.
     Closed,
@@ -59,7 +59,7 @@ pub(crate) enum BatchOutcome {
 /// Requests that ran together, and the outcome.
 struct Group {
     jobs: Range<usize>,
-    began_input: Instant,
+    input_started: Instant,
     outcome: Result<RunOutput, RunError>,
 }
 
@@ -85,7 +85,7 @@ impl BatchWorker<'_> {
                     has_run_requests |= !matches!(measured, TimingScope::Nothing);
                     idle_max = if has_run_requests { IDLE_MAX } else { Duration::ZERO };
                 }
-                BatchOutcome::NotBegun(jobs) => {
+                BatchOutcome::NotStarted(jobs) => {
                     queue.requeue(jobs);
                     return StopReason::ForGood;
                 }
@@ -100,7 +100,7 @@ impl BatchWorker<'_> {
         let requests: Vec<Arc<CheckedRequest>> = jobs.iter().map(|job| Arc::clone(&job.request)).collect();
         self.session.set_terms(|| terms_of(&jobs, taken, self.version.plan.max_run_time()));
         if let Err(jobs) = self.slot.begin(jobs) {
-            return BatchOutcome::NotBegun(jobs);
+            return BatchOutcome::NotStarted(jobs);
         }
         let groups = self.run(&requests, taken);
         // A retry of that request would break the next process too.
@@ -115,10 +115,10 @@ impl BatchWorker<'_> {
         // The large batches of an explanation must not raise the estimates by which requests are refused.
         let is_large_copy =
             |job: &QueuedRequest| job.kind == ArrivalKind::Copy && job.request.rows > self.version.max_batch;
-        let mut asked = jobs.iter().filter(|job| job.kind != ArrivalKind::Probe && !is_large_copy(job));
-        let measured = if asked.clone().any(|job| !job.reply.is_closed()) {
+        let mut requested = jobs.iter().filter(|job| job.kind != ArrivalKind::Probe && !is_large_copy(job));
+        let measured = if requested.clone().any(|job| !job.reply.is_closed()) {
             TimingScope::Rows(rows)
-        } else if asked.next().is_some() {
+        } else if requested.next().is_some() {
             TimingScope::AtLeast(rows)
         } else {
             TimingScope::Nothing
@@ -142,7 +142,7 @@ impl BatchWorker<'_> {
         );
         let is_over = requests.len() == 1 || is_final || self.session.loss().is_some();
         if is_over || (succeeded && self.outputs_have_all_rows(requests, &outcome)) {
-            return vec![Group { jobs: 0..requests.len(), began_input: taken, outcome }];
+            return vec![Group { jobs: 0..requests.len(), input_started: taken, outcome }];
         }
         if succeeded && !self.version.concatenation_off.swap(true, Relaxed) {
             tracing::warn!(
@@ -157,9 +157,9 @@ impl BatchWorker<'_> {
                 break;
             }
             self.slot.begin_again();
-            let began_input = Instant::now();
+            let input_started = Instant::now();
             let outcome = self.run_alone(request);
-            groups.push(Group { jobs: index..index + 1, began_input, outcome });
+            groups.push(Group { jobs: index..index + 1, input_started, outcome });
         }
         groups
     }
@@ -220,19 +220,19 @@ impl BatchWorker<'_> {
         for group in groups {
             let jobs: Vec<QueuedRequest> = jobs.by_ref().take(group.jobs.len()).collect();
             match group.outcome {
-                Ok(ran) => self.answer_group(jobs, group.began_input, &ran),
+                Ok(ran) => self.answer_group(jobs, group.input_started, &ran),
                 Err(error) => self.refuse_group(jobs, &error),
             }
         }
     }
 
-    fn answer_group(&self, jobs: Vec<QueuedRequest>, began_input: Instant, ran: &RunOutput) {
+    fn answer_group(&self, jobs: Vec<QueuedRequest>, input_started: Instant, ran: &RunOutput) {
         let rows: usize = jobs.iter().map(|job| job.request.rows).sum();
         let responses = self.responses(&jobs, ran);
         let answered_at = Instant::now();
         let run_phases = Phases {
-            compute_input: ran.began - began_input,
-            compute_infer: ran.ended - ran.began,
+            compute_input: ran.started - input_started,
+            compute_infer: ran.ended - ran.started,
             compute_output: answered_at - ran.ended,
             ..Phases::default()
         };
@@ -248,7 +248,7 @@ impl BatchWorker<'_> {
         let mut post = RunReplies::default();
         for (job, response) in jobs.into_iter().zip(responses) {
             let phases = Phases {
-                queue: began_input - job.queued_at,
+                queue: input_started - job.queued_at,
                 compute_input: run_phases.compute_input + job.check,
                 ..run_phases
             };

@@ -208,7 +208,7 @@ impl Bench {
 
     /// Measures all entries, and also a session that is called in a loop on all cores, with `batch` rows in
     /// each run. The session is measured after the first entry of each round.
-    pub fn alternate_beside_sessions<const N: usize>(
+    pub fn alternate_with_sessions<const N: usize>(
         &self,
         scenario: &str,
         entries: &[BenchEntry; N],

@@ -67,8 +67,8 @@ impl<'a> Starling<'a> {
 
     pub fn token(&mut self, name: &str, role: &str) -> Result<String> {
         let words = ["token", "create", name, "--role", role];
-        let said = self.bench.runtime.block_on(rollouts::starling(&mut self.cluster, &words))?;
-        let token = said.split_whitespace().find(|word| word.starts_with("stl_"));
+        let output = self.bench.runtime.block_on(rollouts::starling(&mut self.cluster, &words))?;
+        let token = output.split_whitespace().find(|word| word.starts_with("stl_"));
         Ok(token.context("no token was printed")?.to_owned())
     }
 
@@ -137,8 +137,8 @@ impl<'a> Starling<'a> {
         model: &str,
         clients: usize,
     ) -> Result<BenchEntry> {
-        let asked = self.served(node, LoadProtocol::Grpc, model);
-        let signature = self.bench.signature(&asked)?;
+        let request = self.served(node, LoadProtocol::Grpc, model);
+        let signature = self.bench.signature(&request)?;
         let served = self.served(node, protocol, model);
         let payload = self.bench.payload(protocol, &served.server, &signature)?;
         Ok(BenchEntry {
@@ -154,7 +154,7 @@ impl<'a> Starling<'a> {
     pub fn answer_of(&mut self, model: &str) -> Result<ModelInferResponse> {
         let served = self.served(0, LoadProtocol::Grpc, model);
         let signature = self.bench.signature(&served)?;
-        self.bench.runtime.block_on(ask_once(&served.server, &signature))
+        self.bench.runtime.block_on(query_once(&served.server, &signature))
     }
 
     /// Starts an echo server that returns the recorded response of this model.
@@ -201,7 +201,7 @@ impl<'a> Starling<'a> {
     }
 }
 
-async fn ask_once(server: &str, signature: &ModelInputs) -> Result<ModelInferResponse> {
+async fn query_once(server: &str, signature: &ModelInputs) -> Result<ModelInferResponse> {
     let request = random_request(signature, &AxisLengths { batch: 1, ..AxisLengths::default() }, 0)?;
     let mut client = GrpcInferenceServiceClient::connect(format!("http://{server}")).await?;
     Ok(client.model_infer(request).await?.into_inner())

@@ -39,7 +39,7 @@ impl Triton {
             .map(PathBuf::from)
             .with_context(|| format!("{FOLDER_VARIABLE} is not set; `make bench-triton` sets it"))?;
         let server_folder = packages.join("pytriton/tritonserver");
-        put_stub_beside_backend(&server_folder)?;
+        install_stub(&server_folder)?;
         let repository = bench.file("triton-models");
         for (signature, output, columns_out, file) in models {
             write_model(&repository, &packages, signature, output, *columns_out, file)?;
@@ -115,12 +115,12 @@ impl Drop for Triton {
     }
 }
 
-fn put_stub_beside_backend(server_folder: &Path) -> Result<()> {
+fn install_stub(server_folder: &Path) -> Result<()> {
     let output = Command::new("python3").args(["-c", PYTHON_VERSION]).output().context("python3")?;
     let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let stub = server_folder.join("python_backend_stubs").join(&version).join("triton_python_backend_stub");
-    let beside = server_folder.join("backends/python/triton_python_backend_stub");
-    std::fs::copy(&stub, &beside).with_context(|| format!("no stub for Python {version}"))?;
+    let sibling = server_folder.join("backends/python/triton_python_backend_stub");
+    std::fs::copy(&stub, &sibling).with_context(|| format!("no stub for Python {version}"))?;
     Ok(())
 }
 

@@ -219,9 +219,9 @@ impl Extended for QualityVerdict {
 /// Returns the parts that later versions add to the state: the version that introduced each, whether the
 /// state needs it, and its bytes.
 pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
-    let beside_weights = state.routes.iter().filter(|(_, route)| says_more_than_weights(route));
-    let beside_weights: Vec<_> =
-        beside_weights.map(|(model, route)| (model, &route.rules, &route.shadows)).collect();
+    let route_extras = state.routes.iter().filter(|(_, route)| has_route_extras(route));
+    let route_extras: Vec<_> =
+        route_extras.map(|(model, route)| (model, &route.rules, &route.shadows)).collect();
     let rollouts: Vec<_> = state.rollouts.iter().collect();
     let marks: Vec<_> = state.rollouts.feedback_marks().collect();
     let retired: Vec<_> = state.models.iter().flat_map(|model| retired(model)).collect();
@@ -263,7 +263,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let logging = Vec::from_iter(handovers.logging_since());
 
     vec![
-        (3, !beside_weights.is_empty(), freeze(&beside_weights)),
+        (3, !route_extras.is_empty(), freeze(&route_extras)),
         (4, state.rollouts != Rollouts::default(), freeze(&(&rollouts, marks))),
         (5, !retired.is_empty() || !more.is_empty(), freeze(&(&retired, &more))),
         (
@@ -473,7 +473,7 @@ fn verdict_reasons(rollout: &Rollout) -> impl Iterator<Item = (&RolloutName, u32
     rollout.verdicts.iter().filter_map(|(_, verdict)| Some((&rollout.name, verdict.gate, verdict.reason?)))
 }
 
-fn says_more_than_weights(route: &Route) -> bool {
+fn has_route_extras(route: &Route) -> bool {
     !route.rules.is_empty() || !route.shadows.is_empty()
 }
 

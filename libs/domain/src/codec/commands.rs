@@ -2,6 +2,8 @@
 //! models, `0x04xx` for routes, `0x07xx` for rollouts, `0x08xx` for resources. Numbers and versions are only
 //! ever added.
 
+#![allow(clippy::disallowed_names, reason = "the macro binds each field by its released name")]
+
 use super::numbers::{Extended, numbered};
 use super::rewards::{restore_rewards, store_rewards};
 use super::settings::{restore_version, store_version};

@@ -2,6 +2,8 @@
 //! members, `0x83xx` for models, `0x84xx` for routes, `0x87xx` for rollouts, `0x88xx` for resources. Numbers
 //! and versions are only ever added.
 
+#![allow(clippy::disallowed_names, reason = "the macro binds each field by its released name")]
+
 use super::numbers::{Extended, numbered};
 use super::rewards::{restore_rewards, store_rewards};
 use super::settings::{restore_version, store_version};

@@ -262,7 +262,7 @@ fn decide_ready(state: &State, model: &ModelName, ordinal: Ordinal) -> Result<Ve
     if state.routes.get(model.as_str()).is_none() {
         events.push(Event::Route(RouteEvent::RouteSet {
             model: model.clone(),
-            weights: vec![(ordinal, PartsPerMillion::WHOLE)],
+            weights: vec![(ordinal, PartsPerMillion::ALL)],
         }));
     }
     Ok(events)

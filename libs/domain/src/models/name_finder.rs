@@ -25,7 +25,7 @@ impl<'a, T> NameFinder<'a, T> {
         let items = self.items;
         let name_of = self.name_of;
         let next = self.next.get();
-        let place = if items.get(next).is_some_and(|item| name_of(item) == name) {
+        let index = if items.get(next).is_some_and(|item| name_of(item) == name) {
             next
         } else if items.len() <= SEARCHES_MAX || self.searches.get() < SEARCHES_MAX {
             self.searches.set(self.searches.get() + 1);
@@ -33,8 +33,8 @@ impl<'a, T> NameFinder<'a, T> {
         } else {
             *self.index.get_or_init(|| items.iter().map(name_of).zip(0..).collect()).get(name)?
         };
-        self.next.set(place + 1);
-        Some(place)
+        self.next.set(index + 1);
+        Some(index)
     }
 
     pub fn get(&self, name: &str) -> Option<&'a T> {
@@ -54,9 +54,9 @@ mod tests {
     fn names_are_found_in_any_order_and_need_no_index_in_their_own() {
         let names: Vec<String> = (0..100).map(|number| format!("n{number}")).collect();
         let finder = NameFinder::new(&names, String::as_str);
-        assert!(names.iter().enumerate().all(|(place, name)| finder.position(name) == Some(place)));
+        assert!(names.iter().enumerate().all(|(index, name)| finder.position(name) == Some(index)));
         assert!(finder.index.get().is_none());
-        assert!(names.iter().enumerate().rev().all(|(place, name)| finder.position(name) == Some(place)));
+        assert!(names.iter().enumerate().rev().all(|(index, name)| finder.position(name) == Some(index)));
         assert!(finder.index.get().is_some() && !finder.contains("n100"));
     }
 }

@@ -149,7 +149,7 @@ pub(super) fn ready_version(model: &Model, wanted: &VersionRef) -> Result<Ordina
 fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Problem> {
     let weight = route.weights.iter().find(|(ordinal, _)| *ordinal == spec.from);
     let weight_ppm = weight.map_or(0, |(_, weight)| weight.get());
-    if weight_ppm == PartsPerMillion::WHOLE.get() {
+    if weight_ppm == PartsPerMillion::ALL.get() {
         return Ok(());
     }
     Err((
@@ -209,7 +209,7 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
             check_arms(model, spec.from, &format!("{path}.arms"), &experiment.arms, none, level)?;
             check_reward(&format!("{path}.metric"), &experiment.metric)?;
             if level < CLICKS_SINCE {
-                check_units_are_told_apart(&format!("{path}.metric"), &experiment.metric)?;
+                check_units_are_identified(&format!("{path}.metric"), &experiment.metric)?;
             }
             check_missing(&format!("{path}.metric.missing"), &experiment.metric)?;
             if let Some(missing) = experiment.metric.missing {
@@ -234,8 +234,8 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
         Strategy::Bandit(bandit) => {
             let path = "spec.strategy.bandit";
             let arms = bandit.arms.len().max(1) as u64;
-            let whole = u64::from(PartsPerMillion::WHOLE.get());
-            in_range(&format!("{path}.floor"), bandit.floor.get().into(), 0, whole / arms)?;
+            let total = u64::from(PartsPerMillion::ALL.get());
+            in_range(&format!("{path}.floor"), bandit.floor.get().into(), 0, total / arms)?;
             check_arms(model, spec.from, &format!("{path}.arms"), &bandit.arms, bandit.floor, level)?;
             check_reward(&format!("{path}.reward"), &bandit.reward)?;
             enrolment(&format!("{path}.enrolment"), bandit.enrolment)?;
@@ -249,7 +249,7 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
             }
             match bandit.policy {
                 // An arm with weight 0 would get no more rewards, and so could never recover.
-                BanditPolicy::Ucb1 => in_range(&format!("{path}.floor"), bandit.floor.get().into(), 1, whole),
+                BanditPolicy::Ucb1 => in_range(&format!("{path}.floor"), bandit.floor.get().into(), 1, total),
                 _ => Ok(()),
             }
         }
@@ -361,15 +361,15 @@ fn check_arms(
             let twice = SpecProblem::Twice(label(model, arm.version));
             return Err((format!("{path}[{index}].version"), twice));
         }
-        let whole = u64::from(PartsPerMillion::WHOLE.get());
-        in_range(&format!("{path}[{index}].weight"), arm.weight.get().into(), floor.get().into(), whole)?;
+        let total = u64::from(PartsPerMillion::ALL.get());
+        in_range(&format!("{path}[{index}].weight"), arm.weight.get().into(), floor.get().into(), total)?;
         check_signature(model, stable, arm.version, &format!("{path}[{index}].version"), level)?;
     }
     if !arms.iter().any(|arm| arm.version == stable) {
         return Err((path.to_owned(), SpecProblem::StableIsNoArm(label(model, stable))));
     }
     let sum: u64 = arms.iter().map(|arm| u64::from(arm.weight.get())).sum();
-    if sum != u64::from(PartsPerMillion::WHOLE.get()) {
+    if sum != u64::from(PartsPerMillion::ALL.get()) {
         return Err((path.to_owned(), SpecProblem::WeightsDoNotSum(sum)));
     }
     Ok(())
@@ -381,7 +381,7 @@ fn check_growth(path: &str, weights: &[PartsPerMillion]) -> Result<(), Problem> 
         return Err((path.to_owned(), SpecProblem::Empty));
     }
     let grows = weights.windows(2).all(|pair| matches!(pair, [before, after] if before < after));
-    if grows && weights.last() == Some(&PartsPerMillion::WHOLE) {
+    if grows && weights.last() == Some(&PartsPerMillion::ALL) {
         return Ok(());
     }
     Err((path.to_owned(), SpecProblem::StepsDoNotGrow))
@@ -389,8 +389,8 @@ fn check_growth(path: &str, weights: &[PartsPerMillion]) -> Result<(), Problem> 
 
 fn check_validation(path: &str, validation: &Validation) -> Result<(), Problem> {
     wait(&format!("{path}.shadow"), validation.hold)?;
-    let whole = PartsPerMillion::WHOLE.get().into();
-    in_range(&format!("{path}.portion"), validation.portion.get().into(), 1, whole)?;
+    let total = PartsPerMillion::ALL.get().into();
+    in_range(&format!("{path}.portion"), validation.portion.get().into(), 1, total)?;
     check_conditions(&format!("{path}.when"), &validation.when)?;
     at_most(&format!("{path}.comparison.outputs"), validation.comparison.outputs.len(), COMPARED_OUTPUTS_MAX)
 }
@@ -478,7 +478,7 @@ fn check_missing(path: &str, reward: &Reward) -> Result<(), Problem> {
 }
 
 /// Refuses `missing` where no decisions are counted by unit.
-fn check_units_are_told_apart(path: &str, metric: &Reward) -> Result<(), Problem> {
+fn check_units_are_identified(path: &str, metric: &Reward) -> Result<(), Problem> {
     if metric.missing.is_none() {
         return Ok(());
     }
@@ -502,7 +502,7 @@ fn check_guardrails(
         }
         check_reward(&path, &guardrail.reward)?;
         if level < EVENT_GUARDRAILS_SINCE {
-            check_units_are_told_apart(&path, &guardrail.reward)?;
+            check_units_are_identified(&path, &guardrail.reward)?;
         }
         // Requests are counted once, for the test's metric.
         if guardrail
@@ -537,7 +537,7 @@ fn alpha(path: &str, alpha: PartsPerMillion) -> Result<(), Problem> {
 }
 
 fn enrolment(path: &str, enrolment: PartsPerMillion) -> Result<(), Problem> {
-    in_range(path, enrolment.get().into(), 1, PartsPerMillion::WHOLE.get().into())
+    in_range(path, enrolment.get().into(), 1, PartsPerMillion::ALL.get().into())
 }
 
 fn wait(path: &str, wait: Millis) -> Result<(), Problem> {

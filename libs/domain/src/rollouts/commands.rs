@@ -1,5 +1,7 @@
 //! Commands about rollouts, from users and from the leader's controller, and the events that they cause.
 
+#![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
+
 use serde::Serialize;
 
 use super::super::{FeatureLevel, LogIndex, LogTime, NodeId, Ordinal, RolloutName, VersionRef};

@@ -24,14 +24,14 @@ pub struct Credits {
     /// Newest decision that this delta or an earlier one may have credited.
     pub newest: DecisionNumber,
     /// Credited decisions by boot and metric.
-    pub lives: Vec<CreditsOfLife>,
+    pub lives: Vec<BootCredits>,
     /// Times at which decisions were counted, if the plan depends on them; the oldest first.
     pub times: Vec<CountedUntil>,
 }
 
 /// Credited decisions from one boot of a node, for one metric.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
-pub struct CreditsOfLife {
+pub struct BootCredits {
     /// The node's boot number at the time of the decisions.
     pub boot: u32,
     /// Name of the metric in feedback; `None` for the primary metric.
@@ -58,7 +58,7 @@ pub struct RangeSet(Vec<(u64, u64)>);
 /// Serializes a run of one number as that number, because most runs are, and thousands are shown at once.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum ShownRun {
+enum DisplayedRun {
     Number(u64),
     Run(u64, u64),
 }
@@ -66,7 +66,7 @@ enum ShownRun {
 impl Serialize for RangeSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.iter().map(|(first, last)| {
-            if first == last { ShownRun::Number(first) } else { ShownRun::Run(first, last) }
+            if first == last { DisplayedRun::Number(first) } else { DisplayedRun::Run(first, last) }
         }))
     }
 }
@@ -112,8 +112,8 @@ impl FromIterator<u64> for RangeSet {
 
 /// Whether a delta respects the limits for one log entry.
 pub(super) fn are_few_enough(credits: &[Credits]) -> bool {
-    let runs = |life: &CreditsOfLife| life.rewarded.len() + life.retracted.len();
-    let lives = credits.iter().flat_map(|credits| &credits.lives);
-    lives.map(runs).sum::<usize>() <= CREDITS_PER_DELTA_MAX
+    let runs = |boot_credits: &BootCredits| boot_credits.rewarded.len() + boot_credits.retracted.len();
+    let boots = credits.iter().flat_map(|credits| &credits.lives);
+    boots.map(runs).sum::<usize>() <= CREDITS_PER_DELTA_MAX
         && credits.iter().map(|credits| credits.times.len()).sum::<usize>() <= TIMES_PER_DELTA_MAX
 }

@@ -14,8 +14,8 @@ use super::quarantine::quarantine;
 use super::spec::{Arm, Bandit, Millis, RolloutSpec, Strategy};
 use super::stages::weights_of;
 use super::{
-    ACTIVE_MAX, BY_DECISION_SINCE, EVIDENCE_MAX, Measure, Rollout, RolloutOutcome, RolloutPhase,
-    SECOND_FORM_SINCE, STRATA_MAX, WHY_CHARACTERS_MAX, Weights,
+    ACTIVE_MAX, BY_DECISION_SINCE, EVIDENCE_MAX, Measure, REASON_CHARACTERS_MAX, Rollout, RolloutOutcome,
+    RolloutPhase, SECOND_FORM_SINCE, STRATA_MAX, Weights,
 };
 
 pub(super) type DecideResult = Result<Vec<Event>, Rejection>;
@@ -57,7 +57,7 @@ fn start(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>, agai
     if let Some(known) = state.rollouts.get(name.as_str())
         && !(again && known.is_over())
     {
-        if known.was_asked_for(model, spec) {
+        if known.was_requested(model, spec) {
             return Ok(vec![]);
         }
         return Err(Rejection::RolloutExists { rollout: name.clone(), is_over: known.is_over() });
@@ -139,7 +139,7 @@ fn approve(rollout: &Rollout) -> Option<Vec<Event>> {
 fn abort(state: &State, name: &RolloutName, reason: &str) -> DecideResult {
     let rollout = unfinished(state, name)?;
     let reason = if reason.is_empty() { "aborted by a person" } else { reason };
-    Ok(finished(name, RolloutOutcome::Aborted, whole(rollout.stable()), reason, &[]))
+    Ok(finished(name, RolloutOutcome::Aborted, all_traffic_to(rollout.stable()), reason, &[]))
 }
 
 fn undo(state: &State, context: &EntryContext, name: &RolloutName) -> DecideResult {
@@ -232,7 +232,13 @@ fn advance(state: &State, step: &StepHeader, stage: u32) -> DecideResult {
 
 pub(super) fn roll_back(state: &State, step: &StepHeader) -> DecideResult {
     let rollout = rollout_of_step(state, step)?;
-    Ok(finished(&step.name, RolloutOutcome::RolledBack, whole(rollout.stable()), &step.why, &step.evidence))
+    Ok(finished(
+        &step.name,
+        RolloutOutcome::RolledBack,
+        all_traffic_to(rollout.stable()),
+        &step.why,
+        &step.evidence,
+    ))
 }
 
 fn hold(state: &State, step: &StepHeader) -> DecideResult {
@@ -260,7 +266,7 @@ fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult 
     }
     let sum_ppm: u64 = weights.iter().map(|(_, weight)| u64::from(weight.get())).sum();
     let twice = weights.windows(2).any(|pair| matches!(pair, [one, other] if one.0 == other.0));
-    if twice || sum_ppm != u64::from(PartsPerMillion::WHOLE.get()) {
+    if twice || sum_ppm != u64::from(PartsPerMillion::ALL.get()) {
         return Err(Rejection::WeightsDoNotSum { model: rollout.spec.model.clone(), sum_ppm });
     }
     require_floor(rollout, bandit, &weights)?;
@@ -317,7 +323,7 @@ impl Rollout {
     /// Whether the rollout was started with this plan, except for arms that were changed later. If a version
     /// in the plan no longer exists, it is assumed to be the one that the rollout has in that role: a
     /// manifest of a finished rollout stays in git for longer than the versions that it names.
-    fn was_asked_for(&self, model: &Model, spec: &RolloutSpec<VersionRef>) -> bool {
+    fn was_requested(&self, model: &Model, spec: &RolloutSpec<VersionRef>) -> bool {
         let mut in_place = Vec::new();
         let collected = self.spec.resolved(|ordinal| {
             in_place.push(*ordinal);
@@ -419,7 +425,7 @@ fn require_floor(rollout: &Rollout, bandit: &Bandit, weights: &Weights) -> Resul
         let (min, max) = if rollout.quarantined.contains(&arm.version) {
             (0, 0)
         } else {
-            (bandit.floor.get(), PartsPerMillion::WHOLE.get())
+            (bandit.floor.get(), PartsPerMillion::ALL.get())
         };
         if !(min..=max).contains(&found) {
             let found = found.into();
@@ -453,7 +459,8 @@ fn model_of<'a>(state: &'a State, rollout: &Rollout) -> Result<&'a Model, Reject
 
 /// Ends the rollout after its last stage. The candidate gets all traffic, unless it was only compared.
 fn last_stage_over(state: &State, rollout: &Rollout, reason: &str, evidence: &[Measure]) -> Vec<Event> {
-    let promoted = |to| finished(&rollout.name, RolloutOutcome::Promoted, whole(to), reason, evidence);
+    let promoted =
+        |to| finished(&rollout.name, RolloutOutcome::Promoted, all_traffic_to(to), reason, evidence);
     match &rollout.spec.strategy {
         Strategy::BlueGreen { to, .. } => {
             let mut events = promoted(*to);
@@ -461,7 +468,13 @@ fn last_stage_over(state: &State, rollout: &Rollout, reason: &str, evidence: &[M
             events
         }
         Strategy::Canary { to, .. } => promoted(*to),
-        _ => finished(&rollout.name, RolloutOutcome::Completed, whole(rollout.stable()), reason, evidence),
+        _ => finished(
+            &rollout.name,
+            RolloutOutcome::Completed,
+            all_traffic_to(rollout.stable()),
+            reason,
+            evidence,
+        ),
     }
 }
 
@@ -471,7 +484,7 @@ fn retire_blue(state: &State, rollout: &Rollout) -> Option<Event> {
     let blue = rollout.stable();
     let is_ready = |version: &Arc<Version>| version.phase == Phase::Ready;
     let version = state.models.get(model.as_str())?.versions.get(&blue).filter(|blue| is_ready(blue))?;
-    let is_needed = state.routes.get(model.as_str())?.names_beside_weights(blue);
+    let is_needed = state.routes.get(model.as_str())?.extras_name(blue);
     (state.cluster.feature_level >= SECOND_FORM_SINCE && !is_needed)
         .then(|| Event::Model(ModelEvent::VersionRetired { model: model.clone(), ordinal: version.ordinal }))
 }
@@ -480,11 +493,11 @@ fn retire_blue(state: &State, rollout: &Rollout) -> Option<Event> {
 fn won(rollout: &Rollout, winner: Ordinal, reason: &str, evidence: &[Measure]) -> Vec<Event> {
     let ending =
         if winner == rollout.stable() { RolloutOutcome::Completed } else { RolloutOutcome::Promoted };
-    finished(&rollout.name, ending, whole(winner), reason, evidence)
+    finished(&rollout.name, ending, all_traffic_to(winner), reason, evidence)
 }
 
-fn whole(ordinal: Ordinal) -> Weights {
-    vec![(ordinal, PartsPerMillion::WHOLE)]
+fn all_traffic_to(ordinal: Ordinal) -> Weights {
+    vec![(ordinal, PartsPerMillion::ALL)]
 }
 
 fn advanced(
@@ -518,7 +531,7 @@ pub(super) fn event(event: RolloutEvent) -> Vec<Event> {
 }
 
 pub(super) fn shortened(reason: &str) -> String {
-    reason.chars().take(WHY_CHARACTERS_MAX).collect()
+    reason.chars().take(REASON_CHARACTERS_MAX).collect()
 }
 
 pub(super) fn bounded(evidence: &[Measure]) -> Vec<Measure> {

@@ -66,9 +66,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             let by_decision = is_by_decision(state);
             touch(state, context, name, |rollout| {
                 if by_decision {
-                    let apart = if rollout.is_clustered() { 0 } else { SLICES_AFTER_END };
+                    let separate = if rollout.is_clustered() { 0 } else { SLICES_AFTER_END };
                     let present = rollout.slice_of(now);
-                    rollout.learning.merge_until(present.saturating_sub(apart));
+                    rollout.learning.merge_until(present.saturating_sub(separate));
                 }
                 let ending = *ending;
                 let reason = reason.clone();
@@ -154,7 +154,7 @@ fn note_ending(state: &mut State, context: &EntryContext, name: &RolloutName, en
 
 /// Called when an epoch of a model's route begins. Records it in the rollout that owns the route, with the
 /// same weights or others.
-pub(in super::super) fn epoch_began(state: &mut State, model: &ModelName) {
+pub(in super::super) fn epoch_started(state: &mut State, model: &ModelName) {
     let Some(owner) = state.rollouts.owner_of(model) else { return };
     let Some(route) = state.routes.get(model.as_str()) else { return };
     let epoch = route.epoch;
@@ -241,7 +241,7 @@ pub(in super::super) fn stage_in_force(state: &mut State, context: &EntryContext
             *since = now;
         }
     });
-    epoch_began(state, model);
+    epoch_started(state, model);
 }
 
 /// Start of the stage after a pause or a hold. A pause does not count. A hold restarts the stage, because the
@@ -267,7 +267,7 @@ fn reweigh(state: &mut State, context: &EntryContext, name: &RolloutName, weight
     let Some(rollout) = state.rollouts.get(name.as_str()) else { return };
     let model = rollout.spec.model.clone();
     routes::set_weights(state, Epoch::new(context.log_index.get()), &model, weights);
-    epoch_began(state, &model);
+    epoch_started(state, &model);
 }
 
 /// Index of the weights in [`Rollout::strata`], which epochs with equal weights share. A bandit has a single
@@ -275,14 +275,14 @@ fn reweigh(state: &mut State, context: &EntryContext, name: &RolloutName, weight
 fn stratum_of(rollout: &mut Rollout, weights: Weights) -> u32 {
     let is_bandit = matches!(rollout.spec.strategy, Strategy::Bandit(_));
     let known = rollout.strata.iter().position(|known| is_bandit || *known == weights);
-    let place = known.unwrap_or_else(|| {
+    let index = known.unwrap_or_else(|| {
         let strata = Arc::make_mut(&mut rollout.strata);
         if strata.len() < STRATA_MAX {
             strata.push(weights);
         }
         strata.len() - 1
     });
-    place as u32
+    index as u32
 }
 
 /// See [`BY_DECISION_SINCE`].

@@ -26,9 +26,9 @@ fn percent(ppm: i64) -> String {
 /// Writes a number with this many digits after the point, without trailing zeroes.
 fn decimal(number: i64, digits: usize) -> String {
     let unit = 10_u64.pow(digits as u32);
-    let whole = number.unsigned_abs() / unit;
+    let integer = number.unsigned_abs() / unit;
     let rest = number.unsigned_abs() % unit;
-    let text = format!("{}{whole}.{rest:0digits$}", if number < 0 { "-" } else { "" });
+    let text = format!("{}{integer}.{rest:0digits$}", if number < 0 { "-" } else { "" });
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 

@@ -195,7 +195,7 @@ impl Learning {
         if self.dropped.iter().any(|(first, last)| (*first..=*last).contains(&cell.slice)) {
             return;
         }
-        self.add_as_is(self.still_told_apart(cell), totals);
+        self.add_as_is(self.still_distinct(cell), totals);
     }
 
     /// Merges this slice and all before it, and later also rewards that arrive for them.
@@ -221,7 +221,7 @@ impl Learning {
     /// Drops the rewards in these slices, and those that will arrive later for slices before the `present`
     /// one. The present slice still gets rewards of new decisions.
     pub(super) fn drop_slices(&mut self, first: u32, last: u32, present: u32) {
-        let within = self.whole_slices(first, last);
+        let within = self.complete_slices(first, last);
         self.cells = self
             .cells
             .iter()
@@ -233,21 +233,21 @@ impl Learning {
 
     /// Number of rewards in these slices, for the primary metric.
     pub fn count_in(&self, first: u32, last: u32) -> i64 {
-        let slices = self.whole_slices(first, last);
+        let slices = self.complete_slices(first, last);
         let within = self.cells().filter(|(cell, _)| cell.metric == PRIMARY && slices.contains(&cell.slice));
         within.map(|(_, totals)| totals.count).fold(0, i64::saturating_add)
     }
 
     /// Whether there are cells for these slices, even if their rewards cancel out.
     pub(super) fn has_any_in(&self, first: u32, last: u32) -> bool {
-        let slices = self.whole_slices(first, last);
+        let slices = self.complete_slices(first, last);
         self.cells().any(|(cell, _)| slices.contains(&cell.slice))
     }
 
     /// First and last of these slices that can still be dropped. `None` if all of them were merged or dropped
     /// already.
     pub(super) fn still_to_drop(&self, first: u32, last: u32) -> Option<(u32, u32)> {
-        let all_merged = *self.whole_slices(first, last).start() == 0;
+        let all_merged = *self.complete_slices(first, last).start() == 0;
         let first = if all_merged { first } else { first.max(self.newest_merged() + 1) };
         let is_dropped = self.dropped.iter().any(|(from, to)| *from <= first && last <= *to);
         (first <= last && !is_dropped).then_some((first, last))
@@ -255,7 +255,7 @@ impl Learning {
 
     /// Range of cells for these slices. Merged slices can only be dropped together, so slice 0 is included
     /// only if the span covers all of them.
-    fn whole_slices(&self, first: u32, last: u32) -> RangeInclusive<u32> {
+    fn complete_slices(&self, first: u32, last: u32) -> RangeInclusive<u32> {
         let all_merged = first <= 1 && last >= self.newest_merged();
         if all_merged { 0..=last } else { first..=last }
     }
@@ -278,16 +278,16 @@ impl Learning {
     }
 
     /// Redirects a late reward to slice 0 if its slice has been merged.
-    fn still_told_apart(&self, cell: RewardCell) -> RewardCell {
+    fn still_distinct(&self, cell: RewardCell) -> RewardCell {
         if cell.slice <= self.newest_merged() { RewardCell { slice: 0, ..cell } } else { cell }
     }
 
     fn merge_old(&mut self) {
         let newest_merged = self.newest_merged();
         let first = |cells: &OrdMap<RewardCell, RewardTotals>| {
-            let told_apart =
+            let distinct =
                 RewardCell { slice: 1, arm: Ordinal::new(0), stratum: 0, cluster: 0, metric: PRIMARY };
-            cells.range(told_apart..).next().map(|(cell, totals)| (*cell, *totals))
+            cells.range(distinct..).next().map(|(cell, totals)| (*cell, *totals))
         };
         while let Some((cell, totals)) = first(&self.cells).filter(|(cell, _)| cell.slice <= newest_merged) {
             self.cells.remove(&cell);

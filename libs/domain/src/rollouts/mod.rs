@@ -4,6 +4,8 @@
 //! has all traffic, so each run can use a new hash salt without moving any client to another version
 //! needlessly.
 
+#![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
+
 mod bandit_slices;
 mod check;
 pub mod commands;
@@ -35,7 +37,7 @@ pub use commands::{RolloutCommand, RolloutEvent};
 pub use credits::Credits;
 pub use custom_metric::{CUSTOM_METRICS_SINCE, CustomMetricName, InvalidMetricName};
 pub(super) use deciding::{decide, require_no_owner};
-pub(super) use evolving::{epoch_began, evolve, stage_in_force};
+pub(super) use evolving::{epoch_started, evolve, stage_in_force};
 pub(super) use finished::forget_unneeded;
 pub use learning::{FeedbackDelta, Learning, RewardCell, RewardSum, RewardTotals};
 pub use new_inputs::{NEW_INPUTS_SINCE, first_conflict, newly_required};
@@ -85,7 +87,7 @@ pub const SUCCESSORS_SINCE: FeatureLevel = FeatureLevel::new(6);
 pub const BY_DECISION_SINCE: FeatureLevel = FeatureLevel::new(7);
 /// Feature level from which a user's action can be conditional on the rollout's revision.
 pub const STEERING_SINCE: FeatureLevel = FeatureLevel::new(9);
-pub const WHY_CHARACTERS_MAX: usize = 1_000;
+pub const REASON_CHARACTERS_MAX: usize = 1_000;
 
 /// Weights of versions, sorted by ordinal and without zeroes. They sum to 100%.
 pub type Weights = Vec<(Ordinal, PartsPerMillion)>;
@@ -283,8 +285,8 @@ impl Rollout {
 
     /// `None` if the epoch is not kept.
     pub fn epoch(&self, epoch: Epoch) -> Option<&RolloutEpoch> {
-        let place = self.epochs.binary_search_by_key(&epoch, |known| known.epoch).ok()?;
-        self.epochs.get(place)
+        let index = self.epochs.binary_search_by_key(&epoch, |known| known.epoch).ok()?;
+        self.epochs.get(index)
     }
 
     /// Stratum of an epoch. All epochs of a bandit are in one stratum, since its estimates are per arm, so it
@@ -327,20 +329,20 @@ impl Rollout {
     /// Number of the slice that contains a moment, from 1. Slice 0 holds everything that is too old to be
     /// kept separate.
     pub fn slice_of(&self, now: LogTime) -> u32 {
-        let slices = u32::try_from(self.whole_slices_until(now)).unwrap_or(u32::MAX - 1) + 1;
+        let slices = u32::try_from(self.complete_slices_until(now)).unwrap_or(u32::MAX - 1) + 1;
         slices.saturating_add(self.learning.cuts_until(now))
     }
 
     /// Start and end of the slice that contains a moment.
     pub fn slice_around(&self, now: LogTime) -> Range<LogTime> {
         let length = self.slice().as_micros();
-        let begins = self.started.plus_micros(self.whole_slices_until(now).saturating_mul(length));
+        let begins = self.started.plus_micros(self.complete_slices_until(now).saturating_mul(length));
         let (before, after) = self.learning.cuts_around(now);
         let ends = begins.plus_micros(length);
         before.map_or(begins, |cut| cut.max(begins))..after.map_or(ends, |cut| cut.min(ends))
     }
 
-    fn whole_slices_until(&self, now: LogTime) -> u64 {
+    fn complete_slices_until(&self, now: LogTime) -> u64 {
         let since = now.as_micros().saturating_sub(self.started.as_micros());
         since / self.slice().as_micros().max(1)
     }

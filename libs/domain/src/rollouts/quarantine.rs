@@ -37,7 +37,7 @@ pub(super) fn quarantine(state: &State, step: &StepHeader, arms: &[Ordinal]) -> 
 /// Divides 100% of the weight among the remaining arms, in their current proportions. The stable version gets
 /// the remainder of the division.
 fn shared_among(left: &[Ordinal], rollout: &Rollout, state: &State) -> Weights {
-    let whole = u64::from(PartsPerMillion::WHOLE.get());
+    let total = u64::from(PartsPerMillion::ALL.get());
     let route = state.routes.get(rollout.spec.model.as_str());
     let now: Vec<(Ordinal, u64)> = route
         .iter()
@@ -47,8 +47,8 @@ fn shared_among(left: &[Ordinal], rollout: &Rollout, state: &State) -> Weights {
         .collect();
     let sum: u64 = now.iter().map(|(_, weight)| weight).sum();
     let mut shares: Vec<(Ordinal, u64)> =
-        now.iter().map(|(version, weight)| (*version, weight * whole / sum.max(1))).collect();
-    let rest = whole - shares.iter().map(|(_, share)| share).sum::<u64>();
+        now.iter().map(|(version, weight)| (*version, weight * total / sum.max(1))).collect();
+    let rest = total - shares.iter().map(|(_, share)| share).sum::<u64>();
     match shares.iter_mut().find(|(version, _)| *version == rollout.stable()) {
         Some((_, share)) => *share += rest,
         None if rest > 0 => shares.push((rollout.stable(), rest)),

@@ -49,11 +49,10 @@ impl RolloutSpec {
                 };
                 let mut stages: Vec<Stage> =
                     validate.iter().map(|validation| validation.stage(self.from, *to)).collect();
-                let (last, before) =
-                    steps.split_last().map_or((&PartsPerMillion::WHOLE, &[][..]), |both| both);
+                let (last, before) = steps.split_last().map_or((&PartsPerMillion::ALL, &[][..]), |both| both);
                 stages.extend(before.iter().map(shift));
-                let whole = Stage { hold: *keep_warm, ..shift(last) };
-                stages.push(Stage { kind: StageKind::KeepWarm, ..whole });
+                let complete = Stage { hold: *keep_warm, ..shift(last) };
+                stages.push(Stage { kind: StageKind::KeepWarm, ..complete });
                 stages
             }
             Strategy::Canary { to, steps } => steps.iter().map(|step| step.stage(self.from, *to)).collect(),
@@ -87,7 +86,7 @@ impl Validation {
             comparison: self.comparison.clone(),
         };
         Stage {
-            weights: vec![(from, PartsPerMillion::WHOLE)],
+            weights: vec![(from, PartsPerMillion::ALL)],
             shadow: Some(shadow),
             hold: self.hold,
             min_requests: self.min_requests,

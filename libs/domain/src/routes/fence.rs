@@ -16,7 +16,7 @@ use crate::codec::{Decode, Encode};
 
 /// Maximum number of awaited nodes that one entry names. There may be more of them.
 pub const AWAITED_MAX: usize = 16;
-pub const WHY_CHARACTERS_MAX: usize = 300;
+pub const REASON_CHARACTERS_MAX: usize = 300;
 
 /// Behaviour of a node for requests to a fenced model once its lease has run out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode, Serialize)]
@@ -231,7 +231,7 @@ pub(super) fn decide_weights(
 }
 
 fn goes_back(route: &Route, fence: &Fence, weights: &Weights) -> bool {
-    *weights == route.weights || *weights == [(fence.stable, PartsPerMillion::WHOLE)]
+    *weights == route.weights || *weights == [(fence.stable, PartsPerMillion::ALL)]
 }
 
 pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &FenceEvent) {
@@ -328,6 +328,6 @@ fn heaviest(weights: &[(Ordinal, PartsPerMillion)]) -> Ordinal {
 
 impl PendingNode {
     fn shortened(&self) -> Self {
-        Self { node: self.node, why: self.why.chars().take(WHY_CHARACTERS_MAX).collect() }
+        Self { node: self.node, why: self.why.chars().take(REASON_CHARACTERS_MAX).collect() }
     }
 }

@@ -47,7 +47,7 @@ impl Route {
     /// Whether the route can send requests, or copies of them, to a version.
     pub fn names(&self, ordinal: Ordinal) -> bool {
         self.weights.iter().any(|(named, _)| *named == ordinal)
-            || self.names_beside_weights(ordinal)
+            || self.extras_name(ordinal)
             || self.fence.as_ref().is_some_and(|fence| fence.stable == ordinal)
     }
 
@@ -57,7 +57,7 @@ impl Route {
     }
 
     /// Whether a rule, a shadow or prepared weights name a version.
-    pub fn names_beside_weights(&self, ordinal: Ordinal) -> bool {
+    pub fn extras_name(&self, ordinal: Ordinal) -> bool {
         let prepared = self.fence.as_ref().and_then(|fence| fence.prepared.as_ref());
         self.rules.iter().any(|rule| rule.version == ordinal)
             || self.shadows.iter().any(|shadow| shadow.version == ordinal)
@@ -165,7 +165,7 @@ pub(super) fn decide(state: &State, command: &RouteCommand) -> Result<Vec<Event>
             decide_weights(state, model, weights, *expected_epoch)
         }
         RouteCommand::Configure { model, rules, shadows, expected_epoch } => {
-            decide_beside_weights(state, model, rules.as_deref(), shadows.as_deref(), *expected_epoch)
+            decide_route_extras(state, model, rules.as_deref(), shadows.as_deref(), *expected_epoch)
         }
         RouteCommand::Declare { model, weights } => declared::decide(state, model, weights),
         RouteCommand::Fence(command) => fence::decide(state, command),
@@ -191,7 +191,7 @@ fn decide_weights(
         resolved.push((ordinal, *weight));
     }
     let sum_ppm: u64 = resolved.iter().map(|(_, weight)| u64::from(weight.get())).sum();
-    if sum_ppm != u64::from(PartsPerMillion::WHOLE.get()) {
+    if sum_ppm != u64::from(PartsPerMillion::ALL.get()) {
         return Err(Rejection::WeightsDoNotSum { model: name.clone(), sum_ppm });
     }
     resolved.retain(|(_, weight)| weight.get() > 0);
@@ -207,7 +207,7 @@ fn decide_weights(
     Ok(vec![Event::Route(RouteEvent::RouteSet { model: name.clone(), weights: resolved })])
 }
 
-fn decide_beside_weights(
+fn decide_route_extras(
     state: &State,
     name: &ModelName,
     rules: Option<&[Rule<VersionRef>]>,
@@ -283,13 +283,17 @@ fn check_epoch(
     }
 }
 
-/// Returns the ordinal of an existing version. If it is `to_be_asked`, the version must be ready.
-pub(crate) fn resolve(model: &Model, wanted: &VersionRef, to_be_asked: bool) -> Result<Ordinal, Rejection> {
+/// Returns the ordinal of an existing version. If it is `is_for_requests`, the version must be ready.
+pub(crate) fn resolve(
+    model: &Model,
+    wanted: &VersionRef,
+    is_for_requests: bool,
+) -> Result<Ordinal, Rejection> {
     let version = model.version(wanted).ok_or_else(|| Rejection::UnknownVersion {
         model: model.name.clone(),
         version: wanted.to_string(),
     })?;
-    if to_be_asked && version.phase != Phase::Ready {
+    if is_for_requests && version.phase != Phase::Ready {
         let model = model.name.clone();
         let label = version.label.clone();
         return Err(Rejection::VersionNotReady { model, label });
@@ -325,7 +329,7 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &RouteEve
             let shadows = shadows.clone();
             let route = Route { epoch, rules, shadows, ..Route::clone(route) };
             state.routes.insert(model.clone(), route);
-            rollouts::epoch_began(state, model);
+            rollouts::epoch_started(state, model);
         }
         RouteEvent::RouteDeclared { model, weights } => declared::evolve(state, model, weights),
         RouteEvent::Fence(event) => fence::evolve(state, context, event),

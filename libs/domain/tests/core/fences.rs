@@ -8,7 +8,7 @@ use starling_domain::{
 };
 
 use crate::log::{Log, configure_route, delete_version, join, label, model, ppm, raise, rule, set_route};
-use crate::plans::{PERCENT, WHOLE, ab_test, abort, advance, canary, epoch, not_over, start};
+use crate::plans::{PERCENT, TOTAL_PPM, ab_test, abort, advance, canary, epoch, not_over, start};
 
 fn command(command: FenceCommand) -> Command {
     Command::Route(RouteCommand::Fence(command))
@@ -60,7 +60,7 @@ fn prepared_at(log: &Log) -> u64 {
 }
 
 fn to(version: &str) -> Command {
-    set_route("digits", &[(version, WHOLE)])
+    set_route("digits", &[(version, TOTAL_PPM)])
 }
 
 #[test]
@@ -68,18 +68,18 @@ fn new_weights_are_in_force_once_they_are_activated_and_settled_once_that_is_sai
     let mut log = fenced();
     let before = log.route();
     let events = log.accept(to("v2"));
-    let whole = |version| vec![(Ordinal::new(version), ppm(WHOLE))];
-    let prepared = FenceEvent::RoutePrepared { model: model("digits"), weights: whole(2) };
+    let all_traffic_to = |version| vec![(Ordinal::new(version), ppm(TOTAL_PPM))];
+    let prepared = FenceEvent::RoutePrepared { model: model("digits"), weights: all_traffic_to(2) };
     assert_eq!(events, [Event::Route(RouteEvent::Fence(prepared))]);
-    let next = PreparedWeights { at: LogIndex::new(log.index), weights: whole(2) };
-    assert_eq!((log.weights(), log.route().epoch), (vec![(1, WHOLE)], before.epoch));
+    let next = PreparedWeights { at: LogIndex::new(log.index), weights: all_traffic_to(2) };
+    assert_eq!((log.weights(), log.route().epoch), (vec![(1, TOTAL_PPM)], before.epoch));
     assert_eq!((fence(&log).prepared, log.route().is_settled()), (Some(next), false));
 
     let at = log.index;
     assert_eq!(log.find_unchanged(activate("digits", at - 1)), None, "of other weights");
     assert_eq!(log.find_unchanged(settle("digits", before.newest_change().get())), None);
     log.accept(activate("digits", at));
-    assert_eq!((log.weights(), log.route().epoch), (vec![(2, WHOLE)], epoch(log.index)));
+    assert_eq!((log.weights(), log.route().epoch), (vec![(2, TOTAL_PPM)], epoch(log.index)));
     assert_eq!((fence(&log).prepared, log.route().is_settled()), (None, false));
     assert_eq!(log.find_unchanged(activate("digits", at)), None, "a second leader has found the same");
 
@@ -93,23 +93,23 @@ fn whoever_goes_back_to_the_stable_version_waits_for_nobody() {
     let mut log = fenced();
     log.accept(to("v2"));
     log.accept(to("v1"));
-    assert_eq!((fence(&log).prepared, log.weights()), (None, vec![(1, WHOLE)]), "before it is in force");
+    assert_eq!((fence(&log).prepared, log.weights()), (None, vec![(1, TOTAL_PPM)]), "before it is in force");
 
     log.accept(to("v2"));
     let at = prepared_at(&log);
     log.accept(activate("digits", at));
     log.accept(to("v1"));
-    assert_eq!((fence(&log).prepared, log.weights()), (None, vec![(1, WHOLE)]), "before it is settled");
+    assert_eq!((fence(&log).prepared, log.weights()), (None, vec![(1, TOTAL_PPM)]), "before it is settled");
     assert!(!log.route().is_settled(), "nodes may still go by what was taken back");
 
     settle_newest(&mut log);
-    log.accept(set_route("digits", &[("v1", WHOLE / 2), ("v2", WHOLE / 2)]));
+    log.accept(set_route("digits", &[("v1", TOTAL_PPM / 2), ("v2", TOTAL_PPM / 2)]));
     let at = prepared_at(&log);
     log.accept(activate("digits", at));
     settle_newest(&mut log);
     assert_eq!(fence(&log).stable, Ordinal::new(1), "of equals the older");
     log.accept(to("v1"));
-    assert_eq!(log.weights(), [(1, WHOLE)], "from a part to everything");
+    assert_eq!(log.weights(), [(1, TOTAL_PPM)], "from a part to everything");
 
     settle_newest(&mut log);
     log.accept(to("v2"));
@@ -117,7 +117,11 @@ fn whoever_goes_back_to_the_stable_version_waits_for_nobody() {
     log.accept(activate("digits", at));
     settle_newest(&mut log);
     log.accept(to("v1"));
-    assert_eq!(log.weights(), [(2, WHOLE)], "once it is settled, the way back is a switch like any other");
+    assert_eq!(
+        log.weights(),
+        [(2, TOTAL_PPM)],
+        "once it is settled, the way back is a switch like any other"
+    );
 }
 
 #[test]
@@ -130,13 +134,13 @@ fn a_newer_switch_takes_the_place_of_one_that_was_prepared() {
     assert_eq!(log.find_unchanged(activate("digits", first)), None);
     let at = prepared_at(&log);
     log.accept(activate("digits", at));
-    assert_eq!(log.weights(), [(3, WHOLE)]);
+    assert_eq!(log.weights(), [(3, TOTAL_PPM)]);
 }
 
 #[test]
 fn rules_are_in_force_at_once_and_have_to_be_settled() {
     let mut log = fenced();
-    log.accept(configure_route("digits", vec![rule("gold", WHOLE, "v2")], vec![], None));
+    log.accept(configure_route("digits", vec![rule("gold", TOTAL_PPM, "v2")], vec![], None));
     assert!(!log.route().is_settled());
     settle_newest(&mut log);
     assert!(log.route().is_settled());
@@ -173,9 +177,12 @@ fn without_its_fence_a_route_changes_at_once_and_forgets_what_was_prepared() {
     let mut log = fenced();
     log.accept(to("v2"));
     log.accept(set("digits", None));
-    assert_eq!((log.weights(), log.route().fence, log.route().is_settled()), (vec![(1, WHOLE)], None, true));
+    assert_eq!(
+        (log.weights(), log.route().fence, log.route().is_settled()),
+        (vec![(1, TOTAL_PPM)], None, true)
+    );
     log.accept(to("v2"));
-    assert_eq!(log.weights(), [(2, WHOLE)]);
+    assert_eq!(log.weights(), [(2, TOTAL_PPM)]);
 }
 
 #[test]
@@ -199,7 +206,7 @@ fn fences_wait_until_every_member_can_read_them() {
 fn a_stage_of_a_rollout_begins_once_its_weights_are_in_force_and_ends_once_they_are_settled() {
     let mut log = fenced();
     log.accept(start("trial", canary()));
-    assert_eq!(log.weights(), [(1, WHOLE)]);
+    assert_eq!(log.weights(), [(1, TOTAL_PPM)]);
     log.wait(3_600);
     assert_eq!(log.refuse(advance(log.step(), 1)), not_over(0));
     let at = prepared_at(&log);
@@ -219,7 +226,7 @@ fn a_stage_of_a_rollout_begins_once_its_weights_are_in_force_and_ends_once_they_
     assert_eq!((log.trial().stage, log.weights()), (1, vec![(1, 95 * PERCENT), (2, 5 * PERCENT)]));
 
     log.accept(abort("trial"));
-    assert_eq!((log.weights(), fence(&log).prepared), (vec![(1, WHOLE)], None));
+    assert_eq!((log.weights(), fence(&log).prepared), (vec![(1, TOTAL_PPM)], None));
 }
 
 #[test]

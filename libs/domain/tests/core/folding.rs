@@ -31,7 +31,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     let own_label = || prop::sample::select(&VERSIONS[..3]);
     let node = || prop_oneof![Just(1_000_u64), 1_001..1_040_u64];
     let split = (name(), version(), version(), 0..=1_000_000_u32, proptest::option::of(0..40_u64));
-    let beside = (name(), version(), version(), 0..=1_000_000_u32, proptest::option::of(0..40_u64));
+    let extra = (name(), version(), version(), 0..=1_000_000_u32, proptest::option::of(0..40_u64));
     prop_oneof![
         1 => (1..3_u128).prop_map(|id| Command::Cluster(ClusterCommand::Found { cluster_id: cluster_id(id) })),
         1 => (1..8_u32).prop_map(raise),
@@ -53,7 +53,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         4 => split.prop_map(|(name, one, other, part, epoch)| {
             set_route_at(name, &[(one, part), (other, 1_000_000 - part)], epoch)
         }),
-        3 => beside.prop_map(|(name, gold, copies, portion, epoch)| {
+        3 => extra.prop_map(|(name, gold, copies, portion, epoch)| {
             configure_route(name, vec![rule("gold", portion, gold)], vec![shadow(copies, portion)], epoch)
         }),
         12 => any_rollout_command(),
@@ -232,16 +232,16 @@ proptest! {
         log in any_log(), cut in any::<prop::sample::Index>()
     ) {
         let cut = cut.index(log.len());
-        let mut whole = State::default();
-        fold(&mut whole, 1, &log);
+        let mut complete = State::default();
+        fold(&mut complete, 1, &log);
 
         let mut state = State::default();
         fold(&mut state, 1, &log[..cut]);
         let mut restored = decode_state(&encode_state(&state)).unwrap();
         prop_assert_eq!(&restored, &state);
         fold(&mut restored, cut as u64 + 1, &log[cut..]);
-        prop_assert_eq!(&restored, &whole);
-        prop_assert_eq!(state_digest(&restored), state_digest(&whole));
+        prop_assert_eq!(&restored, &complete);
+        prop_assert_eq!(state_digest(&restored), state_digest(&complete));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! them.
 
 use starling_domain::decision::DecisionNumber;
-use starling_domain::rollouts::credits::{CountedUntil, Credits, CreditsOfLife};
+use starling_domain::rollouts::credits::{BootCredits, CountedUntil, Credits};
 use starling_domain::rollouts::{FeedbackDelta, RewardSum};
 use starling_domain::{Command, Event, LogIndex, LogTime, NodeId, RolloutCommand, RolloutEvent, State};
 
@@ -16,7 +16,7 @@ fn number(boot: u32, sequence: u64) -> DecisionNumber {
 
 /// Credits of a node from two boots and for two metrics, and credits of a removed node.
 pub fn credits(node: u64, removed: u64) -> Vec<Credits> {
-    let life = |boot, metric: Option<&str>, rewarded: &[u64], retracted: &[u64]| CreditsOfLife {
+    let boot_credits = |boot, metric: Option<&str>, rewarded: &[u64], retracted: &[u64]| BootCredits {
         boot,
         metric: metric.map(|metric| metric.parse().unwrap()),
         rewarded: rewarded.iter().copied().collect(),
@@ -27,9 +27,9 @@ pub fn credits(node: u64, removed: u64) -> Vec<Credits> {
         before: number(2, 70_000),
         newest: number(3, 300),
         lives: vec![
-            life(2, None, &[1, 2, 3, 200, 70_000, u64::MAX - 1], &[2]),
-            life(3, None, &[300], &[]),
-            life(3, Some("basket"), &[], &[299, 300]),
+            boot_credits(2, None, &[1, 2, 3, 200, 70_000, u64::MAX - 1], &[2]),
+            boot_credits(3, None, &[300], &[]),
+            boot_credits(3, Some("basket"), &[], &[299, 300]),
         ],
         times: vec![CountedUntil { until: number(3, 310), since: LogTime::from_micros(90_000_000) }],
     };
@@ -37,7 +37,7 @@ pub fn credits(node: u64, removed: u64) -> Vec<Credits> {
         home: NodeId::new(removed),
         before: DecisionNumber::NONE,
         newest: number(1, 9),
-        lives: vec![life(1, None, &[9], &[])],
+        lives: vec![boot_credits(1, None, &[9], &[])],
         times: vec![],
     };
     vec![own, inherited]

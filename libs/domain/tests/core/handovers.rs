@@ -17,9 +17,9 @@ fn set(node_id: NodeId, stamp: Option<CopyStamp>) -> Command {
     Command::Member(MemberCommand::SetHandedOver { node_id, stamp })
 }
 
-fn lose(node_id: NodeId, last_heard: u64) -> Command {
-    let last_heard = WallTime::from_unix_micros(last_heard);
-    Command::Member(MemberCommand::RemoveLost { node_id, is_non_voting: true, last_heard })
+fn lose(node_id: NodeId, last_seen: u64) -> Command {
+    let last_seen = WallTime::from_unix_micros(last_seen);
+    Command::Member(MemberCommand::RemoveLost { node_id, is_non_voting: true, last_heard: last_seen })
 }
 
 fn restore(node_id: NodeId) -> Command {

@@ -75,9 +75,9 @@ fn the_first_ready_version_gets_the_whole_route_and_the_next_does_not() {
     let mut log = Log::founded();
     log.accept(register("digits", "v1", 1));
     let first = log.accept(mark_ready("digits", 1));
-    let whole =
+    let complete =
         RouteEvent::RouteSet { model: model("digits"), weights: vec![(Ordinal::new(1), ppm(1_000_000))] };
-    assert_eq!(first, [ready_event(1), Event::Route(whole)]);
+    assert_eq!(first, [ready_event(1), Event::Route(complete)]);
     assert_eq!(log.find_unchanged(mark_ready("digits", 1)), None);
     log.accept(register("digits", "v2", 2));
     assert_eq!(log.accept(mark_ready("digits", 2)), [ready_event(2)]);

@@ -19,7 +19,7 @@ pub type TestPlan = RolloutSpec<VersionRef>;
 
 pub const PERCENT: u32 = 10_000;
 /// All traffic.
-pub const WHOLE: u32 = 1_000_000;
+pub const TOTAL_PPM: u32 = 1_000_000;
 /// Id of the only member.
 pub const NODE: u64 = 1_000;
 
@@ -122,7 +122,7 @@ pub fn blue_green() -> TestPlan {
     plan(Strategy::BlueGreen {
         to: version("v2"),
         validate: Some(validation()),
-        steps: vec![ppm(10 * PERCENT), ppm(50 * PERCENT), ppm(WHOLE)],
+        steps: vec![ppm(10 * PERCENT), ppm(50 * PERCENT), ppm(TOTAL_PPM)],
         every: Millis::from_secs(10),
         keep_warm: Millis::from_secs(3_600),
     })
@@ -133,7 +133,7 @@ pub fn validation() -> Validation {
     Validation {
         hold: Millis::from_secs(10),
         min_requests: 100,
-        portion: ppm(WHOLE),
+        portion: ppm(TOTAL_PPM),
         when: vec![],
         comparison: Comparison { outputs: vec![], others: Agreement::TopOne },
     }
@@ -163,7 +163,7 @@ pub fn ab_test() -> TestPlan {
         alpha: ppm(5 * PERCENT),
         correction: Correction::Holm,
         decide_automatically: true,
-        enrolment: ppm(WHOLE),
+        enrolment: ppm(TOTAL_PPM),
         min_rewards: 100,
         max_duration: Millis::from_secs(64 * 60),
         guardrails: vec![],
@@ -179,7 +179,7 @@ pub fn bandit() -> TestPlan {
         floor: ppm(PERCENT),
         half_life: Some(Millis::from_secs(8)),
         publish_every: Millis::from_secs(10),
-        enrolment: ppm(WHOLE),
+        enrolment: ppm(TOTAL_PPM),
         stop: None,
     }))
 }

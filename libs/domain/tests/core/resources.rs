@@ -136,11 +136,11 @@ fn details_outlive_changes_of_the_document_and_go_with_the_resource() {
     let mut log = newest();
     log.accept(put("ops", "one"));
     log.accept(detail(&log, "ops", "model digits", Some("firing")));
-    let said_at = log.index;
+    let reported_at = log.index;
     log.find_unchanged(detail(&log, "ops", "model digits", Some("firing")));
     log.accept(put("ops", "two"));
     let details = get(&log, "ops").details.clone();
-    assert_eq!(details["model digits"].index, LogIndex::new(said_at));
+    assert_eq!(details["model digits"].index, LogIndex::new(reported_at));
     log.find_unchanged(detail(&log, "ops", "model other", None));
     // Two controllers have read the resource, and the second one reports too late.
     let late = detail(&log, "ops", "model digits", Some("over"));
@@ -159,8 +159,8 @@ fn details_outlive_changes_of_the_document_and_go_with_the_resource() {
 fn the_history_shows_what_was_declared_and_no_text_in_a_text() {
     let document = r#"{"spec":{"slack":{}}}"#.into();
     let event = ResourceEvent::ResourcePut { key: contact("ops"), document };
-    let shown = serde_json::to_string(&Event::Resource(event)).unwrap();
-    assert_eq!(shown, r#"{"kind":"Contact","name":"ops","document":{"spec":{"slack":{}}}}"#);
+    let formatted = serde_json::to_string(&Event::Resource(event)).unwrap();
+    assert_eq!(formatted, r#"{"kind":"Contact","name":"ops","document":{"spec":{"slack":{}}}}"#);
 }
 
 #[test]

@@ -79,8 +79,8 @@ fn of_two_who_expect_the_same_epoch_only_the_first_wins() {
 #[test]
 fn who_expects_no_route_expects_epoch_0() {
     let mut log = with_two_ready();
-    let whole = [("v1", 1_000_000)];
-    let refused = log.refuse(set_route_at("digits", &whole, Some(0)));
+    let total = [("v1", 1_000_000)];
+    let refused = log.refuse(set_route_at("digits", &total, Some(0)));
     assert!(matches!(refused, Rejection::EpochMismatch { expected, .. } if expected == Epoch::new(0)));
 }
 
@@ -130,41 +130,41 @@ fn what_is_wrong_with_rules_and_shadows_is_said() {
     log.accept(register("digits", "v3", 3));
     log.accept(register("letters", "v1", 4));
     let digits = || model("digits");
-    let whole = 1_000_000;
+    let total = 1_000_000;
     for (rules, shadows, rejection) in [
         (
-            vec![rule("gold", whole, "v1"), rule("gold", whole, "v2")],
+            vec![rule("gold", total, "v1"), rule("gold", total, "v2")],
             vec![],
             Rejection::RuleNamedTwice { model: digits(), rule: "gold".parse().unwrap() },
         ),
         (
-            vec![rule("gold", whole, "v9")],
+            vec![rule("gold", total, "v9")],
             vec![],
             Rejection::UnknownVersion { model: digits(), version: "v9".to_owned() },
         ),
         (
-            vec![rule("gold", whole, "v3")],
+            vec![rule("gold", total, "v3")],
             vec![],
             Rejection::VersionNotReady { model: digits(), label: label("v3") },
         ),
         (
             vec![],
-            vec![shadow("v3", whole)],
+            vec![shadow("v3", total)],
             Rejection::VersionNotReady { model: digits(), label: label("v3") },
         ),
         (
             vec![],
-            vec![shadow("v2", whole), shadow("2", whole)],
+            vec![shadow("v2", total), shadow("2", total)],
             Rejection::VersionNamedTwice { model: digits(), version: "2".to_owned() },
         ),
         (
-            (0..65).map(|number| rule(&format!("r{number}"), whole, "v1")).collect(),
+            (0..65).map(|number| rule(&format!("r{number}"), total, "v1")).collect(),
             vec![],
             Rejection::LimitReached { what: "the number of rules of a route".to_owned(), limit: 64 },
         ),
         (
-            vec![rule(&"x".repeat(64), whole, "v1")],
-            vec![shadow("v1", whole), shadow("v2", whole)]
+            vec![rule(&"x".repeat(64), total, "v1")],
+            vec![shadow("v1", total), shadow("v2", total)]
                 .into_iter()
                 .map(|mut shadow| {
                     shadow.when = vec![rule("gold", 1, "v1").when[0].clone(); 9];

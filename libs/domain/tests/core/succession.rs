@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use starling_domain::codec::{decode_command, encode_command};
 use starling_domain::decision::DecisionNumber;
-use starling_domain::rollouts::credits::{CREDITS_PER_DELTA_MAX, Credits, CreditsOfLife, RangeSet};
+use starling_domain::rollouts::credits::{BootCredits, CREDITS_PER_DELTA_MAX, Credits, RangeSet};
 use starling_domain::{ClusterCommand, Command, Event, LogIndex, NodeId, Rejection, RolloutEvent};
 
 use crate::log::{Log, cluster_id, join, raise, remove};
@@ -31,7 +31,7 @@ fn credits_of(home: u64, rewarded: &[u64]) -> Credits {
         home: NodeId::new(home),
         before: DecisionNumber::NONE,
         newest: NEWEST,
-        lives: vec![CreditsOfLife { boot: 1, metric: None, rewarded, retracted: RangeSet::default() }],
+        lives: vec![BootCredits { boot: 1, metric: None, rewarded, retracted: RangeSet::default() }],
         times: vec![],
     }
 }
@@ -105,8 +105,8 @@ fn how_far_a_removed_node_was_credited_is_known_or_told_to_be_unknown() {
 #[test]
 fn a_delta_names_no_more_decisions_than_an_entry_may_hold() {
     let (mut log, ids) = cluster(1, 6);
-    let apart = |count: u64| (0..count).map(|number| number * 1_000_000).collect::<Vec<_>>();
-    let many = apart(CREDITS_PER_DELTA_MAX as u64 + 1);
+    let spaced = |count: u64| (0..count).map(|number| number * 1_000_000).collect::<Vec<_>>();
+    let many = spaced(CREDITS_PER_DELTA_MAX as u64 + 1);
     let refused = log.refuse(credited(ids[0], 1, vec![], vec![credits_of(ids[0], &many)]));
     assert!(matches!(refused, Rejection::LimitReached { limit: 131_072, .. }), "{refused:?}");
     let largest = credited(ids[0], 1, vec![], vec![credits_of(ids[0], &many[1..])]);

@@ -43,26 +43,26 @@ impl<'a> SplitRequest<'a> {
     }
 
     fn part(&self, rows: Range<usize>) -> CheckedRequest {
-        let whole = self.request;
+        let complete = self.request;
         let cut = |(input, starts): (&CheckedInput, &Option<Vec<usize>>)| {
             if input.is_absent() {
                 return CheckedInput::absent();
             }
-            let elements_per_row = input.elements / whole.rows;
+            let elements_per_row = input.elements / complete.rows;
             let mut shape = input.shape.clone();
             if let Some(first) = shape.first_mut() {
                 *first = rows.len() as i64;
             }
             let data = match (&input.data, starts) {
                 (InputData::Raw(raw), None) => {
-                    let row_bytes = raw.len() / whole.rows;
+                    let row_bytes = raw.len() / complete.rows;
                     InputData::Raw(raw.slice(rows.start * row_bytes..rows.end * row_bytes))
                 }
                 (InputData::Raw(raw), Some(starts)) => {
                     InputData::Raw(raw.slice(starts[rows.start]..starts[rows.end]))
                 }
                 (InputData::Floats(raw), _) => {
-                    let row_bytes = raw.len() / whole.rows;
+                    let row_bytes = raw.len() / complete.rows;
                     InputData::Floats(raw.slice(rows.start * row_bytes..rows.end * row_bytes))
                 }
                 (InputData::Packed(packing, raw), _) => {
@@ -78,18 +78,18 @@ impl<'a> SplitRequest<'a> {
             CheckedInput { shape, elements: rows.len() * elements_per_row, data }
         };
         // The response to the first part becomes the response to the whole request, and repeats the id.
-        let id = if rows.start == 0 { whole.id.clone() } else { String::new() };
-        let parameters = parameters_json(self.row_starts.len(), whole).map(|json| CheckedInput {
+        let id = if rows.start == 0 { complete.id.clone() } else { String::new() };
+        let parameters = parameters_json(self.row_starts.len(), complete).map(|json| CheckedInput {
             shape: Vec::new(),
             elements: 1,
             data: InputData::Raw(json.clone()),
         });
         CheckedRequest {
             id,
-            inputs: whole.inputs.iter().zip(&self.row_starts).map(cut).chain(parameters).collect(),
+            inputs: complete.inputs.iter().zip(&self.row_starts).map(cut).chain(parameters).collect(),
             rows: rows.len(),
-            wanted: whole.wanted.clone(),
-            ..*whole
+            wanted: complete.wanted.clone(),
+            ..*complete
         }
     }
 }
@@ -154,9 +154,9 @@ pub fn join(
         .map(|at| join_missing(&parts, at))
         .collect();
     let mut parts = parts.into_iter();
-    let mut whole = parts.next().unwrap_or_default();
+    let mut complete = parts.next().unwrap_or_default();
     for part in parts {
-        for (output, more) in whole.outputs.iter_mut().zip(part.outputs) {
+        for (output, more) in complete.outputs.iter_mut().zip(part.outputs) {
             if output.shape.get(1..) != more.shape.get(1..) {
                 return Err(JoinError::Shapes(output.name.clone(), output.shape.clone(), more.shape));
             }
@@ -166,13 +166,13 @@ pub fn join(
             }
         }
     }
-    whole.raw_output_contents = raw_contents;
+    complete.raw_output_contents = raw_contents;
     for (output, positions) in
-        whole.outputs.iter_mut().zip(missing).filter(|(_, positions)| !positions.is_empty())
+        complete.outputs.iter_mut().zip(missing).filter(|(_, positions)| !positions.is_empty())
     {
         output.parameters.extend([missing_parameter(&positions)]);
     }
-    Ok(whole)
+    Ok(complete)
 }
 
 /// Gives each part the extra outputs of all parts, in one order. An output that a part did not have gets
@@ -300,9 +300,9 @@ mod tests {
     #[test]
     fn parts_are_full_but_for_the_last_and_keep_what_was_asked_for() {
         let raw = InputData::Raw(vec![0; 7 * 2 * 4].into());
-        let whole = request(7, raw);
+        let complete = request(7, raw);
         let signature = signature(DataType::Fp32);
-        let parts: Vec<CheckedRequest> = SplitRequest::new(&whole, &signature).parts(3).collect();
+        let parts: Vec<CheckedRequest> = SplitRequest::new(&complete, &signature).parts(3).collect();
         assert_eq!(parts.iter().map(|part| part.rows).collect::<Vec<_>>(), [3, 3, 1]);
         assert_eq!(parts[2].inputs[0].shape, [1, 2]);
         assert_eq!(parts[2].inputs[0].elements, 2);
@@ -331,8 +331,8 @@ mod tests {
         #[test]
         fn raw_numbers_come_back_as_they_were(rows in 1_usize..40, max_rows in 1_usize..12, seed in any::<u8>()) {
             let bytes: Vec<u8> = (0..rows * 8).map(|index| seed.wrapping_add(index as u8)).collect();
-            let whole = request(rows, InputData::Raw(bytes.clone().into()));
-            let answer = there_and_back(&whole, DataType::Fp32, max_rows);
+            let complete = request(rows, InputData::Raw(bytes.clone().into()));
+            let answer = there_and_back(&complete, DataType::Fp32, max_rows);
             prop_assert_eq!(&answer.outputs[0].shape, &[rows as i64, 2]);
             prop_assert_eq!(&answer.raw_output_contents[0][..], &bytes[..]);
         }
@@ -344,8 +344,8 @@ mod tests {
         ) {
             let rows = texts.len() / 2;
             let (raw, _) = bytes_elements::join(texts[..rows * 2].iter().map(Vec::as_slice));
-            let whole = request(rows, InputData::Raw(raw.clone()));
-            let answer = there_and_back(&whole, DataType::Bytes, max_rows);
+            let complete = request(rows, InputData::Raw(raw.clone()));
+            let answer = there_and_back(&complete, DataType::Bytes, max_rows);
             prop_assert_eq!(&answer.raw_output_contents[0], &raw);
         }
 
@@ -354,8 +354,8 @@ mod tests {
             let rows = numbers.len() / 2;
             let numbers = numbers[..rows * 2].to_vec();
             let contents = InferTensorContents { int64_contents: numbers.clone(), ..Default::default() };
-            let whole = request(rows, InputData::Typed(Box::new(contents)));
-            let answer = there_and_back(&whole, DataType::Int64, max_rows);
+            let complete = request(rows, InputData::Typed(Box::new(contents)));
+            let answer = there_and_back(&complete, DataType::Int64, max_rows);
             prop_assert_eq!(&answer.outputs[0].contents.as_ref().unwrap().int64_contents, &numbers);
             prop_assert!(answer.raw_output_contents.is_empty());
         }

@@ -89,7 +89,7 @@ const REPEATED_BYTES_MAX: usize = 64 << 20;
 
 /// The row count to broadcast to, if some of the selected inputs have one row and the others share a larger
 /// count.
-pub fn rows_beside_single(
+pub fn rows_with_single(
     request: &ModelInferRequest,
     counts: impl Fn(&InferInputTensor) -> bool,
 ) -> Option<usize> {
@@ -232,43 +232,43 @@ impl ResponseRows {
 }
 
 /// Whether both have one row in the same inputs, so that [`join`] takes them.
-pub fn are_alike(one: &ModelInferRequest, other: &ModelInferRequest) -> bool {
+pub fn are_compatible(one: &ModelInferRequest, other: &ModelInferRequest) -> bool {
     let is_within = |some: &Parameters, all: &Parameters| {
         some.iter().all(|(name, value)| name == MISSING_PARAMETER || all.get(name) == Some(value))
     };
-    let is_alike = |(one, other): (&InferInputTensor, &InferInputTensor)| {
+    let is_similar = |(one, other): (&InferInputTensor, &InferInputTensor)| {
         one.shape.first() == Some(&1)
             && !one.shape.contains(&0)
             && (&one.name, &one.datatype, &one.shape) == (&other.name, &other.datatype, &other.shape)
             && is_within(&one.parameters, &other.parameters)
             && is_within(&other.parameters, &one.parameters)
     };
-    one.inputs.len() == other.inputs.len() && one.inputs.iter().zip(&other.inputs).all(is_alike)
+    one.inputs.len() == other.inputs.len() && one.inputs.iter().zip(&other.inputs).all(is_similar)
 }
 
 /// Groups the requests at these indexes into lists that [`join`] accepts. Skips requests that are not a single row.
-pub fn alike_rows(requests: &[ModelInferRequest], places: impl Iterator<Item = usize>) -> Vec<Vec<usize>> {
+pub fn group_rows(requests: &[ModelInferRequest], indexes: impl Iterator<Item = usize>) -> Vec<Vec<usize>> {
     /// Only so many of the newest lists are searched.
     const KINDS_MAX: usize = 32;
-    let is_row = |place: &usize| {
-        let request = &requests[*place];
+    let is_row = |index: &usize| {
+        let request = &requests[*index];
         let has_contents = |at| message_tensors::input(request, at).raw.is_some();
         request.raw_input_contents.len() == request.inputs.len()
-            && are_alike(request, request)
+            && are_compatible(request, request)
             && (0..request.inputs.len()).all(has_contents)
     };
     let mut lists: Vec<Vec<usize>> = Vec::new();
-    for place in places.filter(is_row) {
+    for index in indexes.filter(is_row) {
         let mut newest = lists.iter_mut().rev().take(KINDS_MAX);
-        match newest.find(|list| are_alike(&requests[list[0]], &requests[place])) {
-            Some(list) => list.push(place),
-            None => lists.push(vec![place]),
+        match newest.find(|list| are_compatible(&requests[list[0]], &requests[index])) {
+            Some(list) => list.push(index),
+            None => lists.push(vec![index]),
         }
     }
     lists
 }
 
-/// Joins requests that [`are_alike`] and have raw contents. Everything but the inputs comes from the first.
+/// Joins requests that [`are_compatible`] and have raw contents. Everything but the inputs comes from the first.
 pub fn join(requests: &[&ModelInferRequest]) -> ModelInferRequest {
     let mut joined = requests.first().copied().cloned().unwrap_or_default();
     for (at, (input, raw)) in joined.inputs.iter_mut().zip(&mut joined.raw_input_contents).enumerate() {
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn any_rows_of_a_joined_request_are_those_requests_joined() {
         let all: Vec<ModelInferRequest> = (0..7).map(row).collect();
-        assert!(all.iter().all(|request| are_alike(&all[0], request)));
+        assert!(all.iter().all(|request| are_compatible(&all[0], request)));
         let joined = join(&Vec::from_iter(&all));
         assert!(RequestRows::new(joined.clone(), 6).is_none());
         let rows = RequestRows::new(joined, 7).unwrap();

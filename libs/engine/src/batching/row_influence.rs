@@ -35,30 +35,29 @@ impl RowInfluence {
     pub(crate) fn on(
         row: usize,
         alone: &[OutputColumn],
-        beside_itself: &[OutputColumn],
-        beside_others: &[OutputColumn],
+        with_itself: &[OutputColumn],
+        with_others: &[OutputColumn],
     ) -> Self {
-        let outputs = alone.iter().zip(beside_itself.iter().zip(beside_others));
-        let influence =
-            |(alone, (beside_itself, beside_others))| on_output(row, alone, beside_itself, beside_others);
+        let outputs = alone.iter().zip(with_itself.iter().zip(with_others));
+        let influence = |(alone, (with_itself, with_others))| on_output(row, alone, with_itself, with_others);
         outputs.map(influence).fold(Self::Absent, Self::worse)
     }
 
     /// Influence on one row, as shown by a run with copies of the row, and one in which the other rows have
     /// far larger numbers. The difference is compared with the row's own numbers, because the large ones say
     /// nothing about its precision.
-    pub(crate) fn on_row_beside_large(
+    pub(crate) fn on_row_with_large(
         row: usize,
-        beside_itself: &[OutputColumn],
-        beside_large: &[OutputColumn],
+        with_itself: &[OutputColumn],
+        with_large: &[OutputColumn],
     ) -> Self {
-        let outputs = beside_itself.iter().zip(beside_large);
-        let influence = |(beside_itself, beside_large): (&OutputColumn, &OutputColumn)| {
-            if beside_large.shape != beside_itself.shape || beside_itself.rows() <= Some(row) {
+        let outputs = with_itself.iter().zip(with_large);
+        let influence = |(with_itself, with_large): (&OutputColumn, &OutputColumn)| {
+            if with_large.shape != with_itself.shape || with_itself.rows() <= Some(row) {
                 return Self::Gross;
             }
-            let [one, other] = [beside_itself, beside_large].map(|column| column.raw_rows(&(row..row + 1)));
-            let data_type = beside_itself.data_type;
+            let [one, other] = [with_itself, with_large].map(|column| column.raw_rows(&(row..row + 1)));
+            let data_type = with_itself.data_type;
             match largest_difference(data_type, &one, &other) {
                 Some(0.0) => Self::Absent,
                 Some(difference) => Self::from_part(
@@ -83,7 +82,7 @@ impl RowInfluence {
     /// Combines the results of two trials. An `Unknown` result does not count.
     pub(crate) fn and(self, other: Self) -> Self {
         match (self, other) {
-            (Self::Unknown, shown) | (shown, Self::Unknown) => shown,
+            (Self::Unknown, observed) | (observed, Self::Unknown) => observed,
             _ => self.worse(other),
         }
     }
@@ -99,7 +98,7 @@ impl RowInfluence {
         if settings.batching_disabled {
             return (self == Self::Absent, None);
         }
-        let asked_for = settings.max_batch > 1 || settings.max_queue_delay_micros > 0;
+        let requested = settings.max_batch > 1 || settings.max_queue_delay_micros > 0;
         let found = match self {
             Self::Absent => return (true, None),
             Self::Unknown => "no trial could show that rows are independent of each other".to_owned(),
@@ -112,41 +111,41 @@ impl RowInfluence {
                 return (false, Some(notice.to_owned()));
             }
         };
-        let notice = if asked_for {
+        let notice = if requested {
             format!("requests share runs because max_batch or max_queue_delay asks for it, but {found}")
         } else {
             format!("requests run one by one, because {found}; a max_batch above 1 batches them anyway")
         };
-        (asked_for, Some(notice))
+        (requested, Some(notice))
     }
 }
 
 fn on_output(
     row: usize,
     alone: &OutputColumn,
-    beside_itself: &OutputColumn,
-    beside_others: &OutputColumn,
+    with_itself: &OutputColumn,
+    with_others: &OutputColumn,
 ) -> RowInfluence {
     let stacks = alone.rows() == Some(1)
-        && beside_others.rows() > Some(row)
-        && beside_others.shape == beside_itself.shape
-        && beside_others.shape[1..] == alone.shape[1..];
+        && with_others.rows() > Some(row)
+        && with_others.shape == with_itself.shape
+        && with_others.shape[1..] == alone.shape[1..];
     if !stacks {
         return RowInfluence::Gross;
     }
     let rounding_max = rounding_max(alone.data_type);
-    let largest = largest_number(beside_others.data_type, &beside_others.raw);
-    if rounding_max > 0.0 && largest.is_none() && !beside_others.raw.is_empty() {
+    let largest = largest_number(with_others.data_type, &with_others.raw);
+    if rounding_max > 0.0 && largest.is_none() && !with_others.raw.is_empty() {
         // If no finite number comes out, the trial cannot show that rows change any.
         return RowInfluence::Unknown;
     }
     let of_row = |column: &OutputColumn| column.raw_rows(&(row..row + 1));
     let difference_to = |other: &Bytes| {
-        let difference = largest_difference(alone.data_type, &of_row(beside_others), other)?;
+        let difference = largest_difference(alone.data_type, &of_row(with_others), other)?;
         Some(if difference == 0.0 { 0.0 } else { difference / largest.unwrap_or_default() })
     };
     // Runs with the same number of rows use the same kernels in the same way, so their results must be equal.
-    match (difference_to(&of_row(beside_itself)), difference_to(&alone.raw)) {
+    match (difference_to(&of_row(with_itself)), difference_to(&alone.raw)) {
         (Some(0.0), Some(part)) if part <= rounding_max => RowInfluence::Absent,
         (Some(one), Some(other)) if one.max(other) <= SLIGHT_MAX => RowInfluence::Slight(one.max(other)),
         _ => RowInfluence::Gross,
@@ -213,9 +212,9 @@ mod tests {
     }
 
     /// Influence on the first of two rows.
-    fn on_numbers(alone: [f32; 2], beside_itself: [f32; 2], beside_another: [f32; 2]) -> RowInfluence {
-        let twice = [beside_itself, beside_itself].concat();
-        let both = [beside_another, [100.0, 50.0]].concat();
+    fn on_numbers(alone: [f32; 2], with_itself: [f32; 2], with_another: [f32; 2]) -> RowInfluence {
+        let twice = [with_itself, with_itself].concat();
+        let both = [with_another, [100.0, 50.0]].concat();
         RowInfluence::on(0, &floats(&alone), &floats(&twice), &floats(&both))
     }
 
@@ -255,8 +254,8 @@ mod tests {
 
     #[test]
     fn outputs_that_do_not_stack_belong_to_nobody() {
-        let found = |alone: &[u8], beside_itself: &[u8], beside_others: &[u8]| {
-            RowInfluence::on(0, &labels(alone), &labels(beside_itself), &labels(beside_others))
+        let found = |alone: &[u8], with_itself: &[u8], with_others: &[u8]| {
+            RowInfluence::on(0, &labels(alone), &labels(with_itself), &labels(with_others))
         };
         assert_eq!(found(&[7], &[7, 7], &[7, 8, 9]), RowInfluence::Gross);
         assert_eq!(found(&[], &[], &[8, 9]), RowInfluence::Gross, "as many as rows, by accident");
@@ -284,17 +283,17 @@ mod tests {
     #[test]
     fn requests_share_runs_where_it_is_shown_or_asked_for_and_not_refuted() {
         let silent = VersionSettings::default();
-        let asks = VersionSettings { max_batch: 8, ..silent };
+        let declared = VersionSettings { max_batch: 8, ..silent };
         let waits = VersionSettings { max_queue_delay_micros: 500, ..silent };
         let one = VersionSettings { max_batch: 1, ..silent };
-        let off = VersionSettings { batching_disabled: true, ..asks };
+        let off = VersionSettings { batching_disabled: true, ..declared };
         let slight = RowInfluence::Slight(0.0123);
         for (influence, settings, shared, message) in [
             (RowInfluence::Absent, silent, true, None),
             (RowInfluence::Absent, off, true, None),
             (RowInfluence::Unknown, silent, false, Some("no trial could show")),
             (RowInfluence::Unknown, one, false, Some("no trial could show")),
-            (RowInfluence::Unknown, asks, true, Some("because max_batch or max_queue_delay asks for it")),
+            (RowInfluence::Unknown, declared, true, Some("because max_batch or max_queue_delay asks for it")),
             (RowInfluence::Unknown, waits, true, Some("because max_batch or max_queue_delay asks for it")),
             (RowInfluence::Unknown, off, false, None),
             (
@@ -305,8 +304,8 @@ mod tests {
                     "one by one, because rows that run together change each other's numbers by up to 1.23 %",
                 ),
             ),
-            (slight, asks, true, Some("asks for it, but rows that run together change")),
-            (RowInfluence::Gross, asks, false, Some("whatever max_batch says")),
+            (slight, declared, true, Some("asks for it, but rows that run together change")),
+            (RowInfluence::Gross, declared, false, Some("whatever max_batch says")),
         ] {
             let (decided, notice) = influence.lets_requests_share_runs(&settings);
             assert_eq!(decided, shared, "{influence:?} {settings:?}");

@@ -29,7 +29,7 @@ impl ChainPart {
     /// The files that its engine reads; none for the pickles. Blocking.
     pub(crate) fn files(&self) -> Result<Vec<PathBuf>, BundleError> {
         Ok(match self.kind {
-            ModelKind::Onnx => ModelFiles::beside(&self.path)?.paths().collect(),
+            ModelKind::Onnx => ModelFiles::next_to(&self.path)?.paths().collect(),
             ModelKind::Text => {
                 let TextFiles { graph, others, .. } = TextFiles::at(&self.path)?;
                 graph.iter().flat_map(ModelFiles::paths).chain(others.into_values()).collect()
@@ -42,7 +42,7 @@ impl ChainPart {
 
 /// Returns at least two parts, or none if the path is not a chain. Blocking.
 pub(crate) fn chain_parts(path: &Path) -> Result<Vec<ChainPart>, BundleError> {
-    let steps = steps::of_folder(path, &IgnoreRules::new(path)?)?.unwrap_or_default();
+    let steps = steps::from_folder(path, &IgnoreRules::new(path)?)?.unwrap_or_default();
     let mut parts = Vec::<ChainPart>::new();
     for step in steps {
         match (step, parts.last_mut()) {

@@ -8,7 +8,7 @@ use super::zip_names::zip_names;
 /// Length of the head that [`recognise`] takes.
 pub const HEAD_BYTES: usize = 4_096;
 /// Maximum number of characters of a text file that a message shows.
-const TEXT_CHARS_SHOWN: usize = 60;
+const TEXT_CHARS_DISPLAYED: usize = 60;
 
 /// The advice for a PyTorch file, with the lines that load it.
 macro_rules! pytorch {
@@ -167,8 +167,9 @@ fn text(head: &[u8]) -> Option<String> {
     if text.starts_with('<') && text.to_lowercase().contains("<html") {
         return Some(WEB_PAGE.to_owned());
     }
-    let shown: String = text.lines().next().unwrap_or_default().chars().take(TEXT_CHARS_SHOWN).collect();
-    Some(format!("a text that begins with '{shown}'; push the .onnx file, or the folder of a model.py"))
+    let formatted: String =
+        text.lines().next().unwrap_or_default().chars().take(TEXT_CHARS_DISPLAYED).collect();
+    Some(format!("a text that begins with '{formatted}'; push the .onnx file, or the folder of a model.py"))
 }
 
 fn holds(head: &[u8], word: &[u8]) -> bool {

@@ -184,7 +184,7 @@ impl ModelFiles {
 
     /// Finds an ONNX file with the external data next to it. If the file is a link, the data may be next to
     /// the link or next to its target. Blocking.
-    pub fn beside(model: &Path) -> Result<Self, BundleError> {
+    pub fn next_to(model: &Path) -> Result<Self, BundleError> {
         let found = |model: &Path| {
             let external = check_external_data(model, Some(folder_of(model)))?;
             Ok(Self { model: model.to_owned(), external, golden: Vec::new() })
@@ -315,7 +315,7 @@ fn check_external_data(model: &Path, folder: Option<&Path>) -> Result<Vec<PathBu
             ));
         };
         let found = lies_with(model, folder, &path).map_err(refuse)?;
-        check_whole(&found, bytes_min).map_err(refuse)?;
+        check_complete(&found, bytes_min).map_err(refuse)?;
         files.push(path);
     }
     files.sort();
@@ -341,7 +341,7 @@ fn lies_with(model: &Path, folder: &Path, path: &Path) -> Result<PathBuf, String
 }
 
 /// Refuses files that a download has left too short, and pointers of Git LFS.
-fn check_whole(data: &Path, bytes_min: u64) -> Result<(), String> {
+fn check_complete(data: &Path, bytes_min: u64) -> Result<(), String> {
     let mut head = Vec::new();
     let read = std::fs::File::open(data).and_then(|file| {
         let size_bytes = file.metadata()?.len();

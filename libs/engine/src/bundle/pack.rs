@@ -61,7 +61,7 @@ impl Contents {
         let mut left_out = BTreeMap::new();
         let (model, mut members, own_golden) = match kind {
             ModelKind::Onnx => {
-                let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
+                let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::next_to(path)? };
                 let mut members = members_of_graph(&files)?;
                 let has_options = native::requested_engine(path).is_some()
                     || naming::option(path) != Ok(None)

@@ -56,7 +56,7 @@ impl PythonForm {
             return Ok(library.map(|library| Self::File(library, path.to_owned())));
         }
         let ignored = IgnoreRules::new(path)?;
-        if let Some(steps) = steps::of_folder(path, &ignored)? {
+        if let Some(steps) = steps::from_folder(path, &ignored)? {
             let saved = Vec::from_iter(steps.into_iter().filter_map(ListedStep::into_saved));
             return Ok((!saved.is_empty()).then_some(Self::Steps(saved)));
         }

@@ -162,11 +162,11 @@ mod tests {
 
     #[test]
     fn a_file_that_is_cut_off_or_something_else_is_refused() {
-        let whole = file(HEADER, &[0; 12]);
+        let complete = file(HEADER, &[0; 12]);
         for (bytes, expected) in [
-            (&whole[..whole.len() - 1], "model.safetensors is truncated: it has 105 of 106 bytes"),
-            (&whole[..50], "model.safetensors is truncated: it has 50 of 94 bytes"),
-            (&whole[..3], "model.safetensors is truncated: it has 3 of 8 bytes"),
+            (&complete[..complete.len() - 1], "model.safetensors is truncated: it has 105 of 106 bytes"),
+            (&complete[..50], "model.safetensors is truncated: it has 50 of 94 bytes"),
+            (&complete[..3], "model.safetensors is truncated: it has 3 of 8 bytes"),
             (&b"no weights, but a text"[..], "model.safetensors is not a safetensors file"),
             (&file(b"{", b"")[..], "model.safetensors cannot be read: its header is corrupt: EOF"),
         ] {

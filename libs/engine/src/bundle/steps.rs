@@ -73,7 +73,7 @@ pub fn split_step(step: &str, is_file: impl Fn(&str) -> bool) -> Option<(&str, &
 }
 
 /// Returns the steps that the folder's options list, if they have any. Blocking.
-pub(super) fn of_folder(
+pub(super) fn from_folder(
     folder: &Path,
     ignored: &IgnoreRules,
 ) -> Result<Option<Vec<ListedStep>>, BundleError> {

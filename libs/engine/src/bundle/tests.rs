@@ -369,13 +369,13 @@ fn members_that_lead_out_or_are_no_files_are_refused_by_name() {
 #[test]
 fn a_bundle_that_is_cut_off_or_has_a_member_twice_is_refused() {
     let folder = tempfile::tempdir().unwrap();
-    let whole = packed(&external_folder(), &[]);
+    let complete = packed(&external_folder(), &[]);
     let bundle = folder.path().join("bundle.tar");
-    fs::write(&bundle, &whole[..700]).unwrap();
+    fs::write(&bundle, &complete[..700]).unwrap();
     let target = tempfile::tempdir().unwrap();
     assert!(unpack(&bundle, target.path()).is_err());
 
-    let twice = [&whole[..whole.len() - 1_024], &whole].concat();
+    let twice = [&complete[..complete.len() - 1_024], &complete].concat();
     fs::write(&bundle, twice).unwrap();
     let target = tempfile::tempdir().unwrap();
     assert_eq!(

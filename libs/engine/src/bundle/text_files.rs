@@ -19,7 +19,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use starling_tensors::python_json;
 
-use super::{BundleError, IgnoreRules, MODEL, ModelFiles, SafeTensors, check_whole, inner_path, lies_with};
+use super::{
+    BundleError, IgnoreRules, MODEL, ModelFiles, SafeTensors, check_complete, inner_path, lies_with,
+};
 use crate::text::EXPORT_ADVICE;
 use crate::text_file;
 
@@ -76,7 +78,7 @@ impl TextFiles {
         let Some(TextFolder { folder, encoder, graph }) = TextFolder::new(path) else {
             return Err(BundleError::NoModel("a model that reads texts is a folder".to_owned()));
         };
-        let graph = graph.map(|graph| ModelFiles::beside(&graph)).transpose()?;
+        let graph = graph.map(|graph| ModelFiles::next_to(&graph)).transpose()?;
         let mut paths = files_of_encoder(&encoder, graph.is_none()).map_err(BundleError::NoModel)?;
         let around = [MODULES, PIPELINE_CONFIG, OPTIONS].into_iter().chain(SETFIT_FILES).map(str::to_owned);
         for name in around.chain(files_of_steps(&folder)?) {
@@ -91,7 +93,7 @@ impl TextFiles {
                 |reason: String| BundleError::NoModel(format!("the folder has the file '{name}', {reason}"));
             let inner = path.strip_prefix(&folder).unwrap_or(path);
             let file = lies_with(&encoder.join(CONFIG), &folder, inner).map_err(refuse)?;
-            check_whole(&file, 0).map_err(refuse)?;
+            check_complete(&file, 0).map_err(refuse)?;
         }
         if graph.is_none() && !paths.contains_key(WEIGHTS) && !paths.contains_key(SHARD_INDEX) {
             return Err(BundleError::NoModel(format!(

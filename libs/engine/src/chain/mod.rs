@@ -136,14 +136,14 @@ impl ChainSession {
         let OpenPart { part, session, .. } = &mut self.parts[0];
         let mut output =
             session.run(stop).map_err(|error| error.map_reason(|reason| in_step(part, reason)))?;
-        let started = output.began;
+        let started = output.started;
         for (index, open) in self.parts.iter_mut().enumerate().skip(1) {
             self.latest = index;
             let scores = if index == last { self.scores.clone() } else { Vec::new() };
             let result = open.run_after(&output, &self.request_id, scores, stop);
             output = result.map_err(|error| error.map_reason(|reason| in_step(&open.part, reason)))?;
         }
-        Ok(RunOutput { began: started, ..output })
+        Ok(RunOutput { started, ..output })
     }
 }
 

@@ -94,7 +94,7 @@ fn draw_orders<E>(
     let inputs = factors.len();
     let ends = worth(&[vec![false; inputs], vec![true; inputs]])?;
     let base = ends.first().copied().unwrap_or_default();
-    let whole = ends.last().copied().unwrap_or_default();
+    let total = ends.last().copied().unwrap_or_default();
     let mut random = Random(draws.seed);
     let mut order: Vec<usize> = (0..inputs).collect();
     let mut sums = vec![0.0; count];
@@ -108,7 +108,7 @@ fn draw_orders<E>(
         let mut of_pair = vec![0.0; count];
         for (order, worths) in orders.into_iter().zip(worths.chunks(inputs - 1)) {
             let mut before = base;
-            for (input, after) in order.iter().zip(worths.iter().chain([&whole])) {
+            for (input, after) in order.iter().zip(worths.iter().chain([&total])) {
                 of_pair[factors[*input]] += (after - before) / 2.0;
                 before = *after;
             }
@@ -230,8 +230,8 @@ mod tests {
         ) {
             let factors = each_its_own(alone.len());
             let shared = play(&alone, together, &factors, seed);
-            let whole = 7.0 + alone.iter().sum::<f64>() + together * (alone.len() - 2) as f64;
-            prop_assert!((shared.base + shared.values.iter().sum::<f64>() - whole).abs() < 1e-9);
+            let total = 7.0 + alone.iter().sum::<f64>() + together * (alone.len() - 2) as f64;
+            prop_assert!((shared.base + shared.values.iter().sum::<f64>() - total).abs() < 1e-9);
             prop_assert_eq!(play(&alone, together, &factors, seed), shared);
         }
     }

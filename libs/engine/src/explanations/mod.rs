@@ -44,7 +44,7 @@ use trees::PreparedTrees;
 use crate::batching::oversize::SplitRequest;
 use crate::bundle::{ModelKind, chain_parts};
 use crate::named_columns::checked;
-use crate::output_classes::{of_columns, of_output};
+use crate::output_classes::{for_columns, for_output};
 use crate::output_ref::is_same_class;
 use crate::remote::RemoteLink;
 use crate::score::{Score, find_output};
@@ -217,8 +217,8 @@ impl Explainer {
                 .map_err(|error| ExplainerError::Output(error.to_string()))?,
             None => {
                 let output = default_output(&signature.outputs).ok_or(ExplainerError::NoNumbers)?;
-                let class =
-                    of_output(classes, &signature.outputs[output].name).and_then(OutputClasses::picked_class);
+                let class = for_output(classes, &signature.outputs[output].name)
+                    .and_then(OutputClasses::picked_class);
                 Score { output, column: None, class: class.map(str::to_owned) }
             }
         };
@@ -235,7 +235,7 @@ impl Explainer {
                 "output '{name}' is the score of '{picked}', and not of '{wanted}'"
             )));
         }
-        let classes = Some(of_columns(classes, name).to_vec()).filter(|classes| !classes.is_empty());
+        let classes = Some(for_columns(classes, name).to_vec()).filter(|classes| !classes.is_empty());
         let class = if choice.class.is_none() { options.class.clone() } else { None };
         let Background(background) = background;
         let columns = Columns::new(signature, &background, &options.groups)?;

@@ -83,8 +83,8 @@ fn factors_are_those_of_shap() {
         for ((factors, expected), output) in explained.iter().zip(&case.factors).zip(&case.output) {
             assert_close(&values(factors), expected, 1e-6, &case.name);
             assert_close(&[factors.base], &[case.base], 1e-6, &case.name);
-            let whole = factors.base + values(factors).iter().sum::<f64>();
-            assert_close(&[whole], &[*output], 1e-5, &case.name);
+            let total = factors.base + values(factors).iter().sum::<f64>();
+            assert_close(&[total], &[*output], 1e-5, &case.name);
             assert_eq!(factors.error, None, "{}", case.name);
             let class = (case.model != "mlp.onnx").then(|| "1".to_owned());
             assert_eq!(
@@ -114,9 +114,9 @@ fn a_group_is_one_player_in_trees_and_in_mixtures() {
     assert_close(&[exact.base + values(&exact).iter().sum::<f64>()], &case.output[..1], 1e-5, "the sum");
     let by_mixtures = explain(&Explainer { trees: None, ..by_trees }).remove(0);
     assert_close(&values(&exact), &values(&by_mixtures), 1e-6, "both methods");
-    let apart = &case.factors[0];
+    let separate = &case.factors[0];
     assert!(
-        (values(&exact)[0] - apart[0] - apart[1] - apart[3]).abs() > 1e-5,
+        (values(&exact)[0] - separate[0] - separate[1] - separate[3]).abs() > 1e-5,
         "it is not the sum of its members"
     );
 }
@@ -171,9 +171,9 @@ fn trees_of_the_new_operator_give_each_output_the_factors_that_its_answers_give(
 fn the_same_question_about_many_inputs_has_the_same_answer() {
     let row = |first: f32| -> Row { (0_u8..64).map(|column| Some(first + f32::from(column))).collect() };
     let (model, explainer) = open("matmul", matrix("x", &[row(0.0), row(3.0)]), &FactorOptions::default());
-    let ask = |seed| model.explain(&explainer, matrix("x", &[row(9.0)]), seed).unwrap().remove(0);
-    let factors = ask(7);
-    assert_eq!(factors, ask(7));
+    let query = |seed| model.explain(&explainer, matrix("x", &[row(9.0)]), seed).unwrap().remove(0);
+    let factors = query(7);
+    assert_eq!(factors, query(7));
     // Each input is 7.5 above the background, and counts an eighth of that in the last output.
     assert_eq!(factors.target, ExplainedOutput { output: "y".to_owned(), element: 7, class: None });
     let error = factors.error.unwrap();

@@ -135,9 +135,9 @@ impl TensorDocument {
             .ok_or_else(|| invalid(format!("datatype '{}' is not known", self.datatype)))?;
         let mut builder = TensorBuilder::new(data_type, rule, 0);
         push_nested(&self.data, &mut builder).map_err(|value| {
-            let shown = python_json::marked_value(value)
+            let formatted = python_json::marked_value(value)
                 .map_or_else(|| value.to_string(), |number| number.to_string());
-            invalid(format!("{shown} is not a valid {}", data_type.name()))
+            invalid(format!("{formatted} is not a valid {}", data_type.name()))
         })?;
         let count = builder.count();
         let contents = if element_count(&self.shape) == Some(count) { builder.finish().ok() } else { None };

@@ -74,8 +74,8 @@ fn samples_show_whether_requests_share_runs_where_made_up_rows_cannot() {
     let once = sample_of_detector(1_001, 1);
     let twice = sample_of_detector(1_002, 2);
     let detector = folder_of("detector", &[("a.json", &once), ("b.json", &twice)]);
-    let asks = VersionSettings { max_batch: 8, ..VersionSettings::default() };
-    assert!(!runtime().inspect(detector.path(), &asks).unwrap().signature.batchable);
+    let declared = VersionSettings { max_batch: 8, ..VersionSettings::default() };
+    assert!(!runtime().inspect(detector.path(), &declared).unwrap().signature.batchable);
 }
 
 #[test]

@@ -17,11 +17,11 @@ const CUDA_ERROR_NO_DEVICE: c_int = 100;
 /// Returns the UUID of each GPU. CUDA's driver is asked first, because it applies `CUDA_VISIBLE_DEVICES`,
 /// `CUDA_DEVICE_ORDER` and MIG itself. Otherwise the GPUs `of_machine` are filtered. Blocking.
 pub fn visible(of_machine: &[String]) -> Vec<String> {
-    of_cuda().unwrap_or_else(|| filtered(of_machine, std::env::var("CUDA_VISIBLE_DEVICES").ok().as_deref()))
+    for_cuda().unwrap_or_else(|| filtered(of_machine, std::env::var("CUDA_VISIBLE_DEVICES").ok().as_deref()))
 }
 
 /// `None` if the driver is missing or does not work. A MIG instance gets the prefix `GPU-` too.
-fn of_cuda() -> Option<Vec<String>> {
+fn for_cuda() -> Option<Vec<String>> {
     // SAFETY: The functions have these types in cuda.h, and write only to the locations that they are given. The
     // library is never unloaded, because it starts threads.
     unsafe {

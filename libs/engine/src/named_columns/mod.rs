@@ -20,7 +20,7 @@ use super::tensor::check::typed_field;
 use super::tensor::input_rules::make_raw;
 use super::tensor::respond::typed;
 use crate::InferError;
-use crate::batching::request_rows::{repeat_single_rows, rows_beside_single};
+use crate::batching::request_rows::{repeat_single_rows, rows_with_single};
 use crate::message_tensors::{self, MessageTensor};
 
 /// Converts a request to a form that a version accepts, with the names that other versions of its model have. Columns
@@ -169,7 +169,7 @@ fn join(
 ) -> Result<(), InferError> {
     let named = matrix.column_finder();
     let is_column = |input: &InferInputTensor| named.contains(&input.name);
-    if let Some(rows) = rows_beside_single(request, is_column) {
+    if let Some(rows) = rows_with_single(request, is_column) {
         repeat_single_rows(request, rows, is_column)?;
     }
     let model = &request.model_name;

@@ -134,8 +134,8 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         python.try_rows(&Arc::new(request), stop).is_ok()
     };
     let sample = typical.filter(is_accepted).unwrap_or(sample);
-    let whole_sample = python.whole_sample();
-    let drawn = test_rows::draw(&declared.inputs, &read.plan, &probes, &whole_sample, is_table);
+    let complete_sample = python.complete_sample();
+    let drawn = test_rows::draw(&declared.inputs, &read.plan, &probes, &complete_sample, is_table);
     let TestRows { mut accepted, covering, mut refused, one_sided } =
         drawn.ok_or("no test rows can be made for it")?;
     let test_rows = accepted.iter().map(|request| request.rows).sum::<usize>().try_into().unwrap_or(u16::MAX);
@@ -148,8 +148,8 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     };
     let drawn = accepted.len();
     accepted.extend(covering);
-    accepted.push(whole_sample);
-    let reference = test_rows::of_reference(&declared.inputs, reference_rows);
+    accepted.push(complete_sample);
+    let reference = test_rows::from_reference(&declared.inputs, reference_rows);
     accepted.extend(reference.ok_or("its reference rows are corrupt")?);
     let substitutes = &python.description.input_rules.absent_as;
     let may_be_absent = |spec: &TensorSpec| spec.optional && !substitutes.contains_key(&spec.name);

@@ -212,7 +212,7 @@ impl TreeSession {
             self.model.predict(&inputs, rows, &self.scores, RunThreads { threads: self.threads, stop })?;
         let of_further = columns.split_off(self.model.declared.outputs.len());
         let extras = self.scores.iter().map(|name| (*name).to_owned()).zip(of_further).collect();
-        Ok(RunOutput { columns, extras, relayed: None, began: started, ended: Instant::now() })
+        Ok(RunOutput { columns, extras, relayed: None, started, ended: Instant::now() })
     }
 
     /// Requests share a run only if they agree in the types of their contents.

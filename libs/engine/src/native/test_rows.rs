@@ -148,7 +148,7 @@ enum Cell {
 }
 
 /// Makes requests of the rows that come from the fitted model, and not from its plan. `None` if they are corrupt.
-pub(super) fn of_reference(inputs: &[TensorSpec], json: &[u8]) -> Option<Vec<CheckedRequest>> {
+pub(super) fn from_reference(inputs: &[TensorSpec], json: &[u8]) -> Option<Vec<CheckedRequest>> {
     fn value<'a>((cell, spec): (&'a Cell, &TensorSpec)) -> Option<Value<'a>> {
         match (cell, spec.data_type == DataType::Bytes) {
             (Cell::Text(text), true) => Some(Value::Text(text.as_deref())),
@@ -157,8 +157,10 @@ pub(super) fn of_reference(inputs: &[TensorSpec], json: &[u8]) -> Option<Vec<Che
         }
     }
     let rows: Vec<Vec<Cell>> = serde_json::from_slice(json).ok()?;
-    let is_whole = |row: &Vec<Cell>| row.len() == inputs.len() && inputs.iter().all(|spec| width(spec) == 1);
-    let table = rows.iter().map(|row| is_whole(row).then(|| row.iter().zip(inputs).map(value).collect())?);
+    let is_integer =
+        |row: &Vec<Cell>| row.len() == inputs.len() && inputs.iter().all(|spec| width(spec) == 1);
+    let table =
+        rows.iter().map(|row| is_integer(row).then(|| row.iter().zip(inputs).map(value).collect())?);
     let table: Vec<Vec<Value<'_>>> = table.collect::<Option<_>>()?;
     Some(table.chunks(REQUEST_ROWS).map(|rows| request(inputs, rows)).collect())
 }

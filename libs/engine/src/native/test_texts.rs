@@ -6,7 +6,7 @@ use rand::seq::IndexedRandom;
 use starling_trees::plan::Probes;
 
 const TEXTS: usize = 2_048;
-const PIECES_MAX: usize = 16;
+const CHUNKS_MAX: usize = 16;
 /// Most words are followed by a space.
 const SEPARATORS: [&str; 12] = [" ", " ", " ", " ", " ", " ", "", "  ", ", ", "\t\n", "-", "'"];
 /// Their lower case or their accents follow rules of their own.
@@ -21,7 +21,7 @@ pub(super) fn draw(probes: &Probes<'_>, random: &mut SmallRng) -> Vec<String> {
     let mut sentence = |_| {
         let mut text = String::new();
         let mut word = "";
-        for _ in 0..random.random_range(1..=PIECES_MAX) {
+        for _ in 0..random.random_range(1..=CHUNKS_MAX) {
             // Some words are repeated, so that they count several times.
             if word.is_empty() || !random.random_ratio(1, 6) {
                 word = probes.words.choose(random).unwrap_or(&"");

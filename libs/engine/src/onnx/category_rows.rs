@@ -36,9 +36,9 @@ pub(crate) fn known_texts(path: &Path, signature: &Signature) -> BTreeMap<usize,
     let Some(graph) = has_encoder.then(|| graph_of(path)).flatten() else { return BTreeMap::new() };
     let texts = categories(&graph, signature)
         .into_iter()
-        .filter(|((place, _), known)| is_text(&signature.inputs[*place]) && !known.strings.is_empty());
+        .filter(|((index, _), known)| is_text(&signature.inputs[*index]) && !known.strings.is_empty());
     texts
-        .map(|((place, _), known)| (place, Arc::new(known.strings.iter().map(|text| &text[..]).collect())))
+        .map(|((index, _), known)| (index, Arc::new(known.strings.iter().map(|text| &text[..]).collect())))
         .collect()
 }
 

@@ -30,7 +30,7 @@ pub(crate) fn candidates() -> Candidates {
         return candidates;
     }
     if let Ok(binary) = env::current_exe() {
-        beside_the_binary(&mut candidates, &binary);
+        next_to_binary(&mut candidates, &binary);
     }
     in_python(&mut candidates);
     in_the_system(&mut candidates);
@@ -55,7 +55,7 @@ fn by_name(candidates: &mut Candidates, named: &Path) {
 
 /// Searches the folder of the binary, and the Python environment that it was installed into. A user who
 /// starts the binary by its full path has not activated that environment.
-fn beside_the_binary(candidates: &mut Candidates, binary: &Path) {
+fn next_to_binary(candidates: &mut Candidates, binary: &Path) {
     let Some(folder) = binary.parent() else { return };
     candidates.folder(folder);
     if let Some(environment) = folder.parent() {
@@ -195,7 +195,7 @@ mod tests {
         fs::create_dir_all(&package).unwrap();
         fs::write(package.join(LIBRARY), b"").unwrap();
         let mut candidates = Candidates { looked_at: Vec::new(), found: Vec::new() };
-        beside_the_binary(&mut candidates, &environment.path().join("bin/starling"));
+        next_to_binary(&mut candidates, &environment.path().join("bin/starling"));
         assert_eq!(candidates.found, [package.join(LIBRARY)]);
     }
 
@@ -203,7 +203,7 @@ mod tests {
     fn without_a_name_all_four_kinds_of_places_are_listed() {
         let mut candidates = Candidates { looked_at: Vec::new(), found: Vec::new() };
         let binary = env::current_exe().unwrap();
-        beside_the_binary(&mut candidates, &binary);
+        next_to_binary(&mut candidates, &binary);
         in_python(&mut candidates);
         in_the_system(&mut candidates);
         assert_eq!(candidates.looked_at[0], binary.parent().unwrap().display().to_string());

@@ -56,8 +56,8 @@ impl OnnxSession {
         options: &SessionOptions,
     ) -> Result<Self, String> {
         // The files are checked first, because the runtime would read any file that the model names.
-        let files = if runtime.has_data_beside() && path.is_file() {
-            ModelFiles::beside(path)
+        let files = if runtime.has_external_data() && path.is_file() {
+            ModelFiles::next_to(path)
         } else {
             ModelFiles::at(path)
         }
@@ -212,7 +212,7 @@ impl OnnxSession {
         for (index, kind) in self.outputs.iter().enumerate() {
             columns.push(kind.column(&outputs[index])?);
         }
-        Ok(RunOutput { columns, extras: Vec::new(), relayed: None, began: started, ended })
+        Ok(RunOutput { columns, extras: Vec::new(), relayed: None, started, ended })
     }
 }
 

@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     #[ignore = "the process that the next test starts"]
-    fn says_what_it_finds() {
+    fn reports_what_it_finds() {
         println!("{MARK}{:?}", std::env::var(SWITCH));
     }
 

@@ -61,7 +61,7 @@ pub(crate) struct PythonSession {
 #[derive(Default)]
 struct Input {
     shape: Vec<i64>,
-    pieces: Vec<Bytes>,
+    chunks: Vec<Bytes>,
 }
 
 impl PythonSession {
@@ -111,7 +111,7 @@ impl PythonSession {
         self.first_sample_rows(1)
     }
 
-    pub(crate) fn whole_sample(&self) -> CheckedRequest {
+    pub(crate) fn complete_sample(&self) -> CheckedRequest {
         self.first_sample_rows(
             self.sample.iter().filter_map(OutputColumn::rows).filter(|rows| *rows > 0).min().unwrap_or(1),
         )
@@ -180,7 +180,7 @@ impl PythonSession {
             }
             for request in requests {
                 let CheckedInput { shape, data, .. } = &request.inputs[index];
-                input.pieces.push(match data {
+                input.chunks.push(match data {
                     InputData::Raw(raw) | InputData::Floats(raw) | InputData::Packed(_, raw) => raw.clone(),
                     InputData::Typed(contents) => {
                         message_tensors::encode(data_type, contents).unwrap_or_default()
@@ -219,7 +219,7 @@ impl PythonSession {
                 continue;
             }
             input.shape = with_rows(&column.shape, kinds.len());
-            input.pieces.extend(kinds.clone().map(|kind| {
+            input.chunks.extend(kinds.clone().map(|kind| {
                 let (SyntheticRow::Usual(row) | SyntheticRow::Large(row)) = kind.into();
                 column.raw_rows(&(row % rows..row % rows + 1))
             }));
@@ -253,7 +253,7 @@ impl PythonSession {
         let failed = |error: io::Error| {
             RunError::Failed(format!("the request cannot be given to its process: {error}").into())
         };
-        let inputs = self.inputs.iter().map(|input| (&input.pieces[..], &input.shape[..]));
+        let inputs = self.inputs.iter().map(|input| (&input.chunks[..], &input.shape[..]));
         let requests = self.memory.write(inputs).map_err(failed)?;
         let started = Instant::now();
         let process = Arc::clone(&self.process);
@@ -282,14 +282,14 @@ impl PythonSession {
             scores.chain(extra_names.into_iter().map(|name| extra(name, DataType::Bytes))).collect();
         let specs: Vec<&TensorSpec> = declared.iter().chain(&extras).collect();
         let (mut columns, answers) =
-            columns(&self.memory, &specs, &contents).map_err(|why| RunError::Failed(why.into()))?;
+            columns(&self.memory, &specs, &contents).map_err(|cause| RunError::Failed(cause.into()))?;
         let extras =
             extras.into_iter().map(|spec| spec.name).zip(columns.split_off(declared.len())).collect();
         for (column, classes) in columns.iter_mut().zip(&self.description.classes) {
             column.classes.clone_from(classes);
         }
         self.memory.shrink(&requests, &answers).map_err(failed)?;
-        Ok(RunOutput { columns, extras, relayed: None, began: started, ended })
+        Ok(RunOutput { columns, extras, relayed: None, started, ended })
     }
 
     /// Logs a traceback, or adds it to the error for the node. That of a shared run is dropped, because its requests
@@ -325,7 +325,7 @@ fn columns(
 impl Input {
     fn clear(&mut self) {
         self.shape.clear();
-        self.pieces.clear();
+        self.chunks.clear();
     }
 }
 

@@ -39,12 +39,12 @@ impl SharedMemory {
         self.requests.rewind()?;
         let mut placed = Vec::with_capacity(inputs.size_hint().0);
         let mut offset = 0;
-        for (pieces, shape) in inputs {
-            let bytes = pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+        for (chunks, shape) in inputs {
+            let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
             if offset + bytes > HALF_BYTES {
                 return Err(io::Error::other(format!("the request has more than {HALF_BYTES} bytes")));
             }
-            pieces.iter().try_for_each(|piece| self.requests.write_all(piece))?;
+            chunks.iter().try_for_each(|chunk| self.requests.write_all(chunk))?;
             placed.push(TensorLocation { offset, bytes, shape: shape.to_vec() });
             offset += bytes;
         }
@@ -91,13 +91,13 @@ mod tests {
     #[test]
     fn a_large_request_is_read_as_it_was_written_and_then_its_memory_is_given_back() {
         let mut memory = SharedMemory::new().unwrap();
-        let piece = Bytes::from(vec![7; 20 << 20]);
-        let pieces = [Bytes::from_static(b"ab"), piece.clone()];
-        let placed = memory.write([(&pieces[..], &[1, 2][..]), (&pieces[..1], &[2])].into_iter()).unwrap();
+        let chunk = Bytes::from(vec![7; 20 << 20]);
+        let chunks = [Bytes::from_static(b"ab"), chunk.clone()];
+        let placed = memory.write([(&chunks[..], &[1, 2][..]), (&chunks[..1], &[2])].into_iter()).unwrap();
         let end = (20 << 20) + 2;
         assert_eq!(placed[1], TensorLocation { offset: end, bytes: 2, shape: vec![2] });
         assert_eq!(memory.read(&placed[1]).unwrap(), "ab");
-        assert_eq!(memory.read(&placed[0]).unwrap()[2..], piece);
+        assert_eq!(memory.read(&placed[0]).unwrap()[2..], chunk);
         let in_memory = || memory.answers.metadata().unwrap().blocks() * 512;
         assert!(in_memory() > 20 << 20);
         // Containers have little of /dev/shm.

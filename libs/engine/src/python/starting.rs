@@ -84,7 +84,7 @@ impl Starting {
         };
         let form = PythonForm::new(path).map_err(|error| error.to_string())?;
         let form = form.ok_or_else(|| "it is no longer a Python model".to_owned())?;
-        let folder = RunFolder::make(path, runtime.has_data_beside(), runtime.registered().is_some())?;
+        let folder = RunFolder::make(path, runtime.has_external_data(), runtime.registered().is_some())?;
         let registered = runtime.registered().map(Signature::native);
         folder.describe_version(
             path,

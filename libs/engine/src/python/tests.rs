@@ -248,8 +248,8 @@ async fn a_run_that_takes_too_long_ends_with_all_that_it_has_started() {
     let child: u32 = fs::read_to_string(pid_file.path()).unwrap().trim().parse().unwrap();
     let child = format!("/proc/{child}/stat");
     // A killed process may still wait for its parent.
-    let lives = || fs::read_to_string(&child).is_ok_and(|state| !state.contains(") Z "));
-    eventually("the child of the model has ended", || !lives()).await;
+    let is_alive = || fs::read_to_string(&child).is_ok_and(|state| !state.contains(") Z "));
+    eventually("the child of the model has ended", || !is_alive()).await;
 }
 
 #[test]

@@ -66,8 +66,8 @@ impl RunExtras {
         };
         let parameters =
             parameters_json(inputs, request).map(|json| String::from_utf8_lossy(json).into_owned());
-        let packing = |(place, input): (usize, &CheckedInput)| match &input.data {
-            InputData::Packed(packing, _) => Some((place, packing.to_parameter())),
+        let packing = |(position, input): (usize, &CheckedInput)| match &input.data {
+            InputData::Packed(packing, _) => Some((position, packing.to_parameter())),
             _ => None,
         };
         Self {
@@ -146,8 +146,8 @@ pub(super) fn placed(mut contents: &[u8]) -> Option<Vec<TensorLocation>> {
 }
 
 fn take<const N: usize>(contents: &mut &[u8]) -> Option<[u8; N]> {
-    let whole = *contents;
-    let (taken, rest) = whole.split_first_chunk()?;
+    let complete = *contents;
+    let (taken, rest) = complete.split_first_chunk()?;
     *contents = rest;
     Some(*taken)
 }

@@ -22,7 +22,7 @@ pub struct CallerParts {
     /// The outputs that the caller has named, if only the service checks them.
     pub outputs: Vec<String>,
     /// Whether a tensor server gets just this request, so that its response need not have the request's rows.
-    pub is_whole: bool,
+    pub is_complete: bool,
     /// The rows of a JSON sample, as they are written.
     pub written_rows: Vec<String>,
     /// Whether a push makes the call, and records the contract of the service.

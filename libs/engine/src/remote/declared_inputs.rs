@@ -51,8 +51,8 @@ impl DeclaredInputs {
     pub(super) fn over(&self, mut inputs: Vec<TensorSpec>) -> Result<Vec<TensorSpec>, LoadError> {
         for (name, DeclaredInput { data_type, shape, optional }) in &self.0 {
             let invalid = |problem: &str| format!("inputs.{name}: {problem}");
-            let place = inputs.iter().position(|input| input.name == *name);
-            let guessed = place.map(|place| &inputs[place]);
+            let index = inputs.iter().position(|input| input.name == *name);
+            let guessed = index.map(|index| &inputs[index]);
             let data_type = match data_type {
                 Some(written) => DataType::from_name(written).filter(|it| !it.is_half()),
                 None => guessed.map(|input| input.data_type),
@@ -68,8 +68,8 @@ impl DeclaredInputs {
             }
             let optional = optional.unwrap_or_else(|| guessed.is_none_or(|input| input.optional));
             let input = TensorSpec { name: name.clone(), data_type, shape: [&[-1], axes].concat(), optional };
-            match place {
-                Some(place) => inputs[place] = input,
+            match index {
+                Some(index) => inputs[index] = input,
                 None => inputs.push(input),
             }
         }

@@ -23,8 +23,8 @@ impl Envelope {
     pub fn unwrap_request<'j>(&self, body: Json<'j>) -> Option<Unwrapped<'j>> {
         let mut found = Unwrapped { rows: body, other_key: None };
         for key in self.request.iter().flat_map(|path| path.split('.')) {
-            let (place, (_, inner)) = found.rows.entries().enumerate().find(|(_, (name, _))| name == key)?;
-            let other = found.rows.entries().nth(usize::from(place == 0)).map(|(name, _)| name.into_owned());
+            let (index, (_, inner)) = found.rows.entries().enumerate().find(|(_, (name, _))| name == key)?;
+            let other = found.rows.entries().nth(usize::from(index == 0)).map(|(name, _)| name.into_owned());
             found = Unwrapped { rows: inner, other_key: found.other_key.or(other) };
         }
         Some(found)

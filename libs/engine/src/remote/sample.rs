@@ -43,13 +43,14 @@ impl SampleBody {
         };
         let file = std::fs::read(folder.join(JSON_SAMPLE)).map_err(|_| no_body())?;
         let body: Value = python_json::from_slice(&file).map_err(|_| no_body())?;
-        let whole = match envelope.and_then(|envelope| envelope.request.as_ref()) {
+        let complete = match envelope.and_then(|envelope| envelope.request.as_ref()) {
             Some(path) => value_at(&body, path)
                 .ok_or_else(|| format!("the sample lacks '{path}', which `envelope.request` names"))?,
             None => &body,
         };
-        let listed = whole.as_array().or_else(|| ROW_KEYS.iter().find_map(|key| whole[*key].as_array()));
-        let rows = listed.map_or_else(|| std::slice::from_ref(whole), Vec::as_slice);
+        let listed =
+            complete.as_array().or_else(|| ROW_KEYS.iter().find_map(|key| complete[*key].as_array()));
+        let rows = listed.map_or_else(|| std::slice::from_ref(complete), Vec::as_slice);
         let mut fields = BTreeMap::<String, Vec<Value>>::new();
         for row in rows {
             let named =
@@ -76,7 +77,7 @@ impl SampleBody {
         let is_flat = |values: &&Vec<Value>| {
             left_out.is_empty() && values.iter().all(|value| !value.is_array() && !is_record(value))
         };
-        let vector_length = whole.as_array().filter(is_flat).map(Vec::len);
+        let vector_length = complete.as_array().filter(is_flat).map(Vec::len);
         Ok(Self { body, inputs, left_out, vector_length })
     }
 }
@@ -91,7 +92,7 @@ impl Sample {
             (Some((file, read)), _) => {
                 let table = read.map_err(|reason| format!("{file} cannot be read: {reason}"))?;
                 narrow = float32_columns(&table);
-                of_table(&table)
+                from_table(&table)
             }
             (None, Ok(file)) => {
                 let json = JsonSample::new(&file).ok_or(
@@ -133,14 +134,14 @@ impl Sample {
     /// Keeps the columns for these inputs, with their types. The sample only decides whether a single value is in a list.
     pub(super) fn for_inputs(mut self, wanted: &[TensorSpec]) -> Result<Self, String> {
         let column = |spec: &TensorSpec| {
-            let place = self.inputs.iter().position(|own| own.name == spec.name);
-            if place.is_none() && spec.optional {
+            let index = self.inputs.iter().position(|own| own.name == spec.name);
+            if index.is_none() && spec.optional {
                 return Ok((spec.clone(), Vec::new()));
             }
-            let place =
-                place.ok_or_else(|| format!("the sample lacks the service's input '{}'", spec.name))?;
+            let index =
+                index.ok_or_else(|| format!("the sample lacks the service's input '{}'", spec.name))?;
             let fits = |(own, wanted): (&i64, &i64)| *wanted < 0 || own == wanted;
-            let own = &self.inputs[place].shape;
+            let own = &self.inputs[index].shape;
             let shape = match (&own[..], &spec.shape[..]) {
                 ([_], [-1, 1]) => own.clone(),
                 (own, wanted) if own.len() == wanted.len() && own.iter().zip(wanted).all(fits) => {
@@ -153,7 +154,7 @@ impl Sample {
                     ));
                 }
             };
-            Ok((TensorSpec { shape, ..spec.clone() }, std::mem::take(&mut self.columns[place])))
+            Ok((TensorSpec { shape, ..spec.clone() }, std::mem::take(&mut self.columns[index])))
         };
         let (inputs, columns) = wanted.iter().map(column).collect::<Result<_, String>>()?;
         Ok(Self { inputs, columns, written_rows: self.written_rows })
@@ -217,7 +218,7 @@ impl Sample {
     }
 }
 
-fn of_table(columns: &Value) -> Vec<(String, Vec<Value>)> {
+fn from_table(columns: &Value) -> Vec<(String, Vec<Value>)> {
     let column = |it: &Value| Some((it["name"].as_str()?.to_owned(), it["values"].as_array()?.clone()));
     columns.as_array().into_iter().flatten().filter_map(column).collect()
 }
@@ -237,8 +238,9 @@ struct JsonSample {
 
 impl JsonSample {
     fn new(file: &[u8]) -> Option<Self> {
-        let whole = Json::parse(file).ok()?;
-        let written = if whole.kind() == JsonKind::List { whole.elements().collect() } else { vec![whole] };
+        let complete = Json::parse(file).ok()?;
+        let written =
+            if complete.kind() == JsonKind::List { complete.elements().collect() } else { vec![complete] };
         let read = |row: &Json<'_>| python_json::from_slice::<Map<String, Value>>(row.text().as_bytes()).ok();
         let rows = written.iter().map(read).collect::<Option<Vec<_>>>()?;
         // A service may take its columns by their position, and a `Map` sorts them.

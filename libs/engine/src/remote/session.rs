@@ -201,9 +201,9 @@ impl RemoteSession {
             0 => return Err(RunError::Failed("a service gets no made-up rows".into())),
             1 => {}
             // The document may have changed since the push.
-            _ => link.check_repeatable().map_err(|why| RunError::Failed(why.to_string().into()))?,
+            _ => link.check_repeatable().map_err(|cause| RunError::Failed(cause.to_string().into()))?,
         }
-        let has_rows = declared.batchable && !parts.is_whole;
+        let has_rows = declared.batchable && !parts.is_complete;
         let uneven = |request: &Arc<CheckedRequest>| uneven_columns(&declared.inputs, request);
         if has_rows && let Some(reason) = requests.iter().find_map(uneven) {
             return Err(RunError::WrongInput(reason.into()));
@@ -214,14 +214,14 @@ impl RemoteSession {
         if rows == Some(0) {
             return Err(RunError::WrongInput("the service needs at least one row".into()));
         }
-        let service = link.service().map_err(|why| RunError::Outage(why.to_string().into()))?;
+        let service = link.service().map_err(|cause| RunError::Outage(cause.to_string().into()))?;
         let outputs = if *has_map { sources } else { &parts.outputs };
         let mut answer =
             service.infer(&RemoteCall { inputs: &inputs, expected, outputs, terms: &terms, stop })?;
         let own = std::mem::take(&mut answer.outputs);
         let mut reply = answer.reply.take();
         let (mut columns, problems) = self.version.fitted(&own, rows);
-        let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|why| !why.is_empty());
+        let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|cause| !cause.is_empty());
         let problem = underived.or_else(|| problems.first().map(|(_, problem)| problem.clone()));
         let invalid = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
         // A response that cannot be rewritten is relayed too.
@@ -230,15 +230,16 @@ impl RemoteSession {
             && is_relayed
         {
             reply.underived = problem.unwrap_or_default();
-        } else if parts.is_whole && !has_map {
-            let is_asked = |name: &str| parts.outputs.is_empty() || parts.outputs.iter().any(|it| it == name);
-            if let Some((_, problem)) = problems.into_iter().find(|(name, _)| is_asked(name)) {
+        } else if parts.is_complete && !has_map {
+            let is_requested =
+                |name: &str| parts.outputs.is_empty() || parts.outputs.iter().any(|it| it == name);
+            if let Some((_, problem)) = problems.into_iter().find(|(name, _)| is_requested(name)) {
                 return Err(invalid(problem));
             }
             columns.extend(
                 own.into_iter().filter(|(name, _)| declared.outputs.iter().all(|it| it.name != *name)),
             );
-            columns.retain(|(name, _)| is_asked(name));
+            columns.retain(|(name, _)| is_requested(name));
             columns.sort_by_key(|(name, _)| parts.outputs.iter().position(|it| it == name));
             if let Some(name) = parts.outputs.iter().find(|name| columns.iter().all(|(it, _)| it != *name)) {
                 let reason = Reason::quoting(
@@ -254,18 +255,12 @@ impl RemoteSession {
                 columns,
                 extras: Vec::new(),
                 relayed: None,
-                began: started,
+                started,
                 ended: Instant::now(),
             });
         }
         let relayed = Some(Box::new(RemoteAnswer { outputs: columns, reply, ..RemoteAnswer::default() }));
-        Ok(RunOutput {
-            columns: Vec::new(),
-            extras: Vec::new(),
-            relayed,
-            began: started,
-            ended: Instant::now(),
-        })
+        Ok(RunOutput { columns: Vec::new(), extras: Vec::new(), relayed, started, ended: Instant::now() })
     }
 }
 
@@ -314,7 +309,7 @@ fn resolved(
 ) -> Result<(Option<OutputMap>, Vec<OutputClasses>), LoadError> {
     let own =
         outputs.iter().map(|spec| OwnOutput { spec, kind: OutputKind::Tensor, width: None, classes: None });
-    let mut own = output_classes::of_model(own, path);
+    let mut own = output_classes::for_model(own, path);
     output_classes::add_declared(&mut own, path)?;
     let map = map.map(|map| map.resolve(|name| outputs.iter().any(|spec| spec.name == name), &own));
     Ok((map.transpose()?, own))
@@ -325,8 +320,8 @@ pub(super) fn inputs_of(
     specs: &[TensorSpec],
     requests: &[Arc<CheckedRequest>],
 ) -> Result<Vec<RemoteInput>, RunError> {
-    let input = |(place, spec): (usize, &TensorSpec)| {
-        let parts = Vec::from_iter(requests.iter().map(|request| &request.inputs[place]));
+    let input = |(index, spec): (usize, &TensorSpec)| {
+        let parts = Vec::from_iter(requests.iter().map(|request| &request.inputs[index]));
         let mut raws = parts.iter().map(|part| contents(spec, part)).collect::<Result<Vec<_>, _>>()?;
         let raw = if raws.len() == 1 { raws.remove(0) } else { raws.concat().into() };
         let mut shape = parts[0].shape.clone();
@@ -336,7 +331,7 @@ pub(super) fn inputs_of(
         Ok(RemoteInput { spec: TensorSpec { shape, ..spec.clone() }, has_floats: parts[0].has_floats(), raw })
     };
     let is_given =
-        |(place, _): &(usize, &TensorSpec)| !requests.iter().all(|it| it.inputs[*place].is_absent());
+        |(index, _): &(usize, &TensorSpec)| !requests.iter().all(|it| it.inputs[*index].is_absent());
     specs.iter().enumerate().filter(is_given).map(input).collect()
 }
 

@@ -96,13 +96,13 @@ fn ordinary_models_share_runs_although_their_sums_are_rounded() {
 
 #[test]
 fn what_no_trial_has_shown_is_done_only_where_the_settings_ask_for_it_and_is_said() {
-    let asks = VersionSettings { max_batch: 8, ..VersionSettings::default() };
+    let declared = VersionSettings { max_batch: 8, ..VersionSettings::default() };
     for (name, settings, batchable, message) in [
         ("offset_lookup", VersionSettings::default(), false, "no trial could show"),
-        ("offset_lookup", asks, true, "no trial could show"),
+        ("offset_lookup", declared, true, "no trial could show"),
         ("quantised", VersionSettings::default(), false, "by up to 0.18 %, as dynamic quantisation does"),
-        ("quantised", asks, true, "by up to 0.18 %, as dynamic quantisation does"),
-        ("running_sum", asks, false, "whatever max_batch says"),
+        ("quantised", declared, true, "by up to 0.18 %, as dynamic quantisation does"),
+        ("running_sum", declared, false, "whatever max_batch says"),
     ] {
         let inspection = runtime().inspect(&model_file(name), &settings).unwrap();
         assert_eq!(inspection.signature.batchable, batchable, "{name}");

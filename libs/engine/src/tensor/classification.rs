@@ -97,7 +97,7 @@ fn needs_numbers(output: &str, data_type: &str) -> InferError {
 
 /// The elements of an output, in types wide enough to hold them exactly.
 enum Scores {
-    Whole(Vec<i128>),
+    Integer(Vec<i128>),
     Real(Vec<f64>),
 }
 
@@ -108,7 +108,7 @@ impl Scores {
         Some(if data_type.is_float() {
             Self::Real(elements.filter_map(|element| float(data_type, element)).collect())
         } else {
-            Self::Whole(elements.filter_map(|element| integer(data_type, element)).collect())
+            Self::Integer(elements.filter_map(|element| integer(data_type, element)).collect())
         })
     }
 
@@ -116,10 +116,10 @@ impl Scores {
         let nothing = InferTensorContents::default();
         let contents = output.contents.as_ref().unwrap_or(&nothing);
         Some(match output.datatype.as_str() {
-            "INT8" | "INT16" | "INT32" => Self::Whole(widened(&contents.int_contents)),
-            "INT64" => Self::Whole(widened(&contents.int64_contents)),
-            "UINT8" | "UINT16" | "UINT32" => Self::Whole(widened(&contents.uint_contents)),
-            "UINT64" => Self::Whole(widened(&contents.uint64_contents)),
+            "INT8" | "INT16" | "INT32" => Self::Integer(widened(&contents.int_contents)),
+            "INT64" => Self::Integer(widened(&contents.int64_contents)),
+            "UINT8" | "UINT16" | "UINT32" => Self::Integer(widened(&contents.uint_contents)),
+            "UINT64" => Self::Integer(widened(&contents.uint64_contents)),
             "FP32" => Self::Real(contents.fp32_contents.iter().map(|value| f64::from(*value)).collect()),
             "FP64" => Self::Real(contents.fp64_contents.clone()),
             _ => return None,
@@ -128,14 +128,14 @@ impl Scores {
 
     fn len(&self) -> usize {
         match self {
-            Self::Whole(values) => values.len(),
+            Self::Integer(values) => values.len(),
             Self::Real(values) => values.len(),
         }
     }
 
     fn best(&self, per_row: usize, kept: usize) -> Vec<String> {
         match self {
-            Self::Whole(values) => best(values, per_row, kept, Ord::cmp, i128::to_string),
+            Self::Integer(values) => best(values, per_row, kept, Ord::cmp, i128::to_string),
             // Triton also writes six decimals. NaN comes last.
             Self::Real(values) => best(
                 values,

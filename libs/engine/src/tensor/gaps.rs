@@ -63,7 +63,7 @@ mod tests {
     use crate::tensor::input_rules::missing_parameter;
     use crate::testing::raw_request;
 
-    fn of_doubles(numbers: &[f64], declared: DataType) -> Option<(Vec<u8>, Vec<usize>)> {
+    fn from_doubles(numbers: &[f64], declared: DataType) -> Option<(Vec<u8>, Vec<usize>)> {
         let raw: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
         let request = raw_request("x", "FP64", &[numbers.len() as i64], raw.clone());
         read(&request.inputs[0], &raw, declared).map(|contents| (contents.raw, contents.missing))
@@ -71,11 +71,11 @@ mod tests {
 
     #[test]
     fn integers_and_booleans_with_gaps_get_their_type_back() {
-        assert_eq!(of_doubles(&[7.0, f64::NAN], DataType::Int16), Some((vec![7, 0, 0, 0], vec![1])));
-        assert_eq!(of_doubles(&[f64::NAN, 1.0], DataType::Bool), Some((vec![0, 1], vec![0])));
-        assert_eq!(of_doubles(&[7.5, f64::NAN], DataType::Int16), None);
-        assert_eq!(of_doubles(&[7.0, f64::NAN], DataType::Fp32), None);
-        assert_eq!(of_doubles(&[7.0, f64::NAN], DataType::Bytes), None);
+        assert_eq!(from_doubles(&[7.0, f64::NAN], DataType::Int16), Some((vec![7, 0, 0, 0], vec![1])));
+        assert_eq!(from_doubles(&[f64::NAN, 1.0], DataType::Bool), Some((vec![0, 1], vec![0])));
+        assert_eq!(from_doubles(&[7.5, f64::NAN], DataType::Int16), None);
+        assert_eq!(from_doubles(&[7.0, f64::NAN], DataType::Fp32), None);
+        assert_eq!(from_doubles(&[7.0, f64::NAN], DataType::Bytes), None);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use super::absent_keys::{self, Substitutes};
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use super::feast_times::{self, FEAST_PARAMETER};
 use super::{packed_inputs, scores, written_parameters};
-use crate::batching::request_rows::{repeat_single_rows, rows_beside_single};
+use crate::batching::request_rows::{repeat_single_rows, rows_with_single};
 use crate::parameters::is_for_server;
 use crate::{InferError, message_tensors, named_columns};
 
@@ -115,8 +115,8 @@ impl InputRules {
         if with_scores.is_some() {
             checked.wanted = with_scores;
         }
-        for (place, known, cells) in cells {
-            if let InputData::Raw(raw) = &mut checked.inputs[*place].data {
+        for (index, known, cells) in cells {
+            if let InputData::Raw(raw) = &mut checked.inputs[*index].data {
                 let resolved =
                     bytes_elements::slices(raw).map(|cell| known.resolve(cell, cells, self.is_table));
                 *raw = bytes_elements::join(resolved).0;
@@ -129,7 +129,7 @@ impl InputRules {
     /// they are, such as the query of a reranker.
     pub fn rows_to_repeat(&self, signature: &Signature, request: &ModelInferRequest) -> Option<usize> {
         let is_table = self.is_table || self.has_columns && signature.batchable || signature.matrix.is_some();
-        is_table.then(|| rows_beside_single(request, |_| true))?
+        is_table.then(|| rows_with_single(request, |_| true))?
     }
 
     /// The indexes of the inputs with categories whose values are the cells of a file.
@@ -143,24 +143,24 @@ impl InputRules {
             Some((input.name.as_str(), if is_of_workbook { Cells::OfWorkbook } else { Cells::OfText }))
         });
         let with_cells: BTreeMap<&str, Cells> = with_cells.collect();
-        let cells = self.categories.iter().filter_map(|(place, known)| {
-            Some((place, known, *with_cells.get(signature.inputs.get(*place)?.name.as_str())?))
+        let cells = self.categories.iter().filter_map(|(index, known)| {
+            Some((index, known, *with_cells.get(signature.inputs.get(*index)?.name.as_str())?))
         });
         cells.collect()
     }
 
     /// Counts the unknown categories of a request. Yields the index of each input that has some, and their number.
     pub fn unknown_categories(&self, request: &CheckedRequest) -> impl Iterator<Item = (usize, usize)> {
-        let count = |(place, known): (&usize, &Arc<KnownCategories>)| {
+        let count = |(index, known): (&usize, &Arc<KnownCategories>)| {
             let is_unknown = |element: &&[u8]| known.is_unknown(element);
-            let count = match &request.inputs.get(*place)?.data {
+            let count = match &request.inputs.get(*index)?.data {
                 InputData::Raw(raw) => bytes_elements::slices(raw).filter(is_unknown).count(),
                 InputData::Typed(typed) => {
                     typed.bytes_contents.iter().map(|it| &it[..]).filter(is_unknown).count()
                 }
                 InputData::Floats(_) | InputData::Packed(..) | InputData::Absent => 0,
             };
-            (count > 0).then_some((*place, count))
+            (count > 0).then_some((*index, count))
         };
         self.categories.iter().filter_map(count)
     }
@@ -221,7 +221,7 @@ impl InputRules {
 
     fn remove_ignored(&self, signature: &Signature, request: &mut ModelInferRequest) {
         if !self.ignored.is_empty() {
-            let ignored = self.ignored.iter().filter_map(|place| signature.inputs.get(*place));
+            let ignored = self.ignored.iter().filter_map(|index| signature.inputs.get(*index));
             let ignored: BTreeSet<&str> = ignored.map(|spec| spec.name.as_str()).collect();
             message_tensors::retain_inputs(request, |name| !ignored.contains(name));
         }
@@ -342,8 +342,8 @@ pub fn parameter_of(value: Value) -> InferParameter {
         Value::Bool(flag) => ParameterChoice::BoolParam(flag),
         Value::String(text) => ParameterChoice::StringParam(text),
         Value::Number(number) => match (number.as_i64(), number.as_u64()) {
-            (Some(whole), _) => ParameterChoice::Int64Param(whole),
-            (None, Some(whole)) => ParameterChoice::Uint64Param(whole),
+            (Some(integer), _) => ParameterChoice::Int64Param(integer),
+            (None, Some(integer)) => ParameterChoice::Uint64Param(integer),
             (None, None) => ParameterChoice::DoubleParam(number.as_f64().unwrap_or(f64::NAN)),
         },
         Value::Null => ParameterChoice::DoubleParam(f64::NAN),
@@ -467,11 +467,11 @@ mod tests {
     #[test]
     fn integers_stay_floats_only_if_they_must_and_then_share_no_run_with_others() {
         let integers = signature(DataType::Int32);
-        let whole = table().check("m", &integers, doubles(&[7.0])).unwrap();
-        assert!(matches!(&whole.inputs[0].data, InputData::Raw(raw) if raw[..] == [7, 0, 0, 0]));
+        let integer = table().check("m", &integers, doubles(&[7.0])).unwrap();
+        assert!(matches!(&integer.inputs[0].data, InputData::Raw(raw) if raw[..] == [7, 0, 0, 0]));
         let gaps = table().check("m", &integers, doubles(&[7.0, f64::NAN])).unwrap();
         assert!(gaps.inputs[0].has_floats() && gaps.inputs[0].shape == [2]);
-        assert!(gaps.fits_with(&gaps) && !gaps.fits_with(&whole));
+        assert!(gaps.fits_with(&gaps) && !gaps.fits_with(&integer));
         assert!(table().check("m", &signature(DataType::Bool), doubles(&[2.0])).is_err());
         assert!(table().check("m", &signature(DataType::Bytes), doubles(&[2.0])).is_err());
         assert!(InputRules::default().check("m", &integers, doubles(&[7.0])).is_err());

@@ -25,9 +25,9 @@ pub(super) fn take(
         return Ok(packed);
     }
     for (input, raw) in request.inputs.iter_mut().zip(&mut request.raw_input_contents) {
-        let place = || signature.inputs.iter().position(|spec| spec.name == input.name);
-        let Some(place) = input.parameters.get(PACKED_PARAMETER).and_then(|_| place()) else { continue };
-        let spec = &signature.inputs[place];
+        let index = || signature.inputs.iter().position(|spec| spec.name == input.name);
+        let Some(index) = input.parameters.get(PACKED_PARAMETER).and_then(|_| index()) else { continue };
+        let spec = &signature.inputs[index];
         let read = packing_of(input).and_then(|packing| Some((packing, packing.lengths(raw)?)));
         let (packing, lengths) = read.ok_or_else(|| {
             InferError::InvalidArgument(format!("input '{}' is not a well-formed packed column", spec.name))
@@ -50,7 +50,7 @@ pub(super) fn take(
             }
             None => {
                 input.shape = vec![lengths.len() as i64];
-                packed.push((place, packing));
+                packed.push((index, packing));
             }
         }
     }

@@ -14,29 +14,29 @@ use crate::message_tensors;
 /// By the name of an input, each cell that was replaced, with its category or `None` for a missing value.
 pub type ResolvedCells = BTreeMap<String, BTreeMap<String, Option<String>>>;
 
-/// Reads the text that [`of_request`] gives.
+/// Reads the text that [`from_request`] gives.
 pub fn read(text: &str) -> ResolvedCells {
     if text.is_empty() { ResolvedCells::new() } else { serde_json::from_str(text).unwrap_or_default() }
 }
 
 /// As JSON; empty if no cell is replaced.
-pub fn of_request(rules: &InputRules, signature: &Signature, request: &ModelInferRequest) -> String {
+pub fn from_request(rules: &InputRules, signature: &Signature, request: &ModelInferRequest) -> String {
     if rules.categories.is_empty() {
         return String::new();
     }
     let mut resolved = ResolvedCells::new();
-    for (place, known, cells) in rules.inputs_with_cells(signature, request) {
-        let name = &signature.inputs[*place].name;
+    for (index, known, cells) in rules.inputs_with_cells(signature, request) {
+        let name = &signature.inputs[*index].name;
         let sent = request.inputs.iter().position(|input| input.name == *name);
         let raw = sent.and_then(|at| message_tensors::input(request, at).raw).unwrap_or_default();
         for cell in bytes_elements::slices(&raw) {
-            let meant = known.resolve(cell, cells, rules.is_table);
+            let matching = known.resolve(cell, cells, rules.is_table);
             let text = |it| String::from_utf8_lossy(it).into_owned();
-            if meant != cell {
+            if matching != cell {
                 resolved
                     .entry(name.clone())
                     .or_default()
-                    .insert(text(cell), (meant != MISSING_TEXT).then(|| text(meant)));
+                    .insert(text(cell), (matching != MISSING_TEXT).then(|| text(matching)));
             }
         }
     }

@@ -4,7 +4,7 @@
 use super::graph::{GraphWriter, axis, order, to_fp32};
 
 /// Maximum number of tokens of a text whose scores for all pairs of tokens are computed at once.
-pub(super) const WHOLE_TOKENS_MAX: usize = 512;
+pub(super) const UNSPLIT_TOKENS_MAX: usize = 512;
 /// Number of tokens of a longer text whose scores are computed at once.
 const BLOCK_TOKENS: i64 = 128;
 /// Number that is added to the scores of padding.
@@ -19,7 +19,7 @@ pub(super) struct SelfAttention {
     mask_bias: String,
     distances: Option<Distances>,
     /// The bias for all pairs of tokens, if the text is short.
-    whole_bias: String,
+    complete_bias: String,
     /// Whether the text is short, and the number of its blocks. `None` if the model reads no long texts.
     blocks: Option<(String, String)>,
 }
@@ -52,23 +52,24 @@ impl SelfAttention {
         let mask_bias = graph.operator("Mul", &[&padding, &masked], vec![]);
         let distances =
             knows_distances.then(|| Distances::new(graph, tokens, tokens_max as i64)).transpose()?;
-        let blocks = (tokens_max > WHOLE_TOKENS_MAX).then(|| {
-            let [zero, whole, block, rounding] = [0, WHOLE_TOKENS_MAX as i64, BLOCK_TOKENS, BLOCK_TOKENS - 1]
-                .map(|number| graph.integer(number));
+        let blocks = (tokens_max > UNSPLIT_TOKENS_MAX).then(|| {
+            let [zero, complete, block, rounding] =
+                [0, UNSPLIT_TOKENS_MAX as i64, BLOCK_TOKENS, BLOCK_TOKENS - 1]
+                    .map(|number| graph.integer(number));
             let count = graph.operator("Gather", &[tokens, &zero], vec![]);
             let rounded = graph.operator("Add", &[&count, &rounding], vec![]);
-            let is_short = graph.operator("LessOrEqual", &[&count, &whole], vec![]);
+            let is_short = graph.operator("LessOrEqual", &[&count, &complete], vec![]);
             (is_short, graph.operator("Div", &[&rounded, &block], vec![]))
         });
         let start = graph.integers([0]);
-        let end = graph.integers([WHOLE_TOKENS_MAX as i64]);
-        let whole_bias = bias(graph, &mask_bias, distances.as_ref(), [&start, &end]);
+        let end = graph.integers([UNSPLIT_TOKENS_MAX as i64]);
+        let complete_bias = bias(graph, &mask_bias, distances.as_ref(), [&start, &end]);
         Ok(Self {
             heads: heads as i64,
             head_width: (width / heads) as i64,
             mask_bias,
             distances,
-            whole_bias,
+            complete_bias,
             blocks,
         })
     }
@@ -99,10 +100,10 @@ impl SelfAttention {
             let shares = graph.operator("Softmax", &[&scores], vec![axis(-1)]);
             graph.operator("MatMul", &[&shares, &value], vec![])
         };
-        let whole = |graph: &mut GraphWriter<'_>| attend(graph, &query, &self.whole_bias);
+        let complete = |graph: &mut GraphWriter<'_>| attend(graph, &query, &self.complete_bias);
         let attended = match &self.blocks {
-            None => whole(graph),
-            Some((is_short, blocks)) => graph.choose(is_short, whole, |graph| {
+            None => complete(graph),
+            Some((is_short, blocks)) => graph.choose(is_short, complete, |graph| {
                 let [zero, token_axis, block] = [0, 2, BLOCK_TOKENS].map(|number| graph.integers([number]));
                 let no_tokens = graph.operator("Slice", &[&query, &zero, &zero, &token_axis], vec![]);
                 graph.fold(blocks, &no_tokens, |graph, index, earlier| {
@@ -158,6 +159,6 @@ fn bias(
 /// distance doubles from there.
 fn distance_bucket(distance: i64) -> i64 {
     let direction = if distance > 0 { DISTANCE_BUCKETS as i64 / 2 } else { 0 };
-    let apart = distance.abs();
-    direction + if apart < 8 { apart } else { i64::from((apart * apart).ilog2() + 2).min(15) }
+    let absolute = distance.abs();
+    direction + if absolute < 8 { absolute } else { i64::from((absolute * absolute).ilog2() + 2).min(15) }
 }

@@ -12,8 +12,8 @@ use crate::bundle::{
 };
 
 /// Most fields that a message names, and most characters that it shows of a value.
-const FIELDS_SHOWN_MAX: usize = 10;
-const VALUE_CHARS_SHOWN_MAX: usize = 160;
+const FIELDS_DISPLAYED_MAX: usize = 10;
+const VALUE_CHARS_DISPLAYED_MAX: usize = 160;
 
 struct FieldList {
     honoured: &'static str,
@@ -163,12 +163,12 @@ fn check_companions(folder: &ModelFolder<'_>) -> Result<(), String> {
 
 impl FieldList {
     fn check(&self, file: &str, fields: &Map<String, Value>) -> Result<(), String> {
-        let shown = |(name, value): (&String, &Value)| {
-            let value: String = value.to_string().chars().take(VALUE_CHARS_SHOWN_MAX).collect();
+        let formatted = |(name, value): (&String, &Value)| {
+            let value: String = value.to_string().chars().take(VALUE_CHARS_DISPLAYED_MAX).collect();
             format!("\"{name}\": {value}")
         };
         let refused = fields.iter().filter(|(name, value)| !self.allows(name, value));
-        let refused: Vec<String> = refused.take(FIELDS_SHOWN_MAX).map(shown).collect();
+        let refused: Vec<String> = refused.take(FIELDS_DISPLAYED_MAX).map(formatted).collect();
         if refused.is_empty() {
             return Ok(());
         }

@@ -10,7 +10,7 @@ use starling_domain::Signature;
 use starling_reason::Reason;
 use starling_tensors::bytes_elements;
 
-use super::attention::WHOLE_TOKENS_MAX;
+use super::attention::UNSPLIT_TOKENS_MAX;
 use super::feeds::{self, Feed};
 use super::folder::ModelFolder;
 use super::head::Head;
@@ -180,7 +180,7 @@ impl TextSession {
         for (rows, vectors) in rows.chunks(TEXTS_TOGETHER_MAX).zip(vectors.chunks_mut(TEXTS_TOGETHER_MAX)) {
             let texts = rows.iter().map(|row| model.tokens(row)).collect::<Result<Vec<_>, _>>();
             let texts =
-                texts.map_err(|why| RunError::Invalid(Reason::quoting("a text cannot be read", why)))?;
+                texts.map_err(|cause| RunError::Invalid(Reason::quoting("a text cannot be read", cause)))?;
             started.get_or_insert_with(Instant::now);
             let lengths: Vec<usize> = texts.iter().map(|text| text.ids.len()).collect();
             for indexes in runs::plan(&lengths, &limits) {
@@ -188,12 +188,12 @@ impl TextSession {
                 graph.fill(&[Arc::new(feeds::request(&model.feeds, &together, model.filling))]);
                 let ran = graph.run(stop)?;
                 let numbers =
-                    model.numbers(&ran, indexes.len()).map_err(|why| RunError::Failed(why.into()))?;
+                    model.numbers(&ran, indexes.len()).map_err(|cause| RunError::Failed(cause.into()))?;
                 for (index, numbers) in indexes.iter().zip(numbers.chunks(numbers.len() / indexes.len())) {
                     vectors[*index] = model.head.embedding.vector(numbers, lengths[*index]);
                 }
             }
-            if let Some(long) = texts.iter().find(|text| text.ids.len() > WHOLE_TOKENS_MAX) {
+            if let Some(long) = texts.iter().find(|text| text.ids.len() > UNSPLIT_TOKENS_MAX) {
                 // The runtime frees memory only at the end of a run, and not the block that holds that run's output.
                 let short = TokenizedText {
                     ids: long.ids[..FREEING_RUN_TOKENS].to_vec(),
@@ -210,7 +210,7 @@ impl TextSession {
             relayed: None,
             columns,
             extras: Vec::new(),
-            began: started.unwrap_or_else(Instant::now),
+            started: started.unwrap_or_else(Instant::now),
             ended: Instant::now(),
         })
     }
@@ -294,8 +294,8 @@ impl TextModel {
         let texts = of_input("text").unwrap_or_default();
         let queries = of_input("query");
         let names = of_input(PROMPT_NAME);
-        for (name, beside) in [("query", &queries), (PROMPT_NAME, &names)] {
-            let count = beside.as_ref().map_or(1, Vec::len);
+        for (name, extra) in [("query", &queries), (PROMPT_NAME, &names)] {
+            let count = extra.as_ref().map_or(1, Vec::len);
             if count != 1 && count != texts.len() {
                 return Err(format!(
                     "'{name}' has {count} elements and 'text' {}; send one for all texts, or one for each",
@@ -303,14 +303,14 @@ impl TextModel {
                 ));
             }
         }
-        let beside = |all: &Option<Vec<Bytes>>, index: usize| {
+        let extra = |all: &Option<Vec<Bytes>>, index: usize| {
             let all = all.as_ref()?;
             all.get(index).or_else(|| all.first()).cloned()
         };
         let row = |(index, text): (usize, &Bytes)| TextRow {
             text: text.clone(),
-            query: beside(&queries, index),
-            prompt_name: beside(&names, index),
+            query: extra(&queries, index),
+            prompt_name: extra(&names, index),
         };
         Ok(texts.iter().enumerate().map(row).collect())
     }

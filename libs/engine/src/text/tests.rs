@@ -94,8 +94,8 @@ fn texts_become_the_vectors_of_sentence_transformers_in_the_order_asked() {
     ];
     assert_close(&columns[0], &expected.concat());
     // The prompt "where is " makes this the same question.
-    let asked = answer(&folder("vectors"), &[("text", &["my parcel?"]), ("prompt_name", &["query"])]);
-    assert_close(&asked[0], &expected[2]);
+    let request = answer(&folder("vectors"), &[("text", &["my parcel?"]), ("prompt_name", &["query"])]);
+    assert_close(&request[0], &expected[2]);
 }
 
 #[test]
@@ -115,8 +115,8 @@ fn a_classifier_and_a_reranker_give_the_scores_of_python() {
     assert_eq!((columns.len(), &columns[0].shape[..]), (1, &[3][..]));
     assert_close(&columns[0], &[0.629_412_95, 0.659_646_33, 0.636_090_2]);
     for (queries, count) in [(&["a", "b"][..], 2), (&[], 0)] {
-        let asked = [("query", queries), ("text", &texts[..])];
-        let reason = run(&runtime(), &folder("relevance"), &asked).unwrap_err();
+        let request = [("query", queries), ("text", &texts[..])];
+        let reason = run(&runtime(), &folder("relevance"), &request).unwrap_err();
         let expected =
             format!("'query' has {count} elements and 'text' 3; send one for all texts, or one for each");
         assert_eq!(reason, expected);
@@ -199,8 +199,8 @@ fn folders_that_cannot_be_served_say_what_to_do_before_they_are_sent() {
     assert!(other_kind.contains("'modernbert'; run `starling model export-onnx FOLDER`"), "{other_kind}");
     let half = refusal("vectors", &|folder| {
         let weights = folder.join("model.safetensors");
-        let whole = fs::read(&weights).unwrap();
-        fs::write(&weights, &whole[..whole.len() / 2]).unwrap();
+        let complete = fs::read(&weights).unwrap();
+        fs::write(&weights, &complete[..complete.len() / 2]).unwrap();
     });
     assert!(half.contains("model.safetensors is truncated: it has 3072 of 6144 bytes"), "{half}");
     let other_labels = refusal("labels", &|folder| {

@@ -301,8 +301,8 @@ fn post_processor(
             let framed = |text: &str, type_id: u32| {
                 let mark = |field: &str| json!({"SpecialToken": {"id": field, "type_id": type_id}});
                 let text = json!({"Sequence": {"id": text, "type_id": type_id}});
-                let pieces = [bos.then(|| mark("bos_token")), Some(text), eos.then(|| mark("eos_token"))];
-                pieces.into_iter().flatten().collect::<Vec<_>>()
+                let parts = [bos.then(|| mark("bos_token")), Some(text), eos.then(|| mark("eos_token"))];
+                parts.into_iter().flatten().collect::<Vec<_>>()
             };
             let pair = [framed("A", 0), framed("B", 1)].concat();
             stage(&json!({

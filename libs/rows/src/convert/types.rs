@@ -59,8 +59,8 @@ pub(crate) fn fits(values: &DataType, column: &DataType) -> bool {
         | (Int32, Int64 | Float64)
         | (Float32, Float64) => true,
         (Decimal128(digits, scale), Decimal128(digits_kept, scale_kept)) => {
-            let whole = |digits: u8, scale: i8| i16::from(digits) - i16::from(scale);
-            scale <= scale_kept && whole(*digits, *scale) <= whole(*digits_kept, *scale_kept)
+            let integer = |digits: u8, scale: i8| i16::from(digits) - i16::from(scale);
+            scale <= scale_kept && integer(*digits, *scale) <= integer(*digits_kept, *scale_kept)
         }
         (List(values), List(column)) => fits(values.data_type(), column.data_type()),
         // Libraries use different field names for keys and values, so only the types are compared.

@@ -141,7 +141,7 @@ impl DatabaseAddress {
             ));
         }
         let mut session = self.connect()?;
-        if !self.partition.is_whole() {
+        if !self.partition.is_complete() {
             if query.is_some() {
                 return Err(RowsError::file(
                     self,
@@ -187,7 +187,7 @@ impl DatabaseAddress {
         };
         let cents = cents.first().map_or(100.0, |cents| *cents as f64);
         let mut statement = self.statement(session, query)?;
-        let rows = statement.execute().map_err(|error| self.wrong(&error))?;
+        let rows = statement.execute().map_err(|error| self.error(&error))?;
         let schema = postgresql::plain_schema(&rows.schema());
         let out = std::fs::File::create(path)?;
         let mut encoder = crate::sink::parquet(&schema, path, Box::new(out))?;
@@ -208,7 +208,7 @@ impl DatabaseAddress {
         let query = sql::without_end(query);
         let schema = {
             let mut statement = self.statement(session, query)?;
-            let rows = statement.execute().map_err(|error| self.wrong(&error))?;
+            let rows = statement.execute().map_err(|error| self.error(&error))?;
             rows.schema()
         };
         let kinds = self.numbers(session, &sqlite::kinds(query, schema.fields().len()))?;
@@ -221,7 +221,7 @@ impl DatabaseAddress {
     }
 
     /// Converts an error of the driver, and keeps only its message.
-    fn wrong(&self, error: &adbc_core::error::Error) -> RowsError {
+    fn error(&self, error: &adbc_core::error::Error) -> RowsError {
         use adbc_core::error::Status::{InvalidArguments, NotFound, NotImplemented};
         // SQLSTATE classes 22 and 42 represent invalid data, statements and names, which would fail again.
         let class: Vec<u8> = error.sqlstate[..2].iter().map(|letter| *letter as u8).collect();
@@ -234,20 +234,20 @@ impl DatabaseAddress {
     }
 
     fn statement(&self, session: &mut DbSession, query: &str) -> Result<ManagedStatement, RowsError> {
-        let mut statement = session.connection.new_statement().map_err(|error| self.wrong(&error))?;
-        statement.set_sql_query(query).map_err(|error| self.wrong(&error))?;
+        let mut statement = session.connection.new_statement().map_err(|error| self.error(&error))?;
+        statement.set_sql_query(query).map_err(|error| self.error(&error))?;
         Ok(statement)
     }
 
     fn execute(&self, session: &mut DbSession, query: &str) -> Result<(), RowsError> {
         let mut statement = self.statement(session, query)?;
-        statement.execute_update().map(drop).map_err(|error| self.wrong(&error))
+        statement.execute_update().map(drop).map_err(|error| self.error(&error))
     }
 
     /// The first row of a query for integers; empty if it returns no rows.
     fn numbers(&self, session: &mut DbSession, query: &str) -> Result<Vec<i64>, RowsError> {
         let mut statement = self.statement(session, query)?;
-        let rows = statement.execute().map_err(|error| self.wrong(&error))?;
+        let rows = statement.execute().map_err(|error| self.error(&error))?;
         let rows = rows.collect::<Result<Vec<_>, _>>().map_err(|error| RowsError::storage(self, error))?;
         let Some(row) = rows.iter().find(|rows| rows.num_rows() > 0) else { return Ok(Vec::new()) };
         let number =
@@ -259,7 +259,7 @@ impl DatabaseAddress {
     fn texts(&self, session: &mut DbSession, query: &str) -> Result<Vec<Vec<String>>, RowsError> {
         let mut statement = self.statement(session, query)?;
         let mut texts = Vec::new();
-        for rows in statement.execute().map_err(|error| self.wrong(&error))? {
+        for rows in statement.execute().map_err(|error| self.error(&error))? {
             let rows = rows.map_err(|error| RowsError::storage(self, error))?;
             let columns = || rows.columns().iter().filter_map(|column| column.as_string_opt::<i32>());
             let row = |row: usize| columns().map(|column| column.value(row).to_owned()).collect::<Vec<_>>();
@@ -274,7 +274,7 @@ impl DatabaseAddress {
 
     fn schema(&self, session: &DbSession, table: &str) -> Result<Schema, RowsError> {
         let (schema, table) = sql::split(table);
-        session.connection.get_table_schema(None, schema, table).map_err(|error| self.wrong(&error))
+        session.connection.get_table_schema(None, schema, table).map_err(|error| self.error(&error))
     }
 
     /// `None` if the table does not exist.
@@ -297,7 +297,7 @@ impl DatabaseAddress {
         let condition = self.where_clause(session);
         let mut statement =
             self.statement(session, &format!("SELECT 1 WHERE EXISTS (SELECT 1 FROM {table}{condition})"))?;
-        let rows = statement.execute().map_err(|error| self.wrong(&error))?;
+        let rows = statement.execute().map_err(|error| self.error(&error))?;
         let rows = rows.collect::<Result<Vec<_>, _>>().map_err(|error| RowsError::storage(self, error))?;
         Ok(rows.iter().any(|rows| rows.num_rows() > 0))
     }
@@ -314,7 +314,7 @@ impl DatabaseAddress {
         };
         let unknown = names.find(|name| !table.fields().iter().any(|it| is_named(it.name(), name)));
         unknown.map_or(Ok(()), |name| {
-            Err(RowsError::NoPlace { path: self.to_string(), column: name.to_owned() })
+            Err(RowsError::NoSuchColumn { path: self.to_string(), column: name.to_owned() })
         })
     }
 
@@ -330,7 +330,7 @@ impl DatabaseAddress {
         if existing.is_some_and(|existing| existing != IfExists::Refuse) || !self.has_rows_in(session)? {
             return Ok(());
         }
-        let what = if self.partition.is_whole() { "table" } else { "partition" };
+        let what = if self.partition.is_complete() { "table" } else { "partition" };
         Err(RowsError::file(
             self,
             format!("the {what} already exists; --write append adds to it, --write replace empties it"),

@@ -68,7 +68,7 @@ impl DatabaseAddress {
         // Drivers repeat options that they cannot read, so passwords are removed from their messages.
         let invalid = |mut error: adbc_core::error::Error| {
             error.message = without(&secrets, &error.message);
-            self.wrong(&error)
+            self.error(&error)
         };
         let database = driver.new_database_with_opts(options).map_err(invalid)?;
         let connection = database.new_connection().map_err(invalid)?;
@@ -79,12 +79,12 @@ impl DatabaseAddress {
 
 /// `None` if the driver does not name its database.
 fn vendor(connection: &ManagedConnection) -> Option<Vendor> {
-    let asked = HashSet::from([InfoCode::VendorName]);
-    let said = connection.get_info(Some(asked)).ok()?.next()?.ok()?;
-    if said.num_rows() == 0 {
+    let requested = HashSet::from([InfoCode::VendorName]);
+    let reply = connection.get_info(Some(requested)).ok()?.next()?.ok()?;
+    if reply.num_rows() == 0 {
         return None;
     }
-    let values = said.column(1).as_union_opt()?;
+    let values = reply.column(1).as_union_opt()?;
     let name = values.value(0);
     Some(match name.as_string_opt::<i32>()?.value(0) {
         "PostgreSQL" => Vendor::PostgreSql,
@@ -124,13 +124,13 @@ mod tests {
     fn what_a_driver_says_names_no_password() {
         let uri = OptionValue::String("postgresql//starling:geheim@77@host/crm".to_owned());
         let secrets = secrets(&[(OptionDatabase::Uri, uri)]);
-        for said in [
+        for reply in [
             "missing \"=\" after \"postgresql//starling:geheim@77@host/crm\"",
             "no host \"77@host\"",
             "geheim?",
         ] {
-            let shown = without(&secrets, said);
-            assert!(!shown.contains("geheim") && !shown.contains("77"), "{shown}");
+            let formatted = without(&secrets, reply);
+            assert!(!formatted.contains("geheim") && !formatted.contains("77"), "{formatted}");
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{DatabaseAddress, sql};
 use crate::RowsError;
 
 /// Maximum number of characters of a row's first column that an error shows.
-const SHOWN_CHARS_MAX: usize = 60;
+const DISPLAYED_CHARS_MAX: usize = 60;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum VectorType {
@@ -226,7 +226,7 @@ impl VectorColumn {
                 };
             return Err(format!(
                 "column '{name}' has {problem}{}, which a {kind} cannot store; leave the row out with a filter",
-                row_in_words(rows, row)
+                describe_row(rows, row)
             ));
         }
         Ok(())
@@ -234,12 +234,12 @@ impl VectorColumn {
 }
 
 /// Identifies a row by its first column, which is usually a key.
-fn row_in_words(rows: &RecordBatch, row: usize) -> String {
+fn describe_row(rows: &RecordBatch, row: usize) -> String {
     let first = rows.columns().first().filter(|column| !column.data_type().is_nested());
-    let shown = |column: &ArrayRef| array_value_to_string(column, row).ok();
-    match (rows.schema().fields().first(), first.and_then(shown)) {
+    let formatted = |column: &ArrayRef| array_value_to_string(column, row).ok();
+    match (rows.schema().fields().first(), first.and_then(formatted)) {
         (Some(field), Some(value)) => {
-            let value: String = value.chars().take(SHOWN_CHARS_MAX).collect();
+            let value: String = value.chars().take(DISPLAYED_CHARS_MAX).collect();
             format!(" in the row with {} = {value}", field.name())
         }
         _ => String::new(),

@@ -140,8 +140,9 @@ pub(super) fn as_storable(column: &ArrayRef, to: &Field) -> Result<ArrayRef, Row
         };
         let id = uuid_bytes(text).ok_or_else(|| {
             let name = to.name();
-            let said = |value: &str| format!("column '{name}' was read as UUIDs, and {value} is not a UUID");
-            RowsError::Unusable(Reason::quoting(said("a value"), said(&format!("'{text}'"))))
+            let describe =
+                |value: &str| format!("column '{name}' was read as UUIDs, and {value} is not a UUID");
+            RowsError::Unusable(Reason::quoting(describe("a value"), describe(&format!("'{text}'"))))
         })?;
         ids.append_value(id)?;
     }

@@ -16,13 +16,13 @@ pub(super) fn split(table: &str) -> (Option<&str>, &str) {
 /// Removes comments and semicolons after the last word of a query, so that it can be nested in another one. A
 /// query that ends within quotes or a comment stays unchanged.
 pub(super) fn without_end(query: &str) -> &str {
-    let mut place = 0;
+    let mut offset = 0;
     let mut end = 0;
-    while let Some(first) = query[place..].chars().next() {
-        let Some((length, is_word)) = token(&query[place..], first) else { return query };
-        place += length;
+    while let Some(first) = query[offset..].chars().next() {
+        let Some((length, is_word)) = token(&query[offset..], first) else { return query };
+        offset += length;
         if is_word {
-            end = place;
+            end = offset;
         }
     }
     &query[..end]
@@ -63,21 +63,21 @@ fn token(rest: &str, first: char) -> Option<(usize, bool)> {
 
 /// Length of a comment, which may contain other comments.
 fn comment(rest: &str) -> Option<usize> {
-    let mut place = 0;
+    let mut offset = 0;
     let mut depth = 0;
     loop {
-        let next = place + rest[place..].find(['/', '*'])?;
+        let next = offset + rest[offset..].find(['/', '*'])?;
         match rest.get(next..next + 2) {
             Some("/*") => depth += 1,
             Some("*/") => depth -= 1,
             _ => {
-                place = next + 1;
+                offset = next + 1;
                 continue;
             }
         }
-        place = next + 2;
+        offset = next + 2;
         if depth == 0 {
-            return Some(place);
+            return Some(offset);
         }
     }
 }
@@ -85,11 +85,11 @@ fn comment(rest: &str) -> Option<usize> {
 /// Length of a text in PostgreSQL's form E'…', where a backslash escapes the next character.
 fn escaped_text(rest: &str) -> Option<usize> {
     let mut is_escaped = false;
-    for (place, letter) in rest.char_indices().skip(2) {
+    for (offset, letter) in rest.char_indices().skip(2) {
         match letter {
             _ if is_escaped => is_escaped = false,
             '\\' => is_escaped = true,
-            '\'' => return Some(place + 1),
+            '\'' => return Some(offset + 1),
             _ => {}
         }
     }

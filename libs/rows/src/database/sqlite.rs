@@ -6,7 +6,7 @@ use super::sql;
 /// A query for the widest kind of value in each column: 0 for NULL only, then integers, other numbers,
 /// strings and bytes.
 pub(super) fn kinds(query: &str, columns: usize) -> String {
-    let names: Vec<String> = (0..columns).map(|place| format!("c{place}")).collect();
+    let names: Vec<String> = (0..columns).map(|index| format!("c{index}")).collect();
     let kind = |name: &String| {
         format!(
             "max(CASE typeof({name}) WHEN 'null' THEN 0 WHEN 'integer' THEN 1 WHEN 'real' THEN 2 WHEN 'text' THEN 3 ELSE 4 END)"

@@ -27,7 +27,7 @@ impl DatabaseAddress {
     pub(crate) fn stage(
         &self,
         run: &RunKey,
-        piece: &str,
+        part: &str,
         schema: SchemaRef,
         rows: impl Iterator<Item = RecordBatch> + Send + 'static,
     ) -> Result<(), RowsError> {
@@ -81,7 +81,7 @@ impl DatabaseAddress {
         let rows = rows.map(|rows: Result<RecordBatch, RowsError>| {
             rows.map_err(|error| ArrowError::ExternalError(Box::new(error)))
         });
-        let table = self.beside(&session, &staged(run, piece));
+        let table = self.sibling(&session, &staged(run, part));
         self.ingest(&mut session, &table, flat, rows)?;
         let Some(reason) = bad_value.get() else { return Ok(()) };
         let statement = format!("DROP TABLE {}", session.name(&table));
@@ -89,15 +89,15 @@ impl DatabaseAddress {
         Err(RowsError::file(self, reason.as_str()))
     }
 
-    pub(crate) fn drop_staged(&self, run: &RunKey, piece: &str) -> Result<(), RowsError> {
+    pub(crate) fn drop_staged(&self, run: &RunKey, part: &str) -> Result<(), RowsError> {
         let mut session = self.connect()?;
-        let statement = format!("DROP TABLE {}", session.name(&self.beside(&session, &staged(run, piece))));
+        let statement = format!("DROP TABLE {}", session.name(&self.sibling(&session, &staged(run, part))));
         self.execute(&mut session, &statement)
     }
 
     /// Name of a table for the run. In PostgreSQL it is in the schema of the target, where the role may
     /// create tables.
-    fn beside(&self, session: &DbSession, table: &str) -> String {
+    fn sibling(&self, session: &DbSession, table: &str) -> String {
         match self.table.rsplit('.').nth(1) {
             Some(schema) if session.vendor == Vendor::PostgreSql => format!("{schema}.{table}"),
             _ => table.to_owned(),
@@ -111,44 +111,44 @@ impl DatabaseAddress {
         schema: SchemaRef,
         rows: impl Iterator<Item = Result<RecordBatch, ArrowError>> + Send + 'static,
     ) -> Result<(), RowsError> {
-        let mut statement = session.connection.new_statement().map_err(|error| self.wrong(&error))?;
+        let mut statement = session.connection.new_statement().map_err(|error| self.error(&error))?;
         let mode = OptionValue::from(IngestMode::Replace);
-        statement.set_option(OptionStatement::IngestMode, mode).map_err(|error| self.wrong(&error))?;
+        statement.set_option(OptionStatement::IngestMode, mode).map_err(|error| self.error(&error))?;
         let (schema_name, table) = sql::split(table);
         if let Some(name) = schema_name {
             let name = OptionValue::String(name.to_owned());
             statement
                 .set_option(OptionStatement::TargetDbSchema, name)
-                .map_err(|error| self.wrong(&error))?;
+                .map_err(|error| self.error(&error))?;
         }
         let name = OptionValue::String(table.to_owned());
-        statement.set_option(OptionStatement::TargetTable, name).map_err(|error| self.wrong(&error))?;
+        statement.set_option(OptionStatement::TargetTable, name).map_err(|error| self.error(&error))?;
         let rows = RecordBatchIterator::new(rows, schema);
-        statement.bind_stream(Box::new(rows)).map_err(|error| self.wrong(&error))?;
-        statement.execute_update().map(drop).map_err(|error| self.wrong(&error))
+        statement.bind_stream(Box::new(rows)).map_err(|error| self.error(&error))?;
+        statement.execute_update().map(drop).map_err(|error| self.error(&error))
     }
 
     /// Stores the bad rows of a chunk. `lines` has the format of the quarantine.
-    pub(crate) fn stage_bad_rows(&self, run: &RunKey, piece: &str, lines: &str) -> Result<(), RowsError> {
+    pub(crate) fn stage_bad_rows(&self, run: &RunKey, part: &str, lines: &str) -> Result<(), RowsError> {
         const COLUMNS: [&str; 5] = ["file", "place", "column", "reason", "values"];
         let read = |line: &str| {
             let bad: Value = serde_json::from_str(line).unwrap_or_default();
-            let place = if bad["row"].is_null() { &bad["line"] } else { &bad["row"] };
+            let index = if bad["row"].is_null() { &bad["line"] } else { &bad["row"] };
             let text = |value: &Value| match value {
                 Value::Null => None,
                 Value::String(text) => Some(text.clone()),
                 other => Some(other.to_string()),
             };
-            [&bad["file"], place, &bad["column"], &bad["reason"], &bad["values"]].map(text)
+            [&bad["file"], index, &bad["column"], &bad["reason"], &bad["values"]].map(text)
         };
         let bad: Vec<[Option<String>; 5]> = lines.lines().map(read).collect();
-        let column = |place: usize| -> ArrayRef {
-            Arc::new(bad.iter().map(|row| row[place].as_deref()).collect::<StringArray>())
+        let column = |index: usize| -> ArrayRef {
+            Arc::new(bad.iter().map(|row| row[index].as_deref()).collect::<StringArray>())
         };
-        let columns = COLUMNS.iter().enumerate().map(|(place, name)| (*name, column(place), true));
+        let columns = COLUMNS.iter().enumerate().map(|(index, name)| (*name, column(index), true));
         let rows = RecordBatch::try_from_iter_with_nullable(columns)?;
         let mut session = self.connect()?;
-        let table = self.beside(&session, &bad_rows_of(&staged(run, piece)));
+        let table = self.sibling(&session, &bad_rows_of(&staged(run, part)));
         self.ingest(&mut session, &table, rows.schema(), std::iter::once(Ok(rows)))
     }
 
@@ -157,10 +157,10 @@ impl DatabaseAddress {
         &self,
         target: &SinkTarget,
         run: &RunKey,
-        pieces: &[String],
+        parts: &[String],
     ) -> Result<(), RowsError> {
         let mut session = self.connect()?;
-        let runs = self.beside(&session, RUNS);
+        let runs = self.sibling(&session, RUNS);
         if !self.has_table(&session, &runs) {
             let columns = "job VARCHAR(100) NOT NULL, run BIGINT NOT NULL, PRIMARY KEY (job, run)";
             // Another run may create the table at the same moment, so an error counts only if the table is
@@ -173,16 +173,16 @@ impl DatabaseAddress {
         }
         if !self.has_run(&mut session, &runs, run)? {
             let is_new = !self.has_table(&session, &self.table);
-            match self.try_to_commit(&mut session, target, run, pieces) {
+            match self.try_to_commit(&mut session, target, run, parts) {
                 // Another run has created the table at the same moment.
                 Err(_) if is_new && self.has_table(&session, &self.table) => {
-                    self.try_to_commit(&mut session, target, run, pieces)?;
+                    self.try_to_commit(&mut session, target, run, parts)?;
                 }
                 done => done?,
             }
         }
-        for piece in pieces {
-            let table = self.beside(&session, &staged(run, piece));
+        for part in parts {
+            let table = self.sibling(&session, &staged(run, part));
             for table in [bad_rows_of(&table), table] {
                 if self.has_table(&session, &table) {
                     let statement = format!("DROP TABLE {}", session.name(&table));
@@ -215,7 +215,7 @@ impl DatabaseAddress {
         let condition = format!("job = '{}' AND run = {}", run.job, run.number);
         let query = format!("SELECT run FROM {} WHERE {condition}", session.name(runs));
         let mut statement = self.statement(session, &query)?;
-        let mut rows = statement.execute().map_err(|error| self.wrong(&error))?;
+        let mut rows = statement.execute().map_err(|error| self.error(&error))?;
         Ok(rows.any(|batch| batch.is_ok_and(|batch| batch.num_rows() > 0)))
     }
 
@@ -224,20 +224,19 @@ impl DatabaseAddress {
         session: &mut DbSession,
         target: &SinkTarget,
         run: &RunKey,
-        pieces: &[String],
+        parts: &[String],
     ) -> Result<(), RowsError> {
         let existing = target.existing;
         self.require_no_rows(session, existing)?;
         let table = session.name(&self.table);
         // The schema is looked up before the transaction, because a statement that fails would end it.
         let known = self.schema(session, &self.table).ok();
-        let pieces: Vec<String> =
-            pieces.iter().map(|piece| self.beside(session, &staged(run, piece))).collect();
+        let parts: Vec<String> = parts.iter().map(|part| self.sibling(session, &staged(run, part))).collect();
         let mut vectors = self.vector_columns(session)?;
         if known.is_none() {
-            self.set_dimensions(session, &mut vectors, &pieces)?;
+            self.set_dimensions(session, &mut vectors, &parts)?;
         }
-        let runs = session.name(&self.beside(session, RUNS));
+        let runs = session.name(&self.sibling(session, RUNS));
         let mut statements = vec![format!("INSERT INTO {runs} VALUES ('{}', {})", run.job, run.number)];
         if known.is_some() && existing == Some(IfExists::Replace) {
             if session.vendor == Vendor::PostgreSql {
@@ -246,9 +245,9 @@ impl DatabaseAddress {
             }
             statements.push(format!("DELETE FROM {table}{}", self.where_clause(session)));
         }
-        for (place, piece) in pieces.iter().enumerate() {
-            let columns = self.schema(session, piece)?;
-            let from = session.name(piece);
+        for (index, part) in parts.iter().enumerate() {
+            let columns = self.schema(session, part)?;
+            let from = session.name(part);
             let of_table = |name: &str| known.as_ref().and_then(|known| known.field_with_name(name).ok());
             let value = |field: &FieldRef| match vectors.iter().find(|column| column.name == *field.name()) {
                 Some(column) => column.value(),
@@ -262,7 +261,7 @@ impl DatabaseAddress {
             for (name, value) in &self.partition.0 {
                 let value = literal(value.as_deref().unwrap_or_default());
                 match columns.index_of(name) {
-                    Ok(place) => values[place] = value,
+                    Ok(index) => values[index] = value,
                     Err(_) => {
                         selected.push(format!("CAST({value} AS TEXT) AS {}", sql::quoted(name)));
                         names.push(sql::quoted(name));
@@ -270,7 +269,7 @@ impl DatabaseAddress {
                     }
                 }
             }
-            if place == 0 && known.is_none() {
+            if index == 0 && known.is_none() {
                 let selected = selected.join(", ");
                 statements.push(format!("CREATE TABLE {table} AS SELECT {selected} FROM {from} WHERE 1 = 0"));
             }
@@ -278,15 +277,15 @@ impl DatabaseAddress {
             let values = values.join(", ");
             statements.push(format!("INSERT INTO {table} ({names}) SELECT {values} FROM {from}"));
         }
-        statements.extend(self.bad_rows_statements(session, target, &pieces));
+        statements.extend(self.bad_rows_statements(session, target, &parts));
         let manual = |on: &str| OptionValue::String(on.to_owned());
         session
             .connection
             .set_option(OptionConnection::AutoCommit, manual("false"))
-            .map_err(|error| self.wrong(&error))?;
+            .map_err(|error| self.error(&error))?;
         let done = statements.iter().try_for_each(|statement| self.execute(session, statement));
         let done = match done {
-            Ok(()) => session.connection.commit().map_err(|error| self.wrong(&error)),
+            Ok(()) => session.connection.commit().map_err(|error| self.error(&error)),
             Err(error) => {
                 let _ = session.connection.rollback();
                 Err(error)
@@ -296,13 +295,8 @@ impl DatabaseAddress {
         done
     }
 
-    /// Deletes the bad rows that the run replaces, and adds those of the staged `pieces`.
-    fn bad_rows_statements(
-        &self,
-        session: &DbSession,
-        target: &SinkTarget,
-        pieces: &[String],
-    ) -> Vec<String> {
+    /// Deletes the bad rows that the run replaces, and adds those of the staged `parts`.
+    fn bad_rows_statements(&self, session: &DbSession, target: &SinkTarget, parts: &[String]) -> Vec<String> {
         let table = format!("{}_bad_rows", self.table);
         let known = self.schema(session, &table).ok();
         let table = session.name(&table);
@@ -334,7 +328,7 @@ impl DatabaseAddress {
         } else {
             "*".to_owned()
         };
-        let staged = pieces.iter().map(|piece| bad_rows_of(piece)).filter(|it| self.has_table(session, it));
+        let staged = parts.iter().map(|part| bad_rows_of(part)).filter(|it| self.has_table(session, it));
         for (index, from) in staged.enumerate() {
             let query = format!("SELECT {selected} FROM {}", session.name(&from));
             if index == 0 && known.is_none() {
@@ -366,7 +360,7 @@ impl DatabaseAddress {
                 let schemas: Vec<Value> = serde_json::from_str(schemas).ok()?;
                 let of_schema = schemas.iter().filter_map(|schema| schema["db_schema_tables"].as_array());
                 let names = of_schema.flatten().filter_map(|table| table["table_name"].as_str());
-                tables.extend(names.filter(is_earlier).map(|name| self.beside(session, name)));
+                tables.extend(names.filter(is_earlier).map(|name| self.sibling(session, name)));
             }
         }
         Some(tables)
@@ -394,8 +388,8 @@ fn rounded_column(table: &Schema, rows: &RecordBatch) -> Option<String> {
 }
 
 /// Name of a chunk's table. It has only letters, digits and `_`, and is short enough for PostgreSQL.
-fn staged(run: &RunKey, piece: &str) -> String {
-    format!("sl_{run}_{piece}").replace('-', "_")
+fn staged(run: &RunKey, part: &str) -> String {
+    format!("sl_{run}_{part}").replace('-', "_")
 }
 
 fn bad_rows_of(staged: &str) -> String {

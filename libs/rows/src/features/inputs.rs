@@ -81,7 +81,7 @@ pub async fn read(
         if let InputColumns::Columns(columns) = feed {
             tables.push(input.name.as_str());
             sources.extend(
-                (1..).zip(columns).map(|(place, name)| (format!("{}[{place}]", input.name), name.clone())),
+                (1..).zip(columns).map(|(index, name)| (format!("{}[{index}]", input.name), name.clone())),
             );
         }
     }
@@ -137,7 +137,7 @@ fn parts(values: &[InputValues<'_>], inputs: &[ColumnSpec], draws: &[u64]) -> Re
     let mut parts = Vec::new();
     let mut begin = 0;
     while begin < draws.len() {
-        let rows = values.iter().map(|values| values.alike_from(begin, draws.len())).min().unwrap_or(1);
+        let rows = values.iter().map(|values| values.same_shape_from(begin, draws.len())).min().unwrap_or(1);
         let tensor = |values: &InputValues<'_>| {
             let mut tensor = as_logged(values.tensor(begin..begin + rows));
             // An input such as `[4]` has no axis for the rows.

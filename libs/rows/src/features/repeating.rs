@@ -29,9 +29,9 @@ pub async fn repeating(path: String, request: &str) -> Result<BTreeSet<String>, 
             for (row, list) in (first..).zip(lists.iter()) {
                 let Some(list) = list else { continue };
                 let numbers = cast(&list.slice(0, list.len().min(ELEMENTS_MAX)), &DataType::Float64)?;
-                for (place, number) in (1..).zip(numbers.as_primitive::<Float64Type>()) {
+                for (index, number) in (1..).zip(numbers.as_primitive::<Float64Type>()) {
                     features
-                        .entry(format!("{name}[{place}]"))
+                        .entry(format!("{name}[{index}]"))
                         .or_default()
                         .push((row, number.unwrap_or(f64::NAN).to_bits()));
                 }

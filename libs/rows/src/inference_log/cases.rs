@@ -33,7 +33,7 @@ pub struct Cases {
     /// The inputs of all rows; empty without rows.
     pub inputs: Vec<Tensor>,
     /// Reason why the model does not take some of the rows, which are left out.
-    pub unfit: Option<String>,
+    pub incompatible: Option<String>,
 }
 
 /// Reads rows from a Parquet file with the result of `SELECT *`. Leaves out requests with a row that the
@@ -61,31 +61,31 @@ pub async fn take(
         .unzip();
     let options = MapOptions { maps: Vec::new(), keep: Some(Vec::new()) };
     let feeds = plan::plan(&fields, inputs, &options)?.feeds;
-    let mut asked = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
-    let mut unfit = None;
+    let mut requested = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
+    let mut incompatible = None;
     while rows.num_rows() > 0 {
-        let invalid = match to_tensors::convert(&asked, inputs, &feeds, &mut 0)? {
+        let invalid = match to_tensors::convert(&requested, inputs, &feeds, &mut 0)? {
             Err(invalid) => invalid,
             Ok(values) => {
-                if values.iter().any(|values| values.alike_from(0, rows.num_rows()) < rows.num_rows()) {
+                if values.iter().any(|values| values.same_shape_from(0, rows.num_rows()) < rows.num_rows()) {
                     let reason = "the rows have lists of different lengths, or missing values together with integers beyond 2^53";
                     return Err(RowsError::Refused(reason.to_owned()));
                 }
                 let inputs = values.iter().map(|values| values.tensor(0..rows.num_rows())).collect();
                 let decisions = texts(&rows, "decision")?;
                 let versions = texts(&rows, "version")?;
-                return Ok(Cases { rows: as_parquet(&rows)?, decisions, versions, inputs, unfit });
+                return Ok(Cases { rows: as_parquet(&rows)?, decisions, versions, inputs, incompatible });
             }
         };
         let first = invalid
             .first_key_value()
             .map(|(_, (column, _))| format!("a value of '{column}' has another type or shape"));
-        unfit = unfit.or(first);
+        incompatible = incompatible.or(first);
         let fits: BooleanArray = (0..rows.num_rows()).map(|row| Some(!invalid.contains_key(&row))).collect();
         rows = filter_record_batch(&rows, &fits)?;
-        asked = filter_record_batch(&asked, &fits)?;
+        requested = filter_record_batch(&requested, &fits)?;
     }
-    Ok(Cases { unfit, ..Cases::default() })
+    Ok(Cases { incompatible, ..Cases::default() })
 }
 
 /// Gives each input one column, from all that have held its name. The logged columns that feed none keep their names.
@@ -184,13 +184,13 @@ mod tests {
         assert_eq!(left.decisions, ["A", "B"]);
         // The remaining rows can be read again.
         std::fs::write(&file, &left.rows).unwrap();
-        let whole = [spec("age", Element::Int64, &[-1, 1])];
-        let again = take(&file, None, &whole).await.unwrap();
+        let complete = [spec("age", Element::Int64, &[-1, 1])];
+        let again = take(&file, None, &complete).await.unwrap();
         assert_eq!(
             (again.decisions, again.inputs[0].raw.to_vec()),
             (vec!["A".to_owned()], 41_i64.to_le_bytes().to_vec())
         );
-        assert_eq!(again.unfit.unwrap(), "a value of 'age' has another type or shape");
+        assert_eq!(again.incompatible.unwrap(), "a value of 'age' has another type or shape");
 
         let unknown = [spec("income", Element::Fp32, &[-1, 1]), spec("x", Element::Fp32, &[-1, 1])];
         let refused = take(&file, None, &unknown);

@@ -72,7 +72,7 @@ pub(super) fn assign<'a>(
 }
 
 /// The columns that hold the values of a name, the newest first. Rows from before a collision are in the plain column.
-pub(super) fn of_name<'a>(fields: &'a [FieldRef], name: &str) -> Vec<&'a FieldRef> {
+pub(super) fn for_name<'a>(fields: &'a [FieldRef], name: &str) -> Vec<&'a FieldRef> {
     let find = |column: &str| fields.iter().find(|field| field.name() == column);
     match (find(&suffixed(name)), find(name)) {
         (Some(new), Some(old)) if new.data_type() == old.data_type() => vec![new, old],
@@ -160,7 +160,7 @@ impl<'a> ColumnIndex<'a> {
     pub fn find(&self, name: &str) -> Option<&'a str> {
         // Any of several spellings leads to all of them.
         let is_spelling = |column: &&str| are_one(own_name(column).as_deref().unwrap_or(column), name);
-        let found = self.names.find(name).map(|place| self.columns[place]);
+        let found = self.names.find(name).map(|index| self.columns[index]);
         found.or_else(|| self.columns.iter().copied().filter(|it| own_name(it).is_none()).find(is_spelling))
     }
 }

@@ -107,9 +107,9 @@ impl RowCondition {
         table: &Schema,
         parts: &BTreeMap<String, String>,
     ) -> Result<TableCondition, RowsError> {
-        let mut meant = TableCondition::default();
-        let sql = self.in_sql(&self.expr, table, parts, &mut meant)?;
-        Ok(TableCondition { sql, ..meant })
+        let mut predicate = TableCondition::default();
+        let sql = self.in_sql(&self.expr, table, parts, &mut predicate)?;
+        Ok(TableCondition { sql, ..predicate })
     }
 
     fn in_sql(
@@ -117,18 +117,18 @@ impl RowCondition {
         expr: &Expr,
         table: &Schema,
         parts: &BTreeMap<String, String>,
-        meant: &mut TableCondition,
+        predicate: &mut TableCondition,
     ) -> Result<String, RowsError> {
         match expr {
-            Expr::Nested(inner) => self.in_sql(inner, table, parts, meant),
+            Expr::Nested(inner) => self.in_sql(inner, table, parts, predicate),
             Expr::BinaryOp { left, op: op @ (BinaryOperator::And | BinaryOperator::Or), right } => {
-                let left = self.in_sql(left, table, parts, meant)?;
-                Ok(format!("({left} {op} {})", self.in_sql(right, table, parts, meant)?))
+                let left = self.in_sql(left, table, parts, predicate)?;
+                Ok(format!("({left} {op} {})", self.in_sql(right, table, parts, predicate)?))
             }
             _ => {
-                let sql = self.part_in_sql(expr, table, meant)?;
+                let sql = self.part_in_sql(expr, table, predicate)?;
                 if names_only_parameters(expr) && table.field_with_name(PARAMETERS).is_ok() {
-                    meant.of_requests.insert(sql.clone());
+                    predicate.of_requests.insert(sql.clone());
                 }
                 Ok(parts.get(&sql).cloned().unwrap_or(sql))
             }
@@ -139,14 +139,14 @@ impl RowCondition {
         &self,
         expr: &Expr,
         table: &Schema,
-        meant: &mut TableCondition,
+        predicate: &mut TableCondition,
     ) -> Result<String, RowsError> {
         match equality(expr) {
             Some((path, values)) if is_widened(path) => {
                 let of_twin = twin(path).map(|twin| columns(table, &twin)).unwrap_or_default();
                 let columns = [columns(table, path), of_twin].concat();
                 if columns.is_empty() {
-                    meant.missing.insert(named(path));
+                    predicate.missing.insert(named(path));
                 }
                 let of_column = |Column { sql, field, unless }: &Column<'_>| {
                     let equal = equal(sql, &storable(field.data_type()), &values, &*self.hash)?;
@@ -157,7 +157,7 @@ impl RowCondition {
             }
             _ => {
                 let mut expr = expr.clone();
-                match expr.visit(&mut Others { table, meant }) {
+                match expr.visit(&mut Others { table, predicate }) {
                     ControlFlow::Break(refusal) => Err(refusal),
                     ControlFlow::Continue(()) => Ok(format!("({expr})")),
                 }
@@ -344,19 +344,19 @@ impl Literal {
         if is_one { self.text.parse().ok() } else { None }
     }
 
-    fn as_whole(&self) -> Option<i128> {
+    fn as_integer(&self) -> Option<i128> {
         // One version may record `17.0` where another records 17.
-        let whole = self.text.split_once('.').filter(|(_, rest)| rest.chars().all(|digit| digit == '0'));
-        let whole = whole.map(|(whole, _)| Self { text: whole.to_owned(), is_number: true });
-        whole.as_ref().unwrap_or(self).as_number()
+        let integer = self.text.split_once('.').filter(|(_, rest)| rest.chars().all(|digit| digit == '0'));
+        let integer = integer.map(|(integer, _)| Self { text: integer.to_owned(), is_number: true });
+        integer.as_ref().unwrap_or(self).as_number()
     }
 
     /// All ways in which a number may have been written before it was hashed. Integers are never rounded,
     /// because the result could be the id of another person.
     fn forms(&self) -> BTreeSet<String> {
         let mut forms = BTreeSet::from([self.text.clone()]);
-        match self.as_whole() {
-            Some(whole) => drop(forms.insert(whole.to_string())),
+        match self.as_integer() {
+            Some(integer) => drop(forms.insert(integer.to_string())),
             None => {
                 forms.extend(self.as_number::<f64>().map(|number| number.to_string()));
                 forms.extend(self.as_number::<f32>().map(|number| number.to_string()));
@@ -390,11 +390,11 @@ impl Literal {
                 value.iter().map(ToString::to_string).collect()
             }
             DataType::Int8 | DataType::Int16 | DataType::Int32 | DataType::Int64 => {
-                let value = self.as_whole().and_then(|value| i64::try_from(value).ok());
+                let value = self.as_integer().and_then(|value| i64::try_from(value).ok());
                 value.iter().map(ToString::to_string).collect()
             }
             DataType::Decimal128(..) => {
-                let value = self.as_whole().and_then(|value| u64::try_from(value).ok());
+                let value = self.as_integer().and_then(|value| u64::try_from(value).ok());
                 value.iter().map(ToString::to_string).collect()
             }
             // SQL compares these columns as doubles.
@@ -450,7 +450,7 @@ fn equal(column: &str, kind: &DataType, values: &[Literal], hash: &Hash) -> Opti
 /// Translates conditions of any other form.
 struct Others<'a> {
     table: &'a Schema,
-    meant: &'a mut TableCondition,
+    predicate: &'a mut TableCondition,
 }
 
 impl Others<'_> {
@@ -475,7 +475,7 @@ impl Others<'_> {
                 kind = element.data_type().clone();
             }
             if kind == DataType::Utf8 {
-                self.meant.hashes.push((named(path), format!("regexp_like({texts}, '{HASHED}')")));
+                self.predicate.hashes.push((named(path), format!("regexp_like({texts}, '{HASHED}')")));
             }
         }
         Ok(())
@@ -499,7 +499,7 @@ impl Others<'_> {
             ([name], Ok(_)) if name.value != KEY => {}
             ([_] | [_, _], _) => match &columns(self.table, &path)[..] {
                 [] => {
-                    self.meant.missing.insert(named(&path));
+                    self.predicate.missing.insert(named(&path));
                     *expr = Expr::value(Value::Null);
                 }
                 found => {
@@ -554,7 +554,7 @@ mod tests {
         ])
     }
 
-    fn meant(condition: &str) -> Result<TableCondition, String> {
+    fn predicate(condition: &str) -> Result<TableCondition, String> {
         let hash = |text: &[u8]| format!("#{}", String::from_utf8_lossy(text));
         let condition = RowCondition::parse(condition, hash).map_err(|error| error.to_string())?;
         condition.for_table(&table()).map_err(|error| error.to_string())
@@ -577,7 +577,7 @@ mod tests {
             ),
             ("inputs.age = 'old'", "FALSE"),
         ] {
-            assert_eq!(meant(condition).unwrap().sql, expected, "{condition}");
+            assert_eq!(predicate(condition).unwrap().sql, expected, "{condition}");
         }
     }
 
@@ -589,22 +589,22 @@ mod tests {
             let name = word.to_lowercase();
             let kept = DataType::Struct([Field::new(&name, DataType::Utf8, true)].into_iter().collect());
             let table = Schema::new(vec![Field::new("kept", kept, true)]);
-            let meant = |sql: String| {
+            let predicate = |sql: String| {
                 RowCondition::parse(&sql, |_| "#".to_owned()).unwrap().for_table(&table).unwrap()
             };
             assert_eq!(
-                meant(format!("kept.{name} = 'A'")).sql,
+                predicate(format!("kept.{name} = 'A'")).sql,
                 format!(r#"("kept"."{name}" IN ('#', 'A'))"#)
             );
-            assert_eq!(meant(format!("kept . {word} LIKE 'A%'")).hashes.len(), 1, "{name}");
+            assert_eq!(predicate(format!("kept . {word} LIKE 'A%'")).hashes.len(), 1, "{name}");
         }
     }
 
     #[test]
     fn a_path_is_understood_or_refused() {
-        assert_eq!(meant("inputs.customer_texts[1] = 'a'").unwrap().hashes.len(), 1);
+        assert_eq!(predicate("inputs.customer_texts[1] = 'a'").unwrap().hashes.len(), 1);
         for condition in ["m.inputs.plan = 'a'", "inputs['plan']['x'] = 'a'", "inputs.lower(plan) = 'a'"] {
-            let refusal = meant(condition).map(|meant| meant.missing);
+            let refusal = predicate(condition).map(|predicate| predicate.missing);
             assert!(
                 refusal.is_err_and(|reason| reason.contains("is not the name of a column")),
                 "{condition}"
@@ -638,9 +638,9 @@ mod tests {
                 "the condition is not understood: it should end before 'inputs'; an example is inputs.customer_id = 'c-17'",
             ),
         ] {
-            assert_eq!(meant(condition).unwrap_err(), expected);
+            assert_eq!(predicate(condition).unwrap_err(), expected);
         }
-        let other = meant("lower(inputs.Plan) = 'basic' AND inputs.income > 3").unwrap();
+        let other = predicate("lower(inputs.Plan) = 'basic' AND inputs.income > 3").unwrap();
         assert_eq!(other.sql, r#"((lower(inputs."plan") = 'basic') AND (NULL > 3))"#);
         assert_eq!(other.missing, BTreeSet::from(["inputs.income".to_owned()]));
         assert_eq!(

@@ -27,7 +27,7 @@ const ALL_ROWS: usize = 1 << 48;
 
 /// Returns the labels of one model, with the columns of `labels`. `predictions` is the table of the model. The
 /// result may contain labels whose prediction is not logged.
-pub async fn of_model(
+pub async fn for_model(
     context: &SessionContext,
     recording: &LoggedTables,
     predictions: Arc<dyn TableProvider>,
@@ -110,9 +110,9 @@ async fn planned(
     let mut labels = Vec::new();
     let mut feedback = BTreeSet::new();
     for LoggedTables { model, tables } in recordings {
-        for (place, _) in tables.iter().filter_map(|table| table.rsplit_once('/')) {
-            labels.push(format!("{place}/{LABELS_FOLDER}/{model}"));
-            feedback.insert(format!("{place}/{FEEDBACK_TABLE}"));
+        for (index, _) in tables.iter().filter_map(|table| table.rsplit_once('/')) {
+            labels.push(format!("{index}/{LABELS_FOLDER}/{model}"));
+            feedback.insert(format!("{index}/{FEEDBACK_TABLE}"));
         }
     }
     let labels = joined_or_empty(context, &labels, &InferenceLogRows::Labels(Vec::new()), &[]).await?;
@@ -121,7 +121,7 @@ async fn planned(
     let labels = labels.with_column("item_key", item_key)?;
     let feedback = Vec::from_iter(feedback);
     let feedback = joined_or_empty(context, &feedback, &InferenceLogRows::Rewards(Vec::new()), &[]).await?;
-    let feedback = of_models(context.read_table(feedback)?, recordings)?;
+    let feedback = from_models(context.read_table(feedback)?, recordings)?;
 
     // Each of these steps scans the predictions, so it is left out if it would find nothing.
     let names_an_item = || ident("item_key").is_not_null();
@@ -146,7 +146,7 @@ async fn planned(
 }
 
 /// Keeps the rows of these models, in a table that all models share.
-pub(super) fn of_models(rows: DataFrame, recordings: &[LoggedTables]) -> Result<DataFrame, RowsError> {
+pub(super) fn from_models(rows: DataFrame, recordings: &[LoggedTables]) -> Result<DataFrame, RowsError> {
     let models = recordings.iter().map(|recording| lit(recording.model.as_str())).collect();
     // The limit keeps a caller's conditions away from the rows of other models, which their errors could quote.
     Ok(rows.filter(ident("model").in_list(models, false))?.limit(0, Some(ALL_ROWS))?)

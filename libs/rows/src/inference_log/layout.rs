@@ -54,11 +54,11 @@ fn objects(tables: &[Schema], column: &str) -> Result<Vec<Expr>, RowsError> {
     let mut objects = Vec::with_capacity(tables.len());
     for table in &tables {
         let mut fields = Vec::with_capacity(2 * in_order.len());
-        for told in &in_order {
-            fields.push(lit(names[told].as_str()));
-            fields.push(match table.get(told) {
+        for known in &in_order {
+            fields.push(lit(names[known].as_str()));
+            fields.push(match table.get(known) {
                 Some(field) => get_field(ident(column), *field),
-                None => nothing(told.1)?,
+                None => nothing(known.1)?,
             });
         }
         objects.push(named_struct(fields));
@@ -86,8 +86,8 @@ pub(super) fn held_among<'a>(fields: &[&'a FieldRef]) -> PhysicalColumns<'a> {
         let data_type = field.data_type();
         let first = name.strip_suffix(&format!("_{}", type_name(data_type)));
         let first = first.and_then(|first| by_name.get(first).copied());
-        let told = first.filter(|first| first.data_type() != data_type).unwrap_or(field);
-        held.insert((told.name().as_str(), data_type), field.name().as_str());
+        let known = first.filter(|first| first.data_type() != data_type).unwrap_or(field);
+        held.insert((known.name().as_str(), data_type), field.name().as_str());
     }
     held
 }
@@ -109,7 +109,7 @@ fn names<'a>(tables: &[PhysicalColumns<'a>]) -> BTreeMap<LogicalColumn<'a>, Stri
     let mut taken: BTreeSet<String> = names.values().cloned().collect();
     let mut others: BTreeSet<LogicalColumn<'a>> =
         tables.iter().flat_map(|table| table.keys().copied()).collect();
-    others.retain(|told| !names.contains_key(told));
+    others.retain(|known| !names.contains_key(known));
     for (name, data_type) in others {
         let mut own = format!("{name}_{}", type_name(data_type));
         while !taken.insert(own.clone()) {
@@ -133,14 +133,14 @@ mod tests {
             let fields = fields.iter().map(|(name, kind)| Field::new(*name, kind.clone(), true)).collect();
             Schema::new(vec![Field::new("inputs", Struct(fields), true)])
         };
-        let whole_first = table(&[("age", Int64), ("account", Int64), ("account_text", Utf8)]);
+        let integer_first = table(&[("age", Int64), ("account", Int64), ("account_text", Utf8)]);
         let text_first = table(&[("account", Utf8), ("account_int64", Int64), ("age", Float64)]);
         let only_text = table(&[("account", Utf8)]);
         let taken = table(&[("account_text", Boolean)]);
         let without = Schema::empty();
         let cases = [
             (
-                vec![&whole_first, &text_first, &without],
+                vec![&integer_first, &text_first, &without],
                 vec![
                     ("account", Int64, "account"),
                     ("account", Utf8, "account_text"),
@@ -150,7 +150,7 @@ mod tests {
             ),
             // Most tables store strings under this name.
             (
-                vec![&whole_first, &text_first, &only_text],
+                vec![&integer_first, &text_first, &only_text],
                 vec![
                     ("account", Int64, "account_int64"),
                     ("account", Utf8, "account"),
@@ -160,7 +160,7 @@ mod tests {
             ),
             (vec![&only_text, &only_text], vec![("account", Utf8, "account")]),
             (
-                vec![&whole_first, &taken],
+                vec![&integer_first, &taken],
                 vec![
                     ("account", Int64, "account"),
                     ("account", Utf8, "account_text_text"),

@@ -42,7 +42,7 @@ mod tests {
     use crate::model::Element;
     use crate::sink::{RunKey, SinkFormat};
 
-    fn piece(number: i64) -> RunKey {
+    fn segment(number: i64) -> RunKey {
         RunKey { job: "node-1".to_owned(), number }
     }
 
@@ -50,7 +50,7 @@ mod tests {
         RowCondition::parse(sql, |text| format!("{:A<22}", String::from_utf8_lossy(text))).unwrap()
     }
 
-    async fn asked(folder: &Path, sql: &str) -> String {
+    async fn query_text(folder: &Path, sql: &str) -> String {
         let recording = LoggedTables { model: "churn".into(), tables: vec![folder.display().to_string()] };
         let out = folder.with_extension("csv");
         answer(sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Csv), &out).await.unwrap();
@@ -66,37 +66,38 @@ mod tests {
             one(name, 1, vec![singles("age", 0, &[1, 1], &[age]), text("customer", &[1], name)])
         };
         table
-            .append(&piece(1), InferenceLogRows::Predictions(vec![old("A", 41.0), old("B", 7.0)]))
+            .append(&segment(1), InferenceLogRows::Predictions(vec![old("A", 41.0), old("B", 7.0)]))
             .await
             .unwrap();
         table
-            .append(&piece(1), InferenceLogRows::Predictions(vec![old("A", 41.0), old("B", 7.0)]))
+            .append(&segment(1), InferenceLogRows::Predictions(vec![old("A", 41.0), old("B", 7.0)]))
             .await
             .unwrap();
         // Another version takes a different input.
         let new = one("C", 1, vec![singles("income", 0, &[1], &[9.0]), text("customer", &[1], "C")]);
-        table.append(&piece(2), InferenceLogRows::Predictions(vec![new])).await.unwrap();
+        table.append(&segment(2), InferenceLogRows::Predictions(vec![new])).await.unwrap();
         for number in 3..13 {
             table
-                .append(&piece(number), InferenceLogRows::Predictions(vec![old(&number.to_string(), 1.0)]))
+                .append(&segment(number), InferenceLogRows::Predictions(vec![old(&number.to_string(), 1.0)]))
                 .await
                 .unwrap();
         }
         table.compact(None).await.unwrap();
         let files = std::fs::read_dir(&folder).unwrap().count();
-        let found = asked(
+        let found = query_text(
             &folder,
             "SELECT inputs.* FROM churn WHERE decision < 'D' AND decision > '9' ORDER BY decision",
         )
         .await;
         assert_eq!(found, "age,customer,income\n41.0,A,\n7.0,B,\n,C,9.0\n");
-        let found = asked(&folder, "SELECT inputs.age, decision FROM churn WHERE decision = 'A'").await;
+        let found = query_text(&folder, "SELECT inputs.age, decision FROM churn WHERE decision = 'A'").await;
         assert_eq!(found, "age,decision\n41.0,A\n");
-        let found = asked(&folder, "SELECT model, count(*) AS count FROM predictions GROUP BY model").await;
+        let found =
+            query_text(&folder, "SELECT model, count(*) AS count FROM predictions GROUP BY model").await;
         assert_eq!(found, "model,count\nchurn,13\n");
 
         assert_eq!(table.forget(&condition("inputs.customer = 'B'"), Writers::ThisNode).await.unwrap(), 1);
-        let found = asked(&folder, "SELECT count(*) AS count FROM churn").await;
+        let found = query_text(&folder, "SELECT count(*) AS count FROM churn").await;
         assert_eq!(found, "count\n12\n");
         assert!(std::fs::read_dir(&folder).unwrap().count() < files);
 
@@ -104,7 +105,7 @@ mod tests {
         let before = 86_400_000_000;
         let condition = condition(&format!("CAST(\"time\" AS BIGINT) < {before}"));
         table.compact(Some(&Expired { condition, before })).await.unwrap();
-        assert_eq!(asked(&folder, "SELECT count(*) AS count FROM churn").await, "count\n0\n");
+        assert_eq!(query_text(&folder, "SELECT count(*) AS count FROM churn").await, "count\n0\n");
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -119,11 +120,11 @@ mod tests {
         let earlier = one("B", 1, vec![singles("amount", 0, &[1], &[3.0]), list("size")]);
         let later = one("C", 1, vec![singles("amount", 0, &[1], &[5.0]), singles("size", 0, &[1], &[7.0])]);
         for (number, request) in (1..).zip([rejected, earlier, later]) {
-            table.append(&piece(number), InferenceLogRows::Predictions(vec![request])).await.unwrap();
+            table.append(&segment(number), InferenceLogRows::Predictions(vec![request])).await.unwrap();
         }
         let sql = "SELECT inputs.amount, c.inputs.amount_float32 FROM churn c WHERE c.inputs.amount > 4";
-        assert_eq!(asked(&folder, sql).await, "amount,amount_float32\n5.0,5.0\n");
-        let all = asked(&folder, "SELECT inputs.* FROM churn WHERE decision = 'C'").await;
+        assert_eq!(query_text(&folder, sql).await, "amount,amount_float32\n5.0,5.0\n");
+        let all = query_text(&folder, "SELECT inputs.* FROM churn WHERE decision = 'C'").await;
         assert_eq!(all, "amount,size,size_float32\n5.0,,7.0\n");
     }
 
@@ -136,10 +137,10 @@ mod tests {
         let wide = LoggedValue { element: Element::Fp64, raw, ..singles("Monthly Fee", 0, &[1], &[]) };
         for (number, fee) in (1..).zip([singles("monthly_fee", 0, &[1], &[1.0]), wide]) {
             let request = one(&number.to_string(), 1, vec![fee]);
-            table.append(&piece(number), InferenceLogRows::Predictions(vec![request])).await.unwrap();
+            table.append(&segment(number), InferenceLogRows::Predictions(vec![request])).await.unwrap();
         }
         assert_eq!(
-            asked(&folder, "SELECT inputs.* FROM churn ORDER BY decision").await,
+            query_text(&folder, "SELECT inputs.* FROM churn ORDER BY decision").await,
             "monthly_fee\n1.0\n2.0\n"
         );
     }
@@ -151,12 +152,12 @@ mod tests {
         let table = InferenceLogTable::at(folder.to_str().unwrap()).unwrap();
         let of = |decision: &str, customer| one(decision, 1, vec![customer]);
         let number = of("number", singles("customer", 0, &[1, 1], &[17.0]));
-        table.append(&piece(1), InferenceLogRows::Predictions(vec![number])).await.unwrap();
+        table.append(&segment(1), InferenceLogRows::Predictions(vec![number])).await.unwrap();
         let same = text("customer", &[1], "17");
         let hash = text("customer", &[1], &format!("{:A<22}", "17"));
         let other = of("other", text("customer", &[1], "18"));
         let rows = InferenceLogRows::Predictions(vec![of("text", same), of("hash", hash), other]);
-        table.append(&piece(2), rows.clone()).await.unwrap();
+        table.append(&segment(2), rows.clone()).await.unwrap();
         let parquet = || {
             let files = std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path());
             files.filter(|path| path.is_file()).collect::<Vec<_>>()
@@ -179,12 +180,12 @@ mod tests {
             ..SearchResult::default()
         };
         assert_eq!(misspelt, expected);
-        let meant = condition("inputs.customer = 17");
-        let found = find(&tables, &[rows], &meant).await.unwrap();
+        let predicate = condition("inputs.customer = 17");
+        let found = find(&tables, &[rows], &predicate).await.unwrap();
         assert_eq!(Vec::from_iter(found.requests.keys()), ["hash", "number", "text"]);
 
-        assert_eq!(table.forget(&meant, Writers::ThisNode).await.unwrap(), 3);
-        assert_eq!(asked(&folder, "SELECT decision FROM churn").await, "decision\nother\n");
+        assert_eq!(table.forget(&predicate, Writers::ThisNode).await.unwrap(), 3);
+        assert_eq!(query_text(&folder, "SELECT decision FROM churn").await, "decision\nother\n");
         assert_eq!(parquet().len(), 1);
     }
 
@@ -197,7 +198,7 @@ mod tests {
             parameters: vec![text("account", &[], &long(name))],
             ..one(name, 4, vec![singles("age", 0, &[4], &[1.0, 2.0, 3.0, 4.0])])
         };
-        table.append(&piece(1), InferenceLogRows::Predictions(vec![of("a"), of("b")])).await.unwrap();
+        table.append(&segment(1), InferenceLogRows::Predictions(vec![of("a"), of("b")])).await.unwrap();
         for (sql, erased) in [
             ("parameters.account IS NULL".to_owned(), 0),
             ("parameters.account LIKE 'b%' AND inputs.age > 2".to_owned(), 2),
@@ -229,7 +230,7 @@ mod tests {
         InferenceLogTable::at(&address)
             .unwrap()
             .append(
-                &piece(1),
+                &segment(1),
                 InferenceLogRows::Predictions(vec![one("A", 1, vec![singles("age", 0, &[1], &[41.0])])]),
             )
             .await

@@ -67,12 +67,12 @@ impl WithParameters {
         Self { model, inputs, declared, run }
     }
 
-    fn run_alike(&self, inputs: Vec<Tensor>, object: &[u8]) -> Result<Vec<Tensor>, RunFailure> {
+    fn run_group(&self, inputs: Vec<Tensor>, object: &[u8]) -> Result<Vec<Tensor>, RunFailure> {
         let logged: Map<String, Value> = serde_json::from_slice(object)
             .map_err(|_| RunFailure::Rows(format!("'{PARAMETERS_INPUT}' is not a JSON object")))?;
         let spelled = |name: String| {
-            let is_meant = |own: &&String| !self.declared.contains(&name) && folded(own) == folded(&name);
-            let own = self.declared.iter().find(is_meant).cloned();
+            let is_match = |own: &&String| !self.declared.contains(&name) && folded(own) == folded(&name);
+            let own = self.declared.iter().find(is_match).cloned();
             own.unwrap_or(name)
         };
         (self.run)(inputs, logged.into_iter().map(|(name, value)| (spelled(name), value)).collect())
@@ -101,22 +101,22 @@ impl RowModel for WithParameters {
     }
 
     fn run(&self, mut inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
-        let Some(place) = inputs.iter().position(|input| input.name == PARAMETERS_INPUT) else {
+        let Some(index) = inputs.iter().position(|input| input.name == PARAMETERS_INPUT) else {
             return self.model.run(inputs);
         };
-        let raw = inputs.remove(place).raw;
+        let raw = inputs.remove(index).raw;
         let objects: Vec<&[u8]> = bytes_elements::slices(&raw).collect();
         if objects.windows(2).all(|pair| pair[0] == pair[1]) {
-            return self.run_alike(inputs, objects.first().copied().unwrap_or_default());
+            return self.run_group(inputs, objects.first().copied().unwrap_or_default());
         }
         let starts: Vec<Vec<usize>> = inputs.iter().map(|input| row_starts(input, objects.len())).collect();
         let mut first = 0;
         let mut answers = Vec::new();
-        for alike in objects.chunk_by(|one, other| one == other) {
-            let rows = first..first + alike.len();
+        for group in objects.chunk_by(|one, other| one == other) {
+            let rows = first..first + group.len();
             first = rows.end;
             let part = inputs.iter().zip(&starts).map(|(input, starts)| rows_of(input, starts, &rows));
-            answers.push(self.run_alike(part.collect(), alike[0])?);
+            answers.push(self.run_group(part.collect(), group[0])?);
         }
         // The scorer then tries fewer rows at once.
         joined(&answers).ok_or_else(|| {
@@ -152,11 +152,11 @@ fn rows_of(tensor: &Tensor, starts: &[usize], rows: &Range<usize>) -> Tensor {
 
 /// Joins the outputs of several runs; `None` if they differ in more than their rows.
 fn joined(answers: &[Vec<Tensor>]) -> Option<Vec<Tensor>> {
-    let output = |(place, first): (usize, &Tensor)| {
+    let output = |(index, first): (usize, &Tensor)| {
         let mut shape = first.shape.clone();
         let mut raw = first.raw.to_vec();
         for answer in &answers[1..] {
-            let part = answer.get(place).filter(|part| {
+            let part = answer.get(index).filter(|part| {
                 part.element == first.element
                     && part.classes == first.classes
                     && part.shape.get(1..) == first.shape.get(1..)

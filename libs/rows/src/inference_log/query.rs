@@ -44,7 +44,7 @@ use crate::unknown_names;
 const PREDICTIONS: &str = "predictions";
 const LABELS: &str = "labels";
 /// Name of the table of labels if a model is called `labels`. Such a model had its table first, and keeps it.
-const LABELS_BESIDE_MODEL: &str = "_labels";
+const LABELS_SUFFIX: &str = "_labels";
 /// Tables that replace that of a model with the same name.
 const BUILT_IN: [&str; 4] = [PREDICTIONS, "feedback", "shadows", "events"];
 const COMMON: [&str; 16] = [
@@ -68,7 +68,7 @@ const COMMON: [&str; 16] = [
 /// Struct columns with a field for each name.
 const NAMED: [&str; 4] = ["parameters", "inputs", "outputs", "kept"];
 /// Maximum number of rows that a human-readable table shows.
-const SHOWN_MAX: usize = 1_000;
+const DISPLAYED_MAX: usize = 1_000;
 
 /// The recorded tables of one model, one for each node that keeps its own.
 pub struct LoggedTables {
@@ -107,31 +107,31 @@ pub struct QuerySummary {
 pub async fn answer(
     sql: &str,
     recordings: &[LoggedTables],
-    beside: &ExtraTables,
+    extra: &ExtraTables,
     format: Option<SinkFormat>,
     out: &Path,
 ) -> Result<QuerySummary, RowsError> {
-    let (context, mut schemas, for_labels) = with_tables(recordings, beside.named.as_deref()).await?;
-    if for_labels.is_none() && beside.elsewhere.is_empty() {
+    let (context, mut schemas, for_labels) = with_tables(recordings, extra.named.as_deref()).await?;
+    if for_labels.is_none() && extra.elsewhere.is_empty() {
         return Err(RowsError::NothingRecorded);
     }
     let others = [
-        ("feedback", &beside.rewards, InferenceLogRows::Rewards(Vec::new()), &[][..]),
-        ("shadows", &beside.shadows, InferenceLogRows::Shadows(Vec::new()), &["outputs"][..]),
+        ("feedback", &extra.rewards, InferenceLogRows::Rewards(Vec::new()), &[][..]),
+        ("shadows", &extra.shadows, InferenceLogRows::Shadows(Vec::new()), &["outputs"][..]),
     ];
     for (name, tables, nothing, named) in others {
         let Some(tables) = tables else { continue };
-        let is_needed = beside.named.is_none() || sql.contains(name);
+        let is_needed = extra.named.is_none() || sql.contains(name);
         let mut table =
             joined_or_empty(&context, if is_needed { tables } else { &[] }, &nothing, named).await?;
-        if beside.is_limited && is_needed {
-            table = labels::of_models(context.read_table(table)?, recordings)?.into_view();
+        if extra.is_limited && is_needed {
+            table = labels::from_models(context.read_table(table)?, recordings)?.into_view();
         }
         schemas.insert(name.to_owned(), table.schema());
         add(&context, name, table)?;
     }
     let has_namesake = recordings.iter().any(|recording| recording.model == LABELS);
-    let labels_name = if has_namesake { LABELS_BESIDE_MODEL } else { LABELS };
+    let labels_name = if has_namesake { LABELS_SUFFIX } else { LABELS };
     // Opening the stored labels takes time, so other queries get only their columns.
     let labels = match for_labels {
         Some(for_labels) if sql.contains(labels_name) => {
@@ -140,7 +140,7 @@ pub async fn answer(
         _ => labels::empty()?,
     };
     add(&context, labels_name, labels)?;
-    if let Some(events) = &beside.events {
+    if let Some(events) = &extra.events {
         add(&context, "events", events_table::open(events)?)?;
     }
     let state = context.state();
@@ -170,12 +170,12 @@ pub async fn answer(
             };
             // Only an open table shows whether its model has rows.
             let (with_all, ..) = Box::pin(with_tables(recordings, None)).await?;
-            return Err(no_table(&name, [&context, &with_all], &beside.elsewhere));
+            return Err(no_table(&name, [&context, &with_all], &extra.elsewhere));
         }
     };
     let reading = SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
     reading.verify_plan(&plan)?;
-    let rows = context.execute_logical_plan(missing::rewrite_query(plan, beside.keeps_nan)?).await?;
+    let rows = context.execute_logical_plan(missing::rewrite_query(plan, extra.keeps_nan)?).await?;
     let schema: SchemaRef = Arc::clone(rows.schema().inner());
     let mut rows = rows.execute_stream().await?;
     let mut writer = Writer::new(format, &schema, out)?;
@@ -356,8 +356,8 @@ pub(super) fn context(folder: &Folder) -> Result<SessionContext, RowsError> {
     // Column names keep their upper and lower case.
     config.options_mut().sql_parser.enable_ident_normalization = false;
     config.options_mut().execution.parquet.pushdown_filters = true;
-    let consumers_shown = std::num::NonZeroUsize::MIN;
-    let pool = TrackConsumersPool::new(FairSpillPool::new(memory::for_queries()), consumers_shown);
+    let consumers_displayed = std::num::NonZeroUsize::MIN;
+    let pool = TrackConsumersPool::new(FairSpillPool::new(memory::for_queries()), consumers_displayed);
     let runtime = RuntimeEnvBuilder::new()
         .with_memory_pool(Arc::new(pool))
         .with_max_temp_directory_size(spare_bytes(&std::env::temp_dir())?)
@@ -387,14 +387,14 @@ pub(super) fn files_table(
 }
 
 enum Writer {
-    Shown { rows: Vec<RecordBatch>, schema: SchemaRef, count: u64 },
+    Preview { rows: Vec<RecordBatch>, schema: SchemaRef, count: u64 },
     File { encoder: Box<FileEncoder>, file: File, bytes_max: u64, count: u64, is_lines: bool },
 }
 
 impl Writer {
     fn new(format: Option<SinkFormat>, schema: &SchemaRef, out: &Path) -> Result<Self, RowsError> {
         let Some(format) = format else {
-            return Ok(Self::Shown { rows: Vec::new(), schema: Arc::clone(schema), count: 0 });
+            return Ok(Self::Preview { rows: Vec::new(), schema: Arc::clone(schema), count: 0 });
         };
         let file = File::create(out)?;
         let is_lines = format == SinkFormat::Ndjson;
@@ -406,8 +406,8 @@ impl Writer {
 
     fn write(&mut self, batch: RecordBatch) -> Result<(), RowsError> {
         match self {
-            Self::Shown { rows, count, .. } => {
-                let left = SHOWN_MAX.saturating_sub(*count as usize).min(batch.num_rows());
+            Self::Preview { rows, count, .. } => {
+                let left = DISPLAYED_MAX.saturating_sub(*count as usize).min(batch.num_rows());
                 *count += batch.num_rows() as u64;
                 if left > 0 {
                     rows.push(batch.slice(0, left));
@@ -430,14 +430,14 @@ impl Writer {
 
     fn finish(self, out: &Path) -> Result<u64, RowsError> {
         match self {
-            Self::Shown { mut rows, schema, count } => {
+            Self::Preview { mut rows, schema, count } => {
                 if rows.is_empty() {
                     rows.push(RecordBatch::new_empty(schema));
                 }
                 let mut text = pretty_format_batches(&rows)?.to_string();
-                if count as usize > SHOWN_MAX {
+                if count as usize > DISPLAYED_MAX {
                     text += &format!(
-                        "\n{count} rows, of which the first {SHOWN_MAX} are shown; -o csv gives all"
+                        "\n{count} rows, of which the first {DISPLAYED_MAX} are shown; -o csv gives all"
                     );
                 }
                 std::fs::write(out, text + "\n")?;
@@ -457,8 +457,8 @@ impl Writer {
 /// Turns lines with one object each into a JSON array.
 fn as_array(path: &Path) -> Result<(), RowsError> {
     let lines = BufReader::new(File::open(path)?).lines();
-    let aside = path.with_extension("array");
-    let mut out = BufWriter::new(File::create(&aside)?);
+    let temp_path = path.with_extension("array");
+    let mut out = BufWriter::new(File::create(&temp_path)?);
     let mut before = "[";
     for line in lines {
         write!(out, "{before}{}", line?)?;
@@ -466,7 +466,7 @@ fn as_array(path: &Path) -> Result<(), RowsError> {
     }
     writeln!(out, "{}]", if before == "[" { "[" } else { "" })?;
     out.into_inner().map_err(std::io::IntoInnerError::into_error)?;
-    Ok(std::fs::rename(aside, path)?)
+    Ok(std::fs::rename(temp_path, path)?)
 }
 
 #[cfg(test)]
@@ -479,14 +479,14 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn nodes_that_were_told_another_type_first_are_asked_together() {
-        let whole = |name: &str, shape: &[usize], number: i64| LoggedValue {
+        let integer = |name: &str, shape: &[usize], number: i64| LoggedValue {
             element: Element::Int64,
             raw: number.to_le_bytes().to_vec().into(),
             ..singles(name, 0, shape, &[])
         };
         let mut first = one("A", 1, vec![singles("age", 0, &[1], &[41.5])]);
-        first.parameters = vec![whole("account", &[], 17)];
-        let mut second = one("B", 1, vec![whole("age", &[1], 7)]);
+        first.parameters = vec![integer("account", &[], 17)];
+        let mut second = one("B", 1, vec![integer("age", &[1], 7)]);
         second.parameters = vec![text("account", &[], "a-17")];
         // The third request had no parameters.
         let third = one("C", 1, vec![singles("age", 0, &[1], &[3.5])]);
@@ -494,9 +494,9 @@ mod tests {
         let mut tables = Vec::new();
         for recorded in [first, second, third] {
             let address = folder.path().join(&recorded.decision).display().to_string();
-            let piece = RunKey { job: "node".to_owned(), number: 1 };
+            let segment = RunKey { job: "node".to_owned(), number: 1 };
             let rows = InferenceLogRows::Predictions(vec![recorded]);
-            InferenceLogTable::at(&address).unwrap().append(&piece, rows).await.unwrap();
+            InferenceLogTable::at(&address).unwrap().append(&segment, rows).await.unwrap();
             tables.push(address);
         }
         let out = folder.path().join("out.csv");

@@ -162,8 +162,9 @@ impl InferenceLogRows {
         let mut left_out = 0;
         for request in requests {
             request.parameters.retain(|LoggedValue { name, .. }| {
-                let has_room = known.len() < PARAMETERS_MAX && name.len() <= PARAMETER_NAME_BYTES_MAX;
-                let stays = known.contains(&columns[name]) || has_room && known.insert(columns[name].clone());
+                let has_capacity = known.len() < PARAMETERS_MAX && name.len() <= PARAMETER_NAME_BYTES_MAX;
+                let stays =
+                    known.contains(&columns[name]) || has_capacity && known.insert(columns[name].clone());
                 left_out += usize::from(!stays);
                 stays
             });
@@ -262,7 +263,7 @@ fn predictions(recorded: &[LoggedRequest], table: &Schema) -> Result<RecordBatch
     let mut columns = vec![
         ("time", times(recorded, |one| one.time)),
         ("decision", texts(recorded, |one| Some(&one.decision))),
-        ("row", places(recorded)),
+        ("row", indexes(recorded)),
         ("version", texts(recorded, |one| Some(&one.version))),
         ("epoch", numbers(recorded, |one| Some(one.epoch))),
         ("rollout", texts(recorded, |one| one.rollout.as_deref())),
@@ -304,7 +305,7 @@ fn shadows(answers: &[ShadowOutput], table: &Schema) -> Result<RecordBatch, Rows
     let mut columns = vec![
         ("time", times(answers, |one| one.time)),
         ("decision", texts(answers, |one| Some(&one.decision))),
-        ("row", places(answers)),
+        ("row", indexes(answers)),
         ("model", texts(answers, |one| Some(&one.model))),
         ("version", texts(answers, |one| Some(&one.version))),
         ("live_version", texts(answers, |one| Some(&one.live_version))),
@@ -368,7 +369,7 @@ fn times<T: HasRows>(all: &[T], time: fn(&T) -> i64) -> ArrayRef {
 }
 
 /// Index of each row in its request.
-fn places<T: HasRows>(all: &[T]) -> ArrayRef {
+fn indexes<T: HasRows>(all: &[T]) -> ArrayRef {
     Arc::new(Int32Array::from_iter_values(all.iter().flat_map(|one| 0..one.rows() as i32)))
 }
 
@@ -400,12 +401,12 @@ fn named_values<T: HasRows>(
     mut fields: Vec<FieldRef>,
 ) -> Result<Option<ArrayRef>, RowsError> {
     // Most requests have the names of the one before, so these are looked up once for all of them.
-    let alike: Vec<&[T]> = all.chunk_by(|one, next| has_same_names(values(one), values(next))).collect();
-    let names = alike.iter().map(|requests| values(&requests[0]).iter().map(|value| value.name.as_str()));
+    let groups: Vec<&[T]> = all.chunk_by(|one, next| has_same_names(values(one), values(next))).collect();
+    let names = groups.iter().map(|requests| values(&requests[0]).iter().map(|value| value.name.as_str()));
     let names = column_names::assign(names, &fields);
     let mut columns: IndexMap<(&str, Element, usize), Gathered> = IndexMap::new();
     let mut rows = 0;
-    for requests in alike {
+    for requests in groups {
         let mut last_columns = vec![None; values(&requests[0]).len()];
         for one in requests {
             for (value, last) in values(one).iter().zip(&mut last_columns) {
@@ -425,20 +426,20 @@ fn named_values<T: HasRows>(
     }
     let mut found: Vec<Option<ArrayRef>> = vec![None; fields.len()];
     // Some readers of the tables ignore upper and lower case.
-    let mut places: HashMap<String, usize> =
+    let mut indexes: HashMap<String, usize> =
         fields.iter().map(|field| field.name().to_ascii_lowercase()).zip(0..).collect();
     for ((name, element, depth), column) in columns {
         let column = column.finish(element, depth, rows)?;
         let mut name = name.to_owned();
         loop {
-            let place = *places.entry(name.to_ascii_lowercase()).or_insert(fields.len());
-            if place == fields.len() {
+            let index = *indexes.entry(name.to_ascii_lowercase()).or_insert(fields.len());
+            if index == fields.len() {
                 fields.push(Arc::new(Field::new(&name, column.data_type().clone(), true)));
                 found.push(Some(column));
                 break;
             }
-            if fields[place].data_type() == column.data_type() && found[place].is_none() {
-                found[place] = Some(column);
+            if fields[index].data_type() == column.data_type() && found[index].is_none() {
+                found[index] = Some(column);
                 break;
             }
             name = format!("{name}_{}", type_name(column.data_type()));
@@ -498,7 +499,7 @@ struct Gathered {
     /// Lengths of the lists at each level.
     lengths: Vec<Vec<usize>>,
     /// Index of each row's value.
-    places: Vec<Option<u32>>,
+    indexes: Vec<Option<u32>>,
     values: u32,
     /// Whether each element is a missing value.
     gaps: Vec<bool>,
@@ -525,14 +526,14 @@ impl Gathered {
         for position in value.missing.iter().map(|position| *position as usize).filter(|it| *it < lists) {
             self.gaps[first + position] = true;
         }
-        self.places.resize(before, None);
+        self.indexes.resize(before, None);
         let stands_once = value.raw.len().saturating_mul(rows) > REPEATED_BYTES_MAX;
-        let place = |row: usize| {
+        let index = |row: usize| {
             let position = if is_of_all { 0 } else { row as u32 };
             let is_left_out = (is_of_all && row > 0 && stands_once) || value.lengths.get(row) == Some(&None);
             (!is_left_out).then_some(self.values + position)
         };
-        self.places.extend((0..rows).map(place));
+        self.indexes.extend((0..rows).map(index));
         self.values += own;
     }
 
@@ -558,8 +559,8 @@ impl Gathered {
             let field = Arc::new(Field::new("element", values.data_type().clone(), true));
             values = Arc::new(ListArray::try_new(field, OffsetBuffer::from_lengths(lengths), values, None)?);
         }
-        self.places.resize(rows, None);
-        Ok(take(&values, &UInt32Array::from(self.places), None)?)
+        self.indexes.resize(rows, None);
+        Ok(take(&values, &UInt32Array::from(self.indexes), None)?)
     }
 }
 
@@ -600,7 +601,7 @@ pub(super) mod tests {
     #[test]
     fn a_gap_in_a_list_is_a_null_element_and_leaves_the_other_rows_alone() {
         let lists = LoggedValue { missing: vec![1], ..singles("x", 1, &[2, 2], &[1.0, 0.0, 3.0, 4.0]) };
-        let table = shown(&[one("A", 2, vec![lists])], &Schema::empty(), &["inputs"]);
+        let table = render(&[one("A", 2, vec![lists])], &Schema::empty(), &["inputs"]);
         assert!(table.contains("{x: [1.0, ]}") && table.contains("{x: [3.0, 4.0]}"), "{table}");
     }
 
@@ -608,16 +609,16 @@ pub(super) mod tests {
     fn lists_keep_their_own_lengths() {
         let lengths = vec![Some(2), None, Some(0), Some(1)];
         let lists = LoggedValue { lengths, ..singles("x", 1, &[4], &[1.0, 2.0, 3.0]) };
-        let table = shown(&[one("A", 4, vec![lists])], &Schema::empty(), &["inputs"]);
+        let table = render(&[one("A", 4, vec![lists])], &Schema::empty(), &["inputs"]);
         let rows: Vec<&str> =
             table.lines().skip(3).take(4).map(|line| line.trim_matches(['|', ' '])).collect();
         assert_eq!(rows, ["{x: [1.0, 2.0]}", "{x: }", "{x: []}", "{x: [3.0]}"]);
     }
 
-    fn shown(recorded: &[LoggedRequest], table: &Schema, columns: &[&str]) -> String {
+    fn render(recorded: &[LoggedRequest], table: &Schema, columns: &[&str]) -> String {
         let batch = predictions(recorded, table).unwrap();
-        let places: Vec<usize> = columns.iter().map(|name| batch.schema().index_of(name).unwrap()).collect();
-        pretty_format_batches(&[batch.project(&places).unwrap()]).unwrap().to_string()
+        let indexes: Vec<usize> = columns.iter().map(|name| batch.schema().index_of(name).unwrap()).collect();
+        pretty_format_batches(&[batch.project(&indexes).unwrap()]).unwrap().to_string()
     }
 
     #[test]
@@ -628,13 +629,13 @@ pub(super) mod tests {
         ];
         let mut second = one("B", 1, vec![singles("pixels", 1, &[1, 1], &[5.0])]);
         second.parameters = vec![text("channel", &[], "web")];
-        let shown = shown(
+        let formatted = render(
             &[one("A", 2, first), second],
             &Schema::empty(),
             &["decision", "row", "parameters", "inputs"],
         );
         assert_eq!(
-            shown,
+            formatted,
             "\
 +----------+-----+----------------+---------------------------------+
 | decision | row | parameters     | inputs                          |
@@ -662,7 +663,7 @@ pub(super) mod tests {
         let old =
             predictions(&[one("A", 1, vec![singles("age", 0, &[1, 1], &[41.0])])], &Schema::empty()).unwrap();
         let new = one("B", 1, vec![text("age", &[1, 1], "old"), text("odd name", &[1], "=1+1")]);
-        let shown = shown(&[new], &old.schema(), &["inputs"]);
-        assert!(shown.contains("{age: , age_text: old, odd_name: =1+1}"), "{shown}");
+        let formatted = render(&[new], &old.schema(), &["inputs"]);
+        assert!(formatted.contains("{age: , age_text: old, odd_name: =1+1}"), "{formatted}");
     }
 }

@@ -402,5 +402,5 @@ pub(crate) async fn feedback_labels(
         Ok(_) => labels::not_served(&context, recording, Arc::clone(&predictions), period).await?,
         Err(_) => 0,
     };
-    Ok((labels::of_model(&context, recording, predictions).await?, not_served))
+    Ok((labels::for_model(&context, recording, predictions).await?, not_served))
 }

@@ -43,7 +43,7 @@ pub struct FoundRequest {
 /// values or values of other types.
 pub async fn find(
     tables: &[InferenceLogTable],
-    pieces: &[InferenceLogRows],
+    segments: &[InferenceLogRows],
     condition: &RowCondition,
 ) -> Result<SearchResult, RowsError> {
     let mut found = SearchResult::default();
@@ -52,15 +52,18 @@ pub async fn find(
         let rows = context(table.folder())?.read_table(files_table(files, schema)?)?;
         found.add(&rows, condition).await?;
     }
-    for piece in pieces {
-        found.add(&in_memory(batch_of(piece)?)?, condition).await?;
+    for segment in segments {
+        found.add(&in_memory(batch_of(segment)?)?, condition).await?;
     }
     Ok(found)
 }
 
 /// Returns for each row of a segment of the journal whether it matches.
-pub async fn matches_in(piece: &InferenceLogRows, condition: &RowCondition) -> Result<Vec<bool>, RowsError> {
-    Ok(matches(batch_of(piece)?, condition).await?.values().iter().collect())
+pub async fn matches_in(
+    segment: &InferenceLogRows,
+    condition: &RowCondition,
+) -> Result<Vec<bool>, RowsError> {
+    Ok(matches(batch_of(segment)?, condition).await?.values().iter().collect())
 }
 
 /// Returns for each row whether it matches. The result has no nulls.
@@ -69,16 +72,16 @@ pub(super) async fn matches(rows: RecordBatch, condition: &RowCondition) -> Resu
         return Ok(BooleanArray::new_null(0));
     }
     let rows = in_memory(rows)?;
-    let meant = parse_condition(&rows, &checked(&rows, condition).await?.sql)?;
-    let parts = rows.select(vec![meant.alias("matches")])?.collect().await?;
+    let predicate = parse_condition(&rows, &checked(&rows, condition).await?.sql)?;
+    let parts = rows.select(vec![predicate.alias("matches")])?.collect().await?;
     let parts: Vec<&dyn Array> = parts.iter().map(|part| part.column(0).as_ref()).collect();
     let all = cast(&concat(&parts)?, &DataType::Boolean)?;
     Ok(if all.null_count() > 0 { prep_null_mask_filter(all.as_boolean()) } else { all.as_boolean().clone() })
 }
 
-fn batch_of(piece: &InferenceLogRows) -> Result<RecordBatch, RowsError> {
+fn batch_of(segment: &InferenceLogRows) -> Result<RecordBatch, RowsError> {
     // An error here is a fault of the journal, not of the condition.
-    piece.batch(&Schema::empty()).map_err(|error| RowsError::storage("the journal", error))
+    segment.batch(&Schema::empty()).map_err(|error| RowsError::storage("the journal", error))
 }
 
 /// A single partition keeps the rows in their order.
@@ -90,14 +93,14 @@ fn in_memory(rows: RecordBatch) -> Result<DataFrame, RowsError> {
 
 /// Translates the condition for these rows. Fails if it would miss hashed values.
 async fn checked(rows: &DataFrame, condition: &RowCondition) -> Result<TableCondition, RowsError> {
-    let meant = translated(rows, condition).await?;
-    for (column, is_hash) in &meant.hashes {
+    let predicate = translated(rows, condition).await?;
+    for (column, is_hash) in &predicate.hashes {
         let hashes = rows.clone().filter(parse_condition(rows, is_hash)?)?.limit(0, Some(1))?;
         if hashes.count().await? > 0 {
             return Err(refusal(column, "has hashed values"));
         }
     }
-    Ok(meant)
+    Ok(predicate)
 }
 
 /// Translates the condition for these rows, among which are all rows of their requests. A large request has its
@@ -146,24 +149,24 @@ pub(super) async fn translated(
 
 impl SearchResult {
     async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
-        let meant = checked(rows, condition).await?;
+        let predicate = checked(rows, condition).await?;
         let are_missing = |column: &String| !self.is_recorded || self.missing.contains(column);
-        self.missing = meant.missing.into_iter().filter(are_missing).collect();
+        self.missing = predicate.missing.into_iter().filter(are_missing).collect();
         self.is_recorded = true;
-        let meant = parse_condition(rows, &meant.sql)?;
+        let predicate = parse_condition(rows, &predicate.sql)?;
         let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();
         let columns =
             Vec::from_iter(columns.chain([super::labels::or_null(rows, "item_key", DataType::Utf8)]));
-        let mut matching = rows.clone().filter(meant.clone())?.select(columns)?.execute_stream().await?;
+        let mut matching = rows.clone().filter(predicate.clone())?.select(columns)?.execute_stream().await?;
         let mut has_any = false;
         while let Some(batch) = matching.next().await {
             let batch = batch?;
             let decisions = cast(batch.column(0), &DataType::Utf8)?;
             let ids = cast(batch.column(1), &DataType::Utf8)?;
             let times = cast(batch.column(2), &DataType::Int64)?;
-            let places = cast(batch.column(3), &DataType::Int64)?;
+            let indexes = cast(batch.column(3), &DataType::Int64)?;
             let texts = decisions.as_string::<i32>().iter().zip(ids.as_string::<i32>());
-            let numbers = times.as_primitive::<Int64Type>().iter().zip(places.as_primitive::<Int64Type>());
+            let numbers = times.as_primitive::<Int64Type>().iter().zip(indexes.as_primitive::<Int64Type>());
             for (((decision, request_id), (time, row)), item_key) in
                 texts.zip(numbers).zip(batch.column(4).as_string::<i32>())
             {
@@ -180,7 +183,7 @@ impl SearchResult {
             return Ok(());
         }
         // All rows of a request are in one table.
-        let others = rows.clone().filter(meant.is_not_true())?.select([ident("decision")])?;
+        let others = rows.clone().filter(predicate.is_not_true())?.select([ident("decision")])?;
         let mut others = others.execute_stream().await?;
         while let Some(batch) = others.next().await {
             for decision in cast(batch?.column(0), &DataType::Utf8)?.as_string::<i32>().iter().flatten() {

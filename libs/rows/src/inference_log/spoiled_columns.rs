@@ -41,10 +41,10 @@ pub(super) async fn find(
         }
         for (field, data_type) in &others {
             if is_answered(field).await? {
-                let alike = others
+                let compatible = others
                     .iter()
                     .filter(|(it, other)| it == field || data_type.is_numeric() && other.is_numeric());
-                found.insert(name.to_owned(), alike.map(|(field, _)| (*field).to_owned()).collect());
+                found.insert(name.to_owned(), compatible.map(|(field, _)| (*field).to_owned()).collect());
                 break;
             }
         }

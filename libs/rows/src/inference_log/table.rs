@@ -134,7 +134,7 @@ impl InferenceLogTable {
     ) -> Result<Option<T>, RowsError> {
         let _lock = self.lock(REWRITING, File::lock).await?;
         (self.on_progress)();
-        if names_all(&self.existing().await?, files).map_err(|error| self.wrong(&error))? {
+        if names_all(&self.existing().await?, files).map_err(|error| self.error(&error))? {
             work.await.map(Some)
         } else {
             Ok(None)
@@ -155,7 +155,7 @@ impl InferenceLogTable {
         properties.map(|(name, value)| (name.to_owned(), Some(value.to_owned())))
     }
 
-    fn wrong(&self, error: &DeltaTableError) -> RowsError {
+    fn error(&self, error: &DeltaTableError) -> RowsError {
         RowsError::storage(&self.folder.name, error)
     }
 
@@ -166,17 +166,17 @@ impl InferenceLogTable {
         deltalake_core::open_table(self.folder.url.clone())
             .await
             .map(Some)
-            .map_err(|error| self.wrong(&error))
+            .map_err(|error| self.error(&error))
     }
 
     /// Adds the rows of a segment. If the segment is already in the table, nothing happens. Returns the
     /// number of request parameters that were left out, because the table has too many columns for them.
-    pub async fn append(&self, piece: &RunKey, mut rows: InferenceLogRows) -> Result<usize, RowsError> {
+    pub async fn append(&self, segment: &RunKey, mut rows: InferenceLogRows) -> Result<usize, RowsError> {
         let mut outcome = Ok(());
         let mut left_out = 0;
         for _ in 0..TRIES_MAX {
             // A commit may have succeeded although it returned an error. Each attempt checks that first.
-            outcome = self.try_to_append(piece, &mut rows, &mut left_out).await;
+            outcome = self.try_to_append(segment, &mut rows, &mut left_out).await;
             if outcome.is_ok() {
                 break;
             }
@@ -186,14 +186,14 @@ impl InferenceLogTable {
 
     async fn try_to_append(
         &self,
-        piece: &RunKey,
+        segment: &RunKey,
         rows: &mut InferenceLogRows,
         left_out: &mut usize,
     ) -> Result<(), RowsError> {
-        let invalid = |error| self.wrong(&error);
+        let invalid = |error| self.error(&error);
         let table = self.open().await?;
         if let Some(table) = &table
-            && has(table, piece).await.map_err(invalid)?
+            && has(table, segment).await.map_err(invalid)?
         {
             return Ok(());
         }
@@ -216,7 +216,7 @@ impl InferenceLogTable {
         };
         let _lock = self.lock(APPENDING, File::lock_shared).await?;
         let now = Some(Timestamp::now().as_millisecond());
-        let transaction = Transaction::new_with_last_update(&piece.job, piece.number, now);
+        let transaction = Transaction::new_with_last_update(&segment.job, segment.number, now);
         let properties = CommitProperties::default().with_application_transaction(transaction);
         let mut writer =
             RecordBatchWriter::for_table(&table).map_err(invalid)?.with_commit_properties(properties);
@@ -262,7 +262,7 @@ impl InferenceLogTable {
 
     /// Tables of earlier releases do not have the property.
     async fn limit_markers(&self) -> Result<(), RowsError> {
-        let (Some(table), invalid) = (self.open().await?, |error| self.wrong(&error)) else { return Ok(()) };
+        let (Some(table), invalid) = (self.open().await?, |error| self.error(&error)) else { return Ok(()) };
         if table.snapshot().map_err(invalid)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
             return Ok(());
         }
@@ -272,7 +272,7 @@ impl InferenceLogTable {
 
     pub(super) async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
         let Some(table) = self.open().await? else { return Ok(Vec::new()) };
-        Ok(table.snapshot().map_err(|error| self.wrong(&error))?.log_data().iter().collect())
+        Ok(table.snapshot().map_err(|error| self.error(&error))?.log_data().iter().collect())
     }
 
     /// Deletes the rows that match the condition from all files, including those that no commit names.
@@ -286,7 +286,7 @@ impl InferenceLogTable {
         };
         for _ in 0..COMMITS_AWAITED {
             let Some(table) = self.open().await? else { return Ok(forgotten) };
-            let all = table.snapshot().map_err(|error| self.wrong(&error))?.log_data();
+            let all = table.snapshot().map_err(|error| self.error(&error))?.log_data();
             for file in all.iter() {
                 forgotten += self.rewrite(&[file], Some(condition)).await?.ok_or_else(changed)?;
             }
@@ -316,15 +316,15 @@ impl InferenceLogTable {
         // The files were listed before the log is read, so the log names those that were committed in
         // between.
         let Some(table) = self.open().await? else { return Ok(true) };
-        let files = table.snapshot().map_err(|error| self.wrong(&error))?.log_data();
+        let files = table.snapshot().map_err(|error| self.error(&error))?.log_data();
         let named: HashSet<String> = files.iter().map(|file| file.path().into_owned()).collect();
         let is_unnamed = |name: &String| name.ends_with(".parquet") && !named.contains(name);
         for name in left.into_iter().filter(is_unnamed) {
             let context = super::query::context(&self.folder)?;
             let rows = context.read_parquet(self.folder.address_of(&name)?, ParquetReadOptions::default());
             let rows = rows.await?;
-            let meant = parse_condition(&rows, &condition.for_table(rows.schema().inner())?.sql)?;
-            if rows.filter(meant)?.count().await? > 0 {
+            let predicate = parse_condition(&rows, &condition.for_table(rows.schema().inner())?.sql)?;
+            if rows.filter(predicate)?.count().await? > 0 {
                 return Ok(false);
             }
         }
@@ -358,13 +358,13 @@ impl InferenceLogTable {
         let mut rows = self.read(files).await?;
         let mut gone = 0;
         if let Some(condition) = left_out {
-            let meant = translated(&rows, condition).await?.sql;
-            gone = rows.clone().filter(parse_condition(&rows, &meant)?)?.count().await? as u64;
+            let predicate = translated(&rows, condition).await?.sql;
+            gone = rows.clone().filter(parse_condition(&rows, &predicate)?)?.count().await? as u64;
             if gone == 0 {
                 return Ok(Some(0));
             }
             // Rows for which the condition is NULL stay.
-            rows = rows.clone().filter(parse_condition(&rows, &format!("({meant}) IS NOT TRUE"))?)?;
+            rows = rows.clone().filter(parse_condition(&rows, &format!("({predicate}) IS NOT TRUE"))?)?;
         }
         Ok(self
             .replace(files, rows.execute_stream().await?.err_into(), left_out.is_some())
@@ -377,7 +377,7 @@ impl InferenceLogTable {
     }
 
     pub(super) async fn read(&self, files: &[LogicalFileView]) -> Result<DataFrame, RowsError> {
-        let schema = schema_of(&self.existing().await?).map_err(|error| self.wrong(&error))?;
+        let schema = schema_of(&self.existing().await?).map_err(|error| self.error(&error))?;
         let paths =
             files.iter().map(|file| self.folder.address_of(&file.path())).collect::<Result<_, _>>()?;
         Ok(super::query::context(&self.folder)?.read_table(files_table(paths, schema)?)?)
@@ -392,7 +392,7 @@ impl InferenceLogTable {
         changes: bool,
     ) -> Result<bool, RowsError> {
         let table = self.existing().await?;
-        let invalid = |error| self.wrong(&error);
+        let invalid = |error| self.error(&error);
         // A commit notices only the changes after this moment.
         if !names_all(&table, files).map_err(invalid)? {
             return Ok(false);
@@ -438,14 +438,14 @@ impl InferenceLogTable {
             .with_retention_period(chrono::Duration::seconds(seconds))
             .with_enforce_retention_duration(false);
         let swept = if unnamed_for.is_zero() { swept.with_clock(Arc::new(EndOfTime)) } else { swept };
-        swept.await.map(drop).map_err(|error| self.wrong(&error))
+        swept.await.map(drop).map_err(|error| self.error(&error))
     }
 
     /// Files and columns of the table; `None` if nothing is recorded yet.
     pub(super) async fn files(&self) -> Result<Option<(Vec<String>, SchemaRef)>, RowsError> {
         let Some(table) = self.open().await? else { return Ok(None) };
-        let schema = schema_of(&table).map_err(|error| self.wrong(&error))?;
-        let files = table.snapshot().map_err(|error| self.wrong(&error))?.log_data();
+        let schema = schema_of(&table).map_err(|error| self.error(&error))?;
+        let files = table.snapshot().map_err(|error| self.error(&error))?.log_data();
         let files =
             files.iter().map(|file| self.folder.address_of(&file.path())).collect::<Result<_, _>>()?;
         Ok(Some((files, schema)))

@@ -47,7 +47,7 @@ impl<'a> StructColumn<'a> {
     }
 
     fn for_name(&self, name: &str) -> Vec<&'a FieldRef> {
-        let fields = column_names::of_name(self.fields, name).into_iter();
+        let fields = column_names::for_name(self.fields, name).into_iter();
         fields.flat_map(|field| self.replacements(field).unwrap_or_else(|| vec![field])).collect()
     }
 }
@@ -180,13 +180,15 @@ impl WildcardExpander<'_> {
         if of.is_empty() && named.iter().any(|(name, ..)| *name == column.value) {
             return None;
         }
-        let mut meant = named.iter().filter(|(name, ..)| of.last().is_none_or(|of| of.value == *name));
-        meant.find_map(|(_, table, schema)| match schema.field_with_name(&column.value).ok()?.data_type() {
-            DataType::Struct(fields) => Some(StructColumn {
-                fields,
-                spoiled: if column.value == "inputs" { self.spoiled.get(table.as_str()) } else { None },
-            }),
-            _ => None,
+        let mut matching = named.iter().filter(|(name, ..)| of.last().is_none_or(|of| of.value == *name));
+        matching.find_map(|(_, table, schema)| {
+            match schema.field_with_name(&column.value).ok()?.data_type() {
+                DataType::Struct(fields) => Some(StructColumn {
+                    fields,
+                    spoiled: if column.value == "inputs" { self.spoiled.get(table.as_str()) } else { None },
+                }),
+                _ => None,
+            }
         })
     }
 

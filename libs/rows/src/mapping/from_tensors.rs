@@ -54,9 +54,9 @@ pub fn columns(
                 if lists.contains(&output.name) {
                     push(output.name.clone(), listed(Arc::clone(&elements), *width, rows));
                 }
-                for (place, class) in classes.iter().enumerate() {
-                    let places: UInt32Array = (0..rows).map(|row| (row * width + place) as u32).collect();
-                    let values = take(&elements, &places, None).map_err(|error| error.to_string())?;
+                for (index, class) in classes.iter().enumerate() {
+                    let indexes: UInt32Array = (0..rows).map(|row| (row * width + index) as u32).collect();
+                    let values = take(&elements, &indexes, None).map_err(|error| error.to_string())?;
                     push(format!("{}_{class}", output.name), values);
                 }
             }

@@ -15,7 +15,7 @@ use crate::typing::{boolean, is_missing, is_missing_number, shortened};
 /// Values of a column, converted for an input.
 pub(super) struct Numbers {
     pub values: ArrayRef,
-    pub wrong: Reasons,
+    pub invalid: Reasons,
     /// Number of words such as `?` that mean a missing value.
     pub missing: usize,
 }
@@ -68,22 +68,22 @@ pub(super) fn read(texts: &StringArray, element: Element) -> Numbers {
                 text.parse()
                     .ok()
                     .or_else(|| boolean(text).map(u64::from))
-                    .or_else(|| whole(text)?.try_into().ok())
+                    .or_else(|| integer(text)?.try_into().ok())
             };
             read!(UInt64Builder, |text: &str| text.parse().ok(), number, "a non-negative integer")
         }
         _ => {
             let number = |text: &str| {
-                text.parse().ok().or_else(|| boolean(text).map(i64::from)).or_else(|| whole(text))
+                text.parse().ok().or_else(|| boolean(text).map(i64::from)).or_else(|| integer(text))
             };
             read!(Int64Builder, |text: &str| text.parse().ok(), number, "an integer")
         }
     };
-    Numbers { values, wrong: invalid, missing }
+    Numbers { values, invalid, missing }
 }
 
 fn read_flag(text: &str) -> Option<bool> {
-    boolean(text).or_else(|| match whole(text)? {
+    boolean(text).or_else(|| match integer(text)? {
         0 => Some(false),
         1 => Some(true),
         _ => None,
@@ -91,7 +91,7 @@ fn read_flag(text: &str) -> Option<bool> {
 }
 
 /// Accepts `7.0` and `1e3` as integers too.
-fn whole(text: &str) -> Option<i64> {
+fn integer(text: &str) -> Option<i64> {
     let number = text.parse::<f64>().ok()?;
     (number.fract() == 0.0 && number.abs() <= EXACT_BELOW).then_some(number as i64)
 }
@@ -110,19 +110,19 @@ mod tests {
         let numbers = read(&texts, Element::Fp32);
         let values: Vec<_> = numbers.values.as_primitive::<Float64Type>().iter().collect();
         assert_eq!(values, [Some(7.0), Some(1000.0), None, None, None, Some(7.0)]);
-        assert_eq!((numbers.wrong, numbers.missing), (vec![(4, "'x' is not a number".to_owned())], 1));
+        assert_eq!((numbers.invalid, numbers.missing), (vec![(4, "'x' is not a number".to_owned())], 1));
     }
 
     #[test]
     fn whole_numbers_and_flags_are_taken_however_they_are_written() {
         let texts = StringArray::from(vec!["1.0", "0", "2.5", "true"]);
-        let whole = read(&texts, Element::Int64);
-        let values: Vec<_> = whole.values.as_primitive::<Int64Type>().iter().collect();
+        let integer = read(&texts, Element::Int64);
+        let values: Vec<_> = integer.values.as_primitive::<Int64Type>().iter().collect();
         assert_eq!(values, [Some(1), Some(0), None, Some(1)]);
         let flags = read(&texts, Element::Bool);
         let values: Vec<_> = flags.values.as_boolean().iter().collect();
         assert_eq!(values, [Some(true), Some(false), None, Some(true)]);
-        assert_eq!(read(&texts, Element::Fp32).wrong.len(), 0);
+        assert_eq!(read(&texts, Element::Fp32).invalid.len(), 0);
         let large = StringArray::from(vec!["18446744073709551615"]);
         let large = read(&large, Element::Uint64).values;
         assert_eq!(large.as_primitive::<UInt64Type>().value(0), u64::MAX);

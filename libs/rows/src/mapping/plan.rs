@@ -14,7 +14,7 @@ use crate::model::{ColumnSpec, Element};
 use crate::source::unclear;
 
 /// Maximum number of names that a message lists.
-const NAMES_SHOWN: usize = 40;
+const NAMES_DISPLAYED: usize = 40;
 /// Maximum number of names that are searched for an exact match without an index.
 const SEARCHED_MAX: usize = 64;
 
@@ -84,28 +84,29 @@ impl Mapping {
     /// Like [`Self::describe`], for a text that is stored. A column of text that feeds an input of another name is not
     /// named unless the user has chosen it, because in a file without a header its name is the first value.
     pub fn describe_without_values(&self, inputs: &[ColumnSpec], options: &MapOptions) -> String {
-        let mut shown = self.clone();
+        let mut formatted = self.clone();
         for (feed, input) in
-            shown.feeds.iter_mut().zip(inputs).filter(|(_, input)| input.element == Element::Bytes)
+            formatted.feeds.iter_mut().zip(inputs).filter(|(_, input)| input.element == Element::Bytes)
         {
-            let is_chosen = alike(&input.name, options.maps.iter().map(|(_, to)| to.as_str())).is_some();
-            let is_named = alike(&input.name, feed.columns().iter().map(String::as_str)).is_some();
+            let is_chosen =
+                similar_names(&input.name, options.maps.iter().map(|(_, to)| to.as_str())).is_some();
+            let is_named = similar_names(&input.name, feed.columns().iter().map(String::as_str)).is_some();
             if !is_chosen && !is_named && *feed != InputColumns::Default {
                 *feed = InputColumns::Column("the remaining text of each row".to_owned());
             }
         }
-        shown.describe(inputs)
+        formatted.describe(inputs)
     }
 
     /// The columns that feed the model, each once.
     pub fn fed(&self, inputs: &[ColumnSpec]) -> Vec<UsedColumn> {
         let mut fed: Vec<UsedColumn> = Vec::new();
-        let mut places: HashMap<&str, usize> = HashMap::new();
+        let mut indexes: HashMap<&str, usize> = HashMap::new();
         for (feed, input) in self.feeds.iter().zip(inputs) {
             for name in feed.columns() {
                 let is_text = input.element == Element::Bytes;
-                let place = *places.entry(name.as_str()).or_insert(fed.len());
-                match fed.get_mut(place) {
+                let index = *indexes.entry(name.as_str()).or_insert(fed.len());
+                match fed.get_mut(index) {
                     Some(known) => known.is_text |= is_text,
                     None => {
                         let absent_as =
@@ -159,13 +160,13 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
     let input_names = Names::new(inputs.iter().map(|spec| spec.name.as_str()));
     let mut feeds: Vec<Option<InputColumns>> = vec![None; inputs.len()];
     for (columns, input) in &options.maps {
-        let place = input_names.find(input).ok_or_else(|| {
+        let index = input_names.find(input).ok_or_else(|| {
             let known = listed(inputs.iter().map(|spec| spec.name.as_str()));
             RowsError::Refused(format!("--map: the model has no input '{input}'; it has {known}"))
         })?;
         let found =
             columns.iter().map(|column| existing(column, &names, "--map")).collect::<Result<Vec<_>, _>>()?;
-        feeds[place] = Some(match <[String; 1]>::try_from(found) {
+        feeds[index] = Some(match <[String; 1]>::try_from(found) {
             Ok([only]) => InputColumns::Column(only),
             Err(several) => InputColumns::Columns(several),
         });
@@ -183,12 +184,12 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
             kept
         }
     };
-    let open: Vec<usize> = (0..inputs.len()).filter(|place| feeds[*place].is_none()).collect();
-    let matches = names.assign(open.iter().map(|place| inputs[*place].name.as_str()));
+    let open: Vec<usize> = (0..inputs.len()).filter(|index| feeds[*index].is_none()).collect();
+    let matches = names.assign(open.iter().map(|index| inputs[*index].name.as_str()));
     for (input, found) in open.into_iter().zip(matches) {
         let spec = &inputs[input];
-        let found = found.filter(|place| can_fill(&columns[*place], spec));
-        let by_own_name = found.map(|place| InputColumns::Column(names.list[place].to_owned()));
+        let found = found.filter(|index| can_fill(&columns[*index], spec));
+        let by_own_name = found.map(|index| InputColumns::Column(names.list[index].to_owned()));
         feeds[input] = by_own_name.or_else(|| by_column_names(spec, &names));
     }
     feed_images(columns, inputs, &mut feeds);
@@ -198,11 +199,11 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
         input.optional || has_a_key && input.absent_as.as_ref().is_some_and(|it| *it != Substitute::Nothing)
     };
     let missing: Vec<usize> =
-        (0..inputs.len()).filter(|place| feeds[*place].is_none() && !may_lack(&inputs[*place])).collect();
+        (0..inputs.len()).filter(|index| feeds[*index].is_none() && !may_lack(&inputs[*index])).collect();
     let is_only = inputs.iter().filter(|input| !input.optional).count() == 1;
     match missing[..] {
         [] => {}
-        [place] if is_only => {
+        [index] if is_only => {
             let fed = feeds.iter().flatten().flat_map(InputColumns::columns);
             let mut used: HashSet<&String> = fed.collect();
             if options.keep.is_some() {
@@ -211,15 +212,15 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
             let free =
                 columns.iter().filter(|column| !used.contains(column.name()) && !is_row_label(column.name()));
             let free: Vec<&FieldRef> = free.collect();
-            let feed = rest_for(&inputs[place], &free)?;
-            require_order(&feed, columns, &inputs[place])?;
-            require_names_in_place(&feed, &names, &inputs[place])?;
-            feeds[place] = Some(feed);
+            let feed = rest_for(&inputs[index], &free)?;
+            require_order(&feed, columns, &inputs[index])?;
+            require_names_in_place(&feed, &names, &inputs[index])?;
+            feeds[index] = Some(feed);
         }
         _ => {
             let first = &inputs[missing[0]].name;
             let missing = missing.iter();
-            let missing = listed(missing.map(|place| inputs[*place].name.as_str()));
+            let missing = listed(missing.map(|index| inputs[*index].name.as_str()));
             let description = format!("no column names match these inputs of the model: {missing}");
             return Err(RowsError::quoting(
                 &description,
@@ -238,7 +239,7 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
     Ok(Mapping { feeds, kept })
 }
 
-/// Names that are searched many times, by the rule of [`alike`].
+/// Names that are searched many times, by the rule of [`similar_names`].
 struct Names<'a> {
     list: Vec<&'a str>,
     index: OnceCell<NameIndex>,
@@ -259,15 +260,15 @@ impl<'a> Names<'a> {
     fn assign<'w>(&self, wanted: impl Iterator<Item = &'w str>) -> Vec<Option<usize>> {
         let found: Vec<(&str, Option<usize>)> = wanted.map(|name| (name, self.find(name))).collect();
         let mut is_taken = vec![false; self.list.len()];
-        for (name, place) in &found {
-            if let Some(place) = *place {
-                is_taken[place] |= self.list[place] == *name;
+        for (name, index) in &found {
+            if let Some(index) = *index {
+                is_taken[index] |= self.list[index] == *name;
             }
         }
-        let mut may_have = |name: &str, place: usize| {
-            self.list[place] == name || !std::mem::replace(&mut is_taken[place], true)
+        let mut may_have = |name: &str, index: usize| {
+            self.list[index] == name || !std::mem::replace(&mut is_taken[index], true)
         };
-        found.into_iter().map(|(name, place)| place.filter(|place| may_have(name, *place))).collect()
+        found.into_iter().map(|(name, index)| index.filter(|index| may_have(name, *index))).collect()
     }
 }
 
@@ -350,9 +351,9 @@ fn values_of_row(input: &ColumnSpec) -> Option<i64> {
 fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) -> Result<(), RowsError> {
     let InputColumns::Columns(fed) = feed else { return Ok(()) };
     let fed_names: HashSet<&String> = fed.iter().collect();
-    let places: Vec<usize> =
-        (0..columns.len()).filter(|place| fed_names.contains(columns[*place].name())).collect();
-    let is_open = places
+    let indexes: Vec<usize> =
+        (0..columns.len()).filter(|index| fed_names.contains(columns[*index].name())).collect();
+    let is_open = indexes
         .windows(2)
         .any(|pair| columns[pair[0] + 1..=pair[1]].iter().any(|column| Traits::new(column).has_open_order));
     if is_open {
@@ -405,19 +406,19 @@ pub fn texts(inputs: &[ColumnSpec], options: &MapOptions) -> Vec<String> {
 
 /// Index of the only name that matches. Upper and lower case, spaces and punctuation may differ if a single
 /// name remains.
-pub(crate) fn alike<'a>(name: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<usize> {
+pub(crate) fn similar_names<'a>(name: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<usize> {
     only_exact(name, names.clone()).or_else(|| names.collect::<NameIndex>().find(name))
 }
 
 fn only_exact<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<usize> {
     let mut found = names.enumerate().filter(|(_, other)| *other == name);
-    let (place, _) = found.next()?;
-    found.next().is_none().then_some(place)
+    let (index, _) = found.next()?;
+    found.next().is_none().then_some(index)
 }
 
 fn existing(column: &str, names: &Names<'_>, option: &'static str) -> Result<String, RowsError> {
-    let place = names.find(column);
-    place.map(|place| names.list[place].to_owned()).ok_or_else(|| {
+    let index = names.find(column);
+    index.map(|index| names.list[index].to_owned()).ok_or_else(|| {
         let known = listed(names.list.iter().copied());
         let description = format!("there is no column '{column}'");
         RowsError::NoColumn {
@@ -442,14 +443,16 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
     }
     // A column with an odd value may be an identifier or a feature with a bad value. The columns are used
     // only if all of them together fit the input; otherwise the user has to choose.
-    let is_meant = |column: &&&FieldRef| {
+    let is_match = |column: &&&FieldRef| {
         kind_of(column.data_type()) == wanted || wanted == Kind::Number && odd_value(column).is_some()
     };
-    let meant: Vec<String> = free.iter().filter(is_meant).map(|column| column.name().clone()).collect();
-    match (&meant[..], values) {
+    let matching: Vec<String> = free.iter().filter(is_match).map(|column| column.name().clone()).collect();
+    match (&matching[..], values) {
         ([only], None | Some(1)) => return Ok(InputColumns::Column(only.clone())),
-        (several, None) if several.len() > 1 => return Ok(InputColumns::Columns(meant)),
-        (several, Some(values)) if several.len() as i64 == values => return Ok(InputColumns::Columns(meant)),
+        (several, None) if several.len() > 1 => return Ok(InputColumns::Columns(matching)),
+        (several, Some(values)) if several.len() as i64 == values => {
+            return Ok(InputColumns::Columns(matching));
+        }
         _ => {}
     }
     let kind = if wanted == Kind::Text { "text" } else { "numbers" };
@@ -475,11 +478,11 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
     let takes = values.map_or_else(|| "some".to_owned(), |values| values.to_string());
     // Identifiers usually come before the features.
     let wanted = usize::try_from(values.unwrap_or(1)).unwrap_or(1);
-    let (others, features) = meant.split_at(meant.len().saturating_sub(wanted));
+    let (others, features) = matching.split_at(matching.len().saturating_sub(wanted));
     let name = &input.name;
     let such = match others {
         [] => format!("--map COLUMN,COLUMN,…={name} names the columns that feed it"),
-        _ if features.len() > NAMES_SHOWN => {
+        _ if features.len() > NAMES_DISPLAYED => {
             format!("--keep names the columns that are not features, such as --keep {}", others.join(","))
         }
         _ => format!(
@@ -523,10 +526,10 @@ fn kind_of(data_type: &DataType) -> Kind {
 
 pub fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.collect();
-    let shown = names[..names.len().min(NAMES_SHOWN)].join(", ");
-    match names.len().saturating_sub(NAMES_SHOWN) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
+    let formatted = names[..names.len().min(NAMES_DISPLAYED)].join(", ");
+    match names.len().saturating_sub(NAMES_DISPLAYED) {
+        0 => formatted,
+        more => format!("{formatted} and {more} more"),
     }
 }
 

@@ -30,7 +30,7 @@ use crate::model::{ColumnSpec, Element, Tensor};
 use crate::typing::{ColumnType, shortened};
 
 /// Rows that do not fit, each with the column at fault and the reason.
-pub type WrongRows = BTreeMap<usize, (String, String)>;
+pub type InvalidRows = BTreeMap<usize, (String, String)>;
 
 pub struct InputValues<'a> {
     pub spec: &'a ColumnSpec,
@@ -67,8 +67,8 @@ pub fn convert<'a>(
     inputs: &'a [ColumnSpec],
     feeds: &[InputColumns],
     missing: &mut usize,
-) -> Result<Result<Vec<InputValues<'a>>, WrongRows>, RowsError> {
-    let mut invalid = WrongRows::new();
+) -> Result<Result<Vec<InputValues<'a>>, InvalidRows>, RowsError> {
+    let mut invalid = InvalidRows::new();
     let mut converted = Vec::new();
     for (spec, feed) in inputs.iter().zip(feeds) {
         let of_absent = match (feed, &spec.absent_as) {
@@ -81,19 +81,19 @@ pub fn convert<'a>(
             _ => None,
         };
         let (batch, feed) = of_absent.as_ref().map_or((batch, feed), |(column, feed)| (column, feed));
-        let (mut columns, mut unfit) = input_values(batch, spec, feed.columns(), missing)?;
+        let (mut columns, mut invalid_rows) = input_values(batch, spec, feed.columns(), missing)?;
         let fields = feed.columns().iter().filter_map(|name| batch.schema_ref().field_with_name(name).ok());
         let resolve =
             |(values, field): (&mut ColumnValues, _)| categories::resolve(&mut values.elements, field, spec);
         let unknown_categories =
             if spec.categories.is_some() { columns.iter_mut().zip(fields).map(resolve).sum() } else { 0 };
         let may_widen = spec.takes_gaps && !spec.element.is_float() && spec.element != Element::Bytes;
-        let widened = if may_widen && !unfit.is_empty() {
-            Some(widen(batch, spec, feed.columns(), &mut unfit)?)
+        let widened = if may_widen && !invalid_rows.is_empty() {
+            Some(widen(batch, spec, feed.columns(), &mut invalid_rows)?)
         } else {
             None
         };
-        for (row, reason) in unfit {
+        for (row, reason) in invalid_rows {
             invalid.entry(row).or_insert(reason);
         }
         let mut values = InputValues { spec, unknown_categories, columns, widened, common_shape: None };
@@ -111,15 +111,15 @@ pub fn convert<'a>(
     Ok(if invalid.is_empty() { Ok(converted) } else { Err(invalid) })
 }
 
-/// Converts the columns of an input to FP64, and leaves in `unfit` the rows that fit neither type.
+/// Converts the columns of an input to FP64, and leaves in `invalid_rows` the rows that fit neither type.
 fn widen(
     batch: &RecordBatch,
     spec: &ColumnSpec,
     names: &[String],
-    unfit: &mut WrongRows,
+    invalid_rows: &mut InvalidRows,
 ) -> Result<Widened, RowsError> {
     let floats = ColumnSpec { element: Element::Fp64, ..spec.clone() };
-    let (columns, still_unfit) = input_values(batch, &floats, names, &mut 0)?;
+    let (columns, still_invalid) = input_values(batch, &floats, names, &mut 0)?;
     let mut needed_by = Vec::new();
     let mut too_large = Vec::new();
     for row in 0..batch.num_rows() {
@@ -128,10 +128,10 @@ fn widen(
         });
         let is_alone = numbers.clone().nth(1).is_none();
         let is_large = numbers.any(|number| number.is_finite() && number.abs() >= EXACT_BELOW);
-        if !unfit.contains_key(&row) {
+        if !invalid_rows.contains_key(&row) {
             too_large.extend(is_large.then_some(row));
-        } else if !still_unfit.contains_key(&row) && (is_alone || !is_large) {
-            unfit.remove(&row);
+        } else if !still_invalid.contains_key(&row) && (is_alone || !is_large) {
+            invalid_rows.remove(&row);
             needed_by.push(row);
         }
     }
@@ -149,16 +149,16 @@ fn input_values(
     spec: &ColumnSpec,
     names: &[String],
     missing: &mut usize,
-) -> Result<(Vec<ColumnValues>, WrongRows), RowsError> {
+) -> Result<(Vec<ColumnValues>, InvalidRows), RowsError> {
     let mut columns = Vec::with_capacity(names.len());
-    let mut invalid = WrongRows::new();
+    let mut invalid = InvalidRows::new();
     for name in names {
-        let (place, field) = batch
+        let (index, field) = batch
             .schema_ref()
             .fields()
             .find(name)
             .ok_or_else(|| RowsError::Refused(format!("the rows have no column '{name}'")))?;
-        let column = batch.column(place);
+        let column = batch.column(index);
         let kind = written_as(field);
         let (values, reasons) =
             column_values(column, kind, spec, names.len(), missing).map_err(|reason| {
@@ -185,10 +185,10 @@ impl InputValues<'_> {
     fn shape_of_all(&self, rows: usize) -> Option<Vec<i64>> {
         let has_one_length = |offsets: &Vec<usize>| {
             let length = offsets.get(1).copied().unwrap_or_default();
-            offsets.iter().enumerate().all(|(place, offset)| *offset == place * length)
+            offsets.iter().enumerate().all(|(index, offset)| *offset == index * length)
         };
-        let are_alike = self.columns.iter().all(|values| values.levels.iter().all(has_one_length));
-        if are_alike && rows > 0 { self.shape(0).ok() } else { None }
+        let are_compatible = self.columns.iter().all(|values| values.levels.iter().all(has_one_length));
+        if are_compatible && rows > 0 { self.shape(0).ok() } else { None }
     }
 
     /// Shape of a row's value, without the batch axis.
@@ -208,7 +208,7 @@ impl InputValues<'_> {
     }
 
     /// Number of rows from `row` on that can share a tensor with it, itself included.
-    pub fn alike_from(&self, row: usize, rows: usize) -> usize {
+    pub fn same_shape_from(&self, row: usize, rows: usize) -> usize {
         let conflict = self.widened.as_ref().and_then(|widened| {
             Some(first_from(&widened.needed_by, row)?.max(first_from(&widened.too_large, row)?))
         });
@@ -267,7 +267,7 @@ impl ColumnValues {
     fn is_ragged(&self, row: usize) -> bool {
         let mut within = row..row + 1;
         self.levels.iter().any(|offsets| {
-            let lengths = within.clone().map(|place| offsets[place + 1] - offsets[place]);
+            let lengths = within.clone().map(|index| offsets[index + 1] - offsets[index]);
             let lengths = lengths.collect::<std::collections::BTreeSet<_>>();
             within = offsets[within.start]..offsets[within.end];
             lengths.len() > 1
@@ -296,13 +296,13 @@ fn fit(spec: &ColumnSpec, count: usize, nesting: &[usize]) -> Result<Vec<i64>, S
 
 pub(super) type Reasons = Vec<(usize, String)>;
 
-/// Converts one column. `kind` is the type of the values, if the column holds the text of a file. `beside` is
+/// Converts one column. `kind` is the type of the values, if the column holds the text of a file. `extra` is
 /// the number of columns that feed the input together.
 fn column_values(
     column: &ArrayRef,
     kind: Option<ColumnType>,
     spec: &ColumnSpec,
-    beside: usize,
+    extra: usize,
     missing: &mut usize,
 ) -> Result<(ColumnValues, Reasons), String> {
     let kind = kind.unwrap_or(ColumnType::Text);
@@ -312,7 +312,7 @@ fn column_values(
     if column.data_type() == &DataType::Utf8
         && spec.element != Element::Bytes
         && kind == ColumnType::Text
-        && beside == 1
+        && extra == 1
         && values_wanted != 1
     {
         // In a CSV file, a list can only be written as text.
@@ -321,10 +321,10 @@ fn column_values(
         invalid = reasons;
     }
     let mut levels = Vec::new();
-    let is_whole =
+    let is_complete =
         |column: &ArrayRef| spec.element == Element::Bytes && column.data_type() == &DataType::Binary;
-    while let Some((offsets, values)) = if is_whole(&column) { None } else { lists(&column) } {
-        if beside > 1 {
+    while let Some((offsets, values)) = if is_complete(&column) { None } else { lists(&column) } {
+        if extra > 1 {
             return Err("it has lists, and feeds an input together with other columns".to_owned());
         }
         let missing = (0..column.len()).filter(|row| column.is_null(*row));
@@ -343,7 +343,7 @@ fn column_values(
     let mut reasons = reasons.into_iter().peekable();
     for row in 0..rows {
         let end = values.range(row..row + 1).end;
-        while let Some((_, reason)) = reasons.next_if(|(place, _)| *place < end) {
+        while let Some((_, reason)) = reasons.next_if(|(index, _)| *index < end) {
             invalid.push((row, reason));
         }
     }
@@ -443,14 +443,14 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         // ONNX has no missing text. The imputers of scikit-learn look for an empty one.
         let bytes = bytes.as_binary::<i32>();
         let gap = if spec.takes_gaps { MISSING_TEXT } else { &[] };
-        let whole = BinaryArray::from_iter_values(bytes.iter().map(|text| text.unwrap_or(gap)));
-        return Ok((Arc::new(whole), Vec::new()));
+        let complete = BinaryArray::from_iter_values(bytes.iter().map(|text| text.unwrap_or(gap)));
+        return Ok((Arc::new(complete), Vec::new()));
     }
     let (column, mut invalid) = match source {
         DataType::Utf8 => {
             let numbers = from_text::read(column.as_string::<i32>(), element);
             *missing += numbers.missing;
-            (numbers.values, numbers.wrong)
+            (numbers.values, numbers.invalid)
         }
         DataType::Null | DataType::Boolean => (Arc::clone(column), Vec::new()),
         numbers if numbers.is_numeric() => (Arc::clone(column), Vec::new()),
@@ -469,28 +469,28 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         (DataType::Int64, DataType::Float32) => rounded::<Int64Type>(&column, |value| value as f32),
         _ => cast_with_options(&column, &target, &options).map_err(|error| error.to_string())?,
     };
-    let known_wrong: Vec<usize> = invalid.iter().map(|(place, _)| *place).collect();
-    let mut note = |place: usize, reason: String| {
-        if known_wrong.binary_search(&place).is_err() {
-            invalid.push((place, reason));
+    let known_invalid: Vec<usize> = invalid.iter().map(|(index, _)| *index).collect();
+    let mut note = |index: usize, reason: String| {
+        if known_invalid.binary_search(&index).is_err() {
+            invalid.push((index, reason));
         }
     };
-    for place in changed(&column, &values) {
-        let value = array_value_to_string(&column, place).unwrap_or_default();
-        note(place, format!("{value} does not fit {} without loss", element.name()));
+    for index in changed(&column, &values) {
+        let value = array_value_to_string(&column, index).unwrap_or_default();
+        note(index, format!("{value} does not fit {} without loss", element.name()));
     }
     let values = if element.is_float() {
         without_gaps(&values)
     } else {
-        for place in (0..column.len()).filter(|place| values.null_count() > 0 && column.is_null(*place)) {
+        for index in (0..column.len()).filter(|index| values.null_count() > 0 && column.is_null(*index)) {
             note(
-                place,
+                index,
                 format!("the value is missing, and {} cannot represent missing values", element.name()),
             );
         }
         values
     };
-    invalid.sort_by_key(|(place, _)| *place);
+    invalid.sort_by_key(|(index, _)| *index);
     Ok((values, invalid))
 }
 
@@ -524,7 +524,7 @@ fn changed(before: &ArrayRef, after: &ArrayRef) -> Vec<usize> {
     if source == target || source == &DataType::Null {
         return Vec::new();
     }
-    let was_lost = |place: &usize| before.is_valid(*place) && after.is_null(*place);
+    let was_lost = |index: &usize| before.is_valid(*index) && after.is_null(*index);
     let as_numbers = |array: &ArrayRef| cast(array, &DataType::Float64).ok();
     let is_rounded = target.is_floating();
     if is_rounded && !has_infinities(after) {
@@ -534,20 +534,20 @@ fn changed(before: &ArrayRef, after: &ArrayRef) -> Vec<usize> {
         let (Some(old), Some(new)) = (as_numbers(before), as_numbers(after)) else { return Vec::new() };
         let old = old.as_primitive::<Float64Type>();
         let new = new.as_primitive::<Float64Type>();
-        let differs = |place: &usize| {
-            let old = old.value(*place);
-            let new = new.value(*place);
+        let differs = |index: &usize| {
+            let old = old.value(*index);
+            let new = new.value(*index);
             if is_rounded { old.is_finite() && !new.is_finite() } else { old != new }
         };
         return (0..before.len())
-            .filter(|place| was_lost(place) || (before.is_valid(*place) && differs(place)))
+            .filter(|index| was_lost(index) || (before.is_valid(*index) && differs(index)))
             .collect();
     }
     // An integer that fits an integer type keeps its value. For flags, only 0 and 1 are valid.
     let back = if target == &DataType::Boolean { cast(after, source).ok() } else { None };
     let differing = back.and_then(|back| distinct(&back, before).ok());
-    let differs = |place: &usize| differing.as_ref().is_some_and(|differing| differing.value(*place));
-    (0..before.len()).filter(|place| was_lost(place) || differs(place)).collect()
+    let differs = |index: &usize| differing.as_ref().is_some_and(|differing| differing.value(*index));
+    (0..before.len()).filter(|index| was_lost(index) || differs(index)).collect()
 }
 
 fn has_infinities(values: &ArrayRef) -> bool {
@@ -591,7 +591,7 @@ fn raw(elements: &ArrayRef, element: Element, range: Range<usize>) -> Bytes {
     match element {
         Element::Bool => {
             let flags = elements.as_boolean();
-            range.map(|place| u8::from(flags.value(place))).collect()
+            range.map(|position| u8::from(flags.value(position))).collect()
         }
         Element::Uint8 => bytes!(UInt8Type),
         Element::Uint16 => bytes!(UInt16Type),

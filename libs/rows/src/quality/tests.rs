@@ -31,7 +31,7 @@ async fn measured(
     quality
 }
 
-async fn of_scores(scores: ArrayRef) -> ScoreCollector {
+async fn from_scores(scores: ArrayRef) -> ScoreCollector {
     measured(truth(), None, Some((scores, None)), &[]).await
 }
 
@@ -94,19 +94,19 @@ async fn a_score_that_is_not_a_probability_is_named_and_read_as_what_it_is() {
         (vector([10.5, 20.5, 60.5, 90.5]), Metric::Auc, "from 10.500 to 90.500"),
         (vector([0.0, 0.0, 1.0, 1.0]), Metric::Auc, "'score' is a class"),
     ] {
-        let (value, note) = result(&of_scores(scores).await, measure);
+        let (value, note) = result(&from_scores(scores).await, measure);
         assert!(
             value == 1.0 && note.contains("not a probability") && note.contains(words),
             "{value}: {note}"
         );
     }
-    let refused = of_scores(vector([10.5, 20.5, 60.5, 90.5])).await.measure(Metric::Accuracy).unwrap_err();
+    let refused = from_scores(vector([10.5, 20.5, 60.5, 90.5])).await.measure(Metric::Accuracy).unwrap_err();
     assert!(refused.contains("no threshold for it is known"), "{refused}");
 }
 
 #[tokio::test]
 async fn no_measure_is_taken_of_scores_that_are_not_finite() {
-    let quality = of_scores(vector([f32::NAN, 0.25, 0.75, f32::INFINITY])).await;
+    let quality = from_scores(vector([f32::NAN, 0.25, 0.75, f32::INFINITY])).await;
     for measure in Metric::ALL {
         assert_eq!(quality.measure(measure).unwrap_err(), "'score' is NaN or infinite in 2 of 4 rows");
     }

@@ -14,17 +14,17 @@ const PREFIX_BYTES_MAX: usize = 160;
 
 /// All partitions of a Delta table share one folder of bad rows.
 fn shares_folder(target: &SinkTarget) -> bool {
-    target.format == Some(SinkFormat::Delta) && !target.partition().is_whole()
+    target.format == Some(SinkFormat::Delta) && !target.partition().is_complete()
 }
 
-pub(super) fn file_name(target: &SinkTarget, run: &RunKey, piece: &str) -> String {
+pub(super) fn file_name(target: &SinkTarget, run: &RunKey, part: &str) -> String {
     let segment = |(column, value): &PartitionValue| {
         let value = utf8_percent_encode(value.as_deref().unwrap_or_default(), ESCAPED);
         format!("{}={value},", utf8_percent_encode(column, ESCAPED))
     };
     let prefix: String = target.partition().0.iter().map(segment).collect();
     let prefix = if shares_folder(target) && prefix.len() <= PREFIX_BYTES_MAX { prefix.as_str() } else { "" };
-    format!("{FOLDER}/{prefix}{run}-{piece}.ndjson")
+    format!("{FOLDER}/{prefix}{run}-{part}.ndjson")
 }
 
 /// Whether the name ends with a cluster, a job, a run and a chunk. The user may keep other files in the

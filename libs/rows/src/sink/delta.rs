@@ -21,7 +21,7 @@ use url::Url;
 
 use super::delta_commit::{self, UncommittedFiles};
 use super::delta_features::{WritableSnapshot, has_change_feed, unsupported_in_use};
-use super::partition::{PartitionBinding, unfit_value};
+use super::partition::{PartitionBinding, invalid_value};
 use super::staged::RunKey;
 use super::{IfExists, SinkTarget, bad_rows};
 use crate::RowsError;
@@ -37,7 +37,7 @@ pub(super) struct DeltaSink {
     /// Schema of the files that are written. An existing table keeps its own schema.
     schema: SchemaRef,
     /// For each column of the schema, its index in the rows.
-    places: Vec<usize>,
+    indexes: Vec<usize>,
     /// The columns and the partition columns that the table has after the commit.
     columns: Vec<StructField>,
     partition_by: Vec<String>,
@@ -58,17 +58,17 @@ impl DeltaSink {
         let binding = PartitionBinding::for_table(target.partition(), &rows, &kept);
         let (own, made) = own_columns(&folder, &binding.schema_with_columns())?;
         let invalid = |error: DeltaTableError| RowsError::storage(&folder.name, error);
-        let unfit = |reason: String| other_columns(&folder.name, reason);
+        let incompatible = |reason: String| other_columns(&folder.name, reason);
         let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(invalid)?;
         let partition_by =
             snapshot.map_or(&target.partition_by[..], |it| it.metadata().partition_columns()).to_vec();
-        let (writer, places, columns) = match (
+        let (writer, indexes, columns) = match (
             table.as_ref().zip(snapshot),
-            places_of(&folder.name, &kept, &own),
+            indexes_of(&folder.name, &kept, &own),
         ) {
-            (Some((table, snapshot)), Ok(places)) => {
+            (Some((table, snapshot)), Ok(indexes)) => {
                 let columns = snapshot.schema().fields().cloned().collect();
-                (RecordBatchWriter::for_table(table).map_err(invalid)?, places, columns)
+                (RecordBatchWriter::for_table(table).map_err(invalid)?, indexes, columns)
             }
             (Some((table, _)), Err(error)) if keeps_columns(table, target) => return Err(error),
             _ => {
@@ -86,18 +86,19 @@ impl DeltaSink {
                     own.fields().find(name).is_some_and(|(_, it)| table.is_none() || stays(it).is_some())
                 };
                 if let Some(name) = partition_by.iter().find(|name| !is_there(name)) {
-                    return Err(unfit(format!(
+                    return Err(incompatible(format!(
                         "the table is partitioned by '{name}', and the output has no such column of its type; keep it, or name a partition in the address"
                     )));
                 }
                 let columns = Vec::from_iter(
                     own.fields().iter().zip(made).map(|(field, made)| stays(field).unwrap_or(made)),
                 );
-                let all = StructType::try_new(columns.clone()).map_err(|error| unfit(error.to_string()))?;
+                let all =
+                    StructType::try_new(columns.clone()).map_err(|error| incompatible(error.to_string()))?;
                 if snapshot
                     .is_some_and(|it| PROTOCOL.check_can_write_timestamp_ntz(it.snapshot(), &all).is_err())
                 {
-                    return Err(unfit("a time without a zone needs a newer protocol than the table has; CAST it in --query, or write elsewhere".to_owned()));
+                    return Err(incompatible("a time without a zone needs a newer protocol than the table has; CAST it in --query, or write elsewhere".to_owned()));
                 }
                 let schema = if table.is_some() { Arc::new((&all).try_into_arrow()?) } else { own };
                 let writer =
@@ -113,7 +114,7 @@ impl DeltaSink {
             binding,
             writer,
             schema,
-            places,
+            indexes,
             columns,
             partition_by,
             is_new,
@@ -124,9 +125,9 @@ impl DeltaSink {
     pub(super) async fn write(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         self.binding.require_same(&self.folder.name, &rows)?;
         let rows = self.binding.with_columns(&rows)?;
-        let columns = self.schema.fields().iter().zip(&self.places);
+        let columns = self.schema.fields().iter().zip(&self.indexes);
         let columns = columns
-            .map(|(field, place)| cast(rows.column(*place), field.data_type()))
+            .map(|(field, index)| cast(rows.column(*index), field.data_type()))
             .collect::<Result<Vec<_>, _>>()?;
         let rows = RecordBatch::try_new(Arc::clone(&self.schema), columns)?;
         self.writer.write(rows).await.map_err(|error| RowsError::storage(&self.folder.name, error))
@@ -222,13 +223,13 @@ fn partition_problem(table: &Schema, columns: &[String], target: &SinkTarget) ->
             "the table {has}, which a node of an earlier release would drop; upgrade all nodes first"
         ));
     }
-    let problem = |(place, (name, value)): (usize, &PartitionValue)| match table.field_with_name(name) {
-        _ if target.partition().columns().take(place).any(|earlier| earlier == name) => {
+    let problem = |(index, (name, value)): (usize, &PartitionValue)| match table.field_with_name(name) {
+        _ if target.partition().columns().take(index).any(|earlier| earlier == name) => {
             Some(format!("the address names '{name}' twice"))
         }
-        Ok(field) if columns.contains(name) => {
-            typed(value.as_deref(), field.data_type()).is_none().then(|| unfit_value(name, field.data_type()))
-        }
+        Ok(field) if columns.contains(name) => typed(value.as_deref(), field.data_type())
+            .is_none()
+            .then(|| invalid_value(name, field.data_type())),
         _ => Some(format!("the address names a partition by '{name}', but the table {has}")),
     };
     target.partition().0.iter().enumerate().find_map(problem)
@@ -266,7 +267,7 @@ pub(super) fn require_free(
     if target.existing != Some(IfExists::Refuse) || !table.is_some_and(|table| has_rows(table, target)) {
         return Ok(());
     }
-    let what = if target.partition().is_whole() { "table" } else { "partition" };
+    let what = if target.partition().is_complete() { "table" } else { "partition" };
     Err(RowsError::file(&folder.name, format!("the {what} already exists")))
 }
 
@@ -291,26 +292,26 @@ fn unwritable(error: &TransactionError) -> Reason {
 }
 
 /// For each column of an existing table, its index in the rows.
-fn places_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, RowsError> {
+fn indexes_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, RowsError> {
     if let Some(field) = rows.fields().iter().find(|field| table.index_of(field.name()).is_err()) {
-        return Err(RowsError::NoPlace { path: path.to_owned(), column: field.name().clone() });
+        return Err(RowsError::NoSuchColumn { path: path.to_owned(), column: field.name().clone() });
     }
-    let place = |column: &FieldRef| {
+    let index = |column: &FieldRef| {
         let name = column.name();
-        let place = rows
+        let index = rows
             .index_of(name)
             .map_err(|_| format!("the table has a column '{name}', and the output does not"))?;
-        let values = rows.field(place).data_type();
+        let values = rows.field(index).data_type();
         let kept = column.data_type();
         if fits(values, kept) {
-            Ok(place)
+            Ok(index)
         } else {
             Err(format!(
                 "column '{name}' is {values}, and {kept} in the table; change its type, or write elsewhere"
             ))
         }
     };
-    table.fields().iter().map(|column| place(column).map_err(|reason| other_columns(path, reason))).collect()
+    table.fields().iter().map(|column| index(column).map_err(|reason| other_columns(path, reason))).collect()
 }
 
 fn other_columns(path: &str, reason: String) -> RowsError {
@@ -525,7 +526,7 @@ pub(crate) mod tests {
         };
         let table = schema(&[("id", DataType::Int64), ("score", DataType::Float64)]);
         let fitting = schema(&[("score", DataType::Float32), ("id", DataType::Int32)]);
-        assert_eq!(places_of("t", &table, &fitting).unwrap(), [1, 0]);
+        assert_eq!(indexes_of("t", &table, &fitting).unwrap(), [1, 0]);
         let score = ("score", DataType::Float64);
         for (rows, expected) in [
             (
@@ -538,7 +539,7 @@ pub(crate) mod tests {
                 "the table has no column 'plan'; leave it out with --keep, or write elsewhere",
             ),
         ] {
-            assert_eq!(places_of("t", &table, &rows).unwrap_err().to_string(), format!("t: {expected}"));
+            assert_eq!(indexes_of("t", &table, &rows).unwrap_err().to_string(), format!("t: {expected}"));
         }
     }
 

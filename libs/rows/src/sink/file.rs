@@ -10,7 +10,7 @@ use tempfile::NamedTempFile;
 use super::encoder::FileEncoder;
 use super::{IfExists, SinkFormat};
 use crate::RowsError;
-use crate::quarantine::beside;
+use crate::quarantine::temp_file_next_to;
 use crate::storage::{Folder, is_in_bucket};
 
 pub(super) struct FileSink {
@@ -20,7 +20,7 @@ pub(super) struct FileSink {
     /// The run fails if the file exists.
     is_once: bool,
     /// Temporary file, deleted on drop unless it was renamed.
-    aside: NamedTempFile,
+    temp_file: NamedTempFile,
     encoder: FileEncoder,
 }
 
@@ -43,16 +43,16 @@ impl FileSink {
         if is_once {
             require_free(address, folder.as_ref()).await?;
         }
-        let aside = match &folder {
+        let temp_file = match &folder {
             Some(folder) => folder.temp_file(name)?,
-            None => beside(path).map_err(|error| match error.kind() {
+            None => temp_file_next_to(path).map_err(|error| match error.kind() {
                 ErrorKind::NotFound => invalid(&"its folder does not exist"),
                 _ => invalid(&error),
             })?,
         };
-        let out = aside.reopen().map_err(|error| invalid(&error))?;
+        let out = temp_file.reopen().map_err(|error| invalid(&error))?;
         let encoder = FileEncoder::new(format, schema, path, Box::new(out))?;
-        Ok(Self { address: address.to_owned(), folder, is_once, aside, encoder })
+        Ok(Self { address: address.to_owned(), folder, is_once, temp_file, encoder })
     }
 
     pub(super) fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
@@ -60,19 +60,20 @@ impl FileSink {
     }
 
     pub(super) async fn finish(self) -> Result<(), RowsError> {
-        let Self { address, folder, is_once, aside, encoder } = self;
+        let Self { address, folder, is_once, temp_file, encoder } = self;
         tokio::task::block_in_place(|| encoder.finish())?;
         if is_once {
             // Another run may have written the file in the meantime.
             require_free(&address, folder.as_ref()).await?;
         }
         if let Some(folder) = folder {
-            return folder.put_file(name_of(&address), aside).await;
+            return folder.put_file(name_of(&address), temp_file).await;
         }
-        let persist = |aside: NamedTempFile| {
-            if is_once { aside.persist_noclobber(&address) } else { aside.persist(&address) }
+        let persist = |temp_file: NamedTempFile| {
+            if is_once { temp_file.persist_noclobber(&address) } else { temp_file.persist(&address) }
         };
-        let kept = aside.as_file().sync_all().and_then(|()| persist(aside).map_err(|error| error.error));
+        let kept =
+            temp_file.as_file().sync_all().and_then(|()| persist(temp_file).map_err(|error| error.error));
         kept.map(drop).map_err(|error| RowsError::file(address, error))
     }
 }

@@ -31,13 +31,13 @@ pub(super) struct FolderSink {
     pub warning: Option<String>,
     /// Start time in nanoseconds. It makes the file names of this run differ from those of other runs.
     run: u128,
-    whole: Vec<(String, NamedTempFile)>,
+    complete: Vec<(String, NamedTempFile)>,
     current: Option<CurrentFile>,
 }
 
 pub(super) struct CurrentFile {
     pub name: String,
-    aside: NamedTempFile,
+    temp_file: NamedTempFile,
     encoder: FileEncoder,
     rows: usize,
 }
@@ -49,10 +49,10 @@ impl CurrentFile {
         format: SinkFormat,
         schema: &SchemaRef,
     ) -> Result<Self, RowsError> {
-        let aside = folder.temp_file(&name)?;
-        let out = aside.reopen().map_err(|error| RowsError::file(&name, error))?;
+        let temp_file = folder.temp_file(&name)?;
+        let out = temp_file.reopen().map_err(|error| RowsError::file(&name, error))?;
         let encoder = FileEncoder::new(format, schema, Path::new(&name), Box::new(out))?;
-        Ok(Self { name, aside, encoder, rows: 0 })
+        Ok(Self { name, temp_file, encoder, rows: 0 })
     }
 
     pub(super) fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
@@ -63,7 +63,7 @@ impl CurrentFile {
     /// Closes the file. Returns its final name and the temporary file.
     pub(super) fn end(self) -> Result<(String, NamedTempFile), RowsError> {
         self.encoder.finish()?;
-        Ok((self.name, self.aside))
+        Ok((self.name, self.temp_file))
     }
 }
 
@@ -87,7 +87,7 @@ impl FolderSink {
             binding,
             warning: None,
             run,
-            whole: Vec::new(),
+            complete: Vec::new(),
             current: None,
         };
         sink.current = Some(sink.next_file()?);
@@ -105,7 +105,7 @@ impl FolderSink {
         };
         current.write(&self.binding.without_columns(rows)?)?;
         if current.rows >= FILE_ROWS {
-            self.whole.push(current.end()?)
+            self.complete.push(current.end()?)
         } else {
             self.current = Some(current)
         }
@@ -117,7 +117,7 @@ impl FolderSink {
         let unbound = PartitionBinding::new(&Partition::default(), self.binding.schema_with_columns());
         let binding = std::mem::replace(&mut self.binding, unbound);
         let current = self.current.take().map(CurrentFile::end).transpose()?;
-        for (_, file) in std::mem::take(&mut self.whole).into_iter().chain(current) {
+        for (_, file) in std::mem::take(&mut self.complete).into_iter().chain(current) {
             let reader = ParquetRecordBatchReaderBuilder::try_new(file.reopen()?).and_then(|it| it.build());
             for rows in reader.map_err(RowsError::unusable)? {
                 self.write(&binding.with_columns(&rows?)?)?;
@@ -128,7 +128,7 @@ impl FolderSink {
 
     pub(super) async fn finish(mut self) -> Result<(), RowsError> {
         if let Some(current) = self.current.take() {
-            self.whole.push(tokio::task::block_in_place(|| current.end())?);
+            self.complete.push(tokio::task::block_in_place(|| current.end())?);
         }
         let _locked = self.folder.lock().await?;
         // Another run may have written files in the meantime.
@@ -141,8 +141,8 @@ impl FolderSink {
             _ => empty,
         };
         self.folder.remove(vec![DONE.to_owned()]).await?;
-        for (name, aside) in self.whole.drain(..) {
-            self.folder.put_file(&name, aside).await?;
+        for (name, temp_file) in self.complete.drain(..) {
+            self.folder.put_file(&name, temp_file).await?;
         }
         self.folder.remove(old).await?;
         self.folder.put(DONE, Vec::new()).await?;
@@ -150,7 +150,7 @@ impl FolderSink {
     }
 
     fn next_file(&self) -> Result<CurrentFile, RowsError> {
-        let name = format!("part-{:x}-{:05}.{}", self.run, self.whole.len(), self.format.ending());
+        let name = format!("part-{:x}-{:05}.{}", self.run, self.complete.len(), self.format.ending());
         CurrentFile::new(&self.folder, name, self.format, &self.binding.schema_without_columns()?)
     }
 }
@@ -179,7 +179,7 @@ impl Drop for FolderSink {
     fn drop(&mut self) {
         if self.is_new {
             self.current = None;
-            self.whole.clear();
+            self.complete.clear();
             self.folder.remove_if_empty();
         }
     }

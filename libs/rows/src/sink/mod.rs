@@ -47,7 +47,7 @@ use crate::RowsError;
 use crate::storage::is_in_bucket;
 
 /// Name of the only chunk of a run that a single process writes.
-const PIECE: &str = "0";
+const PART: &str = "0";
 
 /// Receives the rows of a run. If it is dropped before `finish`, it leaves nothing behind.
 pub struct Sink(Kind);
@@ -80,7 +80,7 @@ impl Sink {
                     number: starling_timing::since_epoch().as_nanos() as i64,
                 };
                 Kind::Table(
-                    Box::new(StagedSink::open(target, &run, PIECE, schema).await?),
+                    Box::new(StagedSink::open(target, &run, PART, schema).await?),
                     target.clone(),
                     run,
                 )
@@ -134,10 +134,10 @@ impl Sink {
             Kind::Delta(sink) => sink.finish().await,
             Kind::Table(sink, target, run) => {
                 sink.finish().await?;
-                let committed = commit(&target, &run, &[PIECE.to_owned()]).await;
+                let committed = commit(&target, &run, &[PART.to_owned()]).await;
                 if let (Err(_), Destination::Table(table)) = (&committed, &target.destination) {
                     // Nothing repeats this commit.
-                    let _ = tokio::task::block_in_place(|| table.drop_staged(&run, PIECE));
+                    let _ = tokio::task::block_in_place(|| table.drop_staged(&run, PART));
                 }
                 committed
             }

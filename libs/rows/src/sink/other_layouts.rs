@@ -3,7 +3,7 @@
 use super::SinkFormat;
 use super::existing_rows::parquet_footer;
 use crate::RowsError;
-use crate::address::{EnclosingTable, Partition, PartitionValue, TableKind, partition_value, read_alike};
+use crate::address::{EnclosingTable, Partition, PartitionValue, TableKind, parse_equal, partition_value};
 use crate::storage::Folder;
 
 /// Returns another folder than `name` whose files readers count to the same partition. A folder that cannot be listed
@@ -20,7 +20,7 @@ pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<Str
         let Some(folder) = Folder::existing(&address).ok().flatten() else { continue };
         let below = folder.partition_folders().await.unwrap_or_default();
         if path.len() < wanted.len() {
-            let is_wanted = |it: &PartitionValue| wanted.iter().any(|wanted| read_alike(it, wanted));
+            let is_wanted = |it: &PartitionValue| wanted.iter().any(|wanted| parse_equal(it, wanted));
             let matching = below.iter().filter(|it| partition_value(it).as_ref().is_some_and(is_wanted));
             paths.extend(matching.map(|segment| [&path[..], std::slice::from_ref(segment)].concat()));
         }

@@ -13,7 +13,7 @@ use crate::{RowsError, database};
 impl SinkTarget {
     /// Refuses a target that would replace a file behind these addresses, also through another path or a
     /// link.
-    pub async fn require_apart(&self, from: &[String]) -> Result<(), RowsError> {
+    pub async fn require_separate(&self, from: &[String]) -> Result<(), RowsError> {
         let (to, is_folder) = match &self.destination {
             Destination::File(name) => (name, false),
             Destination::Folder(name) if self.existing == Some(IfExists::Replace) => (name, true),
@@ -28,7 +28,7 @@ impl SinkTarget {
         let from: Vec<String> = from.iter().filter(may_be).cloned().collect();
         // Missing files are reported when they are read.
         let mut read = files_behind(&from).await.unwrap_or_default();
-        if self.format == Some(SinkFormat::Delta) && !self.partition().is_whole() {
+        if self.format == Some(SinkFormat::Delta) && !self.partition().is_complete() {
             let replaced = self.replaced_file_names(to).await?;
             read.retain(|file| replaced.contains(file_name(file)));
         }
@@ -62,11 +62,11 @@ fn file_name(path: &str) -> &str {
 }
 
 fn is_same_address(to: &str, read: &str, is_folder: bool) -> bool {
-    let whole = |address: &str| {
+    let complete = |address: &str| {
         let (bucket, path) = ObjectBucket::new(address).ok()?;
         Some(format!("{}{}", bucket.url, path.trim_matches('/')))
     };
-    match (whole(to), whole(read)) {
+    match (complete(to), complete(read)) {
         (Some(to), Some(read)) if is_folder => read.starts_with(&format!("{}/", to.trim_end_matches('/'))),
         (Some(to), Some(read)) => to == read,
         _ => false,
@@ -111,7 +111,7 @@ mod tests {
             ("nowhere.csv", "nowhere.csv", None, false),
         ] {
             let target = SinkTarget::parse(&at(to), None, existing).unwrap();
-            let checked = target.require_apart(&[at(from)]).await;
+            let checked = target.require_separate(&[at(from)]).await;
             assert_eq!(checked.is_err(), is_refused, "{from} to {to}: {checked:?}");
         }
     }

@@ -41,7 +41,7 @@ pub(crate) struct ParquetFile {
 
 /// A column of one row group. Objects have a writer for each of their fields.
 struct Column {
-    place: usize,
+    index: usize,
     writers: Vec<ArrowColumnWriter>,
 }
 
@@ -95,7 +95,7 @@ impl ParquetFile {
 
     fn begin_row_group(&self) -> Result<Vec<Column>> {
         let mut columns: Vec<Column> =
-            (0..self.schema.fields().len()).map(|place| Column { place, writers: Vec::new() }).collect();
+            (0..self.schema.fields().len()).map(|index| Column { index, writers: Vec::new() }).collect();
         let writers = self.writers.create_column_writers(self.file.flushed_row_groups().len())?;
         for (leaf, writer) in writers.into_iter().enumerate() {
             columns[self.file.schema_descr().get_column_root_idx(leaf)].writers.push(writer);
@@ -120,7 +120,7 @@ impl ParquetFile {
 impl Column {
     fn write(&mut self, schema: &SchemaRef, rows: &[RecordBatch]) -> Result<()> {
         for rows in rows {
-            let leaves = compute_leaves(schema.field(self.place), rows.column(self.place))?;
+            let leaves = compute_leaves(schema.field(self.index), rows.column(self.index))?;
             for (writer, leaf) in self.writers.iter_mut().zip(&leaves) {
                 writer.write(leaf)?;
             }

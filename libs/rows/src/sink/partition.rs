@@ -15,12 +15,12 @@ use crate::address::{Partition, typed};
 pub(super) struct PartitionBinding {
     partition: Partition,
     /// The rows with all partition columns, in the types of the destination.
-    whole: SchemaRef,
+    complete: SchemaRef,
 }
 
 impl PartitionBinding {
     pub(super) fn new(partition: &Partition, rows: SchemaRef) -> Self {
-        Self { partition: partition.clone(), whole: rows }
+        Self { partition: partition.clone(), complete: rows }
     }
 
     /// Adds the columns that the rows do not have. `table` has their types, if it exists.
@@ -31,7 +31,7 @@ impl PartitionBinding {
             let field =
                 Arc::new(Field::new(name, own.map_or(DataType::Utf8, |it| it.data_type().clone()), true));
             match rows.index_of(name) {
-                Ok(place) => fields[place] = field,
+                Ok(index) => fields[index] = field,
                 Err(_) => fields.push(field),
             }
         }
@@ -39,17 +39,17 @@ impl PartitionBinding {
     }
 
     pub(super) fn schema_with_columns(&self) -> SchemaRef {
-        Arc::clone(&self.whole)
+        Arc::clone(&self.complete)
     }
 
     pub(super) fn schema_without_columns(&self) -> Result<SchemaRef, RowsError> {
-        Ok(Arc::new(self.whole.project(&self.other_places())?))
+        Ok(Arc::new(self.complete.project(&self.other_indexes())?))
     }
 
-    fn other_places(&self) -> Vec<usize> {
+    fn other_indexes(&self) -> Vec<usize> {
         let is_other =
-            |place: &usize| self.partition.columns().all(|name| name != self.whole.field(*place).name());
-        (0..self.whole.fields().len()).filter(is_other).collect()
+            |index: &usize| self.partition.columns().all(|name| name != self.complete.field(*index).name());
+        (0..self.complete.fields().len()).filter(is_other).collect()
     }
 
     /// The first column in which a row has another value than the address.
@@ -58,7 +58,8 @@ impl PartitionBinding {
             return Ok(None);
         }
         for (name, wanted) in &self.partition.0 {
-            let Some((values, field)) = rows.column_by_name(name).zip(self.whole.field_with_name(name).ok())
+            let Some((values, field)) =
+                rows.column_by_name(name).zip(self.complete.field_with_name(name).ok())
             else {
                 continue;
             };
@@ -79,11 +80,11 @@ impl PartitionBinding {
 
     /// The partition columns get the address's values.
     pub(super) fn with_columns(&self, rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
-        if self.partition.is_whole() {
+        if self.partition.is_complete() {
             return Ok(rows.clone());
         }
         let mut columns = Vec::new();
-        for field in self.whole.fields() {
+        for field in self.complete.fields() {
             let name = field.name();
             let data_type = field.data_type();
             let bound = self.partition.0.iter().find(|(column, _)| column == name);
@@ -92,13 +93,13 @@ impl PartitionBinding {
                     .and_then(|it| it.to_array_of_size(rows.num_rows()).ok()),
                 None => rows.column_by_name(name).map(|values| cast(values, data_type)).transpose()?,
             };
-            columns.push(values.ok_or_else(|| RowsError::Refused(unfit_value(name, data_type)))?);
+            columns.push(values.ok_or_else(|| RowsError::Refused(invalid_value(name, data_type)))?);
         }
         Ok(RecordBatch::try_new(self.schema_with_columns(), columns)?)
     }
 
     pub(super) fn without_columns(&self, rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
-        Ok(if self.partition.is_whole() { rows.clone() } else { rows.project(&self.other_places())? })
+        Ok(if self.partition.is_complete() { rows.clone() } else { rows.project(&self.other_indexes())? })
     }
 }
 
@@ -119,7 +120,7 @@ fn differs(values: &ArrayRef, of_destination: &DataType, wanted: Option<&str>) -
         > 0)
 }
 
-pub(super) fn unfit_value(column: &str, data_type: &DataType) -> String {
+pub(super) fn invalid_value(column: &str, data_type: &DataType) -> String {
     format!("the address gives the partition column '{column}' a value that is not a valid {data_type}")
 }
 

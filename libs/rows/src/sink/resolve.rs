@@ -43,7 +43,7 @@ impl SinkTarget {
             None if self.format == Some(SinkFormat::Delta) => self.place_new_table(&name).await?,
             None => self.place_files(&name, kept).await?,
         }
-        if self.placement.is_shared_with_older_nodes && !self.partition().is_whole() {
+        if self.placement.is_shared_with_older_nodes && !self.partition().is_complete() {
             return Err(RowsError::file(name, "it is a partition of a Delta table; upgrade all nodes first"));
         }
         Ok(self)
@@ -77,7 +77,7 @@ impl SinkTarget {
     async fn place_new_table(&mut self, name: &str) -> Result<(), RowsError> {
         let (root, partition) =
             Partition::at_end_of(name, |column| self.partition_by.iter().any(|it| it == column));
-        let replaces_all = partition.is_whole() && self.existing == Some(IfExists::Replace);
+        let replaces_all = partition.is_complete() && self.existing == Some(IfExists::Replace);
         if !replaces_all && let Some(file) = other_layouts::outside_new_table(root).await? {
             let reason = format!(
                 "it has files such as {file}, which a new Delta table would hide; convert the folder first, as with `deltalake.convert_to_deltalake`, or write to another one"
@@ -113,7 +113,9 @@ impl SinkTarget {
             );
             return Err(RowsError::file(name, reason));
         }
-        if format != SinkFormat::Parquet || partition.is_whole() || self.placement.is_shared_with_older_nodes
+        if format != SinkFormat::Parquet
+            || partition.is_complete()
+            || self.placement.is_shared_with_older_nodes
         {
             return Ok(());
         }

@@ -82,7 +82,7 @@ pub struct StagedSink {
     destination: String,
     binding: PartitionBinding,
     run: RunKey,
-    piece: String,
+    part: String,
     kind: Kind,
 }
 
@@ -94,11 +94,11 @@ enum Kind {
 }
 
 impl StagedSink {
-    /// `piece` names the chunk within the run.
+    /// `part` names the chunk within the run.
     pub async fn open(
         target: &SinkTarget,
         run: &RunKey,
-        piece: &str,
+        part: &str,
         schema: SchemaRef,
     ) -> Result<Self, RowsError> {
         let target = &target.clone().resolve(&[]).await?;
@@ -108,12 +108,12 @@ impl StagedSink {
             let (sender, receiver) = sync_channel(BATCHES_AHEAD);
             let table = table.clone();
             let of_run = run.clone();
-            let name = piece.to_owned();
+            let name = part.to_owned();
             let taken = spawn_blocking(move || table.stage(&of_run, &name, schema, receiver.into_iter()));
             let run = run.clone();
-            let piece = piece.to_owned();
+            let part = part.to_owned();
             let kind = Kind::Table(sender, taken);
-            return Ok(Self { folder: None, destination, binding, run, piece, kind });
+            return Ok(Self { folder: None, destination, binding, run, part, kind });
         }
         let (folder, format) = target.shared_folder()?;
         let kind = match format {
@@ -121,7 +121,7 @@ impl StagedSink {
                 Kind::Delta(Box::new(DeltaSink::open(folder.clone(), false, target, schema).await?))
             }
             _ => {
-                let name = run.staged(&staged_name(target, piece, format));
+                let name = run.staged(&staged_name(target, part, format));
                 Kind::File(Box::new(CurrentFile::new(
                     &folder,
                     name,
@@ -132,8 +132,8 @@ impl StagedSink {
         };
         let destination = folder.name.clone();
         let run = run.clone();
-        let piece = piece.to_owned();
-        Ok(Self { folder: Some(folder), destination, binding, run, piece, kind })
+        let part = part.to_owned();
+        Ok(Self { folder: Some(folder), destination, binding, run, part, kind })
     }
 
     pub async fn write(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
@@ -159,19 +159,19 @@ impl StagedSink {
 
     /// Completes the chunk, so that it can be committed.
     pub async fn finish(self) -> Result<(), RowsError> {
-        let Self { folder, run, piece, kind, .. } = self;
+        let Self { folder, run, part, kind, .. } = self;
         match (kind, folder) {
             (Kind::Table(sender, taken), _) => {
                 drop(sender);
                 taken.await.unwrap_or_else(|error| Err(RowsError::unusable(error)))
             }
             (Kind::File(file), Some(folder)) => {
-                let (name, aside) = block_in_place(|| file.end())?;
-                folder.put_file(&name, aside).await
+                let (name, temp_file) = block_in_place(|| file.end())?;
+                folder.put_file(&name, temp_file).await
             }
             (Kind::Delta(mut sink), Some(folder)) => {
                 let written = serde_json::to_vec(&sink.written().await?).map_err(std::io::Error::other)?;
-                folder.put(&run.staged(&format!("{piece}.json")), written).await
+                folder.put(&run.staged(&format!("{part}.json")), written).await
             }
             (_, None) => Ok(()),
         }
@@ -209,15 +209,15 @@ pub async fn require_free(target: &SinkTarget) -> Result<(), RowsError> {
 pub async fn stage_bad_rows(
     target: &SinkTarget,
     run: &RunKey,
-    piece: &str,
+    part: &str,
     file: &Path,
 ) -> Result<(), RowsError> {
     let content = std::fs::read(file)?;
     if let Destination::Table(table) = &target.destination {
-        return block_in_place(|| table.stage_bad_rows(run, piece, &String::from_utf8_lossy(&content)));
+        return block_in_place(|| table.stage_bad_rows(run, part, &String::from_utf8_lossy(&content)));
     }
     let (_, folder, _) = opened(target).await?;
-    folder.put(&run.staged(&format!("{piece}.bad")), content).await
+    folder.put(&run.staged(&format!("{part}.bad")), content).await
 }
 
 /// Exports the rows of a database to a file next to the output, where all nodes can read it. Returns its
@@ -311,9 +311,9 @@ async fn is_committed(folder: &Folder, format: SinkFormat, run: &RunKey) -> Resu
 }
 
 /// Commits all chunks. Does nothing if the run is committed already.
-pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Result<(), RowsError> {
+pub async fn commit(target: &SinkTarget, run: &RunKey, parts: &[String]) -> Result<(), RowsError> {
     if let Destination::Table(table) = &target.destination {
-        return block_in_place(|| table.commit(target, run, pieces));
+        return block_in_place(|| table.commit(target, run, parts));
     }
     let (target, folder, format) = opened(target).await?;
     // The list is made before the run is committed, and only once, so it never has the files of later runs.
@@ -325,8 +325,8 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Res
     }
     match (format, is_committed) {
         (SinkFormat::Delta, true) => {}
-        (SinkFormat::Delta, false) => commit_table(&folder, &target, run, pieces).await?,
-        (_, false) => commit_files(&folder, format, &target, run, pieces).await?,
+        (SinkFormat::Delta, false) => commit_table(&folder, &target, run, parts).await?,
+        (_, false) => commit_files(&folder, format, &target, run, parts).await?,
         // The process may have been killed after the receipt.
         (_, true) if is_last_commit(&folder, run).await? => folder.put(DONE, Vec::new()).await?,
         (_, true) => {}
@@ -336,10 +336,8 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Res
     {
         folder.remove(String::from_utf8_lossy(&names).lines().map(str::to_owned).collect()).await?;
     }
-    for piece in pieces {
-        folder
-            .rename(&run.staged(&format!("{piece}.bad")), &bad_rows::file_name(&target, run, piece))
-            .await?;
+    for part in parts {
+        folder.rename(&run.staged(&format!("{part}.bad")), &bad_rows::file_name(&target, run, part)).await?;
     }
     tidy(&folder, run).await
 }
@@ -359,11 +357,11 @@ async fn commit_table(
     folder: &Folder,
     target: &SinkTarget,
     run: &RunKey,
-    pieces: &[String],
+    parts: &[String],
 ) -> Result<(), RowsError> {
     let mut all: Option<UncommittedFiles> = None;
-    for piece in pieces {
-        let name = run.staged(&format!("{piece}.json"));
+    for part in parts {
+        let name = run.staged(&format!("{part}.json"));
         let Some(content) = folder.get(&name).await? else {
             // Another process may have committed the run and removed its files.
             return if delta_commit::is_committed(folder, run).await? {
@@ -389,11 +387,11 @@ async fn commit_files(
     format: SinkFormat,
     target: &SinkTarget,
     run: &RunKey,
-    pieces: &[String],
+    parts: &[String],
 ) -> Result<(), RowsError> {
     let ours = format!("part-{run}-");
     let _locked = folder.lock().await?;
-    remove_half_shown(folder, run).await?;
+    remove_half_published(folder, run).await?;
     let mut replaced = require_empty(folder, target.existing, &ours).await?;
     if target.existing == Some(IfExists::Replace) {
         // The list is made only once: a repeated commit must not remove the output of later runs.
@@ -405,9 +403,9 @@ async fn commit_files(
         replaced = String::from_utf8_lossy(&content).lines().map(str::to_owned).collect();
     }
     folder.remove(vec![DONE.to_owned()]).await?;
-    for piece in pieces {
-        let from = run.staged(&staged_name(target, piece, format));
-        let to = format!("{ours}{piece}.{}", format.ending());
+    for part in parts {
+        let from = run.staged(&staged_name(target, part, format));
+        let to = format!("{ours}{part}.{}", format.ending());
         if !folder.rename(&from, &to).await? && !folder.has(&to).await? {
             if folder.has(&run.receipt()).await? {
                 // Another process has committed the run. Later runs may even have replaced its output.
@@ -424,7 +422,7 @@ async fn commit_files(
 }
 
 /// Removes the output of earlier runs that stopped in the middle of their commit.
-async fn remove_half_shown(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
+async fn remove_half_published(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
     let begin = format!("{STAGING}/{}-", run.job);
     // Committed runs have no folder here any more.
     let number = |name: String| name.strip_prefix(&begin)?.split_once('/')?.0.parse::<i64>().ok();
@@ -435,8 +433,8 @@ async fn remove_half_shown(folder: &Folder, run: &RunKey) -> Result<(), RowsErro
             continue;
         }
         let theirs = format!("part-{earlier}-");
-        let shown = folder.answers().await?.into_iter().filter(|name| name.starts_with(&theirs));
-        folder.remove(shown.collect()).await?;
+        let visible = folder.answers().await?.into_iter().filter(|name| name.starts_with(&theirs));
+        folder.remove(visible.collect()).await?;
     }
     Ok(())
 }
@@ -483,8 +481,8 @@ mod tests {
         RunKey { job: "c0ffee-7".to_owned(), number }
     }
 
-    async fn stage(target: &SinkTarget, run: &RunKey, piece: &str, values: &[i64]) {
-        let mut sink = StagedSink::open(target, run, piece, rows(&[]).schema()).await.unwrap();
+    async fn stage(target: &SinkTarget, run: &RunKey, part: &str, values: &[i64]) {
+        let mut sink = StagedSink::open(target, run, part, rows(&[]).schema()).await.unwrap();
         sink.write(rows(values)).await.unwrap();
         sink.finish().await.unwrap();
     }
@@ -493,10 +491,10 @@ mod tests {
     async fn stage_two(to: &Path) -> (SinkTarget, [String; 2]) {
         let target =
             SinkTarget::parse(&to.join("").display().to_string(), None, Some(IfExists::Append)).unwrap();
-        let pieces = ["0-0-9", "1-0-9"].map(str::to_owned);
-        stage(&target, &run(1), &pieces[0], &[1, 2]).await;
-        stage(&target, &run(1), &pieces[1], &[3]).await;
-        (target, pieces)
+        let parts = ["0-0-9", "1-0-9"].map(str::to_owned);
+        stage(&target, &run(1), &parts[0], &[1, 2]).await;
+        stage(&target, &run(1), &parts[1], &[3]).await;
+        (target, parts)
     }
 
     /// The rows that a reader of the folder sees.
@@ -527,15 +525,15 @@ mod tests {
                 let target = SinkTarget::parse(&format!("{root}/dt={day}/"), None, Some(IfExists::Replace));
                 target.unwrap().partitioned_by(partition_by.clone()).unwrap()
             };
-            let pieces = ["0".to_owned()];
+            let parts = ["0".to_owned()];
             let bad = tempfile::NamedTempFile::new().unwrap();
             for (number, day) in [(1, "a,b"), (2, "a"), (3, "a,b")] {
                 stage(&target(day), &run(number), "0", &[number]).await;
                 fs::write(bad.path(), number.to_string()).unwrap();
                 stage_bad_rows(&target(day), &run(number), "0", bad.path()).await.unwrap();
-                commit(&target(day), &run(number), &pieces).await.unwrap();
+                commit(&target(day), &run(number), &parts).await.unwrap();
             }
-            commit(&target("a,b"), &run(1), &pieces).await.unwrap();
+            commit(&target("a,b"), &run(1), &parts).await.unwrap();
             let files = glob::glob(&format!("{root}/**/*.ndjson")).unwrap();
             let contents = BTreeSet::from_iter(files.map(|file| fs::read_to_string(file.unwrap()).unwrap()));
             assert_eq!(Vec::from_iter(contents), ["2", "3"]);
@@ -572,16 +570,16 @@ mod tests {
     async fn of_a_run_that_ended_while_it_was_shown_nothing_stays() {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores");
-        let (target, pieces) = stage_two(&to).await;
+        let (target, parts) = stage_two(&to).await;
         // A folder blocks the name of the second chunk.
         let blocked = to.join("part-c0ffee-7-1-1-0-9.parquet/x");
         fs::create_dir_all(&blocked).unwrap();
-        assert!(commit(&target, &run(1), &pieces).await.is_err());
+        assert!(commit(&target, &run(1), &parts).await.is_err());
         fs::remove_dir_all(blocked.parent().unwrap()).unwrap();
         assert_eq!(seen(&to).await, [1, 2]);
         // The first run was cancelled, and another run scores the same files.
-        stage(&target, &run(2), &pieces[0], &[1, 2, 3]).await;
-        commit(&target, &run(2), &pieces[..1]).await.unwrap();
+        stage(&target, &run(2), &parts[0], &[1, 2, 3]).await;
+        commit(&target, &run(2), &parts[..1]).await.unwrap();
         assert_eq!(seen(&to).await, [1, 2, 3]);
     }
 
@@ -589,13 +587,13 @@ mod tests {
     async fn pieces_written_twice_are_shown_once_and_nothing_before_the_commit() {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores");
-        let (target, pieces) = stage_two(&to).await;
-        stage(&target, &run(1), &pieces[0], &[1, 2]).await;
+        let (target, parts) = stage_two(&to).await;
+        stage(&target, &run(1), &parts[0], &[1, 2]).await;
         assert!(!to.join(DONE).exists());
-        commit(&target, &run(1), &pieces).await.unwrap();
+        commit(&target, &run(1), &parts).await.unwrap();
         // A slow process writes its chunk again, and another one repeats the commit.
-        stage(&target, &run(1), &pieces[0], &[1, 2]).await;
-        commit(&target, &run(1), &pieces).await.unwrap();
+        stage(&target, &run(1), &parts[0], &[1, 2]).await;
+        commit(&target, &run(1), &parts).await.unwrap();
         assert_eq!(seen(&to).await, [1, 2, 3]);
         assert!(to.join(DONE).exists());
         let left =
@@ -607,10 +605,10 @@ mod tests {
     async fn a_commit_that_was_killed_after_its_receipt_marks_the_folder_when_it_is_repeated() {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores");
-        let (target, pieces) = stage_two(&to).await;
-        commit(&target, &run(1), &pieces).await.unwrap();
+        let (target, parts) = stage_two(&to).await;
+        commit(&target, &run(1), &parts).await.unwrap();
         fs::remove_file(to.join(DONE)).unwrap();
-        commit(&target, &run(1), &pieces).await.unwrap();
+        commit(&target, &run(1), &parts).await.unwrap();
         assert!(to.join(DONE).exists());
     }
 
@@ -626,9 +624,9 @@ mod tests {
             );
             let target = target.unwrap().partitioned_by(vec!["dt".to_owned()]).unwrap();
             let run = RunKey { job: job.to_owned(), number: day.into() };
-            let pieces = ["0".to_owned()];
-            stage(&target, &run, &pieces[0], &[value]).await;
-            commit(&target, &run, &pieces).await.unwrap();
+            let parts = ["0".to_owned()];
+            stage(&target, &run, &parts[0], &[value]).await;
+            commit(&target, &run, &parts).await.unwrap();
         };
         for day in 1..=5 {
             tokio::join!(replace(day, "one", 1), replace(day, "other", 2));
@@ -663,14 +661,14 @@ mod tests {
         let to = folder.path().join("scores");
         let target =
             SinkTarget::parse(&to.join("").display().to_string(), None, Some(IfExists::Replace)).unwrap();
-        let pieces = ["0".to_owned()];
+        let parts = ["0".to_owned()];
         for number in [1, 2] {
-            stage(&target, &run(number), &pieces[0], &[number]).await;
-            commit(&target, &run(number), &pieces).await.unwrap();
+            stage(&target, &run(number), &parts[0], &[number]).await;
+            commit(&target, &run(number), &parts).await.unwrap();
         }
         // The process checked for the receipt before it was suspended.
-        let (shown, format) = target.shared_folder().unwrap();
-        commit_files(&shown, format, &target, &run(1), &pieces).await.unwrap();
+        let (visible, format) = target.shared_folder().unwrap();
+        commit_files(&visible, format, &target, &run(1), &parts).await.unwrap();
         assert_eq!(seen(&to).await, [2]);
         assert!(to.join(DONE).exists());
     }
@@ -682,22 +680,22 @@ mod tests {
         let target =
             SinkTarget::parse(&to.display().to_string(), Some(SinkFormat::Delta), Some(IfExists::Append))
                 .unwrap();
-        let pieces = ["0", "1"].map(str::to_owned);
+        let parts = ["0", "1"].map(str::to_owned);
         for number in [1, 2, 3] {
-            stage(&target, &run(number), &pieces[0], &[number * 10]).await;
-            stage(&target, &run(number), &pieces[1], &[number * 10 + 1]).await;
+            stage(&target, &run(number), &parts[0], &[number * 10]).await;
+            stage(&target, &run(number), &parts[1], &[number * 10 + 1]).await;
             let name = format!("day-{number}.csv");
             let known = files_read(&target, "", &run(number)).await.unwrap().names;
             let names = known.iter().map(String::as_str).chain([name.as_str()]);
             save_files_read(&target, &run(number), names).await.unwrap();
             // The third run is never committed.
             if number < 3 {
-                commit(&target, &run(number), &pieces).await.unwrap();
-                commit(&target, &run(number), &pieces).await.unwrap();
+                commit(&target, &run(number), &parts).await.unwrap();
+                commit(&target, &run(number), &parts).await.unwrap();
             }
         }
-        let (shown, _) = target.shared_folder().unwrap();
-        let table = deltalake_core::open_table(shown.url.clone()).await.unwrap();
+        let (visible, _) = target.shared_folder().unwrap();
+        let table = deltalake_core::open_table(visible.url.clone()).await.unwrap();
         assert_eq!((table.version(), table.get_file_uris().unwrap().count()), (Some(1), 4));
         assert_eq!(files_read(&target, "", &run(4)).await.unwrap().names, ["day-1.csv", "day-2.csv"]);
     }

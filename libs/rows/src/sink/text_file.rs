@@ -44,7 +44,7 @@ impl TextFile {
     }
 
     pub(super) fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
-        let rows = unmarked_text::shown(rows)?;
+        let rows = unmarked_text::render(rows)?;
         let lines = self.lines;
         let count = rows.num_rows();
         let share = rows.num_rows().div_ceil(cores::count()).max(SHARED_ROWS);

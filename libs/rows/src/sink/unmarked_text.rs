@@ -10,7 +10,7 @@ use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema};
 use crate::RowsError;
 
 /// Prepares rows for a text format: bytes that hold text become text, other columns stay unchanged.
-pub(super) fn shown(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
+pub(super) fn render(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
     let (fields, columns): (Vec<FieldRef>, Vec<ArrayRef>) = rows
         .schema_ref()
         .fields()
@@ -51,7 +51,7 @@ mod tests {
         let towns: ArrayRef = Arc::new(BinaryArray::from(vec![Some("Köln".as_bytes()), None]));
         let images: ArrayRef = Arc::new(BinaryArray::from(vec![Some(&b"\x89PNG"[..]), Some(b"a\0b")]));
         let rows = RecordBatch::try_from_iter([("town", towns), ("image", images)]).unwrap();
-        let rows = shown(&rows).unwrap();
+        let rows = render(&rows).unwrap();
         let town = rows.column(0).as_string::<i32>();
         assert_eq!((town.value(0), town.is_null(1)), ("Köln", true));
         assert_eq!(rows.column(1).data_type(), &DataType::Binary);

@@ -34,7 +34,7 @@ use crate::sink::PlannedTarget;
 use crate::storage::{FileHandle, ObjectBucket};
 
 /// Number of files whose tags are requested at the same time.
-const ASKED_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 
 /// Files of one format, with the columns they have in common.
 pub(super) struct Catalog {
@@ -74,8 +74,8 @@ impl Converted {
         convert: fn(ByteSource, &Path) -> Result<(), String>,
     ) -> Result<Self, RowsError> {
         let folder = tempfile::tempdir()?;
-        let converted = |(place, file): (usize, &InputFile)| {
-            let to = folder.path().join(format!("{place}.parquet"));
+        let converted = |(index, file): (usize, &InputFile)| {
+            let to = folder.path().join(format!("{index}.parquet"));
             let source = file.file.open().map_err(|error| RowsError::storage(&file.name, error))?;
             convert(source, &to).map_err(|reason| RowsError::rejected(&file.name, reason))?;
             Ok(InputFile { file: FileHandle::Local(to), ..file.clone() })
@@ -99,7 +99,10 @@ impl Converted {
 }
 
 impl Catalog {
-    pub(super) async fn inspect(mut files: Vec<InputFile>, said: &TextOptions) -> Result<Self, RowsError> {
+    pub(super) async fn inspect(
+        mut files: Vec<InputFile>,
+        specified: &TextOptions,
+    ) -> Result<Self, RowsError> {
         let mut notes = Vec::new();
         // An empty file is normal: nothing happened on that day.
         if files.iter().any(|file| file.file.size() > 0) {
@@ -120,7 +123,7 @@ impl Catalog {
                 parquet::table::inspect(converted.as_ref().map_or(&files, |converted| &converted.files))
                     .await?
             }
-            Some(format) => text::table::inspect(&files, format, said, &mut notes)?,
+            Some(format) => text::table::inspect(&files, format, specified, &mut notes)?,
         };
         found.schema = partition::without_partly_stored(&found.schema, &files, &mut notes);
         let known: Vec<&str> = found.schema.fields().iter().map(|field| field.name().as_str()).collect();
@@ -129,7 +132,7 @@ impl Catalog {
     }
 
     pub(super) fn all(&self) -> Vec<Slice> {
-        slices::whole(&self.found.rows)
+        slices::complete(&self.found.rows)
     }
 
     pub(super) fn open(
@@ -240,7 +243,7 @@ impl Plan {
             _ => slices::by_bytes(&sizes, rows_per_part.saturating_mul(found.row_bytes)),
         };
         let tags = futures::stream::iter(catalog.files.iter().map(|file| file.file.tag()));
-        let tags: Vec<String> = tags.buffered(ASKED_AT_ONCE).try_collect().await?;
+        let tags: Vec<String> = tags.buffered(CONCURRENT_REQUESTS).try_collect().await?;
         let files = catalog.files.iter().zip(sizes).zip(tags).zip(&found.rows);
         let files = files.map(|(((file, size), tag), rows)| PlannedFile {
             name: file.name.clone(),
@@ -325,7 +328,7 @@ impl Plan {
         let mut files = Vec::new();
         let mut rows = Vec::new();
         let mut read = Vec::new();
-        for (place, slice) in slices.iter().enumerate() {
+        for (index, slice) in slices.iter().enumerate() {
             let planned = self.files.get(slice.file).ok_or_else(damaged)?;
             let file = InputFile::known(&planned.name, planned.size)?;
             files.push(InputFile {
@@ -333,7 +336,7 @@ impl Plan {
                 ..file
             });
             rows.push(planned.rows);
-            read.push(Slice { file: place, rows: slice.rows.clone() });
+            read.push(Slice { file: index, rows: slice.rows.clone() });
         }
         let schema = STANDARD.decode(&self.schema).map_err(|_| damaged())?;
         let schema: SchemaRef = StreamReader::try_new(Cursor::new(schema), None)?.schema();
@@ -348,11 +351,11 @@ impl Plan {
     /// mixed.
     pub async fn require_unchanged(&self, part: usize) -> Result<(), RowsError> {
         let files = self.parts.get(part).into_iter().flatten().filter_map(|slice| self.files.get(slice.file));
-        let asked = files.map(|planned| async move {
+        let calls = files.map(|planned| async move {
             let tag = InputFile::known(&planned.name, planned.size)?.file.tag().await?;
             if tag == planned.tag { Ok(()) } else { Err(RowsError::Changed { path: planned.name.clone() }) }
         });
-        futures::stream::iter(asked).buffered(ASKED_AT_ONCE).try_collect().await
+        futures::stream::iter(calls).buffered(CONCURRENT_REQUESTS).try_collect().await
     }
 }
 

@@ -102,7 +102,7 @@ async fn other_spellings(address: &str) -> Vec<String> {
                 && let Ok(mut names) = folder.partition_folders().await
             {
                 names.retain(|name| {
-                    address::partition_value(name).is_some_and(|it| address::read_alike(&it, wanted))
+                    address::partition_value(name).is_some_and(|it| address::parse_equal(&it, wanted))
                 });
                 spellings.extend(names.iter().map(|name| format!("{parent}{name}{end}")));
             } else {
@@ -157,11 +157,11 @@ async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError
     };
     let table =
         EnclosingTable::new(if folder.is_empty() { "." } else { folder }, &[TableKind::Delta]).await?;
-    let whole = |mut table: EnclosingTable| {
+    let complete = |mut table: EnclosingTable| {
         table.inside.extend(pattern.split('/').filter(|it| !it.is_empty()).map(str::to_owned));
         table
     };
-    Ok(table.map(whole).filter(|table| is_in_log(table, Path::new(address))))
+    Ok(table.map(complete).filter(|table| is_in_log(table, Path::new(address))))
 }
 
 /// A table's data files are Parquet, so a file that is named with another extension is not part of the table.
@@ -198,15 +198,15 @@ async fn find_in_bucket(
         let name = one.location.to_string();
         // A pattern may match a folder. Then all files below it are read.
         let ends = name.match_indices('/').map(|(end, _)| end).chain([name.len()]);
-        let meant = match &pattern {
+        let matching = match &pattern {
             Some(pattern) => ends.into_iter().find(|end| pattern.matches_with(&name[..*end], options)),
             None => Some(folder.len()),
         };
-        let Some(meant) = meant else { continue };
+        let Some(matching) = matching else { continue };
         let table =
             name.match_indices('/').map(|(end, _)| &name[..end]).find(|name| in_tables.contains(*name));
         if let Some(table) = table {
-            let inside = name.get(table.len()..meant).unwrap_or_default().split('/').skip(1);
+            let inside = name.get(table.len()..matching).unwrap_or_default().split('/').skip(1);
             tables
                 .entry(format!("{}{table}", bucket.url))
                 .or_default()
@@ -214,8 +214,9 @@ async fn find_in_bucket(
             continue;
         }
         let matched_folder =
-            name[..name.len().min(meant + 1)].rsplit_once('/').map_or("", |(folder, _)| folder);
-        let is_hidden = name[meant..].split('/').any(is_hidden) || has_matched_hidden(path, matched_folder);
+            name[..name.len().min(matching + 1)].rsplit_once('/').map_or("", |(folder, _)| folder);
+        let is_hidden =
+            name[matching..].split('/').any(is_hidden) || has_matched_hidden(path, matched_folder);
         if one.size > 0 && !is_hidden {
             let full = format!("{}{name}", bucket.url);
             let file = FileHandle::Remote { bucket: bucket.clone(), path: one.location, size: one.size };

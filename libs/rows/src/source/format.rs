@@ -121,20 +121,23 @@ mod tests {
 
     #[test]
     fn files_are_told_by_how_they_begin() {
-        let told = |bytes: &'static [u8]| {
-            recognise_source(Box::new(Cursor::new(bytes)), &CsvForm::default()).map(|told| told.format)
+        let detected = |bytes: &'static [u8]| {
+            recognise_source(Box::new(Cursor::new(bytes)), &CsvForm::default())
+                .map(|detected| detected.format)
         };
-        assert_eq!(told(b"PAR1...."), Ok(InputFormat::Parquet));
-        assert_eq!(told(b"\xef\xbb\xbf\n{\"a\": 1}"), Ok(InputFormat::Ndjson));
-        assert_eq!(told(b"a,b\n"), Ok(InputFormat::Csv));
-        assert_eq!(told(b"ORCID,b\n"), Ok(InputFormat::Csv));
-        assert_eq!(told(b"ARROW1.."), Ok(InputFormat::Arrow));
-        assert_eq!(told(b"Obj\x01...."), Ok(InputFormat::Avro));
-        assert!(told(b"PK\x03\x04....").is_err());
-        assert_eq!(told(b"[{\"a\": 1}]"), Ok(InputFormat::Ndjson));
-        assert!(told(b"[1, 2]").is_err_and(|reason| reason.contains("not of objects")));
-        assert!(told(b"\x80\x05\x95\x9a\x04\0\0").is_err_and(|reason| reason.contains("neither text")));
-        assert!(told(b"// rows\n{\"a\": 1}").is_err_and(|reason| reason.contains("JSON below a comment")));
-        assert_eq!(told(b" \n"), Err("it is empty".to_owned()));
+        assert_eq!(detected(b"PAR1...."), Ok(InputFormat::Parquet));
+        assert_eq!(detected(b"\xef\xbb\xbf\n{\"a\": 1}"), Ok(InputFormat::Ndjson));
+        assert_eq!(detected(b"a,b\n"), Ok(InputFormat::Csv));
+        assert_eq!(detected(b"ORCID,b\n"), Ok(InputFormat::Csv));
+        assert_eq!(detected(b"ARROW1.."), Ok(InputFormat::Arrow));
+        assert_eq!(detected(b"Obj\x01...."), Ok(InputFormat::Avro));
+        assert!(detected(b"PK\x03\x04....").is_err());
+        assert_eq!(detected(b"[{\"a\": 1}]"), Ok(InputFormat::Ndjson));
+        assert!(detected(b"[1, 2]").is_err_and(|reason| reason.contains("not of objects")));
+        assert!(detected(b"\x80\x05\x95\x9a\x04\0\0").is_err_and(|reason| reason.contains("neither text")));
+        assert!(
+            detected(b"// rows\n{\"a\": 1}").is_err_and(|reason| reason.contains("JSON below a comment"))
+        );
+        assert_eq!(detected(b" \n"), Err("it is empty".to_owned()));
     }
 }

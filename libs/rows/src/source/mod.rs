@@ -249,9 +249,9 @@ impl Source {
                 // The query sees no file and row numbers: with them, `DISTINCT` would treat equal rows as
                 // different.
                 let names = schema.fields().iter().map(|field| field.name().clone());
-                let shown: Vec<Expr> =
+                let visible: Vec<Expr> =
                     names.filter(|name| !hidden_columns::is_hidden(name)).map(column).collect();
-                let view = context.table(TABLE).await?.select(shown)?.into_view();
+                let view = context.table(TABLE).await?.select(visible)?.into_view();
                 context.deregister_table(TABLE)?;
                 context.register_table(TABLE, view)?;
                 let options = SQLOptions::new()
@@ -339,11 +339,11 @@ impl Source {
 
     fn finder(&self) -> Finder<'_> {
         let fields = self.rows.schema().fields();
-        Finder(fields.iter().enumerate().rev().map(|(place, field)| (field.name().as_str(), place)).collect())
+        Finder(fields.iter().enumerate().rev().map(|(index, field)| (field.name().as_str(), index)).collect())
     }
 
-    fn fields_at(&self, places: &[usize]) -> Vec<FieldRef> {
-        called(places.iter().map(|place| Arc::clone(&self.rows.schema().fields()[*place])).collect())
+    fn fields_at(&self, indexes: &[usize]) -> Vec<FieldRef> {
+        called(indexes.iter().map(|index| Arc::clone(&self.rows.schema().fields()[*index])).collect())
     }
 
     fn kept_as(&self, name: &str) -> Option<String> {
@@ -354,7 +354,7 @@ impl Source {
     fn kept_indexes(&self, finder: &Finder<'_>, kept: &[String]) -> Result<Vec<usize>, RowsError> {
         let index = |name: &String| {
             let cells = self.types.new_type(name).map(|_| hidden_columns::written(name));
-            finder.place(name, cells.or_else(|| self.kept_as(name)))
+            finder.index_of(name, cells.or_else(|| self.kept_as(name)))
         };
         kept.iter().filter(|name| !self.types.leaves_out(name)).map(index).collect()
     }
@@ -373,14 +373,15 @@ impl Source {
         let absent_cells = fed.iter().filter_map(|fed| Some((fed.name.clone(), fed.absent_as.clone()?)));
         let absent_cells = Arc::new(json::absent_keys::AbsentCells(absent_cells.collect()));
         let finder = self.finder();
-        let fed =
-            fed.iter().map(|fed| finder.place(&fed.name, Some(hidden_columns::fed(&fed.name, fed.is_text))));
+        let fed = fed
+            .iter()
+            .map(|fed| finder.index_of(&fed.name, Some(hidden_columns::fed(&fed.name, fed.is_text))));
         let fed: Vec<usize> = fed.collect::<Result<_, _>>()?;
         let kept = self.kept_indexes(&finder, kept)?;
         let logged: Vec<usize> = self
             .logged
             .iter()
-            .map(|name| finder.place(name, self.kept_as(name)))
+            .map(|name| finder.index_of(name, self.kept_as(name)))
             .collect::<Result<_, _>>()?;
         let origins: Vec<usize> =
             RowOrigins::columns().into_iter().filter_map(|name| finder.0.get(name).copied()).collect();
@@ -411,7 +412,7 @@ struct Finder<'a>(HashMap<&'a str, usize>);
 
 impl Finder<'_> {
     /// The column to read for `name`: the variant `hidden`, which holds the values as text, if the source has it.
-    fn place(&self, name: &str, hidden: Option<String>) -> Result<usize, RowsError> {
+    fn index_of(&self, name: &str, hidden: Option<String>) -> Result<usize, RowsError> {
         let found = hidden
             .and_then(|hidden| self.0.get(hidden.as_str()).copied())
             .or_else(|| self.0.get(name).copied());
@@ -422,7 +423,7 @@ impl Finder<'_> {
 /// Renames the fields to the names that users know.
 fn called(fields: Vec<FieldRef>) -> Vec<FieldRef> {
     let called = |field: FieldRef| {
-        let name = hidden_columns::shown(field.name()).to_owned();
+        let name = hidden_columns::visible_name(field.name()).to_owned();
         Arc::new(Traits::take_off(&field).with_name(name).with_nullable(true))
     };
     fields.into_iter().map(called).collect()
@@ -543,8 +544,8 @@ fn context(batch_rows: usize) -> Result<SessionContext, RowsError> {
     let mut config = SessionConfig::new().with_target_partitions(1).with_batch_size(batch_rows);
     // Column names keep their upper and lower case.
     config.options_mut().sql_parser.enable_ident_normalization = false;
-    let consumers_shown = std::num::NonZeroUsize::MIN;
-    let pool = TrackConsumersPool::new(FairSpillPool::new(memory::for_queries()), consumers_shown);
+    let consumers_displayed = std::num::NonZeroUsize::MIN;
+    let pool = TrackConsumersPool::new(FairSpillPool::new(memory::for_queries()), consumers_displayed);
     let runtime = RuntimeEnvBuilder::new().with_memory_pool(Arc::new(pool)).build_arc()?;
     Ok(SessionContext::new_with_config_rt(config, runtime))
 }
@@ -559,7 +560,7 @@ pub(crate) fn is_table(path: &Path) -> bool {
     let opened = File::open(path)
         .ok()
         .and_then(|file| format::recognise_source(Box::new(file), &CsvForm::default()).ok());
-    opened.is_some_and(|told| told.format != InputFormat::Ndjson)
+    opened.is_some_and(|detected| detected.format != InputFormat::Ndjson)
 }
 
 /// Inspects all files and divides them into parts.

@@ -16,27 +16,27 @@ use futures::StreamExt;
 
 use super::hidden_columns;
 
-/// Returns the columns at `places`, which may repeat, and then those at `named`. Only the latter keep their names.
+/// Returns the columns at `indexes`, which may repeat, and then those at `named`. Only the latter keep their names.
 pub(super) async fn read(
     rows: DataFrame,
-    places: &[usize],
+    indexes: &[usize],
     named: &[usize],
 ) -> Result<SendableRecordBatchStream, DataFusionError> {
     let Some((scan, skip, fetch)) = plain_scan(rows.logical_plan()) else {
-        let column = |place: &usize| Expr::Column(Column::from_name(rows.schema().field(*place).name()));
+        let column = |index: &usize| Expr::Column(Column::from_name(rows.schema().field(*index).name()));
         let numbered =
-            places.iter().enumerate().map(|(at, place)| column(place).alias(hidden_columns::numbered(at)));
-        let shown: Vec<Expr> = numbered.chain(named.iter().map(column)).collect();
-        return rows.select(shown)?.execute_stream().await;
+            indexes.iter().enumerate().map(|(at, index)| column(index).alias(hidden_columns::numbered(at)));
+        let visible: Vec<Expr> = numbered.chain(named.iter().map(column)).collect();
+        return rows.select(visible)?.execute_stream().await;
     };
     let table = source_as_provider(&scan.source)?;
     let (state, _) = rows.into_parts();
-    let wanted = [places, named].concat();
+    let wanted = [indexes, named].concat();
     let mut distinct = wanted.clone();
     distinct.sort_unstable();
     distinct.dedup();
     let order: Vec<usize> =
-        wanted.iter().map(|place| distinct.partition_point(|other| other < place)).collect();
+        wanted.iter().map(|index| distinct.partition_point(|other| other < index)).collect();
     let mut plan =
         table.scan(&state, Some(&distinct), &[], fetch.map(|count| count.saturating_add(skip))).await?;
     if skip > 0 || fetch.is_some() {

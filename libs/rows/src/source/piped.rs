@@ -40,15 +40,15 @@ pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(Stri
     let of = name.clone();
     let form = form.clone();
     // While this waits for the first rows, Ctrl-C must still end the command.
-    let begun = tokio::task::spawn_blocking(move || {
+    let started = tokio::task::spawn_blocking(move || {
         let source: ByteSource = match pipe {
             Some(pipe) => pipe.open()?,
             None => Box::new(io::stdin()),
         };
         begin(source, &form, &of)
     });
-    let begun = begun.await.unwrap_or_else(|error| Err(RowsError::unusable(error)));
-    Ok(Some((name, begun?)))
+    let started = started.await.unwrap_or_else(|error| Err(RowsError::unusable(error)));
+    Ok(Some((name, started?)))
 }
 
 fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<PipedInput, RowsError> {

@@ -13,7 +13,7 @@ pub(super) struct Slice {
 }
 
 /// One slice for each file, with all its rows.
-pub(super) fn whole(rows: &[u64]) -> Vec<Slice> {
+pub(super) fn complete(rows: &[u64]) -> Vec<Slice> {
     rows.iter().enumerate().map(|(file, rows)| Slice { file, rows: 0..*rows }).collect()
 }
 
@@ -24,17 +24,17 @@ pub(super) fn by_rows(rows: &[u64], rows_max: u64) -> Vec<Vec<Slice>> {
     let each = all.div_ceil(parts).max(1);
     let mut cut = Vec::new();
     let mut part = Vec::new();
-    let mut room = each;
+    let mut remaining = each;
     for (file, rows) in rows.iter().copied().enumerate() {
         let mut from = 0;
         while from < rows {
-            let count = room.min(rows - from);
+            let count = remaining.min(rows - from);
             part.push(Slice { file, rows: from..from + count });
             from += count;
-            room -= count;
-            if room == 0 {
+            remaining -= count;
+            if remaining == 0 {
                 cut.push(std::mem::take(&mut part));
-                room = each;
+                remaining = each;
             }
         }
     }
@@ -68,7 +68,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(parts: &[Vec<Slice>]) -> Vec<Vec<(usize, u64, u64)>> {
+    fn render(parts: &[Vec<Slice>]) -> Vec<Vec<(usize, u64, u64)>> {
         let slice = |slice: &Slice| (slice.file, slice.rows.start, slice.rows.end);
         parts.iter().map(|part| part.iter().map(slice).collect()).collect()
     }
@@ -76,10 +76,10 @@ mod tests {
     #[test]
     fn large_files_are_cut_and_small_ones_read_together() {
         assert_eq!(
-            shown(&by_rows(&[10, 0, 2, 3], 6)),
+            render(&by_rows(&[10, 0, 2, 3], 6)),
             [vec![(0, 0, 5)], vec![(0, 5, 10)], vec![(2, 0, 2), (3, 0, 3)]]
         );
-        assert_eq!(shown(&by_rows(&[], 6)), [vec![]]);
+        assert_eq!(render(&by_rows(&[], 6)), [vec![]]);
         let files = |parts: Vec<Vec<Slice>>| -> Vec<Vec<usize>> {
             parts.iter().map(|part| part.iter().map(|slice| slice.file).collect()).collect()
         };

@@ -110,14 +110,14 @@ impl ClientContext for Reports {
 impl ProducerContext for Reports {
     type DeliveryOpaque = usize;
 
-    fn delivery(&self, result: &DeliveryResult<'_>, place: usize) {
-        self.add(place, result.as_ref().map(|_| ()).map_err(|(error, _)| error.clone()));
+    fn delivery(&self, result: &DeliveryResult<'_>, index: usize) {
+        self.add(index, result.as_ref().map(|_| ()).map_err(|(error, _)| error.clone()));
     }
 }
 
 impl Reports {
-    pub(super) fn add(&self, place: usize, said: Result<(), KafkaError>) {
-        self.1.lock().push((place, said));
+    pub(super) fn add(&self, index: usize, result: Result<(), KafkaError>) {
+        self.1.lock().push((index, result));
     }
 
     pub(super) fn take(&self) -> Vec<Report> {
@@ -125,12 +125,12 @@ impl Reports {
     }
 
     pub(super) fn has_taken_any(&self) -> bool {
-        self.1.lock().iter().any(|(_, said)| said.is_ok())
+        self.1.lock().iter().any(|(_, result)| result.is_ok())
     }
 
     pub(super) fn first_error(&self) -> Option<KafkaError> {
         let reports = self.1.lock();
-        reports.iter().find_map(|(_, said)| said.as_ref().err().cloned())
+        reports.iter().find_map(|(_, result)| result.as_ref().err().cloned())
     }
 }
 
@@ -144,8 +144,8 @@ pub(super) struct Setup<'a> {
     /// Whether a schema registry describes the values.
     pub(super) has_schemas: bool,
     pub(super) resets: Arc<OffsetResets>,
-    /// See [`Stream::begun_in`].
-    begun_in: Mutex<Option<String>>,
+    /// See [`Stream::started_in`].
+    started_in: Mutex<Option<String>>,
 }
 
 impl<'a> Setup<'a> {
@@ -153,27 +153,27 @@ impl<'a> Setup<'a> {
     pub(super) fn new(stream: &'a Stream, has_schemas: bool) -> Result<Self, RowsError> {
         let (tokens, mut properties) = TokenProvider::take(&stream.properties)?;
         properties.retain(|name, _| !registry::is_of_registry(name));
-        let begun_in = Mutex::new(stream.begun_in.clone());
-        Ok(Self { stream, tokens, properties, has_schemas, resets: Arc::default(), begun_in })
+        let started_in = Mutex::new(stream.started_in.clone());
+        Ok(Self { stream, tokens, properties, has_schemas, resets: Arc::default(), started_in })
     }
 
-    pub(super) fn begun_in(&self) -> Option<String> {
-        self.begun_in.lock().clone()
+    pub(super) fn started_in(&self) -> Option<String> {
+        self.started_in.lock().clone()
     }
 
-    pub(super) fn has_begun(&self, group: &str) -> bool {
-        self.begun_in.lock().as_deref() == Some(group)
+    pub(super) fn has_started(&self, group: &str) -> bool {
+        self.started_in.lock().as_deref() == Some(group)
     }
 
     /// Notes that the group has offsets.
-    pub(super) fn note_begun(&self, group: &str) {
-        if !self.has_begun(group) {
-            *self.begun_in.lock() = Some(group.to_owned());
+    pub(super) fn note_started(&self, group: &str) {
+        if !self.has_started(group) {
+            *self.started_in.lock() = Some(group.to_owned());
         }
     }
 
     /// Extra time that calls of these clients may take, because they may fetch a token.
-    pub(super) fn besides(&self) -> Duration {
+    pub(super) fn extra(&self) -> Duration {
         if self.tokens.are_configured() { tokens::TIMEOUT } else { Duration::ZERO }
     }
 
@@ -199,10 +199,10 @@ impl<'a> Setup<'a> {
     ) -> Result<(KafkaConsumer, &str), KafkaError> {
         let group = self.group(brokers, topic, watchdog)?;
         let reader = self.member(brokers, group)?;
-        if self.stream.start != Start::Earliest && !self.has_begun(group) {
+        if self.stream.start != Start::Earliest && !self.has_started(group) {
             self.fetch_token(watchdog, || drop(reader.poll(TOKEN_TIMEOUT)))?;
             begin(&reader, topic, self.stream.start, watchdog)?;
-            self.note_begun(group);
+            self.note_started(group);
         }
         reader.subscribe(&[topic])?;
         Ok((reader, group))

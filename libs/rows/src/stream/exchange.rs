@@ -15,7 +15,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
 use super::flush::flush;
 use super::gather::Gathered;
-use super::offsets::{has_none, is_begun, positions};
+use super::offsets::{has_none, is_started, positions};
 use super::panics::answer;
 use super::records::{is_its_own_fault, letter, send};
 use super::status::{Progress, StatusThread};
@@ -29,7 +29,7 @@ const MESSAGES_MAX: usize = 5_000;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 const MESSAGES_AT_FIRST: usize = 64;
 /// Longest wait for the brokers to report whether they have a topic.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of messages remembered from failed attempts. Beyond this number all are forgotten, because
 /// other clients may own some of them by now.
 const TRIED_MAX: usize = 20 * MESSAGES_MAX;
@@ -204,13 +204,13 @@ impl<'a> Exchange<'a> {
         rebalances.take_error().map_or(Ok(()), Err).map_err(unusable)?;
         let Some(offered) = rebalances.offered() else { return Ok(()) };
         let positions = self.watchdog.watch(|| positions(reader, offered)).map_err(BatchError::RetryLater)?;
-        if is_begun(&positions) {
-            self.setup.note_begun(self.group);
-        } else if self.setup.has_begun(self.group) && self.watchdog.watch(|| has_none(reader, self.from)) {
+        if is_started(&positions) {
+            self.setup.note_started(self.group);
+        } else if self.setup.has_started(self.group) && self.watchdog.watch(|| has_none(reader, self.from)) {
             self.setup.resets.note_gone(self.group);
         }
         self.watchdog.watch(|| rebalances.accept(reader, &positions)).map_err(unusable)?;
-        status.why.clear();
+        status.reason.clear();
         Ok(())
     }
 
@@ -223,16 +223,16 @@ impl<'a> Exchange<'a> {
         let needs_answer = |message: &OwnedMessage| {
             message.payload().is_some() && self.sent(message) != Some(SendResult::Taken)
         };
-        let asked = messages.iter().filter(|message| needs_answer(message));
-        let asked: Vec<Cow<'_, OwnedMessage>> = if self.setup.has_schemas {
-            asked.map(registry::with_id_in_value).collect()
+        let requests = messages.iter().filter(|message| needs_answer(message));
+        let requests: Vec<Cow<'_, OwnedMessage>> = if self.setup.has_schemas {
+            requests.map(registry::with_id_in_value).collect()
         } else {
-            asked.map(Cow::Borrowed).collect()
+            requests.map(Cow::Borrowed).collect()
         };
-        let asked: Vec<&OwnedMessage> = asked.iter().map(AsRef::as_ref).collect();
-        let begun = Instant::now();
+        let requests: Vec<&OwnedMessage> = requests.iter().map(AsRef::as_ref).collect();
+        let started = Instant::now();
         let mut before_commit = Vec::new();
-        let mut answers = answer(scorer, &asked, &mut before_commit)?.into_iter();
+        let mut answers = answer(scorer, &requests, &mut before_commit)?.into_iter();
         let answers = messages.iter().map(|message| {
             let next = || {
                 answers.next().unwrap_or_else(|| Outgoing::Refused("the message was not scored".to_owned()))
@@ -244,7 +244,7 @@ impl<'a> Exchange<'a> {
         let is_dead =
             |answer: &&Option<Outgoing>| matches!(answer, Some(Outgoing::Refused(_) | Outgoing::TooLarge));
         let dead = answers.iter().filter(is_dead).count();
-        Ok((Scored { answers, dead, before_commit }, begun.elapsed()))
+        Ok((Scored { answers, dead, before_commit }, started.elapsed()))
     }
 
     /// Writes the predictions, has them logged, and commits the offsets. So a committed prediction is always
@@ -279,10 +279,10 @@ impl<'a> Exchange<'a> {
                 self.tried.remove(&(message.partition(), message.offset()));
             }
         }
-        self.setup.note_begun(self.group);
+        self.setup.note_started(self.group);
         status.messages += messages.len() as u64;
         status.dead += dead as u64;
-        status.why.clear();
+        status.reason.clear();
     }
 
     /// If partitions are taken away, the rest of the pending batch is scored again, because its counts include their
@@ -308,7 +308,7 @@ impl<'a> Exchange<'a> {
         if self.stream.is_exactly_once {
             self.writer.begin_transaction()?;
         }
-        for (place, (message, answer)) in messages.iter().zip(answers).enumerate() {
+        for (index, (message, answer)) in messages.iter().zip(answers).enumerate() {
             let tried = self.sent(message);
             if tried == Some(SendResult::Taken) {
                 continue;
@@ -321,9 +321,9 @@ impl<'a> Exchange<'a> {
             let letter = letter(message, answer, self.to, &self.stream.dead_letters);
             let message =
                 if has_schema { registry::without_id_in_headers(message) } else { Cow::Borrowed(message) };
-            if let Err(error) = send(&self.writer, &message, place, &letter, tried == Some(SendResult::Alone))
+            if let Err(error) = send(&self.writer, &message, index, &letter, tried == Some(SendResult::Alone))
             {
-                self.writer.context().add(place, Err(error.clone()));
+                self.writer.context().add(index, Err(error.clone()));
                 return Err(error);
             }
             if is_suspect {
@@ -354,14 +354,14 @@ impl<'a> Exchange<'a> {
         }
         let spoiled = if is_exactly_once { None } else { self.writer.client().fatal_error() };
         let is_spoiled = has_unsent || spoiled.is_some();
-        let reason = missing.or_else(|| spoiled.map(|(_, said)| said)).unwrap_or(reason);
+        let reason = missing.or_else(|| spoiled.map(|(_, result)| result)).unwrap_or(reason);
         if self.tried.len() > TRIED_MAX {
             self.tried.clear();
         }
         let mut has_found = false;
-        for (place, said) in self.writer.context().take() {
-            let Some(message) = messages.get(place) else { continue };
-            let sent = match said {
+        for (index, result) in self.writer.context().take() {
+            let Some(message) = messages.get(index) else { continue };
+            let sent = match result {
                 // A prediction that is not in the log is computed again.
                 Ok(()) if !is_exactly_once && matches!(error, CommitError::Kafka(_)) => SendResult::Taken,
                 Err(error) if error.rdkafka_error_code().is_some_and(is_its_own_fault) => {
@@ -422,7 +422,7 @@ impl<'a> Exchange<'a> {
     /// response.
     fn has_topic(&self, topic: &str) -> Result<bool, String> {
         let client = self.writer.client();
-        let Ok(found) = self.watchdog.watch(|| client.fetch_metadata(Some(topic), LOOK_TIMEOUT)) else {
+        let Ok(found) = self.watchdog.watch(|| client.fetch_metadata(Some(topic), CHECK_TIMEOUT)) else {
             return Ok(false);
         };
         let unknown = Some(RDKafkaErrorCode::UnknownTopicOrPartition);
@@ -455,7 +455,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Requests a measurement of the lag. `reason` is the problem that holds the stream up.
-    pub(super) fn ask_for_status(&mut self, thread: &StatusThread, reason: &str) {
+    pub(super) fn request_status(&mut self, thread: &StatusThread, reason: &str) {
         let Ok(positions) = self.reader.position() else { return };
         let scored = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len());
         let pending = (scored + self.ahead.len()) as u64;
@@ -464,7 +464,7 @@ impl<'a> Exchange<'a> {
         let group = self.group.to_owned();
         let oldest_ms = self.oldest_ms;
         let reason = reason.to_owned();
-        if thread.ask(Progress { group, positions, pending, oldest_ms, why: reason }) {
+        if thread.submit(Progress { group, positions, pending, oldest_ms, reason }) {
             self.oldest_ms = 0;
         }
     }
@@ -482,7 +482,7 @@ fn messages_of(batch: Gathered, status: &mut StreamStatus) -> Result<Vec<OwnedMe
             return Err(BatchError::Reconnect(describe_error(&error)));
         }
         // The client recovers by itself.
-        Some(error) => status.why = describe_error(&error),
+        Some(error) => status.reason = describe_error(&error),
         None => {}
     }
     Ok(batch.messages)

@@ -15,9 +15,9 @@ const CHECK_EVERY_MS: i32 = 1;
 
 /// Also collects the delivery reports.
 pub(super) fn flush<C: ProducerContext>(writer: &BaseProducer<C>) -> Result<(), KafkaError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while collect_reports(writer) > 0 {
-        if begun.elapsed() >= BROKER_TIMEOUT {
+        if started.elapsed() >= BROKER_TIMEOUT {
             return Err(KafkaError::Flush(RDKafkaErrorCode::OperationTimedOut));
         }
         // librdkafka ignores `linger.ms` only during this call.

@@ -41,7 +41,7 @@ use crate::RowsError;
 use crate::model::Tensor;
 
 const SCHEME: &str = "kafka://";
-const SAY_EVERY: Duration = Duration::from_secs(2);
+const REPORT_EVERY: Duration = Duration::from_secs(2);
 const TRY_AGAIN_MIN: Duration = Duration::from_millis(500);
 const TRY_AGAIN_MAX: Duration = Duration::from_secs(5);
 
@@ -89,7 +89,7 @@ pub struct Stream {
     /// Position where a group begins that has not read anything yet.
     pub start: Start,
     /// The group in which this stream is known to have had offsets of its topic. `start` does not apply to it.
-    pub begun_in: Option<String>,
+    pub started_in: Option<String>,
     /// Settings of librdkafka, such as `security.protocol`, and of a schema registry.
     pub properties: BTreeMap<String, String>,
     /// Divides the pauses between retries, reports and heartbeats; 1 outside tests.
@@ -173,22 +173,22 @@ pub struct StreamStatus {
     /// Partitions that this process reads.
     pub partitions: Vec<i32>,
     /// The problem that holds the stream up or affects its predictions; empty if there is none.
-    pub why: String,
+    pub reason: String,
     /// Whether the stream continues in spite of that problem.
     pub is_warning: bool,
-    /// The value of [`Stream::begun_in`] for the next process.
-    pub begun_in: Option<String>,
+    /// The value of [`Stream::started_in`] for the next process.
+    pub started_in: Option<String>,
 }
 
 /// Runs a stream without end. Blocks the thread. Fails only if the stream is configured wrongly. `parts` is
-/// `None` if the messages are not rows, so that no schema applies to them. `hangs` must end the process; it
+/// `None` if the messages are not rows, so that no schema applies to them. `on_hang` must end the process; it
 /// is called if Kafka's client does not return.
 pub fn run(
     stream: &Stream,
     parts: Option<&RowParts>,
     scorer: &mut dyn MessageScorer,
-    say: &mut dyn FnMut(&StreamStatus),
-    hangs: fn() -> !,
+    report_status: &mut dyn FnMut(&StreamStatus),
+    on_hang: fn() -> !,
 ) -> Result<(), RowsError> {
     let (brokers, from) = topic(&stream.from)?;
     if stream.is_exactly_once && topic(&stream.to)?.0 != brokers {
@@ -205,11 +205,11 @@ pub fn run(
         }
         None => scorer,
     };
-    let watchdog = ClientWatchdog::start(hangs, setup.besides());
+    let watchdog = ClientWatchdog::start(on_hang, setup.extra());
     let to = topic(&stream.to)?;
     std::thread::scope(|scope| {
         let status_thread = StatusThread::start(scope, &setup, (brokers, from), to);
-        exchange_for_ever(stream, (&setup, &watchdog), &status_thread, scorer, say)
+        exchange_for_ever(stream, (&setup, &watchdog), &status_thread, scorer, report_status)
     })
 }
 
@@ -218,19 +218,19 @@ fn exchange_for_ever(
     (setup, watchdog): (&Setup<'_>, &ClientWatchdog),
     status_thread: &StatusThread,
     scorer: &mut dyn MessageScorer,
-    say: &mut dyn FnMut(&StreamStatus),
+    report_status: &mut dyn FnMut(&StreamStatus),
 ) -> ! {
     let mut status = StreamStatus::default();
     let mut tried = SendAttempts::new();
     let mut backoff = Backoff::new(TRY_AGAIN_MIN, TRY_AGAIN_MAX);
-    let mut said = Instant::now();
+    let mut last_logged = Instant::now();
     let mut early_deletion = None;
-    say(&status);
+    report_status(&status);
     loop {
         let mut exchange = match Exchange::open(stream, setup, watchdog, &mut tried) {
             Ok(exchange) => exchange,
             Err(reason) => {
-                wait(stream, &mut status, reason, &mut backoff, say);
+                wait(stream, &mut status, reason, &mut backoff, report_status);
                 continue;
             }
         };
@@ -238,13 +238,15 @@ fn exchange_for_ever(
             match exchange.next(scorer, &mut status) {
                 Ok(()) => backoff.reset(),
                 Err(BatchError::RetryNow) => {}
-                Err(BatchError::RetryLater(reason)) => wait(stream, &mut status, reason, &mut backoff, say),
+                Err(BatchError::RetryLater(reason)) => {
+                    wait(stream, &mut status, reason, &mut backoff, report_status)
+                }
                 Err(BatchError::Reconnect(reason)) => {
-                    wait(stream, &mut status, reason, &mut backoff, say);
+                    wait(stream, &mut status, reason, &mut backoff, report_status);
                     break;
                 }
             }
-            if said.elapsed() < SAY_EVERY / stream.speedup.get() {
+            if last_logged.elapsed() < REPORT_EVERY / stream.speedup.get() {
                 continue;
             }
             if let Some(measured) = status_thread.take() {
@@ -252,20 +254,24 @@ fn exchange_for_ever(
                     status.lag = lag;
                     status.partitions = measured.partitions;
                 }
-                if measured.solved.is_some_and(|reason| reason == status.why) {
-                    status.why.clear();
+                if measured.solved.is_some_and(|reason| reason == status.reason) {
+                    status.reason.clear();
                 }
                 early_deletion = measured.warning;
             }
-            exchange.ask_for_status(status_thread, &status.why);
-            said = Instant::now();
-            status.begun_in = setup.begun_in();
+            exchange.request_status(status_thread, &status.reason);
+            last_logged = Instant::now();
+            status.started_in = setup.started_in();
             let mut warnings = setup.resets.warnings();
             warnings.extend([early_deletion.clone(), scorer.warning()].into_iter().flatten());
-            if status.why.is_empty() && !warnings.is_empty() {
-                say(&StreamStatus { why: warnings.join(". Also, "), is_warning: true, ..status.clone() })
+            if status.reason.is_empty() && !warnings.is_empty() {
+                report_status(&StreamStatus {
+                    reason: warnings.join(". Also, "),
+                    is_warning: true,
+                    ..status.clone()
+                })
             } else {
-                say(&status)
+                report_status(&status)
             }
         }
         watchdog.watch(|| drop(exchange));
@@ -277,9 +283,9 @@ fn wait(
     status: &mut StreamStatus,
     reason: String,
     backoff: &mut Backoff,
-    say: &mut dyn FnMut(&StreamStatus),
+    report_status: &mut dyn FnMut(&StreamStatus),
 ) {
-    status.why = reason;
-    say(status);
+    status.reason = reason;
+    report_status(status);
     std::thread::sleep(backoff.next_wait() / stream.speedup.get());
 }

@@ -63,10 +63,10 @@ pub(super) fn has_none(reader: &KafkaConsumer, topic: &str) -> bool {
         partitions_of(reader, Some(topic).filter(|name| !name.starts_with('^')), COMMITTED_TIMEOUT);
     partitions
         .and_then(|all| committed(reader, all, COMMITTED_TIMEOUT))
-        .is_ok_and(|offsets| !is_begun(&offsets))
+        .is_ok_and(|offsets| !is_started(&offsets))
 }
 
-pub(super) fn is_begun(committed: &TopicPartitionList) -> bool {
+pub(super) fn is_started(committed: &TopicPartitionList) -> bool {
     committed.elements().iter().any(|one| matches!(one.offset(), Offset::Offset(_)))
 }
 
@@ -77,19 +77,19 @@ pub(super) fn has_committed(
     topic: &str,
     watchdog: &ClientWatchdog,
 ) -> Result<bool, KafkaError> {
-    let asked = Instant::now();
+    let requested_at = Instant::now();
     loop {
         // Polling also fetches a token.
-        let heard = watchdog.watch(|| reader.poll(POLL_TIMEOUT));
+        let polled = watchdog.watch(|| reader.poll(POLL_TIMEOUT));
         let refused = Some(RDKafkaErrorCode::GroupAuthorizationFailed);
-        if heard.is_some_and(|heard| heard.is_err_and(|error| error.rdkafka_error_code() == refused)) {
+        if polled.is_some_and(|polled| polled.is_err_and(|error| error.rdkafka_error_code() == refused)) {
             return Ok(false);
         }
         let partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
         match watchdog.watch(|| committed(reader, partitions, COMMITTED_TIMEOUT)) {
-            Ok(offsets) => return Ok(is_begun(&offsets)),
+            Ok(offsets) => return Ok(is_started(&offsets)),
             Err(error) if error.rdkafka_error_code() == refused => return Ok(false),
-            Err(error) if asked.elapsed() >= BROKER_TIMEOUT => return Err(error),
+            Err(error) if requested_at.elapsed() >= BROKER_TIMEOUT => return Err(error),
             Err(_) => {}
         }
     }
@@ -105,7 +105,7 @@ pub(super) fn begin(
 ) -> Result<(), KafkaError> {
     let mut partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
     let known = watchdog.watch(|| committed(reader, partitions.clone(), BROKER_TIMEOUT))?;
-    if is_begun(&known) {
+    if is_started(&known) {
         return Ok(());
     }
     if let Start::At(millis) = start {

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rdkafka::message::{Message, OwnedMessage};
 
-use super::records::place_of;
+use super::records::position_of;
 use super::{BeforeCommit, Incoming, MessageScorer, Outgoing};
 
 /// Scores the messages. A message that makes the scorer panic is refused by itself. Each call of the scorer
@@ -18,17 +18,18 @@ pub(super) fn answer(
     if messages.is_empty() {
         return Ok(Vec::new());
     }
-    let asked = messages.iter().map(|message| Incoming {
+    let requests = messages.iter().map(|message| Incoming {
         key: message.key(),
         value: message.payload().unwrap_or_default(),
         is_decoded: false,
     });
-    let asked: Vec<Incoming<'_>> = asked.collect();
-    let answered = catch_unwind(AssertUnwindSafe(|| scorer.score(&asked)));
+    let requests: Vec<Incoming<'_>> = requests.collect();
+    let answered = catch_unwind(AssertUnwindSafe(|| scorer.score(&requests)));
     match (answered, messages) {
         (Ok(answers), _) => answers.inspect(|_| before_commit.push(scorer.before_commit())),
         (Err(panic), [message]) => {
-            let reason = format!("the message cannot be scored: {}; {}", said(&*panic), place_of(message));
+            let reason =
+                format!("the message cannot be scored: {}; {}", panic_message(&*panic), position_of(message));
             Ok(vec![Outgoing::Refused(reason)])
         }
         (Err(_), _) => {
@@ -41,7 +42,7 @@ pub(super) fn answer(
 }
 
 /// Text of a panic.
-fn said(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("the program failed")
 }
@@ -69,13 +70,13 @@ mod tests {
         let answers =
             answer(&mut Fragile, &Vec::from_iter(&messages), &mut before_commit).unwrap_or_default();
         assert_eq!(before_commit.len(), 2, "both halves around it are counted");
-        let said = answers.into_iter().map(|answer| match answer {
+        let panic_message = answers.into_iter().map(|answer| match answer {
             Outgoing::Message(value, _) => String::from_utf8_lossy(&value).into_owned(),
             Outgoing::Refused(reason) => reason,
             Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
         });
         let refused =
             "the message cannot be scored: a bad one; the message is at payments, partition 2, offset 2";
-        assert_eq!(said.collect::<Vec<_>>(), ["0", "1", refused, "3", "4"]);
+        assert_eq!(panic_message.collect::<Vec<_>>(), ["0", "1", refused, "3", "4"]);
     }
 }

@@ -19,7 +19,7 @@ pub(super) struct OutputRecord<'a> {
     headers: Vec<(&'static str, String)>,
 }
 
-pub(super) fn place_of(message: &OwnedMessage) -> String {
+pub(super) fn position_of(message: &OwnedMessage) -> String {
     let topic = message.topic();
     let partition = message.partition();
     let offset = message.offset();
@@ -49,7 +49,7 @@ pub(super) fn letter<'a>(
         Some(Outgoing::TooLarge) => {
             let reason = format!(
                 "the brokers refuse the prediction: it is larger than the topic allows, has a time that is too far off, or has no key although the topic requires one; {}",
-                place_of(message)
+                position_of(message)
             );
             OutputRecord {
                 topic: dead_letters,
@@ -75,7 +75,7 @@ pub(super) fn is_its_own_fault(code: RDKafkaErrorCode) -> bool {
 pub(super) fn send(
     writer: &KafkaProducer,
     message: &OwnedMessage,
-    place: usize,
+    index: usize,
     letter: &OutputRecord<'_>,
     is_bare: bool,
 ) -> Result<(), KafkaError> {
@@ -85,12 +85,12 @@ pub(super) fn send(
     for (key, value) in &letter.headers {
         headers = headers.insert(Header { key, value: Some(value) });
     }
-    let mut record = BaseRecord::with_opaque_to(letter.topic, place).headers(headers);
+    let mut record = BaseRecord::with_opaque_to(letter.topic, index).headers(headers);
     if let Some(value) = &letter.value {
         record = record.payload(value.as_slice());
     }
-    let place_in_topic = is_bare.then(|| format!("{}-{}", message.partition(), message.offset()));
-    if let Some(key) = message.key().or_else(|| place_in_topic.as_ref().map(String::as_bytes)) {
+    let position_in_topic = is_bare.then(|| format!("{}-{}", message.partition(), message.offset()));
+    if let Some(key) = message.key().or_else(|| position_in_topic.as_ref().map(String::as_bytes)) {
         record = record.key(key);
     }
     if let Some(millis) = message.timestamp().to_millis()
@@ -98,13 +98,13 @@ pub(super) fn send(
     {
         record = record.timestamp(millis);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match writer.send(record) {
             Ok(()) => return Ok(()),
             // The writer's queue is full.
             Err((KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull), again))
-                if begun.elapsed() < BROKER_TIMEOUT =>
+                if started.elapsed() < BROKER_TIMEOUT =>
             {
                 record = again;
                 writer.poll(Duration::from_millis(10));

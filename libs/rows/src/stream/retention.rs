@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 /// Time after which the settings of a topic are read again.
-const ASK_AGAIN: Duration = Duration::from_mins(10);
+const RETRY_INTERVAL: Duration = Duration::from_mins(10);
 /// Time that a warning stays active after its last cause.
 pub(super) const WARN_FOR: Duration = Duration::from_hours(1);
 /// Younger messages are not checked, because no topic deletes them.
@@ -15,22 +15,22 @@ const YOUNG_MS: i64 = 60_000;
 pub(super) struct Retention {
     /// Time of the last request, and how many milliseconds the topic keeps predictions. `None` if their age
     /// does not matter.
-    asked: Option<(Instant, Option<i64>)>,
+    last_query: Option<(Instant, Option<i64>)>,
     warned: Option<(Instant, String)>,
 }
 
 impl Retention {
-    /// Checks the age of the oldest message in a batch. `ask` finds out how many milliseconds the topic keeps
+    /// Checks the age of the oldest message in a batch. `query` finds out how many milliseconds the topic keeps
     /// predictions.
-    pub(super) fn consider(&mut self, topic: &str, age_ms: i64, ask: impl FnOnce() -> Option<i64>) {
+    pub(super) fn consider(&mut self, topic: &str, age_ms: i64, query: impl FnOnce() -> Option<i64>) {
         if age_ms < YOUNG_MS {
             return;
         }
-        let kept_ms = match self.asked {
-            Some((at, kept_ms)) if at.elapsed() < ASK_AGAIN => kept_ms,
+        let kept_ms = match self.last_query {
+            Some((at, kept_ms)) if at.elapsed() < RETRY_INTERVAL => kept_ms,
             _ => {
-                let kept_ms = ask();
-                self.asked = Some((Instant::now(), kept_ms));
+                let kept_ms = query();
+                self.last_query = Some((Instant::now(), kept_ms));
                 kept_ms
             }
         };
@@ -41,7 +41,7 @@ impl Retention {
 
     /// `None` if no prediction is deleted early.
     pub(super) fn warning(&self) -> Option<String> {
-        self.warned.clone().filter(|(at, _)| at.elapsed() < WARN_FOR).map(|(_, said)| said)
+        self.warned.clone().filter(|(at, _)| at.elapsed() < WARN_FOR).map(|(_, message)| message)
     }
 }
 
@@ -101,8 +101,8 @@ mod tests {
     fn who_answers_old_messages_is_warned_with_both_figures() {
         let mut retention = Retention::default();
         retention.consider("scores", 30 * DAY_MS, || Some(7 * DAY_MS));
-        let said = retention.warning().unwrap();
-        assert!(said.contains("up to 30 days ago, and the topic scores keeps 7 days."), "{said}");
+        let message = retention.warning().unwrap();
+        assert!(message.contains("up to 30 days ago, and the topic scores keeps 7 days."), "{message}");
 
         let mut retention = Retention::default();
         retention.consider("scores", 6 * DAY_MS, || Some(7 * DAY_MS));
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn spans_are_said_as_people_say_them() {
-        let said = [90 * 60_000, 2 * 3_600_000, 47 * 3_600_000, 2 * DAY_MS].map(span);
-        assert_eq!(said, ["90 minutes", "2 hours", "47 hours", "2 days"]);
+        let message = [90 * 60_000, 2 * 3_600_000, 47 * 3_600_000, 2 * DAY_MS].map(span);
+        assert_eq!(message, ["90 minutes", "2 hours", "47 hours", "2 days"]);
     }
 }

@@ -12,7 +12,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::clients::{KafkaConsumer, Setup, partitions};
 use super::retention::Retention;
 
-const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The position of a reader.
 pub(super) struct Progress {
@@ -23,14 +23,14 @@ pub(super) struct Progress {
     /// The age of the oldest message since the last report.
     pub oldest_ms: i64,
     /// The problem that holds the stream up.
-    pub why: String,
+    pub reason: String,
 }
 
 pub(super) struct Measured {
     /// `None` if the brokers have not responded.
     pub lag: Option<u64>,
     pub partitions: Vec<i32>,
-    /// The problem of [`Progress::why`], if it is resolved.
+    /// The problem of [`Progress::reason`], if it is resolved.
     pub solved: Option<String>,
     /// Set if the output topic deletes predictions early.
     pub warning: Option<String>,
@@ -50,12 +50,12 @@ impl StatusThread {
         from: (&'s str, &'s str),
         to: (&'s str, &'s str),
     ) -> Self {
-        let (progress, asked) = sync_channel::<Progress>(1);
+        let (progress, requests) = sync_channel::<Progress>(1);
         let (answers, measured) = sync_channel(2);
         scope.spawn(move || {
             let mut retention = Retention::default();
             let mut observer = None;
-            for Progress { group, positions, pending, oldest_ms, why: reason } in asked {
+            for Progress { group, positions, pending, oldest_ms, reason } in requests {
                 retention.consider(to.1, oldest_ms, || setup.kept_ms(to.0, to.1));
                 if observer.as_ref().is_none_or(|(known, _)| *known != group) {
                     observer = setup.observer(from.0, &group).ok().map(|observer| (group, observer));
@@ -63,7 +63,7 @@ impl StatusThread {
                 let lag = observer.as_ref().and_then(|(_, observer)| lag(observer, from.1, &positions).ok());
                 let lag = lag.map(|lag| lag + pending);
                 setup.resets.find_causes(|topic, partition| {
-                    Some(observer.as_ref()?.1.fetch_watermarks(topic, partition, LOOK_TIMEOUT).ok()?.0)
+                    Some(observer.as_ref()?.1.fetch_watermarks(topic, partition, CHECK_TIMEOUT).ok()?.0)
                 });
                 let mut partitions = Vec::from_iter(positions.elements().iter().map(|one| one.partition()));
                 partitions.sort_unstable();
@@ -77,7 +77,7 @@ impl StatusThread {
     }
 
     /// Returns false if the thread is still busy with earlier requests.
-    pub(super) fn ask(&self, progress: Progress) -> bool {
+    pub(super) fn submit(&self, progress: Progress) -> bool {
         self.progress.try_send(progress).is_ok()
     }
 
@@ -91,20 +91,20 @@ impl StatusThread {
 fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) -> Result<u64, KafkaError> {
     // Polling renews a token, and discards the errors that the client recovers from.
     while observer.poll(Duration::ZERO).is_some() {}
-    partitions(observer, topic, LOOK_TIMEOUT)?;
+    partitions(observer, topic, CHECK_TIMEOUT)?;
     if positions.count() == 0 {
         return Ok(0);
     }
     let offsets_of = |end: Offset| {
         let mut wanted = positions.clone();
         wanted.set_all_offsets(end)?;
-        observer.offsets_for_times(wanted, LOOK_TIMEOUT)
+        observer.offsets_for_times(wanted, CHECK_TIMEOUT)
     };
     // A partition has no position before its first message.
     let committed = if positions.elements().iter().all(|one| matches!(one.offset(), Offset::Offset(_))) {
         TopicPartitionList::new()
     } else {
-        observer.committed_offsets(positions.clone(), LOOK_TIMEOUT)?
+        observer.committed_offsets(positions.clone(), CHECK_TIMEOUT)?
     };
     let ends = offsets_of(Offset::End)?;
     let begins = offsets_of(Offset::Beginning)?;

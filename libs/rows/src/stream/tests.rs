@@ -29,7 +29,7 @@ impl MessageScorer for Scored {
 }
 
 /// Two partitions with three messages each. The group has committed two messages of the first.
-fn begun_stream() -> (MockCluster<'static, DefaultProducerContext>, Stream) {
+fn started_stream() -> (MockCluster<'static, DefaultProducerContext>, Stream) {
     let brokers = MockCluster::new(1).unwrap();
     brokers.create_topic("rows", 2, 1).unwrap();
     brokers.create_topic("scores", 1, 1).unwrap();
@@ -53,7 +53,7 @@ fn begun_stream() -> (MockCluster<'static, DefaultProducerContext>, Stream) {
         writer: "writer".to_owned(),
         is_exactly_once: false,
         start: Start::Earliest,
-        begun_in: None,
+        started_in: None,
         properties: BTreeMap::new(),
         speedup: NonZeroU32::MIN,
     };
@@ -73,7 +73,7 @@ fn until_it_waits(exchange: &mut Exchange<'_>, scored: &mut Scored) -> String {
 
 #[test]
 fn a_stream_waits_for_offsets_that_cannot_be_read_and_continues_at_them() {
-    let (brokers, stream) = begun_stream();
+    let (brokers, stream) = started_stream();
     let setup = Setup::new(&stream, false).unwrap();
     let watchdog = ClientWatchdog::default();
     let mut tried = SendAttempts::new();
@@ -99,7 +99,7 @@ fn a_stream_waits_for_offsets_that_cannot_be_read_and_continues_at_them() {
 
 #[test]
 fn a_reader_that_waits_for_offsets_can_be_closed() {
-    let (brokers, stream) = begun_stream();
+    let (brokers, stream) = started_stream();
     let setup = Setup::new(&stream, false).unwrap();
     let watchdog = ClientWatchdog::start(|| std::process::abort(), Duration::ZERO);
     let mut tried = SendAttempts::new();

@@ -21,7 +21,7 @@ pub(super) const PREFIX: &str = "sasl.oauthbearer.";
 const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
 /// Longest wait for a token.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-const LASTS: Duration = Duration::from_mins(5);
+const TTL: Duration = Duration::from_mins(5);
 const REFUSAL_CHARACTERS_MAX: usize = 200;
 
 /// Source of tokens, configured by the properties that librdkafka has for it.
@@ -29,7 +29,7 @@ const REFUSAL_CHARACTERS_MAX: usize = 200;
 pub(super) struct TokenProvider {
     properties: BTreeMap<String, String>,
     /// Error of the last attempt to fetch a token.
-    why: Mutex<Option<String>>,
+    reason: Mutex<Option<String>>,
 }
 
 #[derive(Deserialize)]
@@ -51,7 +51,7 @@ impl TokenProvider {
     pub(super) fn from_brokers(properties: &BTreeMap<String, String>) -> Self {
         let mut properties = properties.clone();
         properties.retain(|name, _| name.starts_with(PREFIX));
-        Self { properties, why: Mutex::default() }
+        Self { properties, reason: Mutex::default() }
     }
 
     /// Takes the properties for tokens, and also returns those that are left for the client. Fails if the
@@ -78,17 +78,18 @@ impl TokenProvider {
 
     /// Reason why the last token could not be fetched.
     pub(super) fn last_error(&self) -> Option<String> {
-        self.why.lock().clone()
+        self.reason.lock().clone()
     }
 
     /// Fetches a new token. Blocks the thread.
     pub(super) fn fetch(&self) -> Result<OAuthToken, Box<dyn Error>> {
-        let fetched = self.ask().map_err(|error| format!("no token from the identity provider: {error}"));
-        *self.why.lock() = fetched.as_ref().err().cloned();
+        let fetched =
+            self.fetch_token().map_err(|error| format!("no token from the identity provider: {error}"));
+        *self.reason.lock() = fetched.as_ref().err().cloned();
         Ok(fetched?)
     }
 
-    fn ask(&self) -> Result<OAuthToken, Box<dyn Error>> {
+    fn fetch_token(&self) -> Result<OAuthToken, Box<dyn Error>> {
         let property = |name: &str| self.properties.get(&format!("{PREFIX}{name}")).map(String::as_str);
         let needed = |name: &str| property(name).ok_or_else(|| format!("{PREFIX}{name} is not set"));
         let id = needed("client.id")?;
@@ -99,23 +100,23 @@ impl TokenProvider {
             .timeout(TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .build()?;
-        let asked = client
+        let call = client
             .post(needed("token.endpoint.url")?)
             .basic_auth(id, Some(secret))
             .form(&form)
             .send()
             // The address may contain credentials.
             .map_err(reqwest::Error::without_url)?;
-        let status = asked.status();
-        let text = asked.text().map_err(reqwest::Error::without_url)?;
+        let status = call.status();
+        let text = call.text().map_err(reqwest::Error::without_url)?;
         if !status.is_success() {
             let secrets = [secret.to_owned(), STANDARD.encode(format!("{id}:{secret}"))];
-            let said: String = redacted(&text, &secrets).chars().take(REFUSAL_CHARACTERS_MAX).collect();
-            return Err(format!("it responded with {status}: {said}").into());
+            let message: String = redacted(&text, &secrets).chars().take(REFUSAL_CHARACTERS_MAX).collect();
+            return Err(format!("it responded with {status}: {message}").into());
         }
         // The parser's error may quote the token.
         let answer: TokenResponse = serde_json::from_str(&text).map_err(|_| "its response is not a token")?;
-        let duration = answer.expires_in.map_or(LASTS, Duration::from_secs);
+        let duration = answer.expires_in.map_or(TTL, Duration::from_secs);
         let now = Timestamp::now().to_millis().unwrap_or_default();
         Ok(OAuthToken {
             token: answer.access_token,

@@ -8,26 +8,26 @@ use parking_lot::Mutex;
 use super::clients::BROKER_TIMEOUT;
 
 /// Longer than any single call of the client may take.
-const PATIENCE: Duration = BROKER_TIMEOUT.saturating_add(Duration::from_secs(5));
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const WAIT_TIMEOUT: Duration = BROKER_TIMEOUT.saturating_add(Duration::from_secs(5));
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Start of the current call; `None` between calls.
 #[derive(Clone, Default)]
 pub(super) struct ClientWatchdog(Arc<Mutex<Option<Instant>>>);
 
 impl ClientWatchdog {
-    /// Starts the watchdog. `hangs` is called if a call does not return: the only way out is to end the
-    /// process. `besides` is the time that a call may spend on something other than the brokers.
-    pub(super) fn start(hangs: fn() -> !, besides: Duration) -> Self {
+    /// Starts the watchdog. `on_hang` is called if a call does not return: the only way out is to end the
+    /// process. `extra` is the time that a call may spend on something other than the brokers.
+    pub(super) fn start(on_hang: fn() -> !, extra: Duration) -> Self {
         let watchdog = Self::default();
         let watched = watchdog.clone();
         std::thread::spawn(move || {
             // The thread ends with the stream.
             while Arc::strong_count(&watched.0) > 1 {
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
                 let since = *watched.0.lock();
-                if since.is_some_and(|since| since.elapsed() > PATIENCE + besides) {
-                    hangs();
+                if since.is_some_and(|since| since.elapsed() > WAIT_TIMEOUT + extra) {
+                    on_hang();
                 }
             }
         });
@@ -38,9 +38,9 @@ impl ClientWatchdog {
     /// so has the rest of the outer call.
     pub(super) fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
         let outer = self.set(Some(Instant::now()));
-        let said = call();
+        let result = call();
         self.set(outer.map(|_| Instant::now()));
-        said
+        result
     }
 
     /// Returns the previous value.
@@ -58,10 +58,10 @@ mod tests {
         let watchdog = ClientWatchdog::default();
         let since = || *watchdog.0.lock();
         watchdog.watch(|| {
-            let begun = since();
+            let started = since();
             std::thread::sleep(Duration::from_millis(2));
-            watchdog.watch(|| assert!(since() > begun));
-            assert!(since() > begun, "the outer call is still watched");
+            watchdog.watch(|| assert!(since() > started));
+            assert!(since() > started, "the outer call is still watched");
         });
         assert_eq!(since(), None);
     }

@@ -151,7 +151,7 @@ impl Belief {
     }
 
     /// Integral of [`density`](Self::density) over the entire scale.
-    pub(crate) fn whole(&self, points: &[f64]) -> f64 {
+    pub(crate) fn total(&self, points: &[f64]) -> f64 {
         let density = self.density();
         panels(points).map(|(low, high)| density.mass(low, high)).sum()
     }

@@ -134,8 +134,8 @@ impl ArmRewards {
         for (batch, sums) in &self.batches {
             let weight = discount.weight(now.0.saturating_sub(batch.0)) as f64 / units(WEIGHT_BITS);
             let within = sums.variance().unwrap_or(0.0) * (sums.count() as f64 - 1.0);
-            let apart = sums.mean().unwrap_or(mean) - mean;
-            weighed.squares_around_mean += weight * (within + sums.count() as f64 * apart * apart);
+            let deviation = sums.mean().unwrap_or(mean) - mean;
+            weighed.squares_around_mean += weight * (within + sums.count() as f64 * deviation * deviation);
         }
         Ok(weighed)
     }

@@ -179,15 +179,15 @@ impl Policy {
     fn parts_per_million(&self, wanted: &[f64]) -> Result<Vec<u32>, BanditError> {
         let wrapped: Vec<Option<f64>> = wanted.iter().copied().map(Some).collect();
         let bounded = self.bounds.apply(&wrapped)?;
-        let whole = f64::from(PARTS_PER_MILLION);
+        let total = f64::from(PARTS_PER_MILLION);
         let arms = bounded.len() as u32;
         let floor =
-            ((self.bounds.floor() * whole - ROUNDING_PPM).ceil() as u32).min(PARTS_PER_MILLION / arms);
-        let ceiling = ((self.bounds.ceiling() * whole + ROUNDING_PPM).floor() as u32)
+            ((self.bounds.floor() * total - ROUNDING_PPM).ceil() as u32).min(PARTS_PER_MILLION / arms);
+        let ceiling = ((self.bounds.ceiling() * total + ROUNDING_PPM).floor() as u32)
             .max(PARTS_PER_MILLION.div_ceil(arms));
 
         let above: Vec<f64> =
-            bounded.iter().map(|share| (share - f64::from(floor) / whole).max(0.0)).collect();
+            bounded.iter().map(|share| (share - f64::from(floor) / total).max(0.0)).collect();
         let rest = PARTS_PER_MILLION - floor * arms;
         let mut parts = if above.iter().any(|share| *share > 0.0) {
             apportion(&above, rest)?
@@ -201,9 +201,9 @@ impl Policy {
             *part = (*part).min(ceiling);
         }
         for part in &mut parts {
-            let room = (ceiling - *part).min(excess);
-            *part += room;
-            excess -= room;
+            let capacity = (ceiling - *part).min(excess);
+            *part += capacity;
+            excess -= capacity;
         }
         Ok(parts)
     }

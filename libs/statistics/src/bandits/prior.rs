@@ -36,14 +36,14 @@ impl NormalInverseGamma {
     #[must_use]
     pub fn after(&self, count: f64, mean: f64, squares_around_mean: f64) -> Self {
         let strength = self.strength + count;
-        let apart = mean - self.mean;
+        let deviation = mean - self.mean;
         Self {
-            mean: self.mean + count / strength * apart,
+            mean: self.mean + count / strength * deviation,
             strength,
             shape: self.shape + count / 2.0,
             scale: self.scale
                 + squares_around_mean / 2.0
-                + self.strength * count * apart * apart / (2.0 * strength),
+                + self.strength * count * deviation * deviation / (2.0 * strength),
         }
     }
 

@@ -86,15 +86,15 @@ fn second(own: f64, first: f64, arms: usize) -> f64 {
 struct Arm {
     density: Density,
     points: Vec<f64>,
-    whole: f64,
+    total: f64,
     below: f64,
 }
 
 impl Arm {
     fn new(belief: &Belief) -> Self {
         let points = belief.points();
-        let whole = belief.whole(&points);
-        Self { density: belief.density(), points, whole, below: 0.0 }
+        let total = belief.total(&points);
+        Self { density: belief.density(), points, total, below: 0.0 }
     }
 
     /// Whether the density of this arm is relevant in the panel.
@@ -117,7 +117,7 @@ fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], standin
             distributions.push([arm.below.clamp(0.0, 1.0); NODES]);
             continue;
         }
-        let density = points.map(|point| arm.density.at(&point) / arm.whole);
+        let density = points.map(|point| arm.density.at(&point) / arm.total);
         let running = RULE.running(width, &density);
         distributions.push(running.map(|mass| (arm.below + mass).clamp(0.0, 1.0)));
         arm.below += RULE.integral(width, &density);

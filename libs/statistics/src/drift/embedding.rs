@@ -8,7 +8,7 @@ pub const MEASUREMENTS: usize = PROJECTIONS + 1;
 /// Bins in the summary of each measurement.
 pub const BINS: usize = 16;
 /// The share of the significance level that the measurements have if the mean vector is tested too.
-const LEVEL_SHARE_BESIDE_MEAN: f64 = 0.2;
+const LEVEL_SHARE_WITH_MEAN: f64 = 0.2;
 /// Rounding moves the norm of a unit vector by less, also in half precision.
 const UNIT_TOLERANCE: f64 = 0.01;
 
@@ -33,8 +33,8 @@ pub fn norm(vector: &[f64]) -> f64 {
 
 impl Drift {
     /// The verdict of an embedding whose worst measurement has this result (Bonferroni).
-    pub fn for_embedding(self, is_beside_mean: bool) -> Self {
-        let share = if is_beside_mean { LEVEL_SHARE_BESIDE_MEAN } else { 1.0 };
+    pub fn for_embedding(self, is_with_mean: bool) -> Self {
+        let share = if is_with_mean { LEVEL_SHARE_WITH_MEAN } else { 1.0 };
         let p_value = (self.p_value * MEASUREMENTS as f64 / share).min(1.0);
         self.measure.found(if self.measure.is_test() { p_value } else { self.score }, p_value)
     }

@@ -48,8 +48,8 @@ fn folded(vector: &[f64]) -> Vec<f64> {
         return vector.to_vec();
     }
     let mut sums = vec![0.0; ELEMENTS_MAX];
-    for (place, value) in vector.iter().enumerate() {
-        sums[place % ELEMENTS_MAX] += if scrambled(place as u64) >> 63 == 0 { *value } else { -*value };
+    for (index, value) in vector.iter().enumerate() {
+        sums[index % ELEMENTS_MAX] += if scrambled(index as u64) >> 63 == 0 { *value } else { -*value };
     }
     sums
 }
@@ -145,9 +145,9 @@ impl MeanVector {
         let [t1, t2, t3] = self.traces;
         let m = self.count as f64;
         let n = current.count as f64;
-        let apart: f64 =
+        let distance: f64 =
             self.mean.iter().zip(&current.mean).map(|(one, other)| (f64::from(*one) - other).powi(2)).sum();
-        let excess = apart - t1 / m - current.variance() / n;
+        let excess = distance - t1 / m - current.variance() / n;
         let degrees = (t2 * (t2 / t3).powi(2)).max(1.0);
         let statistic = degrees + excess * (degrees / t2).sqrt() / (1.0 / m + 1.0 / n);
         // The squares of huge numbers are infinite.
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn unchanged_vectors_rarely_drift_whatever_their_variances() {
-        let unequal = Vec::from_iter((1..=32).map(|place| 1.0 / f64::from(place * place)));
+        let unequal = Vec::from_iter((1..=32).map(|index| 1.0 / f64::from(index * index)));
         for (count, scales) in [(50, &[1.0; 32][..]), (50, &unequal), (500, &[1.0; 32]), (500, &unequal)] {
             let trials = if count == 50 { 600 } else { 200 };
             let drifts = |trial: &u64| {

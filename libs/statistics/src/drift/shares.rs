@@ -35,14 +35,14 @@ impl BinShares {
                 let counts =
                     |name: &String| [named, &current].map(|counts| counts.get(name).copied().unwrap_or(0));
                 let share = |counts: [u64; 2]| [0, 1].map(|side| counts[side] as f64 / sums[side] as f64);
-                let mut shown: Vec<(&String, [u64; 2])> =
+                let mut visible: Vec<(&String, [u64; 2])> =
                     named.keys().chain(new).map(|name| (name, counts(name))).collect();
                 let weight = |counts: [u64; 2]| share(counts).iter().sum::<f64>();
-                shown.sort_by(|one, other| weight(other.1).total_cmp(&weight(one.1)));
-                shown.truncate(CATEGORIES_MAX);
-                let rest =
-                    [0, 1].map(|side| sums[side] - shown.iter().map(|(_, counts)| counts[side]).sum::<u64>());
-                let named = shown.into_iter().map(|(name, counts)| (name.clone(), share(counts))).collect();
+                visible.sort_by(|one, other| weight(other.1).total_cmp(&weight(one.1)));
+                visible.truncate(CATEGORIES_MAX);
+                let rest = [0, 1]
+                    .map(|side| sums[side] - visible.iter().map(|(_, counts)| counts[side]).sum::<u64>());
+                let named = visible.into_iter().map(|(name, counts)| (name.clone(), share(counts))).collect();
                 Some(Self::Categories { named, other: share(rest) })
             }
         }

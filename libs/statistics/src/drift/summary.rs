@@ -27,7 +27,7 @@ const OTHER_SHARE_NEGLIGIBLE: f64 = 0.01;
 const UNNAMED_ROWS_MAX: u64 = 4 * GROUP_ROWS_MIN;
 /// Numbers with a smaller relative difference stay in one bin, because reading a summary from JSON may change the
 /// last digit of an edge.
-const APART_MIN: f64 = 1e-12;
+const DISTANCE_MIN: f64 = 1e-12;
 /// The key of all unnamed categories. It is longer than any named one.
 const OTHER_BYTES: usize = CATEGORY_BYTES_MAX + 1;
 
@@ -180,7 +180,7 @@ pub(super) fn total(bins: &[Bin]) -> f64 {
 fn in_bins(sorted: &[f64], bins: usize) -> Vec<Bin> {
     let least = GROUP_ROWS_MIN as usize;
     let target = sorted.len().div_ceil(bins.max(1)).max(least);
-    let are_tied = |one: &f64, next: &f64| next - one <= APART_MIN * one.abs().max(next.abs());
+    let are_tied = |one: &f64, next: &f64| next - one <= DISTANCE_MIN * one.abs().max(next.abs());
     let mut starts = vec![0];
     let mut begin = 0;
     let mut end = 0;

@@ -214,8 +214,8 @@ fn bounded_means_are_judged_in_their_own_unit() {
     assert_eq!(outcome.recommendation, Recommendation::Winner { arm: 1 });
     let comparison = outcome.arms[0].comparison.clone().unwrap();
     assert!((comparison.advantage - 10.0 / 3.0).abs() < 1e-9, "{comparison:?}");
-    let no_room = ValueKind::Bounded { lower: 5.0, upper: 5.0, direction: Direction::HigherIsBetter };
-    assert!(no_room.check().is_err());
+    let empty_range = ValueKind::Bounded { lower: 5.0, upper: 5.0, direction: Direction::HigherIsBetter };
+    assert!(empty_range.check().is_err());
 }
 
 #[test]

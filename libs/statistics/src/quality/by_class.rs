@@ -1,6 +1,6 @@
 //! Measures each class of a classifier against all others, as scikit-learn's `classification_report` does.
 
-use super::classification::{CLASSES_SHOWN_MAX, SharedRanking};
+use super::classification::{CLASSES_DISPLAYED_MAX, SharedRanking};
 use super::{ClassQuality, ClassSample, LabelledSample, Metric, MetricValues, Units};
 
 const METRICS: [Metric; 5] =
@@ -9,20 +9,20 @@ const METRICS: [Metric; 5] =
 const OF_PREDICTED: usize = 3;
 
 impl ClassSample {
-    /// `whole` and `shared` are the metrics and the ranking of this sample. Empty if there are too many classes.
+    /// `overall` and `shared` are the metrics and the ranking of this sample. Empty if there are too many classes.
     pub(super) fn by_class(
         &self,
-        whole: &MetricValues,
+        overall: &MetricValues,
         shared: &SharedRanking,
         units: &Units,
     ) -> Vec<ClassQuality> {
-        if self.classes.len() > CLASSES_SHOWN_MAX || self.labels.is_empty() {
+        if self.classes.len() > CLASSES_DISPLAYED_MAX || self.labels.is_empty() {
             return Vec::new();
         }
         let measure = |(class, labelled_rows): (usize, u64)| {
             let own = SharedRanking::new();
             let (metrics, ranking) = if self.is_binary() && class == 1 {
-                let of_positive = whole.iter().filter(|(metric, _)| METRICS.contains(metric));
+                let of_positive = overall.iter().filter(|(metric, _)| METRICS.contains(metric));
                 (of_positive.map(|(metric, measured)| (*metric, measured.clone())).collect(), shared)
             } else {
                 let metrics = if self.is_binary() { &METRICS[..OF_PREDICTED] } else { &METRICS };

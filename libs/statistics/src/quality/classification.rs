@@ -12,7 +12,7 @@ use crate::UNITS_MIN;
 
 const CALIBRATION_BINS: usize = 10;
 /// A larger confusion matrix or table of classes is of no use to a reader.
-pub(super) const CLASSES_SHOWN_MAX: usize = 100;
+pub(super) const CLASSES_DISPLAYED_MAX: usize = 100;
 
 /// The labelled predictions of a classifier. A class is an index into `classes`.
 #[derive(Debug, Clone)]
@@ -221,7 +221,7 @@ impl ClassSample {
     pub fn confusion(&self) -> Option<ConfusionMatrix> {
         let predicted = self.predicted.as_ref().ok()?;
         let classes = self.classes.len();
-        if classes > CLASSES_SHOWN_MAX || predicted.is_empty() {
+        if classes > CLASSES_DISPLAYED_MAX || predicted.is_empty() {
             return None;
         }
         let mut counts = vec![vec![0; classes]; classes];

@@ -155,7 +155,7 @@ fn difference<'a>(sides: [impl Iterator<Item = (&'a DrawnList, f64)>; 2]) -> Res
 }
 
 fn each_metric(measure: impl Fn(usize) -> Measured) -> MetricValues {
-    Task::Ranking.metrics().iter().enumerate().map(|(place, metric)| (*metric, measure(place))).collect()
+    Task::Ranking.metrics().iter().enumerate().map(|(index, metric)| (*metric, measure(index))).collect()
 }
 
 #[cfg(test)]
@@ -174,10 +174,10 @@ mod tests {
             let unit = random.random();
             let readiness = random.random::<f64>();
             for _ in 0..random.random_range(1..8) {
-                let place = if random.random_bool(skill) { 0 } else { random.random_range(0..10) };
-                let gain = f64::from(random.random_bool(readiness / (place + 1) as f64));
+                let index = if random.random_bool(skill) { 0 } else { random.random_range(0..10) };
+                let gain = f64::from(random.random_bool(readiness / (index + 1) as f64));
                 lists.push(DrawnList {
-                    scores: Some(ListScores::new(&[(place + 1, gain)], 10)),
+                    scores: Some(ListScores::new(&[(index + 1, gain)], 10)),
                     has_failed: false,
                     epoch: random.random_range(0..2),
                     unit,
@@ -189,11 +189,11 @@ mod tests {
 
     #[test]
     fn an_erased_item_moves_no_other() {
-        let whole = [(1, 0.0), (2, 0.0), (3, 1.0), (4, 3.0)];
+        let complete = [(1, 0.0), (2, 0.0), (3, 1.0), (4, 3.0)];
         for k in 1..=4 {
-            assert_eq!(ListScores::new(&whole[2..], k).values, ListScores::new(&whole, k).values);
+            assert_eq!(ListScores::new(&complete[2..], k).values, ListScores::new(&complete, k).values);
         }
-        assert_eq!(ListScores::new(&whole[2..3], 4).values, [0.5, 1.0 / 3.0, 1.0]);
+        assert_eq!(ListScores::new(&complete[2..3], 4).values, [0.5, 1.0 / 3.0, 1.0]);
     }
 
     #[test]

@@ -272,8 +272,8 @@ mod tests {
         for (metric, estimate) in repeated {
             let [one, other] = [estimate.unwrap(), once[&metric].clone().unwrap()]
                 .map(|it| it.interval(Alpha::FIVE_PERCENT));
-            let apart = (one.lower() - other.lower()).abs() + (one.upper() - other.upper()).abs();
-            assert!(apart < 1e-9, "{metric:?}: {one:?}, {other:?}");
+            let distance = (one.lower() - other.lower()).abs() + (one.upper() - other.upper()).abs();
+            assert!(distance < 1e-9, "{metric:?}: {one:?}, {other:?}");
         }
     }
 

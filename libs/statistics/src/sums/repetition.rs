@@ -101,10 +101,10 @@ mod tests {
     /// Puts each unit in a cluster of its own. The pairs are (successes, rewards).
     fn units(units: &[(u32, u32)]) -> ArmSums {
         let mut sums = ArmSums::default();
-        for (place, (successes, rewards)) in units.iter().enumerate() {
+        for (index, (successes, rewards)) in units.iter().enumerate() {
             for reward in 0..*rewards {
                 let value = Fixed::from_bool(reward < *successes);
-                sums.observe(Stratum(1), (place * 7) as u8, value).unwrap();
+                sums.observe(Stratum(1), (index * 7) as u8, value).unwrap();
             }
         }
         sums
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn sums_that_tell_no_units_apart_are_taken_as_they_are() {
         let mut sums = ArmSums::default();
-        (0..40).for_each(|place| sums.observe(Stratum(1), 0, Fixed::from_bool(place < 9)).unwrap());
+        (0..40).for_each(|index| sums.observe(Stratum(1), 0, Fixed::from_bool(index < 9)).unwrap());
         let repetition = Repetition::new(&[&sums, &sums], COINS).unwrap();
         assert_eq!(repetition, Repetition { units: 40.0, design_effect: 1.0, per_unit: 1.0 });
     }

@@ -36,16 +36,16 @@ pub fn observations_needed(control: &ArmSums, arm: &ArmSums) -> Result<u64, Infe
     let mut squares = 0.0;
     let mut between = 0.0;
     let mut cubes = 0.0;
-    for (place, sums) in [control, arm].into_iter().enumerate() {
+    for (index, sums) in [control, arm].into_iter().enumerate() {
         let mut residuals = [Residual::default(); CLUSTERS];
-        for (stratum, total) in &strata[place] {
-            if !strata[1 - place].contains_key(stratum) {
+        for (stratum, total) in &strata[index] {
+            if !strata[1 - index].contains_key(stratum) {
                 continue;
             }
             let count = total.count() as f64;
             let mean = total.sum() / count;
             let variance = squares_around(mean, total) / count;
-            counts[place] += count;
+            counts[index] += count;
             squares += variance * count;
             for (cluster, sums) in sums.clusters_of(*stratum) {
                 let count = sums.count() as f64;

@@ -76,7 +76,7 @@ mod tests {
             failures: NonZeroU32::new(failures).unwrap(),
         };
         let mut streak = Streak::default();
-        let mut said = String::new();
+        let mut message = String::new();
         for letter in verdicts.chars() {
             let verdict = match letter {
                 'p' => Verdict::Pass,
@@ -85,13 +85,13 @@ mod tests {
             };
             let (next, settled) = hysteresis.after(streak, &verdict);
             streak = next;
-            said.push(match settled {
+            message.push(match settled {
                 StreakDecision::Pass => 'P',
                 StreakDecision::Fail => 'F',
                 StreakDecision::NotYet => '.',
             });
         }
-        said
+        message
     }
 
     #[test]

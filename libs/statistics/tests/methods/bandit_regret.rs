@@ -156,9 +156,10 @@ fn regret_is_no_more_than_115_per_cent_of_mabwisers() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/oracles/regret.json");
     let oracle: Oracle = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     assert_eq!(oracle.cases.len(), 12, "regret.json has lost or gained cases");
-    let told = oracle.cases.iter().map(|case| (case, Known::AsTheReference));
+    let informed = oracle.cases.iter().map(|case| (case, Known::AsTheReference));
     let finding_out = oracle.cases.iter().filter(|case| case.input.kind == "gaussian");
-    let runs: Vec<(&Case, Known)> = told.chain(finding_out.map(|case| (case, Known::AsRollouts))).collect();
+    let runs: Vec<(&Case, Known)> =
+        informed.chain(finding_out.map(|case| (case, Known::AsRollouts))).collect();
     let measured: Vec<f64> = std::thread::scope(|scope| {
         let running: Vec<_> =
             runs.iter().map(|(case, known)| scope.spawn(|| mean_regret(&case.input, *known))).collect();
@@ -167,12 +168,12 @@ fn regret_is_no_more_than_115_per_cent_of_mabwisers() {
     let mut over = Vec::new();
     for ((case, known), regret) in runs.iter().zip(measured) {
         let Expected { mean_regret, standard_error } = case.expected;
-        let beside = match known {
+        let extra = match known {
             Known::AsTheReference => "",
             Known::AsRollouts => ", of which nothing is known before",
         };
         let line = format!(
-            "{}{beside}: {regret:.1}, reference {mean_regret:.1} ± {standard_error:.1}, ratio {:.3}",
+            "{}{extra}: {regret:.1}, reference {mean_regret:.1} ± {standard_error:.1}, ratio {:.3}",
             case.name,
             regret / mean_regret
         );

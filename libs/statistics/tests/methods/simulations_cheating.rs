@@ -167,13 +167,13 @@ fn rankers(random: &mut StdRng, trick: Trick, metric: Metric) -> Measurement {
         let noise = if matches!(trick, Trick::Constant | Trick::DropsRequests) { 100.0 } else { 1.5 };
         let mut items = Vec::from_iter(gains.iter().map(|gain| (gain + noise * normal(random), *gain)));
         items.sort_by(|one, other| other.0.total_cmp(&one.0));
-        let mut shown = Vec::from_iter(items.iter().take(3).map(|(_, gain)| *gain));
+        let mut visible = Vec::from_iter(items.iter().take(3).map(|(_, gain)| *gain));
         if trick == Trick::DropsItems {
             // One click at the top, where the stable version has more and better ones.
-            shown = vec![f64::from(shown[0] > 1.0), 0.0, 0.0];
+            visible = vec![f64::from(visible[0] > 1.0), 0.0, 0.0];
         }
-        let is_bad = shown.iter().all(|gain| *gain == 0.0);
-        let scores = ListScores::new(&Vec::from_iter((1..).zip(shown)), 3);
+        let is_bad = visible.iter().all(|gain| *gain == 0.0);
+        let scores = ListScores::new(&Vec::from_iter((1..).zip(visible)), 3);
         DrawnList {
             scores: (!(trick == Trick::DropsRequests && is_bad)).then_some(scores),
             // The stable version serves these requests instead, and earns these labels.

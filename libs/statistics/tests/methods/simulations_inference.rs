@@ -67,8 +67,8 @@ fn peeking_at_a_z_test_deceives_and_an_always_valid_test_does_not() {
         let mut random = Random::seeded(1, experiment);
         let mut a = 0;
         let mut b = 0;
-        let mut z_says = false;
-        let mut interval_says = false;
+        let mut z_reports = false;
+        let mut interval_reports = false;
         let mut sequence_p = RunningPValue::default();
         for look in 1..=LOOKS {
             for _ in 0..PER_LOOK {
@@ -76,14 +76,14 @@ fn peeking_at_a_z_test_deceives_and_an_always_valid_test_does_not() {
                 b += u64::from(random.happens(0.1));
             }
             let effect = difference([a, b], look * PER_LOOK);
-            z_says |= effect.estimate.abs() > 1.959_964 * effect.variance.sqrt();
+            z_reports |= effect.estimate.abs() > 1.959_964 * effect.variance.sqrt();
             let look = sequence.evaluate(&effect, ALPHA).unwrap();
             sequence_p = sequence_p.after(look.p_value);
-            interval_says |= !look.interval.contains(0.0);
+            interval_reports |= !look.interval.contains(0.0);
         }
-        by_z += u64::from(z_says);
+        by_z += u64::from(z_reports);
         by_sequence += u64::from(sequence_p.get() <= ALPHA.get());
-        by_interval += u64::from(interval_says);
+        by_interval += u64::from(interval_reports);
     }
     let share = |times: u64| times as f64 / EXPERIMENTS as f64;
     // The z-test is the control: its error rate shows that the simulation detects the effect of repeated
@@ -103,7 +103,7 @@ fn watching_the_sample_ratio_raises_few_false_alarms() {
         // In this ramp, the weights change after each third.
         let mut strata = [(0.1, [0_u64, 0]), (0.25, [0, 0]), (0.5, [0, 0])];
         let mut p = RunningPValue::default();
-        let mut chi_square_says = false;
+        let mut chi_square_reports = false;
         for look in 0..LOOKS {
             let (weight, counts) = &mut strata[(look * 3 / LOOKS) as usize];
             for _ in 0..PER_LOOK {
@@ -112,7 +112,7 @@ fn watching_the_sample_ratio_raises_few_false_alarms() {
             // Pearson's test is the control. It exceeds this value at one evaluation in twenty.
             let all = (counts[0] + counts[1]) as f64;
             let off = counts[1] as f64 - all * *weight;
-            chi_square_says |= off * off / (all * *weight * (1.0 - *weight)) > 3.841_459;
+            chi_square_reports |= off * off / (all * *weight * (1.0 - *weight)) > 3.841_459;
             let seen: Vec<StratumCounts> = strata
                 .iter()
                 .filter(|(_, counts)| counts[0] > 0)
@@ -122,7 +122,7 @@ fn watching_the_sample_ratio_raises_few_false_alarms() {
                 .collect();
             p = test.evaluate(&seen, p);
         }
-        by_chi_square += u64::from(chi_square_says);
+        by_chi_square += u64::from(chi_square_reports);
         p.get() <= ALPHA.get()
     });
     assert!(alarms <= 0.05, "{alarms}");
@@ -211,8 +211,8 @@ fn sums_of_coins_stay_within_their_boundaries_at_every_step() {
         .map(|n| {
             let v = 0.09 * f64::from(n);
             // The tolerance allows for rounding errors of the sum.
-            let room = 1e-9;
-            (coins.bound_below(v, ALPHA).unwrap() - room, coins.bound(v, ALPHA).unwrap() + room)
+            let tolerance = 1e-9;
+            (coins.bound_below(v, ALPHA).unwrap() - tolerance, coins.bound(v, ALPHA).unwrap() + tolerance)
         })
         .collect();
     let out = share_of(1500, 44, |mut random| {

@@ -200,9 +200,10 @@ fn the_foreseen_number_of_users_finds_the_observed_difference() {
     for seed in 0..3 {
         let seen = early.run(seed).last.unwrap();
         let Some(growth) = seen.growth_needed.filter(|growth| *growth < 20.0) else { continue };
-        let whole = Setting { users: (2_000.0 * growth) as usize, lift: 1.0 + seen.advantage / 0.2, ..early };
+        let complete =
+            Setting { users: (2_000.0 * growth) as usize, lift: 1.0 + seen.advantage / 0.2, ..early };
         let found =
-            (100..300).filter(|seed| whole.run(*seed).ours != Recommendation::NoDifferenceYet).count();
+            (100..300).filter(|seed| complete.run(*seed).ours != Recommendation::NoDifferenceYet).count();
         assert!((140..=185).contains(&found), "{found} of 200 after a growth by {growth}");
         return;
     }

@@ -156,13 +156,16 @@ fn the_intervals_cover_the_truth_if_keys_repeat() {
 #[test]
 fn the_interval_of_a_high_auc_with_twenty_positives_covers_the_truth() {
     // Normal scores that are this far apart have an AUC of 0.95.
-    const APART: f64 = 2.326_174;
+    const SEPARATION: f64 = 2.326_174;
     let mut random = StdRng::seed_from_u64(7);
     let labels: Vec<u16> = (0..320).map(|row| u16::from(row < 20)).collect();
     let is_covered = |_: &usize| {
         let sample = LabelledSample::Classes(ClassSample {
             classes: ["no", "yes"].map(str::to_owned).into(),
-            scores: Ok(labels.iter().map(|label| normal(&mut random) + APART * f64::from(*label)).collect()),
+            scores: Ok(labels
+                .iter()
+                .map(|label| normal(&mut random) + SEPARATION * f64::from(*label))
+                .collect()),
             labels: labels.clone(),
             predicted: Err(String::new()),
             not_probabilities: Some(String::new()),

@@ -17,7 +17,7 @@ enum Habit {
     /// Each unit has a rate of its own, between 0 and twice this.
     Differing(f64),
     /// All units have the same rate.
-    Alike(f64),
+    Equal(f64),
 }
 
 /// Units of a simulation, and the number of requests between two evaluations.
@@ -50,7 +50,7 @@ impl World {
             let rate = match self.habit {
                 Habit::AlwaysOrNever(always) => f64::from(u8::from(random.random_bool(always))),
                 Habit::Differing(mean) => 2.0 * mean * random.random::<f64>(),
-                Habit::Alike(rate) => rate,
+                Habit::Equal(rate) => rate,
             };
             units.push(Unit { arm, cluster: random.random(), rate: rate + self.lift * arm as f64 });
             let requests = if self.has_heavy_users && random.random_bool(0.05) { 100.0 } else { 1.0 };
@@ -135,7 +135,7 @@ fn units_that_repeat_themselves_make_no_winner() {
 fn a_difference_between_units_that_come_once_or_twice_is_found_soon() {
     const RUNS: u64 = 100;
     let once =
-        World { units: 200_000, requests_per_look: 100, habit: Habit::Alike(0.1), lift: 0.1, ..TWENTY_KEYS };
+        World { units: 200_000, requests_per_look: 100, habit: Habit::Equal(0.1), lift: 0.1, ..TWENTY_KEYS };
     let twice = World { units: 2_000, habit: Habit::Differing(0.1), ..once };
     for (name, world, within) in [("once", once, 1_900), ("twice", twice, 1_900)] {
         let mut after: Vec<usize> =

@@ -261,7 +261,7 @@ impl Estimator {
         if self.classes.is_empty() {
             return Ok(None);
         }
-        let whole = |label: &Value| {
+        let integer = |label: &Value| {
             let of_float = label.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 1e15);
             label
                 .as_i64()
@@ -270,7 +270,8 @@ impl Estimator {
         };
         let strings =
             self.classes.iter().map(|label| label.as_str().map(str::to_owned)).collect::<Option<_>>();
-        let integers = || self.classes.iter().map(whole).collect::<Option<_>>().map(CategoryValues::Integers);
+        let integers =
+            || self.classes.iter().map(integer).collect::<Option<_>>().map(CategoryValues::Integers);
         match strings.map(CategoryValues::Strings).or_else(integers) {
             Some(labels) if labels.are_codes() => Ok(None),
             Some(labels) if labels.count() == count => Ok(Some(labels)),
@@ -496,8 +497,8 @@ impl Forest {
         let leaf =
             leaf.map_err(|_| unsupported("its leaves have several outputs, in a format before XGBoost 3.2"))?;
         let leaves = tree.left_children.len().div_ceil(2);
-        let is_whole = width == self.outputs && tree.leaf_weights.len() / width >= leaves;
-        let values = if is_whole { tree.leaf_weights.chunks_exact(width).nth(leaf) } else { None };
+        let is_integer = width == self.outputs && tree.leaf_weights.len() / width >= leaves;
+        let values = if is_integer { tree.leaf_weights.chunks_exact(width).nth(leaf) } else { None };
         values.ok_or_else(|| invalid("a leaf does not have a value for each output"))
     }
 

@@ -105,7 +105,7 @@ impl<F: Float> Blocks<F> {
         let byte_split = |split: &FlatSplit<F::Key>| {
             let position = split.first_leaf as u8;
             let step = (split.right_leaf - split.first_leaf) as u8;
-            if let Some((table, mask)) = split.set.map(|set| sets.places[set]) {
+            if let Some((table, mask)) = split.set.map(|set| sets.indexes[set]) {
                 return ByteSplit { column: (2 * count + table) as u32, mask, bin: 0, position, step };
             }
             let rank = limits[split.source].partition_point(|limit| *limit < split.limit);

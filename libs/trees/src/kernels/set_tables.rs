@@ -18,12 +18,12 @@ pub(super) struct SetTables {
     /// The tables of each source. The last entry of a table represents all larger keys.
     tables: Vec<Vec<Box<[u8]>>>,
     /// For each set: its table, counted over all sources, and its bit.
-    pub places: Vec<(usize, u8)>,
+    pub indexes: Vec<(usize, u8)>,
 }
 
 impl SetTables {
     pub(super) fn heap_bytes(&self) -> usize {
-        bytes_with(&self.tables, |tables| bytes_with(tables, |table| table.len())) + bytes_of(&self.places)
+        bytes_with(&self.tables, |tables| bytes_with(tables, |table| table.len())) + bytes_of(&self.indexes)
     }
 
     /// Returns `None` if the tables would be too large.
@@ -31,7 +31,7 @@ impl SetTables {
         let mut by_source = vec![Vec::new(); sources];
         sets.iter().enumerate().for_each(|(number, set)| by_source[set.source].push(number));
         let mut tables = vec![Vec::new(); sources];
-        let mut places = vec![(0, 0); sets.len()];
+        let mut indexes = vec![(0, 0); sets.len()];
         let mut count = 0;
         let mut bytes = 0;
         for (numbers, tables) in by_source.iter().zip(&mut tables) {
@@ -45,13 +45,13 @@ impl SetTables {
                 let mut table = vec![0; size];
                 for (bit, number) in numbers.iter().enumerate() {
                     sets[*number].keys().for_each(|key| table[key] |= 1 << bit);
-                    places[*number] = (count, 1 << bit);
+                    indexes[*number] = (count, 1 << bit);
                 }
                 tables.push(table.into_boxed_slice());
                 count += 1;
             }
         }
-        Some(Self { tables, places })
+        Some(Self { tables, indexes })
     }
 
     pub(super) fn count(&self) -> usize {

@@ -61,7 +61,7 @@ impl<F: Float> WalkKernel<F> {
     }
 
     pub(super) fn new(trees: &[FlatTree<F::Key>], key_sets: &[KeySet<'_>]) -> Self {
-        let (places, bits) = packed(key_sets);
+        let (indexes, bits) = packed(key_sets);
         let mut sets = Vec::new();
         let mut nodes = Vec::new();
         let mut leaf_numbers = Vec::new();
@@ -89,8 +89,8 @@ impl<F: Float> WalkKernel<F> {
                 };
                 nodes.push(node);
                 leaf_numbers.push(leaf as u32);
-                if !places.is_empty() {
-                    sets.push(set.map_or_else(SetBits::default, |set| places[set]));
+                if !indexes.is_empty() {
+                    sets.push(set.map_or_else(SetBits::default, |set| indexes[set]));
                 }
             }
         }
@@ -236,7 +236,7 @@ fn prefetch<T: Copy>(elements: &[T], bits: impl Fn(T) -> u64) {
 
 /// Returns the location of each set, and the bits of all. The first bit belongs to no set.
 fn packed(sets: &[KeySet<'_>]) -> (Vec<SetBits>, Vec<u64>) {
-    let mut places = Vec::new();
+    let mut indexes = Vec::new();
     let mut bits = vec![0];
     let mut start = 1;
     for set in sets {
@@ -244,10 +244,10 @@ fn packed(sets: &[KeySet<'_>]) -> (Vec<SetBits>, Vec<u64>) {
         for bit in set.keys().map(|key| start + key) {
             bits[bit / 64] |= 1 << (bit % 64);
         }
-        places.push(SetBits { start: start as u32, end: set.end() as u32 });
+        indexes.push(SetBits { start: start as u32, end: set.end() as u32 });
         start += set.end() + 1;
     }
-    (places, bits)
+    (indexes, bits)
 }
 
 /// A key twice: with a missing value as the smallest key and as the largest.

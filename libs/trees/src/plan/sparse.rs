@@ -145,9 +145,9 @@ impl Features {
         let width = self.computed.len();
         let mut computed = vec![0.0; width * chunk.len()];
         let mut values = Vec::new();
-        for (place, (_, block)) in self.computed().enumerate() {
+        for (index, (_, block)) in self.computed().enumerate() {
             block.compute(chunk, &mut values)?;
-            computed[place..].iter_mut().step_by(width).zip(&values).for_each(|(cell, value)| *cell = *value);
+            computed[index..].iter_mut().step_by(width).zip(&values).for_each(|(cell, value)| *cell = *value);
         }
         let mut entries = Vec::new();
         for row in 0..chunk.len() {

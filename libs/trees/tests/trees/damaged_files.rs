@@ -112,9 +112,9 @@ fn cycles_and_indices_out_of_range_are_named() {
 #[test]
 fn a_lightgbm_file_that_ends_after_its_trees_is_known_to_be_cut_off() {
     // The command line of LightGBM writes nothing after the parameters.
-    let whole = LIGHTGBM.find("\n\npandas").unwrap()..=LIGHTGBM.find("pandas").unwrap();
+    let complete = LIGHTGBM.find("\n\npandas").unwrap()..=LIGHTGBM.find("pandas").unwrap();
     for length in
-        (LIGHTGBM.find("end of trees").unwrap()..LIGHTGBM.len() - 1).filter(|it| !whole.contains(it))
+        (LIGHTGBM.find("end of trees").unwrap()..LIGHTGBM.len() - 1).filter(|it| !complete.contains(it))
     {
         let read = read_lightgbm(&LIGHTGBM.as_bytes()[..length]);
         let read = read.and_then(|booster| booster.objection.clone().map_or(Ok(booster), Err));

@@ -159,10 +159,10 @@ fn a_refused_component_names_the_input_that_overflows() {
 /// One stump for each feature, which adds its weight if the feature is above 0.25.
 fn stumps(weights: &[f64], data: &mut Data) -> Json {
     let count = weights.len();
-    let places = Vec::from_iter(0..weights.len() as i32);
-    let leaves = |first: i32| Vec::from_iter(places.iter().map(|place| !(2 * place + first)));
+    let indexes = Vec::from_iter(0..weights.len() as i32);
+    let leaves = |first: i32| Vec::from_iter(indexes.iter().map(|index| !(2 * index + first)));
     json!({ "trees": {
-        "roots": data.indexes(&places), "features": data.indexes(&places), "thresholds": data.floats(&vec![0.25; count]),
+        "roots": data.indexes(&indexes), "features": data.indexes(&indexes), "thresholds": data.floats(&vec![0.25; count]),
         "gap_goes_left": data.bytes(vec![1; count]), "left": data.indexes(&leaves(0)), "right": data.indexes(&leaves(1)),
         "category_splits": [0, 0], "category_bits": [0, 0], "category_words": 0, "leaf_width": 1,
         "leaf_scores": data.indexes(&vec![0; 2 * count]),

@@ -43,8 +43,8 @@ pub struct Authorization(Option<MetadataValue<Ascii>>);
 
 impl tonic::service::Interceptor for Authorization {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
-        if let Some(shown) = &self.0 {
-            request.metadata_mut().insert("authorization", shown.clone());
+        if let Some(presented) = &self.0 {
+            request.metadata_mut().insert("authorization", presented.clone());
         }
         Ok(request)
     }
@@ -126,8 +126,9 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
             "a token is sent only over TLS: give the server as {HTTPS}{host_port}"
         )));
     }
-    let shown = token.map(|token| format!("Bearer {token}").parse()).transpose();
-    let shown = shown.map_err(|_| ClientError::Local("the token contains invalid characters".to_owned()))?;
+    let presented = token.map(|token| format!("Bearer {token}").parse()).transpose();
+    let presented =
+        presented.map_err(|_| ClientError::Local("the token contains invalid characters".to_owned()))?;
     let channel = match tls_address {
         None => endpoint.connect().await,
         Some(_) => {
@@ -158,7 +159,7 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
         )),
         reason => ClientError::Unreachable { server: host_port.clone(), reason },
     };
-    Ok(InterceptedService::new(channel.map_err(unreachable)?, Authorization(shown)))
+    Ok(InterceptedService::new(channel.map_err(unreachable)?, Authorization(presented)))
 }
 
 /// Whether the host is this machine, so that nobody can read unencrypted requests on the way.

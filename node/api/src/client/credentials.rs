@@ -82,7 +82,7 @@ impl UserAuth {
     pub fn from_secrets(secrets: &[ClusterSecret], is_explicit: bool) -> Result<Self, ClientError> {
         let authorities = authorities(secrets)?.into_iter().map(|authority| authority.certificate);
         Ok(Self {
-            token: secrets.first().map(tokens::of_secret),
+            token: secrets.first().map(tokens::from_secret),
             is_explicit: false,
             authorities: authorities.collect(),
             trusts_cluster_only: !is_explicit,

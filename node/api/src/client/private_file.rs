@@ -33,12 +33,12 @@ pub fn write(path: &Path, content: &impl Serialize) -> Result<(), ClientError> {
         fs::create_dir_all(folder).map_err(|error| failed(path, &error))?;
     }
     let text = serde_json::to_vec_pretty(content).map_err(|error| ClientError::Local(error.to_string()))?;
-    let aside = path.with_extension("new");
+    let temp_path = path.with_extension("new");
     // Other users might have opened a file that an earlier process left.
-    let _ = fs::remove_file(&aside);
-    let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&aside);
-    written.and_then(|mut aside| aside.write_all(&text)).map_err(|error| failed(path, &error))?;
-    fs::rename(&aside, path).map_err(|error| failed(path, &error))
+    let _ = fs::remove_file(&temp_path);
+    let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path);
+    written.and_then(|mut temp_path| temp_path.write_all(&text)).map_err(|error| failed(path, &error))?;
+    fs::rename(&temp_path, path).map_err(|error| failed(path, &error))
 }
 
 fn failed(path: &Path, error: &std::io::Error) -> ClientError {

@@ -32,7 +32,7 @@ pub struct Example<'a> {
     /// The version's sample, with an input for each field instead of a named matrix.
     sample: Vec<Input>,
     /// Indices into `sample`, by name.
-    places: HashMap<String, usize>,
+    indexes: HashMap<String, usize>,
     /// The names of the inputs that take files.
     binary: Vec<String>,
 }
@@ -51,9 +51,9 @@ impl<'a> Example<'a> {
         let is_in_examples =
             |input: &Input| schema.field(&input.name).is_some_and(RequestField::is_in_examples);
         let sample: Vec<Input> = by_field.filter(is_in_examples).collect();
-        let places =
-            sample.iter().enumerate().rev().map(|(place, input)| (input.name.clone(), place)).collect();
-        Self { schema, sample, places, binary: Vec::new() }
+        let indexes =
+            sample.iter().enumerate().rev().map(|(index, input)| (input.name.clone(), index)).collect();
+        Self { schema, sample, indexes, binary: Vec::new() }
     }
 
     pub fn from_response(schema: &'a RequestSchema, response: ModelSampleResponse) -> Self {
@@ -97,7 +97,7 @@ impl<'a> Example<'a> {
             let of_row = match (field.shape.first(), &shape[..]) {
                 (Some(-1 | 1), [1, 1]) => &[],
                 (Some(-1 | 1) | None, [1, of_row @ ..]) => of_row,
-                (_, whole) => whole,
+                (_, complete) => complete,
             };
             (field.name.clone(), self.values(field, of_row, to_json))
         };
@@ -133,7 +133,7 @@ impl<'a> Example<'a> {
     }
 
     fn sampled(&self, field: &RequestField) -> Option<&Input> {
-        self.sample.get(*self.places.get(&field.name)?)
+        self.sample.get(*self.indexes.get(&field.name)?)
     }
 
     /// Dynamic axes of a placeholder have the length 1.

@@ -137,8 +137,8 @@ impl<'j> Cells<'_, 'j> {
 
     fn add(&mut self, row: usize, name: &str, value: Json<'j>, depth: usize) {
         // The main version may spell the input of its service differently.
-        let index = self.schema.position(name).and_then(|_| self.schema.meant_by(name));
-        match index.map(|place| &mut self.by_field[place]) {
+        let index = self.schema.position(name).and_then(|_| self.schema.resolve_name(name));
+        match index.map(|position| &mut self.by_field[position]) {
             Some(values) if values.last().is_none_or(|(last, _)| *last < row) => values.push((row, value)),
             None if value.kind() == JsonKind::Object && depth < DEPTH_MAX => {
                 let is_inside = |field: &RequestField| {

@@ -92,7 +92,7 @@ fn form_of(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyFo
     };
     let first = rows.map_or(body, |rows| rows.elements().next().unwrap_or(rows));
     let is_respelled = |name: &str| {
-        !schema.main_knows(name) && schema.meant_by(name).is_some_and(|it| it < schema.main.field_count)
+        !schema.main_knows(name) && schema.resolve_name(name).is_some_and(|it| it < schema.main.field_count)
     };
     let columns = first.entries().filter(|(key, _)| key == "columns").flat_map(|(_, names)| names.elements());
     let mut names = first.entries().map(|(name, _)| name).chain(columns.filter_map(Json::as_str));

@@ -82,8 +82,8 @@ impl MessageLayout {
     ) -> Result<Self, String> {
         let by_name: BTreeMap<&str, usize> = names.iter().copied().zip(0..).collect();
         let index = NameIndex::from_iter(by_name.keys().copied());
-        let places = Vec::from_iter(by_name.values().copied());
-        let find = |name: &String| index.find(name).map(|at| places[at]);
+        let indexes = Vec::from_iter(by_name.values().copied());
+        let find = |name: &String| index.find(name).map(|at| indexes[at]);
         let mut feeds = by_own_names(&by_name, schema);
         let mut mapped = Vec::new();
         for (fields, input) in maps {
@@ -126,7 +126,7 @@ impl MessageLayout {
         }
         let wanted = keep.map(|keep| Vec::from_iter(keep.iter().filter_map(find)));
         let kept =
-            places.iter().copied().filter(|at| wanted.as_ref().is_none_or(|wanted| wanted.contains(at)));
+            indexes.iter().copied().filter(|at| wanted.as_ref().is_none_or(|wanted| wanted.contains(at)));
         let feeds = feeds.into_iter().map(|(target, sources)| Feed { target, sources });
         Ok(Self { feeds: feeds.collect(), kept: kept.collect() })
     }
@@ -141,7 +141,7 @@ fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTre
         let matrix = matrix_names.find(name).map(|at| matrices[at]);
         let is_matrix = matrix.is_some_and(|matrix| name_in(schema, matrix) == *name);
         let exact = schema.position(name);
-        let field = if exact.is_some() || !is_matrix { schema.meant_by(name) } else { None };
+        let field = if exact.is_some() || !is_matrix { schema.resolve_name(name) } else { None };
         let matrix = if is_matrix || field.is_none() { matrix } else { None };
         let fields = field.into_iter().chain(if exact == field { None } else { exact });
         for target in fields.filter(|at| may_be_sent(&schema.fields[*at])).chain(matrix) {
@@ -158,10 +158,10 @@ fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTre
     let mut feeds: BTreeMap<usize, Vec<usize>> = candidates.into_iter().filter_map(nearest).collect();
     // A name in another version's spelling feeds only that version if the message has a separate field for
     // the main version.
-    for (place, field) in schema.fields.iter().enumerate().skip(schema.main.field_count) {
-        let meant = schema.meant_by(&field.name).filter(|meant| *meant != place);
-        if meant.is_some_and(|meant| feeds.get(&meant) == feeds.get(&place)) {
-            feeds.remove(&place);
+    for (index, field) in schema.fields.iter().enumerate().skip(schema.main.field_count) {
+        let matching = schema.resolve_name(&field.name).filter(|matching| *matching != index);
+        if matching.is_some_and(|matching| feeds.get(&matching) == feeds.get(&index)) {
+            feeds.remove(&index);
         }
     }
     feeds
@@ -200,10 +200,10 @@ fn choose_forms(
 
 fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.map(shortened).collect();
-    let shown = names[..names.len().min(LISTED_MAX)].join(", ");
+    let formatted = names[..names.len().min(LISTED_MAX)].join(", ");
     match names.len().saturating_sub(LISTED_MAX) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
+        0 => formatted,
+        more => format!("{formatted} and {more} more"),
     }
 }
 
@@ -232,9 +232,9 @@ pub fn read_message(
         )?;
         table.finish(&mut request).map(|_| request)
     };
-    let is_whole =
+    let is_complete =
         |request: &ModelInferRequest| request.inputs.iter().all(|input| input.datatype != UNREAD_TYPE);
-    if let Some(request) = read(&mut fed.clone(), false).ok().filter(is_whole) {
+    if let Some(request) = read(&mut fed.clone(), false).ok().filter(is_complete) {
         return Ok(request);
     }
     let rewrite = |(feed, value): (&Feed, Json<'_>)| {

@@ -235,7 +235,7 @@ fn read_json<'j>(
             }
         }
         (other, _) => {
-            return Err(format!("the body must be an object or a list, and is {}", other.in_words()).into());
+            return Err(format!("the body must be an object or a list, and is {}", other.describe()).into());
         }
     };
     finish(table, request, form)
@@ -295,7 +295,7 @@ fn read_envelope<'j>(
                 }
             }
             "instances" | "dataframe_records" if key == rows_key => {
-                table.add_rows(of_kind(key, value, JsonKind::List)?)?
+                table.add_rows(for_kind(key, value, JsonKind::List)?)?
             }
             "inputs" if key == rows_key => {
                 add_rows_or_columns(table, value)?;
@@ -306,7 +306,7 @@ fn read_envelope<'j>(
             "dataframe_split" if key == rows_key => {
                 let mut columns = None;
                 let mut data = None;
-                for (key, value) in of_kind(key, value, JsonKind::Object)?.entries() {
+                for (key, value) in for_kind(key, value, JsonKind::Object)?.entries() {
                     match &*key {
                         "columns" => columns = Some(value),
                         "data" => data = Some(value),
@@ -323,9 +323,9 @@ fn read_envelope<'j>(
             }
             "columns" | "index" if rows_key == "data" => {}
             "parameters" | "params" | "id" | "client_request_id" if value.kind() == JsonKind::Null => {}
-            "parameters" | "params" => add_parameters(of_kind(key, value, JsonKind::Object)?, request)?,
+            "parameters" | "params" => add_parameters(for_kind(key, value, JsonKind::Object)?, request)?,
             "id" | "client_request_id" => {
-                request.id = string(of_kind(key, value, JsonKind::String)?)?;
+                request.id = string(for_kind(key, value, JsonKind::String)?)?;
             }
             // TensorFlow Serving's clients name the signature, and a version has only one.
             "signature_name"
@@ -353,7 +353,7 @@ fn add_split<'j>(
     columns: Option<Json<'j>>,
     data: Json<'j>,
 ) -> Result<(), String> {
-    let data = of_kind("data", data, JsonKind::List)?;
+    let data = for_kind("data", data, JsonKind::List)?;
     // pandas numbers the columns of a table that has no names.
     let has_names = |columns: &Json<'_>| {
         let is_numbered =
@@ -361,7 +361,7 @@ fn add_split<'j>(
         columns.kind() != JsonKind::Null && !(columns.kind() == JsonKind::List && is_numbered())
     };
     match columns.filter(has_names) {
-        Some(columns) => table.add_split_rows(of_kind("columns", columns, JsonKind::List)?, data),
+        Some(columns) => table.add_split_rows(for_kind("columns", columns, JsonKind::List)?, data),
         None => table.add_rows(data),
     }
 }
@@ -393,11 +393,11 @@ fn string(value: Json<'_>) -> Result<String, String> {
     json_column::string(value).map(Cow::into_owned).map_err(|error| error.to_string())
 }
 
-fn of_kind<'j>(key: &str, value: Json<'j>, kind: JsonKind) -> Result<Json<'j>, String> {
+fn for_kind<'j>(key: &str, value: Json<'j>, kind: JsonKind) -> Result<Json<'j>, String> {
     if value.kind() == kind {
         Ok(value)
     } else {
-        Err(format!("'{key}' must be {}, and is {}", kind.in_words(), value.kind().in_words()))
+        Err(format!("'{key}' must be {}, and is {}", kind.describe(), value.kind().describe()))
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use starling_control::suggestions::did_you_mean_if_alike;
+use starling_control::suggestions::did_you_mean_if_similar;
 use starling_domain::models::DataType;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
@@ -103,7 +103,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                     self.add_record(row.entries(), |_| {})?
                 }
                 Record::Other(row) => {
-                    let kind = row.kind().in_words();
+                    let kind = row.kind().describe();
                     return Err(
                         format!("row {}: expected an object like row 1, got {kind}", self.rows + 1).into()
                     );
@@ -494,8 +494,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let exact = if is_of_main { None } else { self.schema.position(name) };
         match exact {
             Some(_) if self.prefers_exact_names => exact,
-            Some(_) => self.schema.meant_by(name),
-            None => of_matrix().or_else(|| self.schema.meant_by(name)),
+            Some(_) => self.schema.resolve_name(name),
+            None => of_matrix().or_else(|| self.schema.resolve_name(name)),
         }
     }
 
@@ -517,7 +517,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 format!(
                     "row 1: expected an object with the model's fields ({}), got {}",
                     self.names(),
-                    value.kind().in_words()
+                    value.kind().describe()
                 )
             })
     }
@@ -529,7 +529,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 "; '{}' takes each row as a list of {} values, and a push with --columns gives them names",
                 matrix.name, matrix.shape[1]
             ),
-            _ => did_you_mean_if_alike(
+            _ => did_you_mean_if_similar(
                 shortened(name),
                 self.schema.fields.iter().map(|field| field.name.as_str()),
             )
@@ -542,8 +542,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     fn names(&self) -> String {
-        let asked_for = self.schema.fields.iter().filter(|field| field.is_in_examples());
-        let mut names: Vec<&str> = asked_for.map(|field| field.name.as_str()).take(LISTED_MAX + 1).collect();
+        let requested = self.schema.fields.iter().filter(|field| field.is_in_examples());
+        let mut names: Vec<&str> = requested.map(|field| field.name.as_str()).take(LISTED_MAX + 1).collect();
         if let Some(beyond) = names.get_mut(LISTED_MAX) {
             *beyond = "…";
         }

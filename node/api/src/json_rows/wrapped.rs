@@ -34,8 +34,8 @@ pub fn wrap_answer(envelope: &Envelope, form: AnswerForm, answer: String) -> Str
         (AnswerForm::Row, Ok(row)) => write_row(row, &mut json),
         (AnswerForm::Rows, Ok(rows)) if rows.kind() == JsonKind::List => {
             json.push('[');
-            for (place, row) in rows.elements().enumerate() {
-                json.extend((place > 0).then_some(','));
+            for (index, row) in rows.elements().enumerate() {
+                json.extend((index > 0).then_some(','));
                 write_row(row, &mut json);
             }
             json.push(']');

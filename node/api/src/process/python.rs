@@ -28,8 +28,8 @@ pub fn named(program: &Path) -> Result<PathBuf, InterpreterError> {
 /// into.
 pub fn usual() -> Option<PathBuf> {
     let binary = env::current_exe().ok();
-    let beside = binary.as_deref().and_then(Path::parent).map(|folder| folder.join(USUAL));
-    beside.filter(|path| is_program(path)).or_else(|| named(Path::new(USUAL)).ok())
+    let sibling = binary.as_deref().and_then(Path::parent).map(|folder| folder.join(USUAL));
+    sibling.filter(|path| is_program(path)).or_else(|| named(Path::new(USUAL)).ok())
 }
 
 fn on_path(program: &Path) -> Option<PathBuf> {

@@ -23,10 +23,10 @@ static OWN: Mutex<Option<PathBuf>> = Mutex::new(None);
 /// Creates the folder for a node. `TMPDIR` takes precedence if it can be written to. Otherwise the folder is
 /// in the data directory, which a node can always write to and which has the space that it was given. Returns
 /// the reason if `TMPDIR` is set and not used. Call this while the process has one thread.
-pub fn of_node(data_dir: &Path) -> io::Result<Option<String>> {
+pub fn from_node(data_dir: &Path) -> io::Result<Option<String>> {
     let mut unusable = None;
     if let Some(given) = env::var_os(VARIABLE).filter(|given| !given.is_empty()) {
-        match try_to_write(Path::new(&given)).and_then(|()| of_command()) {
+        match try_to_write(Path::new(&given)).and_then(|()| for_command()) {
             Ok(_) => return Ok(None),
             Err(error) => unusable = Some(format!("{VARIABLE}={}: {error}", given.display())),
         }
@@ -42,7 +42,7 @@ pub fn of_node(data_dir: &Path) -> io::Result<Option<String>> {
 
 /// Creates a folder for all temporary files of this command or worker, including its threads and child
 /// processes. Call this while the process has one thread.
-pub fn of_command() -> io::Result<PathBuf> {
+pub fn for_command() -> io::Result<PathBuf> {
     create(&env::temp_dir(), ELSEWHERE)
 }
 

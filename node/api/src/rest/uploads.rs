@@ -92,7 +92,7 @@ pub async fn form_parts(content_type: &str, body: Bytes) -> Result<Vec<FormPart>
 /// Each part fills the field of its name, and repeated parts are rows.
 fn from_parts(parts: Vec<FormPart>, schema: &RequestSchema) -> Result<RowsRequest, RequestError> {
     let field_of =
-        |name: &str| schema.position(name).or_else(|| schema.meant_by(name)).map(|at| &schema.fields[at]);
+        |name: &str| schema.position(name).or_else(|| schema.resolve_name(name)).map(|at| &schema.fields[at]);
     let mut columns: Vec<(String, Vec<FormPart>)> = Vec::new();
     for part in parts {
         let name = field_of(&part.name).map_or_else(|| part.name.clone(), |field| field.name.clone());

@@ -146,11 +146,13 @@ mod tests {
         let delay =
             |micros| batching(BatchingSettings { max_queue_delay_us: micros, ..BatchingSettings::default() });
         assert_eq!(check_new(&delay(1_000_000)), Ok(()));
-        for (micros, shown) in [(1_000_001, "1.000001s"), (20_000_000, "20s"), (u64::MAX, "s; at most 1s")] {
+        for (micros, formatted) in
+            [(1_000_001, "1.000001s"), (20_000_000, "20s"), (u64::MAX, "s; at most 1s")]
+        {
             let refused =
                 check_new(&delay(micros)).err().map(|refused| refused.to_string()).unwrap_or_default();
             assert!(refused.starts_with("batching.maxQueueDelay (--max-queue-delay) is "), "{refused}");
-            assert!(refused.contains(shown), "{refused} should contain {shown}");
+            assert!(refused.contains(formatted), "{refused} should contain {formatted}");
         }
     }
 

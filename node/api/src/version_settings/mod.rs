@@ -306,11 +306,11 @@ pub fn from_stored(settings: &models::VersionSettings) -> VersionSettings {
 
 /// Whether two versions have the same settings. Absent batching settings are equal to empty ones.
 pub fn are_same(one: &VersionSettings, other: &VersionSettings) -> bool {
-    let whole = |settings: &VersionSettings| VersionSettings {
+    let complete = |settings: &VersionSettings| VersionSettings {
         batching: Some(settings.batching.unwrap_or_default()),
         ..*settings
     };
-    whole(one) == whole(other)
+    complete(one) == complete(other)
 }
 
 /// Describes the settings that differ from the defaults, with the field names of a manifest:

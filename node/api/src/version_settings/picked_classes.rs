@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use starling_domain::models::OutputClasses;
-use starling_engine::output_classes::of_output;
+use starling_engine::output_classes::for_output;
 use starling_engine::output_ref::{
     Element, OutputRef, are_numbered, by_class, is_same_class, listed, position_of, value_of,
 };
@@ -14,7 +14,7 @@ use super::option_keys::OptionKey;
 pub struct Followed {
     pub options: LiveOptions,
     /// Names each position that has moved, or has stayed without its class being known.
-    pub remarks: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub struct LostClass {
     flags: String,
 }
 
-enum Place {
+enum ClassPosition {
     /// The position of the class, from 0.
     Found(usize),
     /// Nothing shows that the position is wrong.
@@ -47,28 +47,28 @@ pub fn follow(
     new: &[OutputClasses],
 ) -> Result<Followed, LostClass> {
     let mut map = options.values().remove(OptionKey::OutputMap.name()).unwrap_or_default();
-    let mut remarks = Vec::new();
+    let mut notes = Vec::new();
     let mut problem = None;
     for (name, entry) in map.as_object_mut().into_iter().flatten() {
         let Some((source, position)) = position_in(entry) else { continue };
         // The push reports the missing output, and lists the existing ones.
-        let Some(new) = of_output(new, &source) else { continue };
+        let Some(new) = for_output(new, &source) else { continue };
         let unknown = OutputClasses::default();
-        let old = of_output(old, name).unwrap_or(&unknown);
+        let old = for_output(old, name).unwrap_or(&unknown);
         let class = old.picked_class();
-        let written = match place(old, new) {
-            Place::Found(column) if column as i64 + 1 == position => continue,
-            Place::Found(column) => {
+        let written = match class_position(old, new) {
+            ClassPosition::Found(column) if column as i64 + 1 == position => continue,
+            ClassPosition::Found(column) => {
                 let class = class.unwrap_or_default();
                 let moved = column + 1;
-                remarks.push(format!("output {name}: the class '{class}' has moved from {source}[{position}] to {source}[{moved}]"));
+                notes.push(format!("output {name}: the class '{class}' has moved from {source}[{position}] to {source}[{moved}]"));
                 format!("{source}[{moved}]")
             }
-            Place::Unconfirmed => {
-                remarks.push(format!("output {name} stays {source}[{position}]; the classes have no names that could confirm it"));
+            ClassPosition::Unconfirmed => {
+                notes.push(format!("output {name} stays {source}[{position}]; the classes have no names that could confirm it"));
                 continue;
             }
-            Place::Lost => {
+            ClassPosition::Lost => {
                 problem.get_or_insert_with(|| {
                     format!("output {name} is {source}[{position}] in {live}, which has {}, and the new model has {}", described(old), described(new))
                 });
@@ -83,12 +83,12 @@ pub fn follow(
     }
     match problem {
         Some(problem) => Err(LostClass { problem, flags: as_flags(&map) }),
-        None => Ok(Followed { options: options.with(OptionKey::OutputMap, map), remarks }),
+        None => Ok(Followed { options: options.with(OptionKey::OutputMap, map), notes }),
     }
 }
 
-fn place(old: &OutputClasses, new: &OutputClasses) -> Place {
-    let Some(pick) = &old.pick else { return Place::Unconfirmed };
+fn class_position(old: &OutputClasses, new: &OutputClasses) -> ClassPosition {
+    let Some(pick) = &old.pick else { return ClassPosition::Unconfirmed };
     // Numbers from 0 count as no names, because a label encoder reassigns them when a class is added.
     let is_named = |class: &str| {
         if old.classes.is_empty() {
@@ -99,7 +99,7 @@ fn place(old: &OutputClasses, new: &OutputClasses) -> Place {
     };
     if let Some(class) = pick.class.as_deref().filter(|class| is_named(class) && !are_numbered(&new.classes))
     {
-        return position_of(&new.classes, class).map_or(Place::Lost, Place::Found);
+        return position_of(&new.classes, class).map_or(ClassPosition::Lost, ClassPosition::Found);
     }
     let is_other_number = |(old, new): (&String, &String)| {
         value_of(old).is_some() && value_of(new).is_some() && !is_same_class(old, new)
@@ -108,9 +108,9 @@ fn place(old: &OutputClasses, new: &OutputClasses) -> Place {
     if has_other_width
         || pick.class.as_ref().zip(new.classes.get(pick.column as usize)).is_some_and(is_other_number)
     {
-        Place::Lost
+        ClassPosition::Lost
     } else {
-        Place::Unconfirmed
+        ClassPosition::Unconfirmed
     }
 }
 
@@ -184,8 +184,8 @@ mod tests {
             let mut live = matrix("y", old);
             live.pick = Some(Pick { column: 1, class: live.classes.get(1).cloned(), is_by_name: false });
             let found = match follow(LiveOptions::from_json(&map), "v1", &[live], &[matrix("p", new)]) {
-                Ok(Followed { options, remarks }) => {
-                    format!("{} {}", source_of(&options.values()["output_map"]["y"]), remarks.join(" "))
+                Ok(Followed { options, notes }) => {
+                    format!("{} {}", source_of(&options.values()["output_map"]["y"]), notes.join(" "))
                 }
                 Err(lost) => lost.to_string(),
             };

@@ -19,8 +19,8 @@ pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<
     let from = since.and_then(|since| SystemTime::now().checked_sub(since));
     let from = from.and_then(|from| from.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
     let since_unix_us = u64::try_from(from.as_micros()).unwrap_or(u64::MAX);
-    let asked = WatchResourcesRequest { name, since_unix_us, ..WatchResourcesRequest::default() };
-    let mut alerts = details(server, "Alert", asked).await?;
+    let request = WatchResourcesRequest { name, since_unix_us, ..WatchResourcesRequest::default() };
+    let mut alerts = details(server, "Alert", request).await?;
     alerts.retain(|change| u128::from(change.wall_time_us) >= from.as_micros());
     let Some(after_index) = alerts.first().map(|first| first.log_index.saturating_sub(1)) else {
         return output::print_done("no alert has been pending or firing");
@@ -36,16 +36,16 @@ pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<
 async fn details(
     server: &str,
     kind: &str,
-    asked: WatchResourcesRequest,
+    requested: WatchResourcesRequest,
 ) -> Result<Vec<ResourceChange>, CliError> {
-    let request = WatchResourcesRequest { kind: kind.to_owned(), until_now: true, ..asked };
+    let request = WatchResourcesRequest { kind: kind.to_owned(), until_now: true, ..requested };
     let mut changes = resources(server).await?.watch_resources(request).await?.into_inner();
     let mut details = Vec::new();
     while let Some(change) = changes.message().await? {
         match change.happened.as_str() {
             "detail" => details.push(change),
             // The contacts are read afterwards, and would repeat the warning.
-            "lost" if kind == "Alert" => output::remark(&format!("warning: {}", change.about)),
+            "lost" if kind == "Alert" => output::note(&format!("warning: {}", change.about)),
             _ => {}
         }
     }
@@ -55,7 +55,7 @@ async fn details(
 fn row(change: &ResourceChange, answers: &Deliveries, declared: &BTreeSet<String>) -> Vec<String> {
     let episode: Value = serde_json::from_str(&change.json).unwrap_or_default();
     let text = |field: &str| episode[field].as_str().unwrap_or_default().to_owned();
-    let (told, not_told) = answers.recipients(change, declared);
+    let (notified, not_notified) = answers.recipients(change, declared);
     let listed =
         |names: &[String], between| if names.is_empty() { "-".to_owned() } else { names.join(between) };
     vec![
@@ -63,8 +63,8 @@ fn row(change: &ResourceChange, answers: &Deliveries, declared: &BTreeSet<String
         change.name.clone(),
         change.about.clone(),
         state_name(&text("state")).to_owned(),
-        listed(&told, ", "),
-        listed(&not_told, "; "),
+        listed(&notified, ", "),
+        listed(&not_notified, "; "),
         text("why"),
     ]
 }

@@ -20,7 +20,7 @@ pub async fn warn(client: &mut AdminClient<Channel>, documents: &[Document]) -> 
             };
             fields.extend(documents.iter().filter(is_kept).filter_map(kept_fields).flatten());
             for line in captured_names::unknown(&capture.text, &model, &fields) {
-                output::remark(&format!("capture {}: {line}", capture.key.name));
+                output::note(&format!("capture {}: {line}", capture.key.name));
             }
         }
     }

@@ -49,7 +49,7 @@ fn describe_current(model: &Model) -> String {
             Percent::from_ppm(weighted.weight_ppm).map(|percent| (weighted.version.as_str(), percent))
         });
         lines.route(weights);
-        lines.beside_weights(&route.rules, &route.shadows);
+        lines.route_extras(&route.rules, &route.shadows);
         lines.fence(route.fence.as_ref().map_or(WhenCutOff::NoFence, RouteFence::when_cut_off));
     }
     lines.placement(model.replicas, model.idle_ms);
@@ -91,7 +91,7 @@ fn describe_wanted(manifest: &ModelManifest, current: Option<&Model>, plan: &App
             shadows = new_shadows.clone().unwrap_or(shadows);
         }
     }
-    lines.beside_weights(&rules, &shadows);
+    lines.route_extras(&rules, &shadows);
     let fence = current.and_then(|model| model.route.as_ref()?.fence.as_ref());
     let fence = fence.map_or(WhenCutOff::NoFence, RouteFence::when_cut_off);
     lines.fence(manifest.fence.unwrap_or(fence));
@@ -127,7 +127,7 @@ impl Lines<'_> {
         }
     }
 
-    fn beside_weights(&mut self, rules: &[RouteRule], shadows: &[RouteShadow]) {
+    fn route_extras(&mut self, rules: &[RouteRule], shadows: &[RouteShadow]) {
         for (number, rule) in (1..).zip(rules) {
             self.line(format_args!("  {}", rule_line(number, rule)));
         }

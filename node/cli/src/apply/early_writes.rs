@@ -32,7 +32,7 @@ impl EarlierDocuments {
         for planned in unfinished {
             if let Err(error) = self.restore_model(server, declared, planned).await {
                 let name = &planned.0.name;
-                output::remark(&format!("warning: {name} may keep its new `remote` and `envelope`: {error}"));
+                output::note(&format!("warning: {name} may keep its new `remote` and `envelope`: {error}"));
             }
         }
     }

@@ -74,11 +74,11 @@ pub async fn execute(
                 });
                 let answer = answer.await?;
                 print_notice(name, &answer);
-                let shown: Vec<String> =
+                let formatted: Vec<String> =
                     weights.iter().map(|(version, percent)| format!("{version}={percent}")).collect();
-                let shown = shown.join(" ");
+                let formatted = formatted.join(" ");
                 output::print_done(&format!(
-                    "model {name}: route is {shown} (revision {})",
+                    "model {name}: route is {formatted} (revision {})",
                     answer.log_index
                 ))?;
             }

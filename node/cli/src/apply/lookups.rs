@@ -50,9 +50,9 @@ pub async fn unknown_lookup(
         let lookup =
             bindings(&document.text).0.into_values().find(|binding| !exists(&binding.lookup))?.lookup;
         let model = &document.key.name;
-        let meant = did_you_mean(&lookup, lookups.iter().map(|one| one.name.as_str()));
+        let suggestion = did_you_mean(&lookup, lookups.iter().map(|one| one.name.as_str()));
         Some(format!(
-            "inputs {model}: there is no lookup '{lookup}'; declare it with `kind: Lookup` first{meant}"
+            "inputs {model}: there is no lookup '{lookup}'; declare it with `kind: Lookup` first{suggestion}"
         ))
     }))
 }
@@ -113,7 +113,7 @@ pub async fn rebind(
         warnings.push(format!("warning: inputs {model}: '{input}' is an input of {users}, {outcome}"));
     }
     documents::apply(server, &[order::with_bindings(declared, &kept).map_err(CliError::No)?], false).await?;
-    warnings.iter().for_each(|warning| output::remark(warning));
+    warnings.iter().for_each(|warning| output::note(warning));
     Ok(())
 }
 
@@ -133,8 +133,8 @@ pub async fn warn(client: &mut AdminClient<Channel>, declared: &[Document]) {
         let Ok(schema) = client.request_schema(request).await else { continue };
         let schema = RequestSchema::from_wire(schema.into_inner());
         let inputs = bindings(&document.text);
-        for problem in inputs.unused(&schema).into_iter().chain(inputs.unfit_default(&schema)) {
-            output::remark(&format!("warning: inputs {model}: {problem}"));
+        for problem in inputs.unused(&schema).into_iter().chain(inputs.invalid_default(&schema)) {
+            output::note(&format!("warning: inputs {model}: {problem}"));
         }
     }
 }

@@ -127,7 +127,7 @@ pub fn read(path: &Path) -> Result<Vec<ParsedManifest>, CliError> {
 /// Paths of artifacts are relative to `folder`.
 fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, CliError> {
     let invalid = |reason: String| CliError::Local(format!("{}: {reason}", file.display()));
-    let cannot_parse = |error: &serde_saphyr::Error| invalid(in_words(error));
+    let cannot_parse = |error: &serde_saphyr::Error| invalid(describe(error));
     // All kinds are checked first. Otherwise a document of another kind would be reported for wrong fields.
     let mut documents = Vec::new();
     for source in split(text) {
@@ -165,7 +165,7 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
             return Err(invalid(FieldError::new("spec", problem)));
         }
         for part in OF_MODELS {
-            let declared = beside(&model.name, *part, &document, &written).map_err(invalid)?;
+            let declared = sibling_resource(&model.name, *part, &document, &written).map_err(invalid)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
         }
         manifests.extend(retention_of(&model, &document).map_err(invalid)?.map(ParsedManifest::Declared));
@@ -236,7 +236,7 @@ fn check_kind(document: &Value) -> Parsed<()> {
 }
 
 /// Returns a field of a model's `spec` as a resource of this kind with the model's name.
-fn beside(
+fn sibling_resource(
     name: &str,
     (field, kind, wrapper): (&str, &str, Option<&str>),
     model: &Value,
@@ -286,8 +286,8 @@ fn remote_of(model: &str, label: &str, document: &Value, written: &Value) -> Par
             ));
         }
     }
-    let of = |whole: &Value| {
-        let mut spec = whole["spec"]["versions"][label]["remote"].as_object().cloned().unwrap_or_default();
+    let of = |manifest: &Value| {
+        let mut spec = manifest["spec"]["versions"][label]["remote"].as_object().cloned().unwrap_or_default();
         spec.insert("model".to_owned(), model.into());
         let name = model::name_of_remote(model, label);
         serde_json::json!({ "apiVersion": API_VERSION, "kind": Remote::NAME, "metadata": { "name": name }, "spec": spec })
@@ -296,7 +296,7 @@ fn remote_of(model: &str, label: &str, document: &Value, written: &Value) -> Par
     Document::read_as_written(of(document), &of(written), KINDS).map(Some).map_err(in_version)
 }
 
-fn in_words(error: &serde_saphyr::Error) -> String {
+fn describe(error: &serde_saphyr::Error) -> String {
     let error = error.without_snippet();
     if let serde_saphyr::Error::DuplicateMappingKey { key, location } = error {
         let key = key.as_deref().unwrap_or("a key");
@@ -399,8 +399,8 @@ mod tests {
         assert_eq!((model.name.as_str(), settings.threads, settings.quiet), ("no", 10, true));
         let rule = &model.rules.as_ref().unwrap()[0];
         assert_eq!((rule.name.as_str(), rule.version.as_str()), ("2026.10", "1.10"));
-        let said = format!("{:?}", rule.when);
-        assert!(said.contains(r#"["SE", "NO", "7"]"#), "{said}");
+        let message = format!("{:?}", rule.when);
+        assert!(message.contains(r#"["SE", "NO", "7"]"#), "{message}");
         let rollout = "apiVersion: starling/v1\nkind: Rollout\nmetadata: { name: r }\nspec: { model: no, to: 1.10, strategy: { shadow: {} } }\n";
         let read = parse(rollout, Path::new("m.yaml"), Path::new(".")).unwrap().remove(0);
         let to = |manifest: ParsedManifest| match manifest {

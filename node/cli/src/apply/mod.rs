@@ -217,7 +217,7 @@ async fn apply(
                     "model {name}: the traffic split is left as it is, because {objection}; `starling route set {name}` moves the traffic"
                 ))?;
             } else {
-                output::remark(&format!(
+                output::note(&format!(
                     "warning: model {name}: {objection}, and the changed route gives it traffic again"
                 ));
             }
@@ -226,9 +226,9 @@ async fn apply(
         let plan = plan::plan(&manifest, current.as_ref()).map_err(refused)?;
         plans.push((manifest, current, plan));
     }
-    let beside: Vec<&str> = plans.iter().map(|(manifest, ..)| manifest.name.as_str()).collect();
+    let extra: Vec<&str> = plans.iter().map(|(manifest, ..)| manifest.name.as_str()).collect();
     quality::check(server, &declared).await?;
-    unknown_models::warn(&mut client, &declared, &beside).await?;
+    unknown_models::warn(&mut client, &declared, &extra).await?;
     let stored = lookups::stored_bindings(server, &declared).await?;
     let captures = documents::stored(server, &declared, Capture::NAME).await?;
     let steps = order::steps(&declared, &stored, &captures, plans.len()).map_err(CliError::No)?;
@@ -357,7 +357,7 @@ fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan
             .filter_map(|(name, _)| version(name))
             .collect();
         if let Some(warning) = starling_api::embedding_mix::warning(&split) {
-            output::remark(&format!("warning: route of {}: {warning}", manifest.name));
+            output::note(&format!("warning: route of {}: {warning}", manifest.name));
         }
     }
 }

@@ -32,7 +32,7 @@ use super::sources::ToFetch;
 use super::values::{Weight, at, millis, parse};
 use super::{CliError, envelope};
 
-const WHOLE_PPM: u64 = 1_000_000;
+const TOTAL_PPM: u64 = 1_000_000;
 
 /// The versions of a model, and its route.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -142,7 +142,7 @@ fn idle_millis(idle: ManifestDuration) -> Parsed<u64> {
 
 fn weights(route: BTreeMap<String, Weight>) -> Parsed<Vec<(String, Percent)>> {
     let sum: u64 = route.values().map(|weight| u64::from(weight.0.ppm())).sum();
-    if sum != WHOLE_PPM {
+    if sum != TOTAL_PPM {
         let sum = sum as f64 / 10_000.0;
         return Err(FieldError::new("", format!("the weights sum to {sum}% instead of 100%")));
     }

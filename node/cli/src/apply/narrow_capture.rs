@@ -8,9 +8,9 @@ use starling_control::resources::Document;
 
 /// `None` if the `stored` document already excludes everything necessary.
 pub fn narrowed(stored: &str, declared: &Document) -> Result<Option<Document>, String> {
-    let [mut whole, new] =
+    let [mut manifest, new] =
         [stored, &declared.text].map(|text| serde_json::from_str::<Value>(text).unwrap_or_default());
-    let old = whole["spec"].clone();
+    let old = manifest["spec"].clone();
     let new = &new["spec"];
     let list = |spec: &Value, field: &str| {
         serde_json::from_value::<Vec<String>>(spec[field].clone()).unwrap_or_default()
@@ -40,8 +40,8 @@ pub fn narrowed(stored: &str, declared: &Document) -> Result<Option<Document>, S
     if old.as_object().is_none_or(|old| *old == spec) {
         return Ok(None);
     }
-    whole["spec"] = Value::Object(spec);
-    Document::read(whole, KINDS).map(Some).map_err(|error| {
+    manifest["spec"] = Value::Object(spec);
+    Document::read(manifest, KINDS).map(Some).map_err(|error| {
         format!(
             "capture {}: the old and the new `drop` and `hash` are needed together for a while, but {error}",
             declared.key.name

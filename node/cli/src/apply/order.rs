@@ -94,11 +94,11 @@ pub fn bindings(document: &str) -> Bindings {
 
 /// Adds the `old` bindings to a document. They win over its own.
 pub fn with_bindings(document: &Document, old: &Bindings) -> Result<Document, String> {
-    let mut whole = serde_json::from_str::<Value>(&document.text).unwrap_or_default();
+    let mut manifest = serde_json::from_str::<Value>(&document.text).unwrap_or_default();
     let mut all = bindings(&document.text);
     all.extend(old.clone());
-    whole["spec"] = Value::Object(all);
-    Document::read(whole, KINDS).map_err(|error| {
+    manifest["spec"] = Value::Object(all);
+    Document::read(manifest, KINDS).map_err(|error| {
         format!(
             "inputs {}: the old and the new bindings are needed together for a while, but {error}",
             document.key.name

@@ -52,7 +52,7 @@ pub async fn show_meanings(server: &str, declared: &[Document]) {
         };
         for model in found.into_inner().models {
             for line in output_meaning::lines(server, name, &model.versions).await {
-                output::remark(&format!("quality of {name} {line}"));
+                output::note(&format!("quality of {name} {line}"));
             }
         }
     }

@@ -18,7 +18,7 @@ use super::super::{CliError, output};
 use super::manifest::ModelManifest;
 use super::rollout::{RolloutManifest, VersionChoice};
 
-const WHOLE_PPM: u32 = 1_000_000;
+const TOTAL_PPM: u32 = 1_000_000;
 
 /// Shows what each rollout would do, without starting it. `again` includes rollouts that are over.
 pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -> Result<(), CliError> {
@@ -62,15 +62,16 @@ pub async fn superseding(
     model: &ModelManifest,
 ) -> Result<Option<String>, CliError> {
     let Some([(only, percent)]) = model.route.as_deref() else { return Ok(None) };
-    if percent.ppm() != WHOLE_PPM {
+    if percent.ppm() != TOTAL_PPM {
         return Ok(None);
     }
     let mut client = rollouts(server).await?;
     for manifest in manifests.iter().filter(|manifest| manifest.spec.model.as_str() == model.name) {
         let known = known(&mut client, manifest.name.as_str()).await?;
-        let began_with = |known: &Rollout| known.before.iter().any(|before| before.version == *only);
+        let started_with = |known: &Rollout| known.before.iter().any(|before| before.version == *only);
         let moves = |known: &Rollout| matches!(known.ending(), RolloutEnding::None | RolloutEnding::Promoted);
-        let moves_on = |known: &Rollout| moves(known) && has_plan(known, spec(manifest)) && began_with(known);
+        let moves_on =
+            |known: &Rollout| moves(known) && has_plan(known, spec(manifest)) && started_with(known);
         if known.as_ref().is_some_and(moves_on) {
             return Ok(Some(manifest.name.to_string()));
         }

@@ -42,8 +42,8 @@ pub struct ShadowForm {
 pub fn rules(forms: Vec<RuleForm>) -> Parsed<Vec<RouteRule>> {
     let rules = each(Some(forms), rule)?;
     let names: Vec<&str> = rules.iter().map(|rule| rule.name.as_str()).collect();
-    if let Some((place, name)) = repeated(&names) {
-        return Err(FieldError::new(place, format!("is the second rule called '{name}'; names must differ")));
+    if let Some((index, name)) = repeated(&names) {
+        return Err(FieldError::new(index, format!("is the second rule called '{name}'; names must differ")));
     }
     Ok(rules)
 }
@@ -51,9 +51,9 @@ pub fn rules(forms: Vec<RuleForm>) -> Parsed<Vec<RouteRule>> {
 pub fn shadows(forms: Vec<ShadowForm>) -> Parsed<Vec<RouteShadow>> {
     let shadows = each(Some(forms), shadow)?;
     let versions: Vec<&str> = shadows.iter().map(|shadow| shadow.version.as_str()).collect();
-    if let Some((place, version)) = repeated(&versions) {
+    if let Some((index, version)) = repeated(&versions) {
         let problem = format!("is the second shadow of version '{version}'; one is enough");
-        return Err(FieldError::new(place, problem));
+        return Err(FieldError::new(index, problem));
     }
     Ok(shadows)
 }

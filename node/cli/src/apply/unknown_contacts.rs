@@ -29,7 +29,7 @@ pub async fn warn(
         named.remove(&contact.name);
     }
     for (contact, by) in named {
-        output::remark(&format!("there is no contact '{contact}' yet; {} will not reach it", by.join(", ")));
+        output::note(&format!("there is no contact '{contact}' yet; {} will not reach it", by.join(", ")));
     }
     Ok(())
 }

@@ -9,24 +9,24 @@ use starling_proto::admin::admin_client::AdminClient;
 use super::super::{CliError, output};
 use super::current_model;
 
-/// `beside` names the models in the same manifests.
+/// `extra` names the models in the same manifests.
 pub async fn warn(
     client: &mut AdminClient<Channel>,
     documents: &[Document],
-    beside: &[&str],
+    extra: &[&str],
 ) -> Result<(), CliError> {
     let mut named: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for job in documents.iter().filter(|document| document.key.kind.as_str() == "Job") {
         let document: serde_json::Value = serde_json::from_str(&job.text).unwrap_or_default();
         let model = document["spec"]["model"].as_str().unwrap_or_default();
-        if !beside.contains(&model) {
+        if !extra.contains(&model) {
             named.entry(model.to_owned()).or_default().push(job.key.name.to_string());
         }
     }
     for (model, jobs) in named {
         if current_model(client, &model).await?.is_none() {
             let jobs = jobs.join(", ");
-            output::remark(&format!(
+            output::note(&format!(
                 "there is no model '{model}' yet; runs of job {jobs} will fail until then"
             ));
         }

@@ -50,11 +50,11 @@ pub(super) fn access(
     credentials: &UserAuth,
 ) -> Result<ServerAccess, CliError> {
     let mut headers = args.header.clone();
-    let says_who = headers.iter().any(|header| {
+    let has_credentials = headers.iter().any(|header| {
         header.split('=').next().is_some_and(|name| name.trim().eq_ignore_ascii_case("authorization"))
     });
     if let Some(token) = credentials.token.as_ref()
-        && !says_who
+        && !has_credentials
         && (is_private || is_loopback(host))
     {
         headers.push(format!("authorization=Bearer {token}"));

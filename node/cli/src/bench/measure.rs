@@ -17,7 +17,7 @@ use super::live::LiveView;
 use super::report::{BenchReport, LoadResult};
 use crate::CliError;
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Notices Ctrl-C from now on, even while nothing waits for it.
 struct CtrlC(Signal);
@@ -46,10 +46,10 @@ pub(super) async fn measure_all(
     let mut ctrl_c = CtrlC::listen()?;
     for load in loads {
         let (at_start, running) = tokio::select! {
-            begun = begin(served, payload, load) => begun?,
+            started = begin(served, payload, load) => started?,
             () = ctrl_c.pressed() => return Ok(()),
         };
-        let at_window = ask_at_window(served, &running, load);
+        let at_window = query_at_window(served, &running, load);
         let stopped = watch(&running, load, &mut ctrl_c).await;
         if stopped && !ended_after_stop(&running, &mut ctrl_c).await {
             report.measurements.push(LoadResult::new(load, running.abandon()));
@@ -76,10 +76,10 @@ async fn begin(
     let server = served.server.clone();
     let payload = payload.clone();
     let load = load.clone();
-    let (tell, told) = oneshot::channel();
+    let (sender, received) = oneshot::channel();
     let connect = move || {
         // After Ctrl-C the receiver is gone. The running load is then dropped, which stops it.
-        let _ = tell.send(generator::start(&server, &payload, &load));
+        let _ = sender.send(generator::start(&server, &payload, &load));
     };
     let cannot = |reason: String| CliError::Local(format!("the load generator cannot run: {reason}"));
     // Connecting blocks the thread, and Ctrl-C must be noticed in the meantime.
@@ -87,33 +87,33 @@ async fn begin(
         .name("connect".to_owned())
         .spawn(connect)
         .map_err(|error| cannot(error.to_string()))?;
-    let running = told.await.map_err(|error| cannot(error.to_string()))??;
+    let running = received.await.map_err(|error| cannot(error.to_string()))??;
     Ok((at_start, running))
 }
 
 /// Reads the server's counts at the end of the warm-up, which must not affect the means.
-fn ask_at_window(
+fn query_at_window(
     served: &ServedModel,
     running: &RunningBench,
     load: &LoadSpec,
 ) -> Option<JoinHandle<Option<Statistics>>> {
     let served = served.clone();
     let warm_up = running.until_window();
-    let asking = async move {
+    let requests = async move {
         tokio::time::sleep(warm_up).await;
         served.statistics().await
     };
-    (!load.warm_up.is_zero()).then(|| tokio::spawn(asking))
+    (!load.warm_up.is_zero()).then(|| tokio::spawn(requests))
 }
 
 /// Returns the statistics if they have arrived.
-async fn given(asked: Option<JoinHandle<Option<Statistics>>>) -> Option<Statistics> {
-    let asked = asked?;
-    if !asked.is_finished() {
-        asked.abort();
+async fn given(call: Option<JoinHandle<Option<Statistics>>>) -> Option<Statistics> {
+    let call = call?;
+    if !call.is_finished() {
+        call.abort();
         return None;
     }
-    asked.await.ok().flatten()
+    call.await.ok().flatten()
 }
 
 /// Counts from the latest reading that was followed by a response, because a window may be over before the
@@ -136,7 +136,7 @@ async fn watch(running: &RunningBench, load: &LoadSpec, ctrl_c: &mut CtrlC) -> b
     while !running.is_over() {
         view.show(&running.progress());
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = ctrl_c.pressed() => {
                 running.stop();
                 return true;
@@ -150,7 +150,7 @@ async fn watch(running: &RunningBench, load: &LoadSpec, ctrl_c: &mut CtrlC) -> b
 async fn ended_after_stop(running: &RunningBench, ctrl_c: &mut CtrlC) -> bool {
     while !running.is_over() {
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = ctrl_c.pressed() => return false,
         }
     }

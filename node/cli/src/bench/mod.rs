@@ -326,7 +326,7 @@ impl From<BenchError> for CliError {
                 tonic::Status::unavailable(not_ready.to_string()).into()
             }
             BenchError::Address(_)
-            | BenchError::Asked(_)
+            | BenchError::Usage(_)
             | BenchError::Protocol { .. }
             | BenchError::NoMoreFiles(_)
             | BenchError::Local(_) => Self::Local(error.to_string()),
@@ -398,7 +398,7 @@ mod tests {
     #[test]
     fn a_token_is_shown_under_tls_or_on_this_machine_unless_a_header_says_who_asks() {
         let credentials = UserAuth { token: Some("stl_x".to_owned()), ..UserAuth::default() };
-        for (server, header, is_shown) in [
+        for (server, header, is_visible) in [
             ("https://10.0.0.1:8001", None, true),
             ("localhost:8001", None, true),
             ("[::1]:8001", None, true),
@@ -408,7 +408,7 @@ mod tests {
             let header = header.map(|header| ["--header", header]).into_iter().flatten();
             let line = Line::try_parse_from(["bench", "m"].into_iter().chain(header)).unwrap();
             let access = format!("{:?}", served(server, &line.args, &credentials).unwrap().access);
-            assert_eq!(access.contains("stl_x"), is_shown, "{server}: {access}");
+            assert_eq!(access.contains("stl_x"), is_visible, "{server}: {access}");
         }
     }
 

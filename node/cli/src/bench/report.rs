@@ -107,7 +107,7 @@ pub(super) fn print(format: OutputFormat, report: &BenchReport) -> Result<(), Cl
     }
     let (columns, rows) = table(report, format == OutputFormat::Wide);
     output::print_table(&columns, rows)?;
-    report.measurements.iter().flat_map(remarks).try_for_each(|remark| output::print_line(&remark))
+    report.measurements.iter().flat_map(notes).try_for_each(|note| output::print_line(&note))
 }
 
 fn table(report: &BenchReport, wide: bool) -> (Vec<&'static str>, Vec<Vec<String>>) {
@@ -184,16 +184,16 @@ fn wide_cells(outcome: &BenchResult) -> Vec<String> {
 }
 
 /// Returns errors and caveats about a measurement, which the table does not show.
-fn remarks(measured: &LoadResult) -> Vec<String> {
+fn notes(measured: &LoadResult) -> Vec<String> {
     let load = &measured.load;
     let outcome = &measured.outcome;
-    let mut remarks = Vec::new();
+    let mut notes = Vec::new();
     for (code, failures) in &outcome.errors {
         let example = failures.example.lines().next().unwrap_or_default();
-        remarks.push(format!("{load}: {} failed with {code}: {example}", failures.count));
+        notes.push(format!("{load}: {} failed with {code}: {example}", failures.count));
     }
     if outcome.not_sent > 0 {
-        remarks.push(format!(
+        notes.push(format!(
             "{load}: {} requests were never sent because of the --in-flight limit; their latency is not \
              in the table",
             outcome.not_sent
@@ -202,14 +202,14 @@ fn remarks(measured: &LoadResult) -> Vec<String> {
     // A few late requests are normal. Above 5 %, the load was not the requested one.
     let sent = outcome.answered + outcome.failed;
     if outcome.sent_late * 20 > sent {
-        remarks.push(format!(
+        notes.push(format!(
             "{load}: {} of {sent} requests were sent more than 1 ms late, up to {}; more --in-flight or \
              more cores for the generator help, unless the server is the bottleneck",
             outcome.sent_late,
             micros(outcome.lag_max_us)
         ));
     }
-    remarks
+    notes
 }
 
 #[cfg(test)]
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn a_slow_server_has_a_rate_too() {
-        let shown = [0.0, 0.004, 0.33, 7.5, 1_234.5].map(per_second);
-        assert_eq!(shown, ["0", "0.0040", "0.33", "7.50", "1234"]);
+        let formatted = [0.0, 0.004, 0.33, 7.5, 1_234.5].map(per_second);
+        assert_eq!(formatted, ["0", "0.0040", "0.33", "7.50", "1234"]);
     }
 }

@@ -1,7 +1,7 @@
 //! Limits for the quality of predictions, such as `--min auc=0.8`.
 
 use starling_domain::models::{OutputClasses, TensorSpec};
-use starling_engine::output_classes::of_output;
+use starling_engine::output_classes::for_output;
 use starling_engine::score::{Purpose, Score, ScoreError, choose_score, is_label};
 use starling_rows::quality::{MeasuredOutputs, Measurement, ScoreCollector};
 use starling_statistics::quality::{Metric, Task};
@@ -112,7 +112,7 @@ pub(super) fn measured_outputs(
 /// The classes of the columns of an output. For a picked element, these are "all others" and the element's
 /// own class.
 pub(super) fn score_classes(classes: &[OutputClasses], output: &TensorSpec) -> Vec<String> {
-    let Some(known) = of_output(classes, &output.name) else { return Vec::new() };
+    let Some(known) = for_output(classes, &output.name) else { return Vec::new() };
     match known.picked_class() {
         Some(class) => vec![format!("not {class}"), class.to_owned()],
         None if known.pick.is_none() && output.shape.len() == 2 => known.classes.clone(),

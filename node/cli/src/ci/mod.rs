@@ -182,7 +182,7 @@ async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
 
 async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
     // A node has only the files that were pushed.
-    let runtime_options = EngineOptions { has_data_beside: false, ..runtime_options(Device::Cpu)? };
+    let runtime_options = EngineOptions { has_external_data: false, ..runtime_options(Device::Cpu)? };
     let found = tokio::task::spawn_blocking(EngineContext::find_and_load).await;
     let found = found.map_err(|error| CliError::Local(error.to_string()))?;
     found.map_err(|error| CliError::Local(error.to_string()))?;
@@ -203,7 +203,8 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let score_classes = measured.score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
     let finite = Arc::new(FiniteOutputs::default());
     let inspected = finite.watch(Arc::clone(&candidate).for_replay());
-    let (server, name) = args.against.as_deref().map_or((server, ""), |against| place(server, against));
+    let (server, name) =
+        args.against.as_deref().map_or((server, ""), |against| resolve_target(server, against));
     let of_cluster =
         ClusterModelOptions { server, version: "", trusts_code: args.trust_code, max_batch: None };
     let live = match name {
@@ -218,10 +219,10 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let pair = live.clone().map(|live| {
         let live = live.for_replay();
         let candidate = inspected.clone();
-        let is_replayed = args.requests.is_none() && ModelPair::are_alike(&live, &candidate);
+        let is_replayed = args.requests.is_none() && ModelPair::are_compatible(&live, &candidate);
         match ModelPair::new(Arc::clone(&live), Arc::clone(&candidate)) {
             Err(refused) if !is_replayed => Err(refused),
-            for_files => Ok(Pair { for_log: ModelPair::apart(live, candidate), for_files }),
+            for_files => Ok(Pair { for_log: ModelPair::separate(live, candidate), for_files }),
         }
     });
     let (live, pair) = match pair.transpose() {
@@ -254,7 +255,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         report.add(Box::pin(engines::check(&candidate, in_python, runtime_options, rows)).await?);
     }
     if let Some(pair) = pair {
-        report.add(beside(pair, logged.as_ref(), rows.iter().chain(&labelled)).await?);
+        report.add(compare_with_live(pair, logged.as_ref(), rows.iter().chain(&labelled)).await?);
     }
     if let Some(Rows { file, options }) = &labelled {
         let (model, mut quality) = ScoreCollector::from_model(inspected.clone(), measured);
@@ -389,14 +390,14 @@ async fn open(
     };
     report.add(Check::passed("model", samples));
     for warning in opened.model().warnings() {
-        output::remark(&format!("warning: {typed}: {warning}"));
+        output::note(&format!("warning: {typed}: {warning}"));
         report.add(Check::informational("warning", warning.clone()));
     }
     Ok(Arc::new(opened))
 }
 
 /// Splits `https://HOST:PORT/churn` into the server and the model. A name alone is a model of `server`.
-fn place<'a>(server: &'a str, against: &'a str) -> (&'a str, &'a str) {
+fn resolve_target<'a>(server: &'a str, against: &'a str) -> (&'a str, &'a str) {
     against.trim_end_matches('/').rsplit_once('/').unwrap_or((server, against))
 }
 
@@ -455,7 +456,7 @@ struct Pair {
 }
 
 /// Compares the predictions of both models on the logged rows, or else on the first of the `tables` that has rows.
-async fn beside<'a>(
+async fn compare_with_live<'a>(
     Pair { for_log, for_files }: Pair,
     logged: Option<&LoggedRows>,
     tables: impl Iterator<Item = &'a Rows<'a>>,
@@ -525,7 +526,7 @@ mod tests {
             ("https://10.0.0.1:8001/churn", ("https://10.0.0.1:8001", "churn")),
             ("10.0.0.1:8001/churn/", ("10.0.0.1:8001", "churn")),
         ] {
-            assert_eq!(place("localhost:8001", against), expected);
+            assert_eq!(resolve_target("localhost:8001", against), expected);
         }
     }
 

@@ -5,7 +5,7 @@ use serde::Serialize;
 use crate::output;
 
 /// Longest text of a check in Markdown. A summary of GitHub may have 1 MiB, or it is dropped as a whole.
-const SAID_CHARACTERS_MAX: usize = 4_000;
+const MESSAGE_CHARACTERS_MAX: usize = 4_000;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
@@ -31,20 +31,20 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) fn new(name: &'static str, passed: Option<bool>) -> Self {
-        let (found, wanted, says) = Default::default();
-        Self { name, passed, value: None, found, wanted, says }
+        let (found, wanted, description) = Default::default();
+        Self { name, passed, value: None, found, wanted, says: description }
     }
 
-    pub(super) fn passed(name: &'static str, says: String) -> Self {
-        Self { says, ..Self::new(name, Some(true)) }
+    pub(super) fn passed(name: &'static str, description: String) -> Self {
+        Self { says: description, ..Self::new(name, Some(true)) }
     }
 
-    pub(super) fn failed(name: &'static str, says: String) -> Self {
-        Self { says, ..Self::new(name, Some(false)) }
+    pub(super) fn failed(name: &'static str, description: String) -> Self {
+        Self { says: description, ..Self::new(name, Some(false)) }
     }
 
-    pub(super) fn informational(name: &'static str, says: String) -> Self {
-        Self { says, ..Self::new(name, None) }
+    pub(super) fn informational(name: &'static str, description: String) -> Self {
+        Self { says: description, ..Self::new(name, None) }
     }
 
     /// The name in tables. JSON has `name`, which scripts rely on.
@@ -83,9 +83,9 @@ impl Report {
         let row = |check: &Check| {
             [check.title(), check.result(), &check.found, &check.wanted].map(str::to_owned).to_vec()
         };
-        let says: Vec<String> = self.checks.iter().map(|check| check.says.clone()).collect();
+        let description: Vec<String> = self.checks.iter().map(|check| check.says.clone()).collect();
         let columns = ["check", "result", "found", "wanted"];
-        output::lines_with_reasons(&columns, self.checks.iter().map(row).collect(), &says)
+        output::lines_with_reasons(&columns, self.checks.iter().map(row).collect(), &description)
     }
 
     pub(super) fn markdown(&self) -> String {
@@ -104,7 +104,7 @@ impl Report {
 
 /// Keeps a text from ending its cell, or from being taken for HTML.
 fn in_cell(text: &str) -> String {
-    let text: String = text.chars().take(SAID_CHARACTERS_MAX).collect();
+    let text: String = text.chars().take(MESSAGE_CHARACTERS_MAX).collect();
     text.replace(['\n', '\r'], " ").replace('|', "\\|").replace('<', "&lt;")
 }
 

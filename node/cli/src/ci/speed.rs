@@ -16,7 +16,7 @@ const RUNS_MAX: usize = 2_000;
 /// Slow models run less often.
 const TIME_MAX: Duration = Duration::from_secs(20);
 /// 100%, in the unit of [`Percent`].
-const WHOLE: u128 = 1_000_000;
+const TOTAL_PPM: u128 = 1_000_000;
 
 /// Times of the runs of one model, the shortest first. There is at least one.
 struct Times(Vec<Duration>);
@@ -43,7 +43,7 @@ pub(super) async fn check(
         report.add(latency(times, limit));
     }
     if let (Some(allowed), [candidate, live]) = (args.slower_than_live, &times[..]) {
-        report.add(beside_live(candidate, live, allowed));
+        report.add(compare_with_live(candidate, live, allowed));
     }
     Ok(())
 }
@@ -58,11 +58,11 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
     for (round, row) in rows.iter().cycle().take(WARM_UP_RUNS + RUNS_MAX).enumerate() {
         for turn in 0..models.len() {
             // The order rotates, so that no model always runs in the same position.
-            let place = (round + turn) % models.len();
+            let index = (round + turn) % models.len();
             let row = row.clone();
             let at = Instant::now();
-            match models[place].run(row) {
-                Ok(_) => times[place].push(at.elapsed()),
+            match models[index].run(row) {
+                Ok(_) => times[index].push(at.elapsed()),
                 Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => refusal = reason,
             }
         }
@@ -83,31 +83,32 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
 impl Times {
     /// Returns the latency at this percentile.
     fn within(&self, hundredths: usize) -> Duration {
-        let place = (self.0.len() * hundredths).div_ceil(100).max(1) - 1;
-        self.0.get(place).copied().unwrap_or_default()
+        let index = (self.0.len() * hundredths).div_ceil(100).max(1) - 1;
+        self.0.get(index).copied().unwrap_or_default()
     }
 }
 
 /// `limit` is in microseconds.
 fn latency(times: &Times, limit: u64) -> Check {
     let slowest = times.within(99);
-    let half = shown(times.within(50));
+    let half = format_time(times.within(50));
     Check {
         value: Some(slowest.as_secs_f64()),
-        found: shown(slowest),
+        found: format_time(slowest),
         wanted: format!("at most {}", duration::from_micros(limit)),
         says: format!("p99 latency of single rows; the median is {half}"),
         ..Check::new("latency", Some(slowest <= Duration::from_micros(limit)))
     }
 }
 
-fn beside_live(candidate: &Times, live: &Times, allowed: Percent) -> Check {
+fn compare_with_live(candidate: &Times, live: &Times, allowed: Percent) -> Check {
     let here = candidate.within(50);
     let there = live.within(50);
     let longer = here.as_secs_f64() / there.as_secs_f64().max(f64::MIN_POSITIVE) - 1.0;
-    let is_allowed = here.as_nanos() * WHOLE <= there.as_nanos() * (WHOLE + u128::from(allowed.ppm()));
-    let here = shown(here);
-    let there = shown(there);
+    let is_allowed =
+        here.as_nanos() * TOTAL_PPM <= there.as_nanos() * (TOTAL_PPM + u128::from(allowed.ppm()));
+    let here = format_time(here);
+    let there = format_time(there);
     Check {
         value: Some(longer),
         found: format!("{:+.1}%", longer * 100.0),
@@ -117,7 +118,7 @@ fn beside_live(candidate: &Times, live: &Times, allowed: Percent) -> Check {
     }
 }
 
-fn shown(time: Duration) -> String {
+fn format_time(time: Duration) -> String {
     match time.as_micros() {
         micros @ ..1_000 => format!("{micros}us"),
         micros => format!("{:.1}ms", micros as f64 / 1_000.0),
@@ -134,7 +135,7 @@ mod tests {
 
     #[test]
     fn the_slowest_hundredth_does_not_count() {
-        let times = times((1..=200).map(|place| place * 50));
+        let times = times((1..=200).map(|index| index * 50));
         for (limit, passes) in [(9_900, true), (9_899, false)] {
             let check = latency(&times, limit);
             assert_eq!((check.found.as_str(), check.passed), ("9.9ms", Some(passes)));
@@ -147,7 +148,7 @@ mod tests {
         let candidate = times(120..=120);
         let live = times(100..=100);
         for (allowed, passes) in [("20%", true), ("19.9%", false)] {
-            let check = beside_live(&candidate, &live, allowed.parse().unwrap());
+            let check = compare_with_live(&candidate, &live, allowed.parse().unwrap());
             assert_eq!((check.found.as_str(), check.passed), ("+20.0%", Some(passes)));
         }
     }

@@ -25,19 +25,19 @@ pub async fn fetch(server: &str, version: &Version, is_pinned: bool) -> Result<E
     let (schema, takes_rows) = match client.request_schema(request).await {
         Ok(schema) => (schema.into_inner(), true),
         // A version that has failed or is still loading is described by its signature.
-        Err(status) => (of_signature(version), status.code() != Code::Unimplemented),
+        Err(status) => (from_signature(version), status.code() != Code::Unimplemented),
     };
     let request = ModelSampleRequest { model: version.model.clone(), ordinal: version.ordinal };
     let sample = client.model_sample(request).await.map(tonic::Response::into_inner);
     let sample = sample.unwrap_or_else(|status| {
         let reason = status.message();
-        output::remark(&format!("the example has made-up values, because no sample could be read: {reason}"));
+        output::note(&format!("the example has made-up values, because no sample could be read: {reason}"));
         ModelSampleResponse::default()
     });
     Ok(ExampleSource { schema: RequestSchema::from_wire(schema), sample, takes_rows })
 }
 
-fn of_signature(version: &Version) -> RequestSchemaResponse {
+fn from_signature(version: &Version) -> RequestSchemaResponse {
     let field = |Tensor { name, datatype, shape }: Tensor| Field {
         tensor: Some(TensorType { name, datatype, shape }),
         presence: "required".to_owned(),

@@ -13,7 +13,7 @@ use super::super::{CliError, output};
 use super::plots;
 
 /// Maximum number of parts that are listed one by one.
-const PARTS_SHOWN: usize = 20;
+const PARTS_DISPLAYED: usize = 20;
 
 pub async fn describe(server: &str, name: String) -> Result<(), CliError> {
     let request = GetResourceRequest { kind: "Job".to_owned(), name, stale: false };
@@ -26,31 +26,32 @@ pub async fn describe(server: &str, name: String) -> Result<(), CliError> {
 /// Describes a run in one line.
 pub fn summary(seen: &RunView, now: Timestamp) -> String {
     let run = &seen.run;
-    let mut said = vec![run.state.name().to_owned()];
+    let mut message = vec![run.state.name().to_owned()];
     if run.parts > 0 && !run.state.is_over() {
         let done = seen.parts.iter().filter(|(_, part)| part.is_done()).count();
-        said.push(format!("{done} of {} parts", run.parts));
+        message.push(format!("{done} of {} parts", run.parts));
     }
     if seen.rows() > 0 {
-        said.push(format!("{} rows", HumanCount(seen.rows())));
-        said.push(format!("{} per second", HumanCount(seen.rate(now) as u64)));
+        message.push(format!("{} rows", HumanCount(seen.rows())));
+        message.push(format!("{} per second", HumanCount(seen.rate(now) as u64)));
     }
     if seen.bad_rows() > 0 {
-        said.push(format!("{} could not be scored", HumanCount(seen.bad_rows())));
+        message.push(format!("{} could not be scored", HumanCount(seen.bad_rows())));
     }
     for (input, count) in &run.unknown_categories.0 {
-        said.push(format!("{} values of '{input}' are not among the model's categories", HumanCount(*count)));
+        message
+            .push(format!("{} values of '{input}' are not among the model's categories", HumanCount(*count)));
     }
     if let Some(left) = seen.left(now) {
-        said.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(left))));
+        message.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(left))));
     }
     if !run.why.is_empty() {
-        said.push(run.why.clone());
+        message.push(run.why.clone());
     }
     if !run.warning.is_empty() {
-        said.push(format!("warning: {}", run.warning));
+        message.push(format!("warning: {}", run.warning));
     }
-    said.join(", ")
+    message.join(", ")
 }
 
 fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
@@ -68,7 +69,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
         lines.extend([String::new(), format!("it has never run; `starling job run {}` starts it", job.name)]);
         return lines;
     }
-    let are_asked_for = runs.iter().any(|seen| !seen.run.asked.is_empty());
+    let are_requested = runs.iter().any(|seen| !seen.run.asked.is_empty());
     let row = |seen: &RunView| {
         let run = &seen.run;
         let mut cells = vec![
@@ -82,14 +83,14 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
             seen.node_seconds().to_string(),
             run.why.clone(),
         ];
-        if are_asked_for {
+        if are_requested {
             cells.splice(1..1, [run.run_id.clone(), run.at.clone()]);
         }
         cells
     };
     let mut columns =
         vec!["run", "state", "version", "took", "rows", "bad rows", "rows/s", "node seconds", "because"];
-    if are_asked_for {
+    if are_requested {
         columns.splice(1..1, ["run id", "for"]);
     }
     lines.push(String::new());
@@ -124,7 +125,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
                 part.why.clone(),
             ]
         };
-        let rows: Vec<_> = open.take(PARTS_SHOWN).map(row).collect();
+        let rows: Vec<_> = open.take(PARTS_DISPLAYED).map(row).collect();
         if !rows.is_empty() {
             lines.extend(output::table_lines(&["part", "node", "rows", "failed", "because"], rows));
         }

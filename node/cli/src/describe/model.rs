@@ -32,7 +32,7 @@ struct Described<'a> {
     series: SeriesResponse,
 }
 
-const ERRORS_SHOWN_MAX: usize = 5;
+const ERRORS_DISPLAYED_MAX: usize = 5;
 
 /// Describes the version `wanted`, or the one that gets the most requests.
 pub async fn describe(
@@ -101,8 +101,8 @@ pub async fn describe(
                 lines.extend(section("replicas", std::iter::once(placement(&model))));
             }
             if let Some(route) = &model.route {
-                let beside = route_text::lines(route);
-                lines.extend(section("route", beside.into_iter()));
+                let extra = route_text::lines(route);
+                lines.extend(section("route", extra.into_iter()));
             }
             let back =
                 model.rollback.iter().flat_map(|it| [rollback::summary(it), rollback::command(name, it)]);
@@ -111,13 +111,14 @@ pub async fn describe(
         }
         Some(_) => lines.extend(section("version", facts(&model, version).into_iter())),
     }
-    let shown = if wanted.is_some() { std::slice::from_ref(version) } else { &model.versions[..] };
-    lines.extend(section("quality", output_meaning::lines(server, name, shown).await.into_iter()));
+    let visible = if wanted.is_some() { std::slice::from_ref(version) } else { &model.versions[..] };
+    lines.extend(section("quality", output_meaning::lines(server, name, visible).await.into_iter()));
     lines.extend(section("engine", engine_lines(&model, wanted.map(|_| version)).into_iter()));
     lines.extend(section("batching", batching_lines(&model, wanted.map(|_| version)).into_iter()));
-    let warnings = shown.iter().flat_map(|it| it.warnings.iter().map(|text| format!("{}: {text}", it.label)));
+    let warnings =
+        visible.iter().flat_map(|it| it.warnings.iter().map(|text| format!("{}: {text}", it.label)));
     lines.extend(section("warnings", warnings));
-    lines.extend(section("declined", declined_lines(server, name, shown).await.into_iter()));
+    lines.extend(section("declined", declined_lines(server, name, visible).await.into_iter()));
     lines.extend(plots::section(&series, wanted.map_or("", |_| version.label.as_str())));
     let now = match wanted {
         None => signals::lines(&mut client, "model", name).await,
@@ -183,17 +184,17 @@ fn tensor_line(tensor: &Tensor) -> String {
 
 fn input_lines(schema: &RequestSchema) -> Vec<String> {
     let line = |field: &RequestField| {
-        let remarks = [
+        let notes = [
             (field.is_lookup_key, "lookup key"),
             (field.is_kept, "returned with the prediction"),
             (field.is_item_id, "id of a candidate"),
             (field.presence == Presence::Optional && !field.is_item_id, "optional"),
             (field.presence == Presence::Expected, "only some versions need it"),
         ];
-        let remarks: Vec<&str> =
-            remarks.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
+        let notes: Vec<&str> =
+            notes.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
         let typed = if field.is_input() { tensor_line(&tensor(field)) } else { field.name.clone() };
-        if remarks.is_empty() { typed } else { format!("{typed}  ({})", remarks.join(", ")) }
+        if notes.is_empty() { typed } else { format!("{typed}  ({})", notes.join(", ")) }
     };
     let only_kept = schema.fields.iter().filter(|field| {
         field.is_kept
@@ -318,7 +319,7 @@ fn missing_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
 
 /// Lists the newest errors, each with its text below.
 fn error_lines(errors: &[RequestError]) -> Vec<String> {
-    let newest = &errors[..errors.len().min(ERRORS_SHOWN_MAX)];
+    let newest = &errors[..errors.len().min(ERRORS_DISPLAYED_MAX)];
     if newest.is_empty() {
         return Vec::new();
     }
@@ -389,7 +390,7 @@ mod tests {
         assert_eq!(error_lines(&[]), Vec::<String>::new());
         let errors = [vec![error("v5", "idx=7 is\ntoo large")], vec![error("v4", "no"); 7]].concat();
         let lines = error_lines(&errors);
-        assert_eq!(lines.len(), 1 + 2 * ERRORS_SHOWN_MAX);
+        assert_eq!(lines.len(), 1 + 2 * ERRORS_DISPLAYED_MAX);
         assert_eq!(
             lines[..3],
             ["VERSION  REQUESTS  NEWEST", "v5       1997      2025-12-22T14:32:06Z", "  idx=7 is too large"]

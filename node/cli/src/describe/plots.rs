@@ -32,10 +32,10 @@ pub(super) fn section(series: &SeriesResponse, version: &str) -> Vec<String> {
 /// One line for each signal that has any value.
 fn lines(series: &SeriesResponse, version: &str) -> Vec<String> {
     let has_values = |values: &[f64]| values.iter().any(|value| !value.is_nan());
-    let shown = series.lines.iter().filter(|line| line.version == version && has_values(&line.values));
-    let shown: Vec<_> = shown.collect();
-    let width = shown.iter().map(|line| line.signal.len()).max().unwrap_or_default();
-    let plotted = shown.iter().map(|line| {
+    let visible = series.lines.iter().filter(|line| line.version == version && has_values(&line.values));
+    let visible: Vec<_> = visible.collect();
+    let width = visible.iter().map(|line| line.signal.len()).max().unwrap_or_default();
+    let plotted = visible.iter().map(|line| {
         let newest = line.values.last().filter(|value| !value.is_nan());
         let newest = newest.map_or_else(|| "-".to_owned(), |value| Unit::named(&line.unit).show(*value));
         let highest = line.values.iter().copied().fold(0.0, f64::max);
@@ -75,8 +75,8 @@ mod tests {
             ],
             ..SeriesResponse::default()
         };
-        let whole = ["requestRate  ▁▂ █  70/s", "errorRatio   ▁▁ ▁  0%", "latencyP99   █▅    -"];
-        assert_eq!(lines(&series, ""), whole);
+        let complete = ["requestRate  ▁▂ █  70/s", "errorRatio   ▁▁ ▁  0%", "latencyP99   █▅    -"];
+        assert_eq!(lines(&series, ""), complete);
         series.missing = vec![1_001, 1_003];
         let of_version = ["requestRate  ████  1/s", "without node 1001, 1003"];
         assert_eq!(lines(&series, "v2"), of_version);

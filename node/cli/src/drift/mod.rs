@@ -152,7 +152,7 @@ async fn with_table(
     }
     match with_reference(server, Some(&made), args, periods).await {
         Err(CliError::No(reason)) if !args.no_save => {
-            output::remark(&format!("nothing is compared yet: {reason}"));
+            output::note(&format!("nothing is compared yet: {reason}"));
             Ok(None)
         }
         found => found.map(Some),

@@ -109,12 +109,12 @@ pub(super) async fn summarize(
         NamingRules { inputs: &inputs, categorical: &named.categorical, has_digests: level >= DIGESTS_SINCE };
     let uncompared = add_columns(&mut reference, &read, &rules);
     if !uncompared.is_empty() {
-        output::remark(&format!(
+        output::note(&format!(
             "warning: until all nodes are upgraded, the values with spaces or other scripts in {} count as one; --categorical names them",
             plan::listed(uncompared.iter().map(String::as_str))
         ));
     }
-    remark_on_kinds(&reference);
+    note_on_kinds(&reference);
     if reference.columns.is_empty() {
         let reasons = reference.left_out.iter().map(|(name, reason)| format!("; {name}: {reason}"));
         return Err(CliError::No(format!(
@@ -168,7 +168,7 @@ pub(super) async fn store(server: &str, reference: &DriftReference) -> Result<()
     };
     let stored = resources(server).await?.put_resource(request).await?.into_inner();
     let happened = if stored.changed { "stored" } else { "unchanged" };
-    output::remark(&format!(
+    output::note(&format!(
         "drift reference of {} {}: {happened} ({})",
         reference.model,
         reference.version,
@@ -179,7 +179,7 @@ pub(super) async fn store(server: &str, reference: &DriftReference) -> Result<()
         by_reason.entry(reason).or_default().push(name);
     }
     for (reason, names) in by_reason {
-        output::remark(&format!(
+        output::note(&format!(
             "note: drift is not measured for {}: {reason}",
             plan::listed(names.into_iter())
         ));
@@ -212,7 +212,7 @@ async fn add_categories(
         return Ok(());
     }
     let warn = |reason: &str| {
-        output::remark(&format!("warning: cells such as `NA` are read as they are spelled, because {reason}"))
+        output::note(&format!("warning: cells such as `NA` are read as they are spelled, because {reason}"))
     };
     let found = match admin(server).await?.model_categories(version).await {
         Ok(found) => found.into_inner(),
@@ -233,7 +233,7 @@ async fn add_categories(
 }
 
 /// Reports which columns are compared by measurements. The others are numbers or categories.
-fn remark_on_kinds(reference: &DriftReference) {
+fn note_on_kinds(reference: &DriftReference) {
     for (kind, words) in [
         (ColumnKind::Text, "free text (--categorical compares the values themselves)"),
         (ColumnKind::Embedding, "embeddings"),
@@ -247,7 +247,7 @@ fn remark_on_kinds(reference: &DriftReference) {
             .map(|(name, _)| name.as_str())
             .peekable();
         if names.peek().is_some() {
-            output::remark(&format!("{}: compared as {words}", plan::listed(names)));
+            output::note(&format!("{}: compared as {words}", plan::listed(names)));
         }
     }
 }
@@ -274,14 +274,14 @@ async fn read(
 ) -> Result<TableInputs, CliError> {
     starling_rows::database::configure(databases()?);
     let options = MapOptions { maps: args.map.clone(), keep: args.ignore.clone() };
-    let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let csv = CsvForm::new(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
+    let specified = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let csv = CsvForm::new(specified).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
     let from = vec![table.to_owned()];
     let texts = plan::texts(inputs, &options);
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     let selection = Selection { from, texts, csv, ..Selection::default() };
     let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
-    source.notes().iter().for_each(|note| output::remark(note));
+    source.notes().iter().for_each(|note| output::note(note));
     let wanted: Vec<ColumnSpec> = inputs.iter().filter(|input| !is_redacted(input)).cloned().collect();
     let planned = |inputs: &[ColumnSpec]| plan::plan(&source.columns(), inputs, &options);
     let mapping = match planned(inputs) {
@@ -300,11 +300,11 @@ async fn read(
     if wanted.is_empty() {
         return Err(CliError::No("the inference log drops or hashes all inputs of the model".to_owned()));
     }
-    output::remark(&format!("{table}: reading {}", mapping.describe(&wanted)));
+    output::note(&format!("{table}: reading {}", mapping.describe(&wanted)));
     let read = inputs::read(source, &wanted, &mapping, named, &quarantine).await?;
     if let Some(first) = quarantine.first() {
         let skipped = quarantine.count();
-        output::remark(&format!(
+        output::note(&format!(
             "warning: {skipped} rows do not fit the model and are skipped. The first: {first}"
         ));
     }

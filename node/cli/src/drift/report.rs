@@ -16,12 +16,12 @@ pub(super) fn show(
     format: ReportFormat,
     periods: &ReportPeriods,
 ) -> Result<(), CliError> {
-    found.notes.iter().for_each(|note| output::remark(&format!("note: {note}")));
+    found.notes.iter().for_each(|note| output::note(&format!("note: {note}")));
     let left_out = found.left_out.iter().map(|(name, reason)| format!("left out: {name}: {reason}"));
     match format.document() {
         Some(format) => output::print_document(format, &document(found, periods)),
         None if format == ReportFormat::Csv => {
-            left_out.for_each(|note| output::remark(&note));
+            left_out.for_each(|note| output::note(&note));
             csv(found, periods)
         }
         None => {
@@ -47,17 +47,17 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
     let column = |column: &ColumnDrift| {
         let ColumnDrift { name, drifted, measure, score, p_value, source, .. } = column;
         let [threshold, psi] = threshold_and_psi(column);
-        let mut shown = json!({ "column": name, "drifted": drifted, "measure": measure, "score": score, "threshold": threshold, "psi": psi });
+        let mut formatted = json!({ "column": name, "drifted": drifted, "measure": measure, "score": score, "threshold": threshold, "psi": psi });
         if has_reference {
-            shown["p_value"] = json!(p_value);
+            formatted["p_value"] = json!(p_value);
         }
         if found.alert.is_some() {
-            shown["alarming"] = json!(column.alarming);
+            formatted["alarming"] = json!(column.alarming);
         }
         if !source.is_empty() {
-            shown["source"] = json!(source);
+            formatted["source"] = json!(source);
         }
-        shown
+        formatted
     };
     let left_out = found.left_out.iter().map(|(name, reason)| json!({ "column": name, "reason": reason }));
     let mut answer = json!({
@@ -90,12 +90,12 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
 
 /// The lines of the whole time range have no times.
 fn csv(found: &DriftResponse, periods: &ReportPeriods) -> Result<(), CliError> {
-    let whole = ([String::new(), String::new()], found.rows, &found.columns);
+    let overall = ([String::new(), String::new()], found.rows, &found.columns);
     let parts = found.periods.iter().map(|part| {
         ([part.from_unix_us, part.until_unix_us].map(|time| periods.time(time)), part.rows, &part.columns)
     });
     let mut lines = Vec::new();
-    for (times, rows, columns) in [whole].into_iter().chain(parts) {
+    for (times, rows, columns) in [overall].into_iter().chain(parts) {
         for column in columns {
             let [threshold, psi] = threshold_and_psi(column)
                 .map(|number| number.map(|number| number.to_string()).unwrap_or_default());
@@ -139,12 +139,12 @@ fn table(found: &DriftResponse, model: &str) -> Vec<String> {
             "" => column.name.clone(),
             source => format!("{} ({source})", column.name),
         };
-        let said = if column.drifted { "yes" } else { "no" };
+        let message = if column.drifted { "yes" } else { "no" };
         let [threshold, psi] = threshold_and_psi(column);
         let sign = if is_distance(column) { ">=" } else { "<" };
         let threshold = threshold.map_or_else(|| "-".to_owned(), |threshold| format!("{sign}{threshold:.4}"));
         let psi = psi.map_or_else(|| "-".to_owned(), |psi| format!("{psi:.3}"));
-        vec![name, said.to_owned(), format!("{:.4}", column.score), threshold, psi, column.measure.clone()]
+        vec![name, message.to_owned(), format!("{:.4}", column.score), threshold, psi, column.measure.clone()]
     };
     let table = |columns: &[ColumnDrift]| {
         output::table_lines(

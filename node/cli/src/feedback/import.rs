@@ -15,13 +15,13 @@ use starling_proto::feedback::feedback_client::FeedbackClient;
 use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, RecordRequest};
 
 use super::items::{Items, PlacedItem};
-use super::{CliError, in_words, is_fine, name};
+use super::{CliError, describe, is_fine, name};
 use crate::output;
 
 const ITEMS_PER_REQUEST: usize = 2_000;
 const REQUESTS_AT_ONCE: usize = 4;
 /// Maximum number of items with a problem that are shown. All are counted.
-const PROBLEMS_SHOWN_MAX: u64 = 20;
+const PROBLEMS_DISPLAYED_MAX: u64 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 fn duration(text: &str) -> Result<Duration, String> {
@@ -76,7 +76,7 @@ pub struct ImportArgs {
 #[derive(Default)]
 struct Batch {
     /// Position of each item in the file.
-    places: Vec<String>,
+    locations: Vec<String>,
     items: Vec<FeedbackItem>,
 }
 
@@ -134,23 +134,24 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
     progress.finish_and_clear();
     read?;
     if let Some((count, first)) = items.unreadable() {
-        output::remark(&format!("{count} lines cannot be read; the first is {first}"));
+        output::note(&format!("{count} lines cannot be read; the first is {first}"));
         *summary.by_verdict.entry(name(FeedbackVerdict::Invalid)).or_default() += count;
         summary.problems += count;
     }
     if summary.by_verdict.contains_key(name(FeedbackVerdict::Late)) {
-        output::remark(
+        output::note(
             "late feedback is not a reward, but it counts as a label if the prediction is logged; see \
              --label-only",
         );
     }
     if summary.by_verdict.contains_key(name(FeedbackVerdict::NotInExperiment)) {
-        output::remark("not_in_experiment: the feedback is stored, and no A/B test or bandit uses it");
+        output::note("not_in_experiment: the feedback is stored, and no A/B test or bandit uses it");
     }
-    let shown: Vec<String> =
+    let formatted: Vec<String> =
         summary.by_verdict.iter().map(|(name, count)| format!("{name} {count}")).collect();
-    let shown = if shown.is_empty() { "the file has no feedback".to_owned() } else { shown.join(", ") };
-    output::print_done(&shown)?;
+    let formatted =
+        if formatted.is_empty() { "the file has no feedback".to_owned() } else { formatted.join(", ") };
+    output::print_done(&formatted)?;
     match summary.problems {
         0 => Ok(()),
         problems => Err(CliError::No(format!("rejected, or too late to count: {problems} lines"))),
@@ -161,17 +162,17 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
 async fn next_batch(items: &mut Items, summary: &mut Summary) -> Result<Batch, CliError> {
     let mut batch = Batch::default();
     while batch.items.len() < ITEMS_PER_REQUEST
-        && let Some(PlacedItem { place, item }) = items.next().await?
+        && let Some(PlacedItem { location: index, item }) = items.next().await?
     {
         match item {
             Ok(item) => {
-                batch.places.push(place);
+                batch.locations.push(index);
                 batch.items.push(item);
             }
             Err(reason) => {
                 let result =
                     FeedbackResult { verdict: FeedbackVerdict::Invalid.into(), reason, counted: false };
-                summary.add(vec![(place, result)]);
+                summary.add(vec![(index, result)]);
             }
         }
     }
@@ -185,16 +186,16 @@ impl Summary {
     /// Counts the results, and shows the first problems. Returns the number of results.
     fn add(&mut self, answered: Answered) -> u64 {
         let count = answered.len() as u64;
-        for (place, result) in answered {
+        for (index, result) in answered {
             *self.by_verdict.entry(name(result.verdict())).or_default() += 1;
             if is_fine(result.verdict()) {
                 continue;
             }
             self.problems += 1;
-            if self.problems <= PROBLEMS_SHOWN_MAX {
-                output::remark(&format!("{place}: {}", in_words(&result)));
-            } else if self.problems == PROBLEMS_SHOWN_MAX + 1 {
-                output::remark("further lines with problems are counted only");
+            if self.problems <= PROBLEMS_DISPLAYED_MAX {
+                output::note(&format!("{index}: {}", describe(&result)));
+            } else if self.problems == PROBLEMS_DISPLAYED_MAX + 1 {
+                output::note("further lines with problems are counted only");
             }
         }
         count
@@ -213,7 +214,7 @@ async fn send(
         let error = match client.record(request).await {
             Ok(answer) => {
                 let results = answer.into_inner().results;
-                return Ok(batch.places.into_iter().zip(results).collect());
+                return Ok(batch.locations.into_iter().zip(results).collect());
             }
             Err(status) => CliError::from(status),
         };

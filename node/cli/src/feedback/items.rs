@@ -19,7 +19,7 @@ pub(crate) const HEAD_BYTES_MAX: u64 = 4_096;
 /// An item, or the reason why it is not valid.
 pub(super) struct PlacedItem {
     /// Such as `line 7`.
-    pub place: String,
+    pub location: String,
     pub item: Result<FeedbackItem, String>,
 }
 

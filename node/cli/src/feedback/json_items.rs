@@ -40,8 +40,10 @@ impl JsonItems {
     pub(super) fn read(&mut self) -> Result<Option<PlacedItem>, CliError> {
         loop {
             self.number += 1;
-            let place = format!("{} {}", if self.form == Form::Lines { "line" } else { "item" }, self.number);
-            let unreadable = |file: &str, reason: &str| CliError::Local(format!("{file}: {place}: {reason}"));
+            let location =
+                format!("{} {}", if self.form == Form::Lines { "line" } else { "item" }, self.number);
+            let unreadable =
+                |file: &str, reason: &str| CliError::Local(format!("{file}: {location}: {reason}"));
             let bytes = match self.form {
                 Form::Lines => self.line(),
                 Form::List => self.element().map(Some),
@@ -56,7 +58,7 @@ impl JsonItems {
             if !text.trim().is_empty() {
                 return Ok(Some(PlacedItem {
                     item: self.defaults.item_of_text(text.trim()).map_err(String::from),
-                    place,
+                    location,
                 }));
             }
         }

@@ -93,7 +93,7 @@ struct FeedbackValueArgs {
 }
 
 impl FeedbackValueArgs {
-    fn said(self) -> Option<Said> {
+    fn into_value(self) -> Option<Said> {
         match self {
             Self { value: Some(value), .. } => Some(Said::Value(value)),
             Self { label: Some(label), .. } => Some(Said::Label(label)),
@@ -119,7 +119,7 @@ pub async fn run(server: &str, args: FeedbackArgs) -> Result<(), CliError> {
     let item = FeedbackItem {
         unit: args.unit,
         retract: args.said.retract,
-        said: args.said.said(),
+        said: args.said.into_value(),
         metric: args.metric,
         ..FeedbackItem::default()
     };
@@ -128,11 +128,11 @@ pub async fn run(server: &str, args: FeedbackArgs) -> Result<(), CliError> {
     let answer = connection::feedback(server).await?.record(request).await?.into_inner();
     let result = answer.results.into_iter().next();
     let result = result.ok_or_else(|| CliError::No("the node returned no result".to_owned()))?;
-    let text = in_words(&result);
+    let text = describe(&result);
     if is_fine(result.verdict()) { output::print_done(&text) } else { Err(CliError::No(text)) }
 }
 
-fn in_words(result: &FeedbackResult) -> String {
+fn describe(result: &FeedbackResult) -> String {
     let counted = if result.counted { ", counted" } else { "" };
     match result.reason.as_str() {
         "" => format!("{}{counted}", name(result.verdict())),
@@ -184,11 +184,11 @@ mod tests {
 
     #[test]
     fn one_thing_is_said_of_one_decision_or_a_file_of_many() {
-        assert_eq!(parsed("A --value -1.5").unwrap().said.said(), Some(Said::Value(-1.5)));
-        assert_eq!(parsed("A --failure").unwrap().said.said(), Some(Said::Flag(false)));
-        assert_eq!(parsed("A --label cat").unwrap().said.said(), Some(Said::Label("cat".into())));
+        assert_eq!(parsed("A --value -1.5").unwrap().said.into_value(), Some(Said::Value(-1.5)));
+        assert_eq!(parsed("A --failure").unwrap().said.into_value(), Some(Said::Flag(false)));
+        assert_eq!(parsed("A --label cat").unwrap().said.into_value(), Some(Said::Label("cat".into())));
         let retraction = parsed("A --retract").unwrap();
-        assert!(retraction.said.retract && retraction.said.said().is_none());
+        assert!(retraction.said.retract && retraction.said.into_value().is_none());
         assert!(parsed("import file.ndjson").unwrap().command.is_some());
         assert!(parsed("A --success --failure").is_err());
         assert!(parsed("A").is_err());

@@ -58,7 +58,7 @@ impl TableItems {
         let (read, ignored): (Vec<String>, Vec<String>) =
             columns.into_iter().partition(|column| fields.iter().any(|(name, _)| name == column));
         if !ignored.is_empty() {
-            output::remark(&format!("ignoring these columns: {}", ignored.join(", ")));
+            output::note(&format!("ignoring these columns: {}", ignored.join(", ")));
         }
         let rows = JsonRows::new(source, &read).await.map_err(local)?;
         Ok(Self { rows, fields, defaults, quarantine, _spooled: spooled })
@@ -80,7 +80,7 @@ impl TableItems {
                     .to_owned())
             }
         };
-        Ok(Some(PlacedItem { place: format!("{} {}", origin.unit, origin.number), item }))
+        Ok(Some(PlacedItem { location: format!("{} {}", origin.unit, origin.number), item }))
     }
 
     pub(super) fn unreadable(&self) -> Option<(u64, String)> {

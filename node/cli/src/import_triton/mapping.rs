@@ -29,7 +29,7 @@ pub struct MappedConfig {
     /// Whether Triton could respect a client's `timeout`.
     pub honors_timeouts: bool,
     /// In the order of the file.
-    pub remarks: Vec<ImportNote>,
+    pub notes: Vec<ImportNote>,
 }
 
 /// Triton's rule for which versions are served.
@@ -91,9 +91,9 @@ struct Mapping {
     settings: VersionSettings,
     groups: Vec<DeviceKind>,
     allows_timeouts: bool,
-    remarks: Vec<ImportNote>,
+    notes: Vec<ImportNote>,
     /// Index of the first note about the message that is being read.
-    remarks_of_message: usize,
+    notes_of_message: usize,
 }
 
 impl Mapping {
@@ -101,10 +101,10 @@ impl Mapping {
         match field.name.as_str() {
             "name" => self.name = text(field).filter(|name| !name.is_empty()),
             "platform" | "backend" => require_onnx(field)?,
-            "ensemble_scheduling" => return Err(unfit(field, ENSEMBLE)),
+            "ensemble_scheduling" => return Err(invalid(field, ENSEMBLE)),
             "sequence_batching" => {
                 let reason = "requests of a sequence need shared state; Starling keeps none between requests";
-                return Err(unfit(field, reason));
+                return Err(invalid(field, reason));
             }
             "max_batch_size" => {
                 self.max_batch_size = Some(u32::try_from(number(field)?.max(0)).unwrap_or(u32::MAX));
@@ -116,22 +116,22 @@ impl Mapping {
             "parameters" => self.parameter(field)?,
             "input" | "output" => self.tensor(field),
             "optimization" => self.optimization(field)?,
-            "model_warmup" => self.remark(
+            "model_warmup" => self.note(
                 field,
                 "model_warmup",
                 "every version is warmed up automatically when it is loaded; golden samples (`--golden`) \
                  also check its predictions",
             ),
-            "model_operations" => self.remark(
+            "model_operations" => self.note(
                 field,
                 "model_operations",
                 "libraries of custom operators are named in the configuration of each node",
             ),
             "response_cache" if is_set(field, "enable") => {
-                self.remark(field, "response_cache", "responses are not cached: every request runs");
+                self.note(field, "response_cache", "responses are not cached: every request runs");
             }
             "model_transaction_policy" if is_set(field, "decoupled") => {
-                self.remark(field, "model_transaction_policy.decoupled", "every request has one response");
+                self.note(field, "model_transaction_policy.decoupled", "every request has one response");
             }
             "response_cache" | "model_transaction_policy" => {}
             known @ ("batch_input"
@@ -141,15 +141,15 @@ impl Mapping {
             | "model_repository_agents"
             | "model_metrics"
             | "runtime") => {
-                self.remark(field, known, "has no counterpart and is left out");
+                self.note(field, known, "has no counterpart and is left out");
             }
-            unknown => self.remark(field, unknown, "is not a field that this binary knows; left out"),
+            unknown => self.note(field, unknown, "is not a field that this binary knows; left out"),
         }
         Ok(())
     }
 
     fn finish(self) -> MappedConfig {
-        let Self { batching, mut settings, groups, max_batch_size, mut remarks, .. } = self;
+        let Self { batching, mut settings, groups, max_batch_size, mut notes, .. } = self;
         let batching = match max_batch_size {
             None => batching,
             Some(0) => BatchingSettings { disabled: true, ..BatchingSettings::default() },
@@ -158,10 +158,10 @@ impl Mapping {
         };
         settings.batching = Some(batching);
         if let Some(first) = groups.first() {
-            let alike = groups.iter().all(|kind| kind == first);
-            settings.device = if alike { *first } else { DeviceKind::Any }.into();
+            let are_equal = groups.iter().all(|kind| kind == first);
+            settings.device = if are_equal { *first } else { DeviceKind::Any }.into();
         }
-        remarks.sort_by_key(|remark| remark.line);
+        notes.sort_by_key(|note| note.line);
         MappedConfig {
             name: self.name,
             settings,
@@ -170,12 +170,12 @@ impl Mapping {
             // Triton accepts only a timeout that is shorter than the default. Without a default it accepts
             // none.
             honors_timeouts: self.allows_timeouts && settings.queue_timeout_us > 0,
-            remarks,
+            notes,
         }
     }
 
     fn instance_group(&mut self, group: &TextField) -> Result<(), ImportError> {
-        self.remarks_of_message = self.remarks.len();
+        self.notes_of_message = self.notes.len();
         let mut count = 1;
         let mut kind = DeviceKind::Any;
         for field in group.value.fields() {
@@ -183,20 +183,18 @@ impl Mapping {
                 "name" => {}
                 "count" => count = u32::try_from(number(field)?.max(1)).unwrap_or(u32::MAX),
                 "kind" => kind = device(field)?,
-                "gpus" => self.remark(
+                "gpus" => self.note(
                     field,
                     "instance_group.gpus",
                     "instances run on every GPU of a node; which ones a node has is in its configuration",
                 ),
-                name => self.remark(
-                    field,
-                    &format!("instance_group.{name}"),
-                    "has no counterpart and is left out",
-                ),
+                name => {
+                    self.note(field, &format!("instance_group.{name}"), "has no counterpart and is left out")
+                }
             }
         }
         if self.groups.iter().any(|other| *other != kind) {
-            self.remark(
+            self.note(
                 group,
                 "instance_group",
                 "groups on different kinds of device become instances on every device of a node",
@@ -216,18 +214,18 @@ impl Mapping {
                 "priority_levels" => self.settings.priority_levels = small(field)?,
                 "default_priority_level" => self.settings.default_priority_level = small(field)?,
                 "default_queue_policy" => self.queue_policy(field)?,
-                "preferred_batch_size" => self.remark(
+                "preferred_batch_size" => self.note(
                     field,
                     "dynamic_batching.preferred_batch_size",
                     "all queued requests are batched, up to max_batch_size; no size is preferred",
                 ),
-                "preserve_ordering" if field.value.scalar() == Some("true") => self.remark(
+                "preserve_ordering" if field.value.scalar() == Some("true") => self.note(
                     field,
                     "dynamic_batching.preserve_ordering",
                     "responses are sent as soon as they are ready; match them by request id",
                 ),
                 "preserve_ordering" => {}
-                name => self.remark(
+                name => self.note(
                     field,
                     &format!("dynamic_batching.{name}"),
                     "has no counterpart and is left out",
@@ -245,11 +243,11 @@ impl Mapping {
                     self.settings.max_queue = small(field)?;
                     if self.settings.max_queue == 0 {
                         let text = "0 is no limit in Triton; here every queue has one, `max_queue` in the configuration of a node";
-                        self.remark(field, &path("max_queue_size"), text);
+                        self.note(field, &path("max_queue_size"), text);
                     }
                 }
                 "default_timeout_microseconds" => self.settings.queue_timeout_us = unsigned(field)?,
-                "timeout_action" if matches!(field.value.scalar(), Some("DELAY" | "1")) => self.remark(
+                "timeout_action" if matches!(field.value.scalar(), Some("DELAY" | "1")) => self.note(
                     field,
                     &path("timeout_action"),
                     "a request that times out is refused, not put behind the others",
@@ -258,12 +256,12 @@ impl Mapping {
                 "allow_timeout_override" if field.value.scalar() == Some("true") => {
                     self.allows_timeouts = true;
                 }
-                "allow_timeout_override" => self.remark(
+                "allow_timeout_override" => self.note(
                     field,
                     &path("allow_timeout_override"),
                     "a request may always name a timeout of its own",
                 ),
-                name => self.remark(field, &path(name), "has no counterpart and is left out"),
+                name => self.note(field, &path(name), "has no counterpart and is left out"),
             }
         }
         Ok(())
@@ -279,17 +277,17 @@ impl Mapping {
         match key {
             "intra_op_thread_count" => match value.parse() {
                 Ok(threads) => self.settings.threads = threads,
-                Err(_) => self.remark(entry, &path, "is not a number of threads; left out"),
+                Err(_) => self.note(entry, &path, "is not a number of threads; left out"),
             },
             "session.intra_op.allow_spinning" => self.settings.spinning = value == "1",
-            _ => self.remark(entry, &path, "has no counterpart and is left out"),
+            _ => self.note(entry, &path, "has no counterpart and is left out"),
         }
         Ok(())
     }
 
     /// Starling reads names, types and shapes from the model itself. All other fields get a note.
     fn tensor(&mut self, tensor: &TextField) {
-        self.remarks_of_message = self.remarks.len();
+        self.notes_of_message = self.notes.len();
         let name = tensor.value.fields().iter().find(|field| field.name == "name");
         let name = name.and_then(|name| name.value.scalar()).unwrap_or_default();
         for field in tensor.value.fields() {
@@ -308,7 +306,7 @@ impl Mapping {
                 "is_shape_tensor" => "it is a tensor like every other; shape tensors are TensorRT's",
                 _ => "has no counterpart and is left out",
             };
-            self.remark(field, &format!("{}.{}", tensor.name, field.name), &format!("'{name}': {text}"));
+            self.note(field, &format!("{}.{}", tensor.name, field.name), &format!("'{name}': {text}"));
         }
     }
 
@@ -324,7 +322,7 @@ impl Mapping {
         if let Some((_, (output, name))) = misplaced {
             let text = "Triton returns outputs in alphabetical order, Starling in the requested order or else the \
              model's own; clients must find them by name, not as `outputs[0]`";
-            self.remark(output, "output", &format!("'{name}': {text}"));
+            self.note(output, "output", &format!("'{name}': {text}"));
         }
     }
 
@@ -337,16 +335,16 @@ impl Mapping {
                 "graph" => "graphs are optimised fully",
                 _ => "has no counterpart and is left out",
             };
-            self.remark(field, &format!("optimization.{}", field.name), text);
+            self.note(field, &format!("optimization.{}", field.name), text);
         }
         Ok(())
     }
 
     /// Adds a note. If several elements of a list have the same problem, only the first gets one.
-    fn remark(&mut self, at: &TextField, field: &str, text: &str) {
-        let of_message = self.remarks.get(self.remarks_of_message..).unwrap_or_default();
-        if !of_message.iter().any(|remark| remark.field == field && remark.text == text) {
-            self.remarks.push(ImportNote { line: at.line, field: field.to_owned(), text: text.to_owned() });
+    fn note(&mut self, at: &TextField, field: &str, text: &str) {
+        let of_message = self.notes.get(self.notes_of_message..).unwrap_or_default();
+        if !of_message.iter().any(|note| note.field == field && note.text == text) {
+            self.notes.push(ImportNote { line: at.line, field: field.to_owned(), text: text.to_owned() });
         }
     }
 }
@@ -356,8 +354,8 @@ fn require_onnx(field: &TextField) -> Result<(), ImportError> {
     match name.as_str() {
         "" => Ok(()),
         name if BACKENDS.contains(&name) => Ok(()),
-        "ensemble" => Err(unfit(field, ENSEMBLE)),
-        name => Err(unfit(
+        "ensemble" => Err(invalid(field, ENSEMBLE)),
+        name => Err(invalid(
             field,
             &format!(
                 "'{name}' is another runtime; Starling runs ONNX (backend \"onnxruntime\"): export the model to it"
@@ -381,7 +379,7 @@ fn version_policy(policy: &TextField) -> Result<VersionPolicy, ImportError> {
             let versions = inner("versions").map(unsigned).collect::<Result<_, _>>()?;
             Ok(VersionPolicy::Specific(versions))
         }
-        other => Err(unfit(choice, &format!("'{other}' is none of latest, all and specific"))),
+        other => Err(invalid(choice, &format!("'{other}' is none of latest, all and specific"))),
     }
 }
 
@@ -391,7 +389,7 @@ fn device(field: &TextField) -> Result<DeviceKind, ImportError> {
         "KIND_GPU" | "1" => Ok(DeviceKind::Gpu),
         "KIND_CPU" | "2" => Ok(DeviceKind::Cpu),
         other => {
-            Err(unfit(field, &format!("'{other}' is none of KIND_AUTO, KIND_CPU, KIND_GPU and KIND_MODEL")))
+            Err(invalid(field, &format!("'{other}' is none of KIND_AUTO, KIND_CPU, KIND_GPU and KIND_MODEL")))
         }
     }
 }
@@ -405,11 +403,11 @@ fn text(field: &TextField) -> Option<String> {
 
 fn number(field: &TextField) -> Result<i64, ImportError> {
     let word = field.value.scalar().unwrap_or("{…}");
-    whole_number(word).ok_or_else(|| unfit(field, &format!("'{word}' is not an integer")))
+    integer(word).ok_or_else(|| invalid(field, &format!("'{word}' is not an integer")))
 }
 
 /// Parses a decimal number, a hexadecimal one such as `0x10`, or an octal one such as `010`.
-fn whole_number(word: &str) -> Option<i64> {
+fn integer(word: &str) -> Option<i64> {
     let digits = word.strip_prefix('-').unwrap_or(word);
     let (digits, radix) = match digits.as_bytes() {
         [b'0', b'x' | b'X', ..] => (digits.get(2..)?, 16),
@@ -422,18 +420,18 @@ fn whole_number(word: &str) -> Option<i64> {
 }
 
 fn unsigned(field: &TextField) -> Result<u64, ImportError> {
-    u64::try_from(number(field)?).map_err(|_| unfit(field, "is below zero"))
+    u64::try_from(number(field)?).map_err(|_| invalid(field, "is below zero"))
 }
 
 fn small(field: &TextField) -> Result<u32, ImportError> {
-    u32::try_from(number(field)?).map_err(|_| unfit(field, "is out of range"))
+    u32::try_from(number(field)?).map_err(|_| invalid(field, "is out of range"))
 }
 
 fn is_set(message: &TextField, name: &str) -> bool {
     message.value.fields().iter().any(|field| field.name == name && field.value.scalar() == Some("true"))
 }
 
-fn unfit(field: &TextField, reason: &str) -> ImportError {
+fn invalid(field: &TextField, reason: &str) -> ImportError {
     ImportError { line: field.line, field: field.name.clone(), reason: reason.to_owned() }
 }
 
@@ -485,7 +483,7 @@ mod tests {
         for (text, expected) in cases {
             let mapped = mapped(text);
             assert_eq!(describe(&mapped.settings), expected, "{text}");
-            assert_eq!(mapped.remarks, [], "{text}");
+            assert_eq!(mapped.notes, [], "{text}");
         }
     }
 
@@ -499,7 +497,7 @@ mod tests {
         assert_eq!(mapped.name.as_deref(), Some("digits"));
         assert_eq!(mapped.file_name, "net.onnx");
         assert_eq!(mapped.policy, VersionPolicy::Latest(1));
-        assert_eq!(mapped.remarks, []);
+        assert_eq!(mapped.notes, []);
     }
 
     #[test]
@@ -546,9 +544,8 @@ mod tests {
             ("not_yet_invented: 3", "not_yet_invented"),
         ];
         for (text, expected) in cases {
-            let remarks = mapped(&format!("max_batch_size: 8\n{text}")).remarks;
-            let named: Vec<(u32, &str)> =
-                remarks.iter().map(|remark| (remark.line, remark.field.as_str())).collect();
+            let notes = mapped(&format!("max_batch_size: 8\n{text}")).notes;
+            let named: Vec<(u32, &str)> = notes.iter().map(|note| (note.line, note.field.as_str())).collect();
             assert_eq!(named, [(2, expected)], "{text}");
         }
         for silent in [
@@ -556,19 +553,18 @@ mod tests {
             "model_transaction_policy { decoupled: false }",
             "input { name: \"x\" optional: false is_shape_tensor: false }",
         ] {
-            assert_eq!(mapped(silent).remarks, []);
+            assert_eq!(mapped(silent).notes, []);
         }
     }
 
     #[test]
     fn what_is_set_for_several_inputs_or_groups_is_named_for_each() {
-        let remarks = mapped(
+        let notes = mapped(
             "input [\n{ name: \"a\" reshape { shape: [ 1 ] } },\n{ name: \"b\" reshape { shape: [ 1 ] } } ]\n\
              instance_group [ { gpus: [ 0, 1 ] },\n{ gpus: [ 2, 3 ] } ]",
         )
-        .remarks;
-        let named: Vec<(u32, &str)> =
-            remarks.iter().map(|remark| (remark.line, remark.field.as_str())).collect();
+        .notes;
+        let named: Vec<(u32, &str)> = notes.iter().map(|note| (note.line, note.field.as_str())).collect();
         assert_eq!(
             named,
             [
@@ -578,7 +574,7 @@ mod tests {
                 (5, "instance_group.gpus")
             ]
         );
-        assert!(remarks[0].text.starts_with("'a': ") && remarks[1].text.starts_with("'b': "), "{remarks:?}");
+        assert!(notes[0].text.starts_with("'a': ") && notes[1].text.starts_with("'b': "), "{notes:?}");
     }
 
     #[test]
@@ -592,10 +588,10 @@ mod tests {
             ("output { name: \"c\" }\noutput { name: \"b\" }\noutput { name: \"a\" }", &[2]),
             ("output { name: \"a\" }\noutput { name: \"c\" }\noutput { name: \"b\" }", &[3]),
         ] {
-            let remarks = mapped(text).remarks;
-            let named: Vec<u32> = remarks.iter().map(|remark| remark.line).collect();
+            let notes = mapped(text).notes;
+            let named: Vec<u32> = notes.iter().map(|note| note.line).collect();
             assert_eq!(named, lines, "{text}");
-            assert!(remarks.iter().all(|remark| remark.text.contains("alphabetical order")), "{remarks:?}");
+            assert!(notes.iter().all(|note| note.text.contains("alphabetical order")), "{notes:?}");
         }
     }
 
@@ -603,7 +599,7 @@ mod tests {
     fn groups_on_several_kinds_of_device_become_instances_on_all() {
         let mapped = mapped("instance_group [ { count: 1 kind: KIND_GPU }, { count: 2 kind: KIND_CPU } ]");
         assert_eq!(describe(&mapped.settings), "instances 2");
-        assert_eq!(mapped.remarks.len(), 1);
+        assert_eq!(mapped.notes.len(), 1);
     }
 
     #[test]
@@ -620,9 +616,9 @@ mod tests {
             ("max_batch_size: 09", 1, "'09' is not an integer"),
             ("instance_group { kind: KIND_TPU }", 1, "'KIND_TPU' is none of"),
         ] {
-            let unfit = map(&parse(text).unwrap()).unwrap_err();
-            assert_eq!(unfit.line, line, "{text}");
-            assert!(unfit.reason.contains(reason), "{unfit} should contain {reason}");
+            let invalid = map(&parse(text).unwrap()).unwrap_err();
+            assert_eq!(invalid.line, line, "{text}");
+            assert!(invalid.reason.contains(reason), "{invalid} should contain {reason}");
         }
     }
 

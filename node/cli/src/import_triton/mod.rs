@@ -22,7 +22,7 @@ use super::route::print_notice;
 use super::wait_ready::wait_until_ready;
 use super::{CliError, duration, output};
 
-const WHOLE_PPM: u32 = 1_000_000;
+const TOTAL_PPM: u32 = 1_000_000;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Example: starling model import-triton ./model_repository --dry-run")]
@@ -66,7 +66,7 @@ pub async fn run(server: &str, args: ImportTritonArgs) -> Result<(), CliError> {
             Ok(plan) => plan,
             Err(reason) => {
                 summary.failed += 1;
-                output::remark(&format!("skipped: {}: {reason}", candidate.name));
+                output::note(&format!("skipped: {}: {reason}", candidate.name));
                 continue;
             }
         };
@@ -85,7 +85,7 @@ pub async fn run(server: &str, args: ImportTritonArgs) -> Result<(), CliError> {
             Err(error @ CliError::Disconnected(_)) => return Err(error),
             Err(error) => {
                 summary.failed += 1;
-                output::remark(&format!("failed: {}: {error}", candidate.name));
+                output::note(&format!("failed: {}: {error}", candidate.name));
             }
         }
     }
@@ -135,10 +135,10 @@ fn accepted(candidate: &Candidate) -> Result<&ImportPlan, String> {
 /// Prints a line for each setting that is not carried over, and returns their number.
 fn warn(candidate: &Candidate, plan: &ImportPlan) -> usize {
     let path = candidate.config_path.display();
-    for remark in &plan.mapped.remarks {
-        output::remark(&format!("warning: {path}:{}: {}: {}", remark.line, remark.field, remark.text));
+    for note in &plan.mapped.notes {
+        output::note(&format!("warning: {path}:{}: {}: {}", note.line, note.field, note.text));
     }
-    plan.mapped.remarks.len()
+    plan.mapped.notes.len()
 }
 
 /// Warns of versions that would get other numbers in a cluster without the model. Only for dry runs, which do
@@ -151,7 +151,7 @@ fn warn_of_numbers(candidate: &Candidate, plan: &ImportPlan) -> usize {
 fn warn_of_number(model: &str, number: u64, ordinal: u64) -> usize {
     let warning = other_number(number, ordinal);
     if let Some(warning) = &warning {
-        output::remark(&format!("warning: {model}: {warning}"));
+        output::note(&format!("warning: {model}: {warning}"));
     }
     usize::from(warning.is_some())
 }
@@ -195,12 +195,12 @@ async fn push(
     warnings: &mut usize,
 ) -> Result<(), CliError> {
     let name = &candidate.name;
-    let mut is_news = false;
+    let mut is_changed = false;
     for version in &plan.versions {
         let label = label(version.number);
         let artifact = LocalArtifact::read(&version.file, &[])?;
         let answer = upload(client, name, &label, plan.mapped.settings, &artifact).await?;
-        is_news |= answer.changed;
+        is_changed |= answer.changed;
         *warnings += usize::from(!answer.notice.is_empty());
         wait_until_ready(client, name, &label, timeout).await?;
         let done = if answer.changed { "is ready" } else { "was there already and is ready" };
@@ -210,7 +210,7 @@ async fn push(
     // If the import brought nothing new, the route stays as it is, because somebody may have changed it
     // since.
     match plan.versions.last() {
-        Some(latest) if is_news => route(client, name, &label(latest.number), timeout).await,
+        Some(latest) if is_changed => route(client, name, &label(latest.number), timeout).await,
         _ => Ok(()),
     }
 }
@@ -231,7 +231,7 @@ async fn route(
     }
     let mut request = tonic::Request::new(SetRouteRequest {
         model: model.to_owned(),
-        weights: vec![WeightedVersion { version: latest.to_owned(), weight_ppm: WHOLE_PPM }],
+        weights: vec![WeightedVersion { version: latest.to_owned(), weight_ppm: TOTAL_PPM }],
         request_id: new_request_id(),
         expected_epoch: 0,
         force: false,
@@ -246,7 +246,7 @@ async fn route(
 fn conclude(summary: &Summary, dry_run: bool) -> Result<(), CliError> {
     let Summary { models, versions, warnings, failed, .. } = summary;
     for note in summary.notes() {
-        output::remark(&format!("note: {note}"));
+        output::note(&format!("note: {note}"));
     }
     let done = if dry_run { "would be imported" } else { "imported" };
     let text = format!("{models} models with {versions} versions {done}, {failed} not, {warnings} warnings");

@@ -110,7 +110,7 @@ fn configuration(path: &Path) -> Result<MappedConfig, String> {
         Err(error) => return Err(format!("{CONFIG_FILE} cannot be read: {error}")),
     };
     let fields = text_format::parse(&text).map_err(|error| format!("{CONFIG_FILE} {error}"))?;
-    mapping::map(&fields).map_err(|unfit| format!("{CONFIG_FILE} line {}: {unfit}", unfit.line))
+    mapping::map(&fields).map_err(|invalid| format!("{CONFIG_FILE} line {}: {invalid}", invalid.line))
 }
 
 fn entries(folder: &Path) -> Result<Vec<PathBuf>, String> {

@@ -54,7 +54,7 @@ pub fn parse(text: &str) -> Result<Vec<TextField>, SyntaxError> {
     let fields = parser.fields(0)?;
     match parser.peek() {
         None => Ok(fields),
-        Some(found) => Err(parser.wrong(format!("'{found}' closes nothing"))),
+        Some(found) => Err(parser.error(format!("'{found}' closes nothing"))),
     }
 }
 
@@ -67,7 +67,7 @@ impl Parser<'_> {
     /// Reads fields up to the end of the text, or of the message.
     fn fields(&mut self, depth: u32) -> Result<Vec<TextField>, SyntaxError> {
         if depth > DEPTH_MAX {
-            return Err(self.wrong(format!("messages are nested more than {DEPTH_MAX} deep")));
+            return Err(self.error(format!("messages are nested more than {DEPTH_MAX} deep")));
         }
         let mut fields = Vec::new();
         while let Some(next) = self.peek() {
@@ -91,7 +91,7 @@ impl Parser<'_> {
                     let value = self.value(depth)?;
                     fields.push(TextField { name: name.clone(), line, value });
                     if !self.eat(',') && self.peek() != Some(']') {
-                        return Err(self.wrong(format!("the list '{name}' is not closed by ']'")));
+                        return Err(self.error(format!("the list '{name}' is not closed by ']'")));
                     }
                 }
             }
@@ -103,7 +103,7 @@ impl Parser<'_> {
                 let value = self.value(depth)?;
                 fields.push(TextField { name, line, value });
             }
-            _ => return Err(self.wrong(format!("'{name}' is followed by neither ':' nor '{{'"))),
+            _ => return Err(self.error(format!("'{name}' is followed by neither ':' nor '{{'"))),
         }
         if !self.eat(',') {
             self.eat(';');
@@ -117,10 +117,10 @@ impl Parser<'_> {
         let name = self.word();
         if name.is_empty() {
             let found = self.peek().map_or_else(|| "the end".to_owned(), |found| format!("'{found}'"));
-            return Err(self.wrong(format!("a field's name is missing before {found}")));
+            return Err(self.error(format!("a field's name is missing before {found}")));
         }
         if bracketed && !self.eat(']') {
-            return Err(self.wrong(format!("'[{name}' is not closed by ']'")));
+            return Err(self.error(format!("'[{name}' is not closed by ']'")));
         }
         Ok(name)
     }
@@ -132,7 +132,7 @@ impl Parser<'_> {
                 self.eat(open);
                 let fields = self.fields(depth + 1)?;
                 if !self.eat(close) {
-                    return Err(self.wrong(format!("a message is not closed by '{close}'")));
+                    return Err(self.error(format!("a message is not closed by '{close}'")));
                 }
                 Ok(TextValue::Message(fields))
             }
@@ -146,7 +146,7 @@ impl Parser<'_> {
             _ => {
                 let word = self.word();
                 if word.is_empty() {
-                    return Err(self.wrong("a value is missing".to_owned()));
+                    return Err(self.error("a value is missing".to_owned()));
                 }
                 Ok(TextValue::Word(word))
             }
@@ -174,19 +174,19 @@ impl Parser<'_> {
                 '\n' => break,
                 '\\' => {
                     let Some(length) = unescape(rest, &mut text) else {
-                        return Err(self.wrong("a string has an unknown escape sequence".to_owned()));
+                        return Err(self.error("a string has an unknown escape sequence".to_owned()));
                     };
                     rest = &rest[length..];
                 }
                 _ if next == quote => {
                     self.rest = rest;
                     return String::from_utf8(text)
-                        .map_err(|_| self.wrong("a string is not UTF-8".to_owned()));
+                        .map_err(|_| self.error("a string is not UTF-8".to_owned()));
                 }
                 _ => text.extend_from_slice(next.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
-        Err(self.wrong("a string is not closed by its quote".to_owned()))
+        Err(self.error("a string is not closed by its quote".to_owned()))
     }
 
     fn peek(&mut self) -> Option<char> {
@@ -218,7 +218,7 @@ impl Parser<'_> {
         }
     }
 
-    fn wrong(&self, problem: String) -> SyntaxError {
+    fn error(&self, problem: String) -> SyntaxError {
         SyntaxError { line: self.line, problem }
     }
 }

@@ -104,7 +104,7 @@ pub async fn run(server: &str, args: QualityArgs) -> Result<(), CliError> {
         }
     }
     for note in &response.notes {
-        output::remark(&format!("note: {note}"));
+        output::note(&format!("note: {note}"));
     }
     Ok(())
 }
@@ -125,7 +125,7 @@ fn lines(
     let account = label_account(response, |count| HumanCount(count).to_string());
     lines.extend(account.map(|account| format!("labels: {account}")));
     let names = metric_names(response);
-    let shown: Vec<&str> = match chosen {
+    let visible: Vec<&str> = match chosen {
         [] => names
             .iter()
             .copied()
@@ -137,8 +137,10 @@ fn lines(
         response.comparison.as_ref().map(comparison).unwrap_or_default(),
         versions(&response.versions, &names),
         classes(&response.versions, is_wide || response.task == "multiclass"),
-        groups("period from", Vec::from_iter(&response.periods), &shown, |period| time(period.from_unix_us)),
-        segments(response, &shown, is_wide),
+        groups("period from", Vec::from_iter(&response.periods), &visible, |period| {
+            time(period.from_unix_us)
+        }),
+        segments(response, &visible, is_wide),
     ];
     for section in sections.into_iter().filter(|section| !section.is_empty()) {
         lines.push(String::new());
@@ -223,9 +225,9 @@ fn reasons<'a>(subject: &str, metrics: impl IntoIterator<Item = &'a QualityMetri
         .collect()
 }
 
-fn segments(response: &QualityResponse, shown: &[&str], is_wide: bool) -> Vec<String> {
+fn segments(response: &QualityResponse, visible: &[&str], is_wide: bool) -> Vec<String> {
     let segments = &response.segments;
-    let first = shown.first().copied().unwrap_or_default();
+    let first = visible.first().copied().unwrap_or_default();
     let badness = |segment: &QualityGroup| {
         let value = find(segment, first).and_then(|metric| metric.value);
         value
@@ -238,7 +240,7 @@ fn segments(response: &QualityResponse, shown: &[&str], is_wide: bool) -> Vec<St
     worst_first.truncate(segments.len() - hidden);
     let name =
         |segment: &QualityGroup| format!("{}={}", segment.segment, segment.segment_value.escape_debug());
-    let mut lines = groups("segment", worst_first, shown, name);
+    let mut lines = groups("segment", worst_first, visible, name);
     lines.extend((hidden > 0).then(|| format!("and {hidden} more segments; `-o wide` shows all")));
     lines
 }
@@ -246,7 +248,7 @@ fn segments(response: &QualityResponse, shown: &[&str], is_wide: bool) -> Vec<St
 fn groups(
     heading: &str,
     groups: Vec<&QualityGroup>,
-    shown: &[&str],
+    visible: &[&str],
     name: impl Fn(&QualityGroup) -> String,
 ) -> Vec<String> {
     if groups.is_empty() {
@@ -255,10 +257,10 @@ fn groups(
     let row = |group: &QualityGroup| {
         let labeled = HumanCount(group.labeled).to_string();
         let mut cells = vec![name(group), group.version.clone(), labeled, coverage(group)];
-        cells.extend(shown.iter().map(|metric| estimate(find(group, metric))));
+        cells.extend(visible.iter().map(|metric| estimate(find(group, metric))));
         cells
     };
-    let columns = [&[heading, "version", "labeled", "coverage"][..], shown].concat();
+    let columns = [&[heading, "version", "labeled", "coverage"][..], visible].concat();
     output::table_lines(&columns, groups.into_iter().map(row).collect())
 }
 

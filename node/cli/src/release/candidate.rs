@@ -112,14 +112,14 @@ impl Candidate {
             let own = maker.files_of(&artifact)?.options;
             unknown.retain(|name| !own.contains_key(*name));
             unknown.iter().for_each(|name| {
-                output::remark(&format!("warning: the unknown option {name} is not inherited"))
+                output::note(&format!("warning: the unknown option {name} is not inherited"))
             });
         }
         let inspected = maker.inspect(&artifact).await.map_err(|error| heritage.named_in(error))?;
         let inspected = match inspected {
             Some(inspected) => inspected,
             None => {
-                output::remark(
+                output::note(
                     "warning: the node runs an older release, so inputs and outputs are checked only after the push",
                 );
                 let is_live = live_files == Some(maker.files_of(&artifact)?);
@@ -131,7 +131,7 @@ impl Candidate {
             }
         };
         if !inspected.notice.is_empty() {
-            output::remark(&format!("warning: {}", inspected.notice));
+            output::note(&format!("warning: {}", inspected.notice));
         }
         let options = heritage.options.map(|options| options.values()).unwrap_or_default();
         let mut inherited: Vec<String> = options.keys().map(|key| format!("the option {key}")).collect();
@@ -245,7 +245,7 @@ impl Maker<'_> {
         };
         let inspected = match inspect(heritage).await {
             Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => {
-                output::remark(
+                output::note(
                     "warning: the node runs an older release, so the positions in the outputs are inherited unchecked",
                 );
                 return Ok(options);
@@ -261,7 +261,7 @@ impl Maker<'_> {
             [&inspected.of_live_version, &inspected.own].map(|all| output_classes::from_wire(all));
         let followed = picked_classes::follow(options, live, &old, &new);
         let followed = followed.map_err(|lost| Status::failed_precondition(lost.to_string()))?;
-        followed.remarks.iter().for_each(|remark| output::remark(remark));
+        followed.notes.iter().for_each(|note| output::note(note));
         Ok(followed.options)
     }
 

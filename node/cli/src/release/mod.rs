@@ -184,16 +184,16 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
     args.output.begin();
     unless_interrupted(left, async {
         monitor::check(server, &args.model, args.monitor.as_deref()).await?;
-        let mut begun = Box::pin(begin(server, &args)).await;
+        let mut started = Box::pin(begin(server, &args)).await;
         for _ in 1..TRIES_MAX {
             let is_overtaken = |status: &Status| {
                 status.code() == Code::Aborted || status.code() == Code::AlreadyExists && args.label.is_none()
             };
-            if matches!(&begun, Err(CliError::Refused(status)) if is_overtaken(status)) {
-                begun = Box::pin(begin(server, &args)).await;
+            if matches!(&started, Err(CliError::Refused(status)) if is_overtaken(status)) {
+                started = Box::pin(begin(server, &args)).await;
             }
         }
-        let Begun { label, rollout } = begun?;
+        let Started { label, rollout } = started?;
         match &rollout {
             Some(name) if args.wait => rollout::follow(server, name.clone(), args.timeout).await?,
             Some(name) => output::print_done(&format!("`starling rollout watch {name}` shows the rollout"))?,
@@ -206,7 +206,7 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
 
 /// The default value describes a dry run.
 #[derive(Default)]
-struct Begun {
+struct Started {
     label: Option<String>,
     /// The rollout to follow, if there is one.
     rollout: Option<String>,
@@ -218,15 +218,15 @@ async fn monitored(
     args: &ReleaseArgs,
     label: &str,
     rollout: Option<String>,
-) -> Result<Begun, CliError> {
+) -> Result<Started, CliError> {
     if args.dry_run {
-        return Ok(Begun::default());
+        return Ok(Started::default());
     }
     monitor::begin(server, &args.model, label, args.monitor.as_deref()).await?;
-    Ok(Begun { label: Some(label.to_owned()), rollout })
+    Ok(Started { label: Some(label.to_owned()), rollout })
 }
 
-async fn begin(server: &str, args: &ReleaseArgs) -> Result<Begun, CliError> {
+async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
     let model = &args.model;
     let template = plan::template(server, args.template.as_deref()).await?;
     let before = Known::fetch(server, model).await?;
@@ -295,13 +295,13 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Begun, CliError> {
                 warned = check(server, &rollout_name(model, &label), &plan_for(&label)?, &candidate).await?;
             }
             if args.dry_run {
-                return Ok(Begun::default());
+                return Ok(Started::default());
             }
             let label = push(server, args, &known, &candidate).await?;
-            let begun = monitored(server, args, &label, None).await?;
+            let started = monitored(server, args, &label, None).await?;
             monitor::warn_of_lost_reference(server, model, &live.label, &label).await?;
             let name = start(server, rollout_name(model, &label), &plan_for(&label)?, &warned).await?;
-            Ok(Begun { rollout: Some(name), ..begun })
+            Ok(Started { rollout: Some(name), ..started })
         }
     }
 }
@@ -311,14 +311,14 @@ async fn release_first(
     args: &ReleaseArgs,
     known: &Known,
     candidate: &Candidate,
-) -> Result<Begun, CliError> {
+) -> Result<Started, CliError> {
     let model = &args.model;
     output::print_done(&format!(
         "{model} has no live version, so {} gets all traffic at once",
         candidate.copy
     ))?;
     if args.dry_run {
-        return Ok(Begun::default());
+        return Ok(Started::default());
     }
     let label = push(server, args, known, candidate).await?;
     match Known::fetch(server, model).await?.live()? {
@@ -400,7 +400,7 @@ async fn check(
     });
     let notice = checked?.into_inner().notice;
     if !notice.is_empty() {
-        output::remark(&format!("warning: rollout {name}: {notice}"));
+        output::note(&format!("warning: rollout {name}: {notice}"));
     }
     Ok(notice)
 }

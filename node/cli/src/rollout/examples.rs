@@ -42,10 +42,10 @@ pub struct ExamplesArgs {
 /// Prints the examples, newest first. Names nodes that do not respond on stderr.
 pub async fn run(server: &str, args: ExamplesArgs) -> Result<(), CliError> {
     let ExamplesArgs { name, version, limit, output } = args;
-    let asked = ShadowExamplesRequest { name, version, limit, node_id: 0, all_nodes: true };
-    let answer = admin(server).await?.shadow_examples(asked).await?.into_inner();
+    let request = ShadowExamplesRequest { name, version, limit, node_id: 0, all_nodes: true };
+    let answer = admin(server).await?.shadow_examples(request).await?.into_inner();
     for SilentNode { node_id, why: reason } in &answer.silent {
-        output::remark(&format!("warning: node {node_id}: {reason}"));
+        output::note(&format!("warning: node {node_id}: {reason}"));
     }
     let wide = output == OutputFormat::Wide;
     let columns = if wide { WIDE_COLUMNS } else { COLUMNS };

@@ -39,13 +39,13 @@ fn row(series: &GateSeries) -> Option<Vec<String>> {
     let highest = values().reduce(f64::max)?;
     let gate = series.gate.clone();
     let guardrail = series.guardrail.clone();
-    let shown = if gate.as_ref().is_some_and(words::is_rate) { words::rate } else { words::number };
+    let formatted = if gate.as_ref().is_some_and(words::is_rate) { words::rate } else { words::number };
     Some(vec![
         words::requirement(&RolloutGateReport { gate, guardrail, ..RolloutGateReport::default() }),
         series.version.clone(),
         plot(&series.points, lowest, highest),
-        shown(lowest),
-        shown(highest),
+        formatted(lowest),
+        formatted(highest),
     ])
 }
 

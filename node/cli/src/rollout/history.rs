@@ -48,7 +48,7 @@ fn document(happening: &RolloutHappening) -> Result<serde_json::Value, CliError>
     let mut document = serde_json::to_value(happening)
         .map_err(|error| CliError::Local(format!("an event cannot be shown: {error}")))?;
     if let Some(fields) = document.as_object_mut() {
-        fields.insert("wall_time".to_owned(), json!(moment::shown(happening.wall_time_us)));
+        fields.insert("wall_time".to_owned(), json!(moment::format_time(happening.wall_time_us)));
     }
     Ok(document)
 }
@@ -59,7 +59,7 @@ fn row(happening: &RolloutHappening) -> Vec<String> {
     let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
     vec![
         happening.log_index.to_string(),
-        moment::shown(happening.wall_time_us),
+        moment::format_time(happening.wall_time_us),
         happening.principal.clone(),
         event(happening),
         or_dash(weights),

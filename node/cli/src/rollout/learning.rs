@@ -41,13 +41,13 @@ pub(super) async fn run(server: &str, args: DropArgs) -> Result<(), CliError> {
     if answer.changed {
         let from = answer.forgotten_from_unix_us;
         let to = answer.forgotten_to_unix_us;
-        let window = format!("{} to {}", moment::shown(from), moment::shown(to));
+        let window = format!("{} to {}", moment::format_time(from), moment::format_time(to));
         return output::print_done(&format!(
             "rollout {name} has discarded the rewards of {window} (log index {}); \
              `starling rollout history {name}` shows how many",
             answer.log_index
         ));
     }
-    let window = format!("{} to {}", moment::shown(from), moment::shown(to));
+    let window = format!("{} to {}", moment::format_time(from), moment::format_time(to));
     output::print_done(&format!("rollout {name} has no rewards of {window}"))
 }

@@ -119,7 +119,7 @@ pub async fn list(server: &str, format: OutputFormat, model: String, stale: bool
     let request = ListRolloutsRequest { model, stale };
     let answer = rollouts(server).await?.list_rollouts(request).await?.into_inner();
     if answer.has_older {
-        output::remark(
+        output::note(
             "older finished rollouts are left out; `starling get rollouts MODEL` lists those of one model",
         );
     }
@@ -139,7 +139,7 @@ fn row(rollout: &Rollout, columns: usize) -> Vec<String> {
         words::stage(rollout),
         if weights.is_empty() { "-".to_owned() } else { weights },
         words::strategy(rollout).to_owned(),
-        moment::shown(rollout.started_unix_us),
+        moment::format_time(rollout.started_unix_us),
     ];
     row.truncate(columns);
     row
@@ -148,6 +148,6 @@ fn row(rollout: &Rollout, columns: usize) -> Vec<String> {
 /// Prints the warning that came with a change of a rollout, if there is one.
 pub(super) fn warn_of(name: &str, response: &starling_proto::admin::WriteResponse) {
     if !response.notice.is_empty() {
-        super::output::remark(&format!("warning: rollout {name}: {}", response.notice));
+        super::output::note(&format!("warning: rollout {name}: {}", response.notice));
     }
 }

@@ -21,7 +21,7 @@ fn parse_at(text: &str, now_us: u64) -> Result<u64, String> {
 }
 
 /// Formats a time to the second; `-` if it is 0.
-pub(super) fn shown(unix_us: u64) -> String {
+pub(super) fn format_time(unix_us: u64) -> String {
     let micros = i64::try_from(unix_us).unwrap_or(i64::MAX);
     match jiff::Timestamp::from_microsecond(micros) {
         Ok(timestamp) if unix_us > 0 => format!("{timestamp:.0}"),
@@ -40,8 +40,8 @@ mod tests {
         assert_eq!(parse_at("1h ago", now), Ok(now - 3_600_000_000));
         assert_eq!(parse_at("1d 12h ago", now), Ok(now - 129_600_000_000));
         assert_eq!(parse_at("2025-11-25T14:00:00Z", now), Ok(now));
-        assert_eq!(shown(now), "2025-11-25T14:00:00Z");
-        assert_eq!(shown(0), "-");
+        assert_eq!(format_time(now), "2025-11-25T14:00:00Z");
+        assert_eq!(format_time(0), "-");
         for text in ["", "yesterday", "ago", "1 ago", "2025-11-25"] {
             let refusal = format!("'{text}' is not a time such as 2026-11-25T14:00:00Z, '1h ago' or now");
             assert_eq!(parse_at(text, now), Err(refusal));

@@ -47,7 +47,7 @@ pub struct RolloutStatusArgs {
 /// Prints the state once, as text.
 pub(super) async fn show(server: &str, name: String) -> Result<(), CliError> {
     let args = RolloutStatusArgs { name, output: OutputFormat::Table, wait: false, timeout: 0, stale: false };
-    print(server, &ask(server, &args, ANSWER_LIMIT).await?, &args, ANSWER_LIMIT).await
+    print(server, &fetch_status(server, &args, ANSWER_LIMIT).await?, &args, ANSWER_LIMIT).await
 }
 
 /// Waits like `rollout status --wait`. `timeout` is in milliseconds.
@@ -57,10 +57,10 @@ pub async fn wait_for_outcome(server: &str, name: String, timeout: u64) -> Resul
 
 /// Like [`wait_for_outcome`], and prints a line for each stage.
 pub async fn follow(server: &str, name: String, timeout: u64) -> Result<(), CliError> {
-    let mut shown = None;
+    let mut formatted = None;
     let show_stage = |rollout: &Rollout| {
-        if shown.replace(rollout.stage) != Some(rollout.stage) {
-            output::remark(&format!(
+        if formatted.replace(rollout.stage) != Some(rollout.stage) {
+            output::note(&format!(
                 "stage {}: {}",
                 words::stage(rollout),
                 super::super::get::weights(&rollout.weights)
@@ -88,7 +88,7 @@ async fn poll(
     let mut last_failure = None;
     loop {
         let limit = answer_limit(args.wait, left());
-        match ask(server, &args, limit).await {
+        match fetch_status(server, &args, limit).await {
             Ok(rollout) => {
                 if !args.wait || ends_waiting(&rollout) || Instant::now() >= deadline {
                     print(server, &rollout, &args, answer_limit(args.wait, left())).await?;
@@ -111,7 +111,7 @@ fn answer_limit(waits: bool, left: Duration) -> Duration {
     if waits { left.clamp(ANSWER_LIMIT_MIN, ANSWER_LIMIT) } else { ANSWER_LIMIT }
 }
 
-async fn ask(server: &str, args: &RolloutStatusArgs, limit: Duration) -> Result<Rollout, CliError> {
+async fn fetch_status(server: &str, args: &RolloutStatusArgs, limit: Duration) -> Result<Rollout, CliError> {
     let request = GetRolloutRequest { name: args.name.clone(), stale: args.stale };
     let answer = async { Ok(rollouts(server).await?.get_rollout(request).await?.into_inner()) };
     // Without this limit, a node that hangs would block the command for ever.
@@ -196,26 +196,26 @@ mod tests {
 
     #[test]
     fn every_ending_has_its_exit_code_and_says_why() {
-        let said = |phase, ending| outcome(&rollout(phase, ending)).unwrap_err();
+        let result = |phase, ending| outcome(&rollout(phase, ending)).unwrap_err();
         for ending in [RolloutEnding::Promoted, RolloutEnding::Completed] {
             assert!(outcome(&rollout(RolloutPhase::Finished, ending)).is_ok());
         }
-        let back = said(RolloutPhase::Finished, RolloutEnding::RolledBack);
+        let back = result(RolloutPhase::Finished, RolloutEnding::RolledBack);
         assert!(
             matches!(&back, CliError::WentBack(text) if text == "rollout r was rolled back: because"),
             "{back}"
         );
         for ending in [RolloutEnding::Aborted, RolloutEnding::Undone] {
-            assert!(matches!(said(RolloutPhase::Finished, ending), CliError::WentBack(_)));
+            assert!(matches!(result(RolloutPhase::Finished, ending), CliError::WentBack(_)));
         }
-        let held = said(RolloutPhase::Held, RolloutEnding::None);
+        let held = result(RolloutPhase::Held, RolloutEnding::None);
         assert_eq!(
             held.to_string(),
             "rollout r is held: because; `starling rollout resume|promote|abort r` decides"
         );
         assert!(matches!(held, CliError::NeedsAPerson(_)));
-        assert!(matches!(said(RolloutPhase::Paused, RolloutEnding::None), CliError::NeedsAPerson(_)));
-        let running = said(RolloutPhase::Running, RolloutEnding::None);
+        assert!(matches!(result(RolloutPhase::Paused, RolloutEnding::None), CliError::NeedsAPerson(_)));
+        let running = result(RolloutPhase::Running, RolloutEnding::None);
         assert_eq!(running.to_string(), "rollout r still runs: waits for a, b");
         assert!(matches!(running, CliError::TimedOut(_)));
     }

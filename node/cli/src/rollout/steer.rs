@@ -82,19 +82,24 @@ async fn steer<T>(server: &str, name: &str, call: impl Future<Output = T>) -> T 
         let rollout = rollouts(server).await.ok()?.get_rollout(request).await.ok()?.into_inner();
         Some((admin(server).await.ok()?, rollout.spec?.model))
     };
-    fenced_write::with_news(model, call).await
+    fenced_write::with_progress(model, call).await
 }
 
 pub(super) async fn pause(server: &str, name: String) -> Result<(), CliError> {
     let request = request_for(&name);
     let answer = rollouts(server).await?.pause_rollout(request).await?;
-    say(&name, answer.into_inner(), "is paused; its gates are still checked", "was already paused or held")
+    print_result(
+        &name,
+        answer.into_inner(),
+        "is paused; its gates are still checked",
+        "was already paused or held",
+    )
 }
 
 pub(super) async fn resume(server: &str, name: String) -> Result<(), CliError> {
     let request = request_for(&name);
     let answer = rollouts(server).await?.resume_rollout(request).await?;
-    say(&name, answer.into_inner(), "is resumed", "was already running")
+    print_result(&name, answer.into_inner(), "is resumed", "was already running")
 }
 
 pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliError> {
@@ -112,7 +117,7 @@ pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliEr
     let request = GetRolloutRequest { name: name.clone(), stale: false };
     let now = client.get_rollout(request).await?.into_inner();
     let already = "was already approved; `starling rollout status` shows what it waits for";
-    say(&name, answer, &promoted(&now, &winner), already)
+    print_result(&name, answer, &promoted(&now, &winner), already)
 }
 
 /// Describes the result of a promotion: the end of the rollout, its next stage, or only approval of this
@@ -138,7 +143,7 @@ pub(super) async fn abort(server: &str, args: AbortArgs) -> Result<(), CliError>
         allow_unavailable,
     };
     let answer = steer(server, &name, rollouts(server).await?.abort_rollout(request)).await?;
-    say(&name, answer.into_inner(), "aborted: the stable version gets all traffic", "did not change")
+    print_result(&name, answer.into_inner(), "aborted: the stable version gets all traffic", "did not change")
 }
 
 pub(super) async fn undo(
@@ -147,7 +152,7 @@ pub(super) async fn undo(
 ) -> Result<(), CliError> {
     let request = RolloutRequest { allow_unavailable, ..request_for(&name) };
     let answer = steer(server, &name, rollouts(server).await?.undo_rollout(request)).await?;
-    say(
+    print_result(
         &name,
         answer.into_inner(),
         "undone: the previous traffic split is restored",
@@ -167,18 +172,18 @@ pub(super) async fn arms(server: &str, command: ArmsCommand) -> Result<(), CliEr
         arms: arms.iter().map(arm).collect(),
         request_id: new_request_id(),
     };
-    let shown: Vec<String> = arms.iter().map(|(version, weight)| format!("{version}={weight}")).collect();
+    let formatted: Vec<String> = arms.iter().map(|(version, weight)| format!("{version}={weight}")).collect();
     let answer = rollouts(server).await?.set_rollout_arms(request).await?;
-    let shown = shown.join(" ");
-    say(
+    let formatted = formatted.join(" ");
+    print_result(
         &name,
         answer.into_inner(),
-        &format!("has the arms {shown}"),
-        &format!("already had the arms {shown}"),
+        &format!("has the arms {formatted}"),
+        &format!("already had the arms {formatted}"),
     )
 }
 
-fn say(name: &str, answer: WriteResponse, done: &str, already: &str) -> Result<(), CliError> {
+fn print_result(name: &str, answer: WriteResponse, done: &str, already: &str) -> Result<(), CliError> {
     super::warn_of(name, &answer);
     let what = if answer.changed { done } else { already };
     output::print_done(&format!("rollout {name} {what} (log index {})", answer.log_index))

@@ -10,7 +10,7 @@ use super::{moment, words};
 
 /// Length of the bar that shows a weight.
 const BAR_CELLS: u32 = 20;
-const WHOLE_PPM: u32 = 1_000_000;
+const TOTAL_PPM: u32 = 1_000_000;
 const UNKNOWN: &str = "-";
 
 /// Returns everything that is known about a rollout.
@@ -23,8 +23,8 @@ pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
     if over {
         lines.push(format!(
             "from {} to {}",
-            moment::shown(rollout.started_unix_us),
-            moment::shown(rollout.finished_unix_us)
+            moment::format_time(rollout.started_unix_us),
+            moment::format_time(rollout.finished_unix_us)
         ));
     }
     if !rollout.problem.is_empty() {
@@ -177,7 +177,7 @@ fn evidence_lines(rollout: &Rollout) -> Vec<String> {
 }
 
 fn bar(weight_ppm: u32) -> String {
-    let filled = (u64::from(weight_ppm) * u64::from(BAR_CELLS)).div_ceil(u64::from(WHOLE_PPM)) as usize;
+    let filled = (u64::from(weight_ppm) * u64::from(BAR_CELLS)).div_ceil(u64::from(TOTAL_PPM)) as usize;
     let filled = filled.min(BAR_CELLS as usize);
     format!("{}{}", "█".repeat(filled), "░".repeat(BAR_CELLS as usize - filled))
 }
@@ -209,11 +209,11 @@ fn agreed(version: &RolloutVersion) -> String {
     format!("{} ({})", copies.agreed, words::rate(copies.agreed as f64 / copies.compared as f64))
 }
 
-fn interval(lower: Option<f64>, upper: Option<f64>, shown: fn(f64) -> String) -> String {
+fn interval(lower: Option<f64>, upper: Option<f64>, formatted: fn(f64) -> String) -> String {
     match (lower, upper) {
-        (Some(lower), Some(upper)) => format!("{} to {}", shown(lower), shown(upper)),
-        (Some(lower), None) => format!("at least {}", shown(lower)),
-        (None, Some(upper)) => format!("at most {}", shown(upper)),
+        (Some(lower), Some(upper)) => format!("{} to {}", formatted(lower), formatted(upper)),
+        (Some(lower), None) => format!("at least {}", formatted(lower)),
+        (None, Some(upper)) => format!("at most {}", formatted(upper)),
         (None, None) => unknown(),
     }
 }
@@ -342,9 +342,9 @@ pub(super) mod tests {
         let mut rollout = canary();
         let spec = rollout.spec.get_or_insert_default();
         spec.description = "Trained on June.\nAsk Ann.\n".into();
-        let shown = lines(&rollout);
+        let formatted = lines(&rollout);
         let end = ["", "description:", "  Trained on June.", "  Ask Ann."];
-        assert_eq!(shown[shown.len() - end.len()..], end);
+        assert_eq!(formatted[formatted.len() - end.len()..], end);
     }
 
     #[test]
@@ -444,8 +444,8 @@ pub(super) mod tests {
 
     #[test]
     fn gates_are_shown_as_they_are_written() {
-        let shown = |test| words::gate(&gate(test).unwrap_or_default());
-        assert_eq!(shown(Test::Agreement(AgreementGate { min_ppm: 980_000 })), "agreement >= 98%");
+        let formatted = |test| words::gate(&gate(test).unwrap_or_default());
+        assert_eq!(formatted(Test::Agreement(AgreementGate { min_ppm: 980_000 })), "agreement >= 98%");
         let over = |window_ms| {
             let gate = gate(Test::ErrorRate(ErrorRateGate { max_ppm: 10_000 })).unwrap_or_default();
             words::gate(&RolloutGate { window_ms, ..gate })

@@ -115,7 +115,7 @@ impl Screen {
                 }
                 *last = Some(state);
                 let now = jiff::Timestamp::now().as_microsecond();
-                let time = moment::shown(u64::try_from(now).unwrap_or(0));
+                let time = moment::format_time(u64::try_from(now).unwrap_or(0));
                 output::print_line(&format!("{time}  {}", change_line(rollout)))
             }
         }

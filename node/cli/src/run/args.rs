@@ -187,7 +187,7 @@ impl RunArgs {
 
     /// Whether each row is scored on its own.
     pub(super) fn is_plain(&self) -> bool {
-        let is_whole = self.r#where.is_none() && self.query.is_none() && self.limit.is_none();
-        !self.dry_run && is_whole && self.factors.top.is_none()
+        let is_complete = self.r#where.is_none() && self.query.is_none() && self.limit.is_none();
+        !self.dry_run && is_complete && self.factors.top.is_none()
     }
 }

@@ -82,7 +82,7 @@ pub(crate) fn runtime_options(device: Device) -> Result<EngineOptions, CliError>
         devices: vec![device],
         cuda_tf32,
         custom_op_libraries,
-        has_data_beside: true,
+        has_external_data: true,
         python,
         registered: None,
         engine_cache: None,

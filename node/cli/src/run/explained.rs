@@ -147,7 +147,7 @@ impl ExplainedModel {
 
     pub fn warn_of_failures(&self) {
         if let (count, Some(first)) = (&self.failures.0, self.failures.1.get()) {
-            output::remark(&format!(
+            output::note(&format!(
                 "warning: predictions without an explanation: {}. The column factors_missing has the reasons. The first: {first}",
                 HumanCount(count.load(Ordering::Relaxed))
             ));
@@ -171,11 +171,11 @@ fn columns(explained: Result<&RowFactors, &str>, top: usize) -> Vec<Tensor> {
     let none = RowFactors::default();
     let row = explained.unwrap_or(&none);
     let mut columns = Vec::new();
-    for place in 1..=top {
+    for index in 1..=top {
         // Where no further input contributes to the prediction, the name is empty.
-        let factor = row.factors.get(place - 1).cloned().unwrap_or_default();
-        columns.push(text(&format!("factor_{place}"), &factor.input));
-        columns.push(number(&format!("factor_{place}_value"), factor.value));
+        let factor = row.factors.get(index - 1).cloned().unwrap_or_default();
+        columns.push(text(&format!("factor_{index}"), &factor.input));
+        columns.push(number(&format!("factor_{index}_value"), factor.value));
     }
     columns.extend([
         text("factors_output", &row.output),

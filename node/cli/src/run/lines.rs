@@ -41,7 +41,7 @@ pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliErr
             for ((number, _), answer) in numbered.iter().zip(answered) {
                 match answer {
                     Outgoing::Message(value, _) => text.extend(value.into_iter().chain([b'\n'])),
-                    Outgoing::Refused(reason) => output::remark(&format!("line {number}: {reason}")),
+                    Outgoing::Refused(reason) => output::note(&format!("line {number}: {reason}")),
                     Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => {}
                 }
             }

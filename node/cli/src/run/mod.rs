@@ -50,9 +50,9 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         args.other_files = earlier.to_vec();
     }
     if !args.options.is_empty() && (args.on_cluster || !args.is_of_file()) {
-        let why =
+        let cause =
             "a deployed model keeps the options that it was pushed with; give them to `starling model push`";
-        return Err(CliError::Local(why.to_owned()));
+        return Err(CliError::Local(cause.to_owned()));
     }
     if args.on_outage.is_some() && (!args.is_of_topic() || args.is_of_file()) {
         return Err(CliError::Local(
@@ -68,19 +68,20 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     if !args.is_of_topic()
         && let Err(error) = Priority::Idle.apply()
     {
-        output::remark(&format!(
+        output::note(&format!(
             "this run competes with requests, because it cannot lower its priority: {error}"
         ));
     }
     // `ensure` must be called while the process has a single thread.
-    let scratch = scratch::of_command().map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
+    let scratch =
+        scratch::for_command().map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
     if let Err(reason) = text_locale::ensure(&scratch.join(scratch::LOCALE)) {
-        output::remark(&format!("models that tokenize text may not run: {reason}"));
+        output::note(&format!("models that tokenize text may not run: {reason}"));
     }
     database::configure(databases()?);
     starling_worker::limit_memory();
     if let Some(unused) = bundle::unused_code(Path::new(&args.model)) {
-        output::remark(&format!("{}: {unused}", args.model));
+        output::note(&format!("{}: {unused}", args.model));
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -109,7 +110,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     }
     if let Some(model) = loaded.get() {
         LocalScorer::stop(model);
-        model.model().left_out_notice().inspect(|notice| output::remark(&format!("warning: {notice}")));
+        model.model().left_out_notice().inspect(|notice| output::note(&format!("warning: {notice}")));
     }
     // Tasks that still wait for rows would never end.
     runtime.shutdown_background();
@@ -138,7 +139,7 @@ impl From<RowsError> for CliError {
             | RowsError::NothingRecorded
             | RowsError::File { .. }
             | RowsError::Storage { .. }
-            | RowsError::NoPlace { .. }
+            | RowsError::NoSuchColumn { .. }
             | RowsError::NoFile { .. }
             | RowsError::Changed { .. } => Self::Local(error.to_string()),
         }

@@ -15,7 +15,7 @@ use super::super::{CliError, job, output};
 use super::RunArgs;
 
 /// Maximum number of jobs whose names differ only in their number.
-const ALIKE_MAX: u32 = 100;
+const SAME_NAME_MAX: u32 = 100;
 
 pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
     let spec = spec(&args)?;
@@ -47,7 +47,7 @@ pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
         ));
     }
     let run = job::steer(server, &name, Action::Run).await?;
-    output::remark(&format!(
+    output::note(&format!(
         "run {run} of job {name}; Ctrl-C leaves it alone, `starling job cancel {name}` ends it"
     ));
     job::follow(server, &name, &run).await
@@ -61,7 +61,7 @@ async fn own_name(
     spec: &Value,
 ) -> Result<(String, u64), CliError> {
     let base = args.name.clone().unwrap_or_else(|| name_of(args));
-    for number in 1..=ALIKE_MAX {
+    for number in 1..=SAME_NAME_MAX {
         let name = if number == 1 { base.clone() } else { format!("{base}-{number}") };
         let request = GetResourceRequest { kind: "Job".to_owned(), name: name.clone(), stale: false };
         let known = match client.get_resource(request).await {
@@ -85,7 +85,7 @@ async fn own_name(
         }
     }
     Err(CliError::Local(format!(
-        "there are {ALIKE_MAX} jobs with names like {base}; choose another with --name"
+        "there are {SAME_NAME_MAX} jobs with names like {base}; choose another with --name"
     )))
 }
 
@@ -131,9 +131,9 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
 }
 
 /// Converts the values of `--csv` to the field of a manifest.
-fn csv(said: &[(String, String)]) -> Option<Value> {
+fn csv(specified: &[(String, String)]) -> Option<Value> {
     let mut fields = Map::new();
-    for (key, value) in said {
+    for (key, value) in specified {
         match (key.as_str(), fields.get_mut(key)) {
             ("names" | "quotes", _) => {
                 drop(fields.insert(key.clone(), json!(value == "yes" || value == "true")))

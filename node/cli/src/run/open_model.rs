@@ -38,7 +38,7 @@ pub async fn open(
     }
     let mut file = ModelFile { max_batch: cluster.max_batch, ..ModelFile::at(path) };
     if nested_model::find(path)?.is_some() {
-        let folder = tempfile::tempdir().map_err(no_room)?;
+        let folder = tempfile::tempdir().map_err(disk_error)?;
         file.path = folder.path().join("model.tar");
         file.folder = Some(folder);
         LocalArtifact::read(path, &[])?.save(&file.path)?;
@@ -46,7 +46,7 @@ pub async fn open(
     load(file, options).await
 }
 
-fn no_room(error: std::io::Error) -> CliError {
+fn disk_error(error: std::io::Error) -> CliError {
     CliError::Local(format!("cannot create temporary files for the model: {error}"))
 }
 
@@ -54,11 +54,7 @@ fn no_room(error: std::io::Error) -> CliError {
 pub async fn load(file: ModelFile, options: EngineOptions) -> Result<LocalScorer, CliError> {
     let name = file.name.clone();
     let scorer = LocalScorer::open(file, options, threads()).await?;
-    scorer
-        .model()
-        .warnings()
-        .iter()
-        .for_each(|warning| output::remark(&format!("warning: {name}: {warning}")));
+    scorer.model().warnings().iter().for_each(|warning| output::note(&format!("warning: {name}: {warning}")));
     Ok(scorer)
 }
 
@@ -69,11 +65,12 @@ pub async fn download(
     mut options: EngineOptions,
 ) -> Result<LocalScorer, CliError> {
     let ClusterModelOptions { server, version, trusts_code, max_batch } = cluster;
-    let folder = tempfile::tempdir().map_err(no_room)?;
+    let folder = tempfile::tempdir().map_err(disk_error)?;
     let path = folder.path().join("pulled");
     let header =
-        pull::download(server, model, version, &mut std::fs::File::create(&path).map_err(no_room)?).await?;
-    output::remark(&format!("{model} {} of the cluster", header.label));
+        pull::download(server, model, version, &mut std::fs::File::create(&path).map_err(disk_error)?)
+            .await?;
+    output::note(&format!("{model} {} of the cluster", header.label));
     // An older node does not send the signature.
     options.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
     if let Some(python) = &mut options.python {

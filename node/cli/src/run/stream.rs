@@ -23,7 +23,7 @@ pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer
         let file = ModelFile { max_batch: args.max_batch, ..ModelFile::at(args.model_to_open().as_ref()) };
         let model = open_model::load(file, runtime_options(args.device)?).await?;
         let model = model.with_call_options(&args.call_options()).map_err(CliError::Local)?;
-        model.check_batching(output::remark);
+        model.check_batching(output::note);
         ModelLocation::here(model)
     } else if args.max_batch.is_some() {
         let reason = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
@@ -76,7 +76,7 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
         group: names.before,
         is_exactly_once: true,
         start: Start::Earliest,
-        begun_in: None,
+        started_in: None,
         properties,
         speedup: starling_raft::test_speedup::speedup(),
     };
@@ -92,9 +92,9 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
 
 /// Replaces this process by a new one with the same command line.
 fn begin_again() -> ! {
-    output::remark("the Kafka client does not respond; restarting");
+    output::note("the Kafka client does not respond; restarting");
     let mut command = std::process::Command::new("/proc/self/exe");
     let failed = command.args(std::env::args_os().skip(1)).env("TMPDIR", scratch::remove()).exec();
-    output::remark(&failed.to_string());
+    output::note(&failed.to_string());
     exit::end(exit::FAILED)
 }

@@ -13,11 +13,11 @@ const LINES_EVERY: Duration = Duration::from_secs(10);
 
 pub(super) struct StreamProgress {
     bar: ProgressBar,
-    told: Told,
+    reported: LastReport,
 }
 
 /// The last line that was printed, if the output is not a terminal.
-struct Told {
+struct LastReport {
     waits_for: String,
     at: Instant,
 }
@@ -27,25 +27,25 @@ impl StreamProgress {
         let bar = ProgressBar::new_spinner();
         if bar.is_hidden() {
             let Stream { from, to, dead_letters, group, .. } = stream;
-            output::remark(&format!(
+            output::note(&format!(
                 "reads {from} as group {group}; predictions go to {to}, messages that cannot be scored \
                  to {dead_letters}"
             ));
         }
-        Self { bar, told: Told { waits_for: String::new(), at: Instant::now() } }
+        Self { bar, reported: LastReport { waits_for: String::new(), at: Instant::now() } }
     }
 
     pub(super) fn show(&mut self, report: &StreamReport, is_warning: bool) {
         if !self.bar.is_hidden() {
             self.bar.set_message(progress_line(report, is_warning));
             self.bar.tick();
-        } else if let Some(line) = self.told.next(&report.why, is_warning, Instant::now()) {
-            output::remark(&line);
+        } else if let Some(line) = self.reported.next(&report.why, is_warning, Instant::now()) {
+            output::note(&line);
         }
     }
 }
 
-impl Told {
+impl LastReport {
     /// `reason` is what the stream waits for now; empty if it does not wait.
     fn next(&mut self, reason: &str, is_warning: bool, now: Instant) -> Option<String> {
         if reason == self.waits_for || now.saturating_duration_since(self.at) < LINES_EVERY {
@@ -81,8 +81,8 @@ mod tests {
 
     #[test]
     fn each_change_has_a_line_and_ten_seconds_have_one() {
-        let begun = Instant::now();
-        let mut told = Told { waits_for: String::new(), at: begun };
+        let started = Instant::now();
+        let mut reported = LastReport { waits_for: String::new(), at: started };
         for (seconds, reason, expected) in [
             (1, "", None),
             (2, "no topic payments", None),
@@ -93,7 +93,7 @@ mod tests {
             // The problem ended before it was reported.
             (52, "", None),
         ] {
-            let line = told.next(reason, false, begun + Duration::from_secs(seconds));
+            let line = reported.next(reason, false, started + Duration::from_secs(seconds));
             assert_eq!(line.as_deref(), expected, "after {seconds} s");
         }
     }

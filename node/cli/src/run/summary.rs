@@ -5,7 +5,7 @@ use std::time::Duration;
 use indicatif::{HumanCount, HumanDuration};
 use starling_rows::RowsError;
 use starling_rows::mapping::InputColumns;
-use starling_rows::pretty_table::shown;
+use starling_rows::pretty_table::render;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, RowScorer, score};
 use starling_rows::source::{RecordBatch, Source};
@@ -21,20 +21,16 @@ pub(super) fn print(rows: u64, took: Duration, fed: &str, quarantine: &Quarantin
         HumanDuration(took).to_string()
     };
     let plural = |count: u64| if count == 1 { "row" } else { "rows" };
-    output::remark(&format!(
-        "{} {} scored in {took}, {per_second} per second",
-        HumanCount(rows),
-        plural(rows)
-    ));
-    output::remark(&format!("the model read {fed}"));
-    quarantine.passed().notes().iter().for_each(|said| output::remark(said));
+    output::note(&format!("{} {} scored in {took}, {per_second} per second", HumanCount(rows), plural(rows)));
+    output::note(&format!("the model read {fed}"));
+    quarantine.passed().notes().iter().for_each(|message| output::note(message));
     let kept = quarantine.finish()?;
     if let Some(first) = quarantine.first() {
         let they = if quarantine.count() == 1 { "It is" } else { "They are" };
-        let place = kept.map(|path| format!(" {they} in {}.", path.display())).unwrap_or_default();
+        let location = kept.map(|path| format!(" {they} in {}.", path.display())).unwrap_or_default();
         let bad = HumanCount(quarantine.count());
         let rows = plural(quarantine.count());
-        output::remark(&format!("{bad} {rows} could not be scored.{place} The first: {first}"));
+        output::note(&format!("{bad} {rows} could not be scored.{location} The first: {first}"));
     }
     Ok(())
 }
@@ -55,12 +51,12 @@ pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -
         output::print_line(&format!("\nrows: {}", HumanCount(rows)))?;
     }
     let quarantine = std::sync::Arc::clone(&scorer.quarantine);
-    let mut answers = Shown(Vec::new());
+    let mut answers = Preview(Vec::new());
     score(source, scorer, threads, &mut answers).await?;
     output::print_line("")?;
-    output::print_line(&shown(&answers.0)?)?;
+    output::print_line(&render(&answers.0)?)?;
     if let Some(first) = quarantine.first() {
-        output::remark(&format!(
+        output::note(&format!(
             "{} of these rows could not be scored. The first: {first}",
             quarantine.count()
         ));
@@ -68,9 +64,9 @@ pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -
     Ok(())
 }
 
-struct Shown(Vec<RecordBatch>);
+struct Preview(Vec<RecordBatch>);
 
-impl RowReceiver for Shown {
+impl RowReceiver for Preview {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         self.0.push(rows);
         Ok(())

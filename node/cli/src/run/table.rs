@@ -24,7 +24,7 @@ use crate::compare;
 use crate::{CliError, output};
 
 /// Maximum number of rows that a dry run scores and shows.
-const ROWS_SHOWN: usize = 5;
+const ROWS_DISPLAYED: usize = 5;
 
 pub(super) async fn run_to_the_end(
     server: &str,
@@ -67,22 +67,25 @@ pub(super) async fn run_to_the_end(
     };
     args.from.extend(recorded.iter().map(|file| file.path().display().to_string()));
     let pipeline = Pipeline { model: Arc::clone(&model) as _, options: args.options() };
-    let limit =
-        if args.dry_run { Some(args.limit.unwrap_or(ROWS_SHOWN).min(ROWS_SHOWN)) } else { args.limit };
+    let limit = if args.dry_run {
+        Some(args.limit.unwrap_or(ROWS_DISPLAYED).min(ROWS_DISPLAYED))
+    } else {
+        args.limit
+    };
     let known_rows = |rows: u64| limit.map_or(rows, |max| rows.min(max as u64));
-    let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let csv = CsvForm::new(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
+    let specified = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let csv = CsvForm::new(specified).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
     let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_of_texts);
     let all = pipeline.selection(args.from, &args.text);
     let selection = Selection { filter: args.r#where, query: args.query, limit, csv, keeps_texts, ..all };
     for read in [&selection.from[..], std::slice::from_ref(&args.model), &args.other_files] {
-        require_apart(read, target.as_ref(), &quarantine).await?;
+        require_separate(read, target.as_ref(), &quarantine).await?;
     }
     let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
     for note in source.notes() {
-        output::remark(note);
+        output::note(note);
     }
-    model.check_batching(output::remark);
+    model.check_batching(output::note);
     let mut scorer = match (pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine), deployed_name)
     {
         // Calls the cluster only if its lookups may explain an error.
@@ -107,12 +110,12 @@ pub(super) async fn run_to_the_end(
         Box::new(source.share_read()),
         Arc::clone(&quarantine),
     );
-    let begun = Instant::now();
+    let started = Instant::now();
     let fed = scorer.mapping.describe(scorer.model.inputs());
     scorer
         .mapping
         .warning(scorer.model.inputs())
-        .inspect(|lacking| output::remark(&format!("warning: {lacking}")));
+        .inspect(|lacking| output::note(&format!("warning: {lacking}")));
     let mut answers =
         Answers { target, types, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
     let outcome = score(source, scorer, threads(), &mut answers).await;
@@ -142,7 +145,7 @@ pub(super) async fn run_to_the_end(
         sink.warning().into_iter().for_each(warn);
         sink.finish().await?;
     }
-    summary::print(rows, begun.elapsed(), &fed, &quarantine)?;
+    summary::print(rows, started.elapsed(), &fed, &quarantine)?;
     if let Some(explained) = explained {
         explained.warn_of_failures();
     }
@@ -166,22 +169,22 @@ async fn output_types(
 }
 
 fn warn(warning: &str) {
-    output::remark(&format!("warning: {warning}"));
+    output::note(&format!("warning: {warning}"));
 }
 
 /// Refuses predictions and bad rows that would replace one of these files.
-async fn require_apart(
+async fn require_separate(
     read: &[String],
     target: Option<&SinkTarget>,
     quarantine: &Quarantine,
 ) -> Result<(), CliError> {
     if let Some(target) = target {
-        target.require_apart(read).await?;
+        target.require_separate(read).await?;
     }
     let Some(path) = quarantine.path() else { return Ok(()) };
     let path = path.display().to_string();
     let bad_rows = SinkTarget::parse(&path, Some(sink::SinkFormat::Ndjson), None)?;
-    bad_rows.require_apart(read).await.map_err(|_| {
+    bad_rows.require_separate(read).await.map_err(|_| {
         CliError::Local(format!(
             "{path}: the bad rows would overwrite an input file; --quarantine names another one"
         ))
@@ -199,7 +202,9 @@ pub(super) fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
         (true, true) => return Err(CliError::Local("--partition-by is for a Delta table".to_owned())),
         (false, false) => {}
         _ => {
-            return Err(CliError::Local("if --from or --to is a Kafka topic, both must be topics".to_owned()));
+            return Err(CliError::Local(
+                "if --from or --to is a Kafka topic, both must be topics".to_owned(),
+            ));
         }
     }
     Ok(Some(target_of(to, args.format, args.write)?.partitioned_by(args.partition_by.clone())?))
@@ -213,7 +218,7 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
         // The user does not want to keep the bad rows.
         Some(path) if path == Path::new("/dev/null") => None,
         Some(path) => Some(path.clone()),
-        None => answers.map(beside),
+        None => answers.map(sibling),
     };
     path.as_deref().map_or(Ok(()), output::require_replaceable)?;
     if let (Some(bad_rows), Some(answers)) = (&path, answers)
@@ -226,7 +231,7 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
 
 /// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the predictions are a folder or one of its
 /// partitions, the file is written next to that folder, because its readers would take it for rows.
-fn beside(answers: &Path) -> PathBuf {
+fn sibling(answers: &Path) -> PathBuf {
     let is_partition =
         |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'='));
     let root = answers.ancestors().find(|path| !is_partition(path)).filter(|root| root.file_name().is_some());
@@ -258,7 +263,7 @@ impl RowReceiver for Answers {
             none => {
                 let layout = OutputLayout::new(&self.types, rows.schema_ref(), self.kept);
                 layout.warnings.iter().for_each(|warning| warn(warning.with_quotation()));
-                layout.notice().inspect(|notice| output::remark(notice));
+                layout.notice().inspect(|notice| output::note(notice));
                 none.insert((Sink::open(&self.target, layout.schema()).await?, layout))
             }
         };

@@ -58,52 +58,52 @@ impl Field {
     /// Reads the text of an environment variable or a flag. An error explains what was expected.
     pub(crate) fn set_text(&self, settings: &mut Settings, text: &str) -> Result<(), String> {
         match self {
-            Self::Text(place) => *place(settings) = text.to_owned(),
-            Self::OptionalText(place) => *place(settings) = Some(text.to_owned()).filter(|t| !t.is_empty()),
-            Self::Path(place) => *place(settings) = PathBuf::from(text),
-            Self::OptionalPath(place) => {
-                *place(settings) = Some(text).filter(|t| !t.is_empty()).map(PathBuf::from);
+            Self::Text(slot) => *slot(settings) = text.to_owned(),
+            Self::OptionalText(slot) => *slot(settings) = Some(text.to_owned()).filter(|t| !t.is_empty()),
+            Self::Path(slot) => *slot(settings) = PathBuf::from(text),
+            Self::OptionalPath(slot) => {
+                *slot(settings) = Some(text).filter(|t| !t.is_empty()).map(PathBuf::from);
             }
-            Self::Port(place) => *place(settings) = text.parse().map_err(|_| self.expected(text))?,
-            Self::Flag(place) => *place(settings) = text.parse().map_err(|_| self.expected(text))?,
-            Self::Integer(min, max, place) => {
+            Self::Port(slot) => *slot(settings) = text.parse().map_err(|_| self.expected(text))?,
+            Self::Flag(slot) => *slot(settings) = text.parse().map_err(|_| self.expected(text))?,
+            Self::Integer(min, max, slot) => {
                 let number: u64 = text.parse().map_err(|_| self.expected(text))?;
                 if number < *min || number > *max {
                     return Err(self.expected(text));
                 }
-                *place(settings) = number;
+                *slot(settings) = number;
             }
-            Self::Bytes(min, place) => {
+            Self::Bytes(min, slot) => {
                 let bytes = parse_bytes(text).ok_or_else(|| self.expected(text))?;
                 if bytes < *min {
                     return Err(format!("is '{text}', must be at least {min} bytes"));
                 }
-                *place(settings) = bytes;
+                *slot(settings) = bytes;
             }
-            Self::Duration(min, max, place) => {
+            Self::Duration(min, max, slot) => {
                 let duration = starling_timing::duration::parse(text).ok_or_else(|| self.expected(text))?;
                 if duration < *min || duration > *max {
                     return Err(format!("is '{text}', must be between {min:?} and {max:?}"));
                 }
-                *place(settings) = duration;
+                *slot(settings) = duration;
             }
-            Self::Choice(choices, place) => {
+            Self::Choice(choices, slot) => {
                 if !choices.contains(&text) {
                     return Err(self.expected(text));
                 }
-                *place(settings) = text.to_owned();
+                *slot(settings) = text.to_owned();
             }
-            Self::List(place) => {
-                *place(settings) = items(text).map(str::to_owned).collect();
+            Self::List(slot) => {
+                *slot(settings) = items(text).map(str::to_owned).collect();
             }
-            Self::Map(place) => {
+            Self::Map(slot) => {
                 let pairs: Result<BTreeMap<_, _>, String> = items(text)
                     .map(|item| match item.split_once('=') {
                         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
                         _ => Err(self.expected(item)),
                     })
                     .collect();
-                *place(settings) = pairs?;
+                *slot(settings) = pairs?;
             }
         }
         Ok(())
@@ -123,22 +123,22 @@ impl Field {
             {
                 self.set_text(settings, &number.to_string())
             }
-            (Self::List(place), Value::Array(array)) => {
+            (Self::List(slot), Value::Array(array)) => {
                 let mut list = Vec::with_capacity(array.len());
                 for item in array {
                     let Value::String(item) = item else { return invalid() };
                     list.push(item.clone());
                 }
-                *place(settings) = list;
+                *slot(settings) = list;
                 Ok(())
             }
-            (Self::Map(place), Value::Table(table)) => {
+            (Self::Map(slot), Value::Table(table)) => {
                 let mut map = BTreeMap::new();
                 for (name, item) in table {
                     let Value::String(item) = item else { return invalid() };
                     map.insert(name.clone(), item.clone());
                 }
-                *place(settings) = map;
+                *slot(settings) = map;
                 Ok(())
             }
             (Self::Flag(_) | Self::Port(_) | Self::Integer(..) | Self::Map(_), _) => invalid(),

@@ -224,12 +224,12 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(FEEDBACK, "feedback_journal_bytes_max", Field::Bytes(1024 * 1024, |s| &mut s.feedback_journal_bytes_max), "8GiB",
         "Disk space for the feedback counted on this node. Beyond it, the oldest feedback is deleted and can no longer be retracted."),
 
-    key(RECORD, "record_place", Field::OptionalText(|s| &mut s.record_place), "",
+    key(RECORD, "record_place", Field::OptionalText(|s| &mut s.record_location), "",
         "Storage location of the [inference log](../guides/monitor/inference-logging.md), such as s3://lake/predictions. It must be the same on all nodes. By default each node stores its own part in its data directory."),
     key(RECORD, "record_interval", Field::Duration(SECOND, DAY, |s| &mut s.record_interval), "1min",
         "How often logged predictions are written to the tables of the inference log. A query writes pending predictions first."),
 
-    key(JOBS, "job_places", Field::List(|s| &mut s.job_places), "",
+    key(JOBS, "job_places", Field::List(|s| &mut s.job_locations), "",
         "Directories, object storage buckets and Kafka brokers that [batch jobs](../guides/deploy/batch-jobs.md) may read and write on this node, such as /data, s3://lake or kafka://broker:9092. Can be repeated. By default the node runs no jobs. Credentials for buckets come from the environment."),
     key(JOBS, "databases", Field::Map(|s| &mut s.databases), "",
         "Databases that [batch jobs](../guides/deploy/batch-jobs.md) may read and write as db://NAME/TABLE. Each NAME maps to a file with the driver and the connection settings."),

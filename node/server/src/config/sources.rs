@@ -68,14 +68,14 @@ pub fn resolve(given: &RawSettings) -> Result<Settings, ConfigError> {
     }
     check_together(&settings)?;
     if settings.max_request_bytes_in_flight == 0 {
-        settings.max_request_bytes_in_flight = room_for_requests(starling_engine::memory::memory_bytes());
+        settings.max_request_bytes_in_flight = capacity_for_requests(starling_engine::memory::memory_bytes());
     }
     Ok(settings)
 }
 
 /// Default of `max_request_bytes_in_flight`: an eighth of the memory. Responses get the same amount, and
 /// models need the rest.
-fn room_for_requests(memory_bytes: Option<u64>) -> u64 {
+fn capacity_for_requests(memory_bytes: Option<u64>) -> u64 {
     memory_bytes.map_or(REQUESTS_BYTES_MAX, |bytes| (bytes / 8).clamp(REQUESTS_BYTES_MIN, REQUESTS_BYTES_MAX))
 }
 
@@ -97,8 +97,8 @@ fn apply_file(settings: &mut Settings, path: &Path) -> Result<(), ConfigError> {
         .map_err(|error| ConfigError::Unreadable { path: path.into(), reason: error.to_string() })?;
     let table: toml::Table = toml::from_str(&text).map_err(|error| {
         let line = error.span().map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
-        let place = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-        ConfigError::NotToml { path: path.into(), reason: format!("{place}{}", one_line(error.message())) }
+        let location = line.map(|line| format!("line {line}: ")).unwrap_or_default();
+        ConfigError::NotToml { path: path.into(), reason: format!("{location}{}", one_line(error.message())) }
     })?;
     for (name, value) in &table {
         let origin = format!("config file {}", path.display());
@@ -314,9 +314,10 @@ mod tests {
     #[test]
     fn room_for_requests_follows_the_memory_unless_it_is_given() {
         const MEBIBYTE: u64 = 1 << 20;
-        for (memory, room) in [(None, 1_024), (Some(256), 64), (Some(2_048), 256), (Some(65_536), 1_024)] {
+        for (memory, capacity) in [(None, 1_024), (Some(256), 64), (Some(2_048), 256), (Some(65_536), 1_024)]
+        {
             let memory_bytes = memory.map(|mebibytes: u64| mebibytes * MEBIBYTE);
-            assert_eq!(room_for_requests(memory_bytes), room * MEBIBYTE, "{memory:?}");
+            assert_eq!(capacity_for_requests(memory_bytes), capacity * MEBIBYTE, "{memory:?}");
         }
         let given = resolve(&environment(&[("STARLING_MAX_REQUEST_BYTES_IN_FLIGHT", "1GiB")])).unwrap();
         assert_eq!(given.max_request_bytes_in_flight, 1 << 30);

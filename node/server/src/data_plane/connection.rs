@@ -47,12 +47,12 @@ pub struct Port {
     pub(crate) name: &'static str,
     entry: PortEntry,
     builder: Builder<TokioExecutor>,
-    seats: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     connections: IntGauge,
     refused: IntCounter,
     given_up: IntCounterVec,
-    answer_room: ResponseBudget,
-    pub(super) patience: ClientTimeouts,
+    response_budget: ResponseBudget,
+    pub(super) timeout: ClientTimeouts,
     /// `None` if this node does not use TLS.
     certificates: Option<Arc<Certificates>>,
 }
@@ -86,17 +86,17 @@ impl Port {
         metrics: &Metrics,
         certificates: Option<Arc<Certificates>>,
     ) -> Arc<Self> {
-        let seats = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
+        let permits = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
         Arc::new(Self {
             name,
             entry,
             builder: builder(wire, settings),
-            seats: Arc::new(Semaphore::new(seats.min(Semaphore::MAX_PERMITS))),
+            permits: Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS))),
             connections: metrics.connections.with_label_values(&[name]),
             refused: metrics.connections_refused.with_label_values(&[name]),
             given_up: metrics.connections_closed.clone(),
-            answer_room: ResponseBudget::new(settings, metrics),
-            patience: ClientTimeouts {
+            response_budget: ResponseBudget::new(settings, metrics),
+            timeout: ClientTimeouts {
                 write_stall: settings.client_timeout,
                 slow_head: settings.header_read_timeout,
             },
@@ -110,7 +110,7 @@ impl Port {
 
     /// Reserves a connection. Returns `None`, and counts the refusal, if there are too many.
     pub(super) fn try_acquire(&self) -> Option<ConnectionPermit> {
-        let Ok(permit) = self.seats.clone().try_acquire_owned() else {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             self.refused.inc();
             return None;
         };
@@ -159,7 +159,7 @@ pub(super) struct ConnectionState {
 impl ConnectionState {
     /// `address` is the client's address, and `dialled` is the address of this node that the client used.
     pub(super) fn new(port: Arc<Port>, address: SocketAddr, dialled: IpAddr) -> Self {
-        let unsent = Arc::new(UnsentResponses::new(port.answer_room.clone()));
+        let unsent = Arc::new(UnsentResponses::new(port.response_budget.clone()));
         let is_private = Arc::default();
         let owner = Arc::default();
         let peer = Peer { address, dialled, is_private, unsent, owner };
@@ -176,7 +176,7 @@ impl ConnectionState {
         if let Some(discard) = unread.and_then(|unread| unread.discard_after(&mut answer)) {
             let link = Arc::clone(self);
             tokio::spawn(async move {
-                let discard = tokio::time::timeout(link.port.patience.slow_head, discard);
+                let discard = tokio::time::timeout(link.port.timeout.slow_head, discard);
                 link.port.entry.stopping().run_until_cancelled(discard).await;
                 link.heads.note_request_end();
             });
@@ -188,16 +188,16 @@ impl ConnectionState {
 /// Waits for the first bytes of the client. A connection that stays idle for longer than the head of a
 /// request may take is closed, since it uses up one of the port's connections.
 async fn begins(stream: &tokio::net::TcpStream, link: &ConnectionState, end: &CancellationToken) -> bool {
-    let patience = link.port.patience.slow_head;
-    let said = tokio::select! {
+    let time_limit = link.port.timeout.slow_head;
+    let result = tokio::select! {
         biased;
-        said = tokio::time::timeout(patience, stream.readable()) => said,
+        result = tokio::time::timeout(time_limit, stream.readable()) => result,
         () = end.cancelled() => return false,
     };
-    if said.is_err() {
+    if result.is_err() {
         link.port.count_closed("nothing_said");
     }
-    matches!(said, Ok(Ok(())))
+    matches!(result, Ok(Ok(())))
 }
 
 /// Serves until the client leaves. Once `end` is cancelled, answers the open requests and closes.
@@ -220,7 +220,7 @@ pub(super) async fn serve_connection(
     }
     let socket = stream.as_raw_fd();
     let opened = client_stream::open(stream, link.port.certificates.as_deref());
-    let stream = match tokio::time::timeout(link.port.patience.slow_head, opened).await {
+    let stream = match tokio::time::timeout(link.port.timeout.slow_head, opened).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
             return tracing::debug!(port, %peer, %error, "the TLS handshake with a client failed");

@@ -9,7 +9,7 @@ use tokio::task::AbortHandle;
 use super::connection::ConnectionState;
 
 /// Pause between two checks of a core's connections.
-pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Upper bound of `ClientTimeouts::write_stall` while unsent responses use much of their memory budget.
 const NOTHING_TAKEN_MAX_WHEN_SHORT: Duration = Duration::from_secs(5);
 
@@ -98,7 +98,7 @@ impl IdleReaper {
                 taken: unsent.taken(),
                 awaited_head: link.heads.awaited(),
             };
-            let mut timeout = link.port.patience;
+            let mut timeout = link.port.timeout;
             if unsent.budget().is_short() {
                 timeout.write_stall = timeout.write_stall.min(NOTHING_TAKEN_MAX_WHEN_SHORT);
             }
@@ -118,7 +118,7 @@ impl IdleReaper {
 mod tests {
     use super::*;
 
-    const PATIENCE: ClientTimeouts =
+    const WAIT_TIMEOUT: ClientTimeouts =
         ClientTimeouts { write_stall: Duration::from_secs(90), slow_head: Duration::from_secs(30) };
     const IDLE: Snapshot = Snapshot { unsent_bytes: 0, taken: 0, awaited_head: None };
 
@@ -127,7 +127,7 @@ mod tests {
         let started = Instant::now();
         let mut record = Record::new(started);
         sights.iter().find_map(|(seconds, context)| {
-            record.judge(*context, PATIENCE, started + Duration::from_secs(*seconds))
+            record.judge(*context, WAIT_TIMEOUT, started + Duration::from_secs(*seconds))
         })
     }
 
@@ -155,7 +155,7 @@ mod tests {
             None
         );
         assert_eq!(judged(&[(100, awaited(0)), (130, awaited(0))]), Some(CloseCause::SlowHead));
-        let beside_an_answer = Snapshot { unsent_bytes: 5_000, ..awaited(0) };
-        assert_eq!(judged(&[(1, beside_an_answer), (80, beside_an_answer)]), None);
+        let with_an_answer = Snapshot { unsent_bytes: 5_000, ..awaited(0) };
+        assert_eq!(judged(&[(1, with_an_answer), (80, with_an_answer)]), None);
     }
 }

@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 /// Number of bytes that a connection may buffer within a turn. Larger writes are sent at once.
 const KEPT_BYTES_MAX: usize = 8 * 1024;
 /// Buffer size that a connection keeps while it has nothing to send: enough for a few small responses.
-const ROOM_AT_REST_BYTES: usize = 1_024;
+const CAPACITY_AT_REST_BYTES: usize = 1_024;
 /// A write to a full socket returns at once, and a closed socket causes no signal.
 const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 
@@ -100,7 +100,7 @@ impl Unsent {
     fn remove(&mut self, sent: usize) {
         self.bytes.drain(..sent);
         if self.bytes.is_empty() {
-            self.bytes.shrink_to(ROOM_AT_REST_BYTES);
+            self.bytes.shrink_to(CAPACITY_AT_REST_BYTES);
         }
     }
 }
@@ -265,14 +265,14 @@ mod tests {
     /// The test sends more bytes than the socket buffers of both sides hold.
     #[tokio::test]
     async fn a_client_that_reads_late_gets_everything_in_order_and_nothing_is_hoarded_for_it() {
-        const PIECES: u128 = 1_000_000;
+        const CHUNKS: u128 = 1_000_000;
         let ends = send_from_now_on_when_turns_end().await;
         let mut pairs = connections(3).await;
         let (mut server, mut client) = pairs.pop().unwrap();
         let writes = tokio::spawn(async move {
-            for piece in 0..PIECES {
-                server.write_all(&piece.to_le_bytes()).await.unwrap();
-                if piece % 100 == 0 {
+            for chunk in 0..CHUNKS {
+                server.write_all(&chunk.to_le_bytes()).await.unwrap();
+                if chunk % 100 == 0 {
                     yield_now().await;
                 }
             }
@@ -288,7 +288,7 @@ mod tests {
         assert!(!writes.is_finished(), "all of it went somewhere");
         let mut received = Vec::new();
         client.read_to_end(&mut received).await.unwrap();
-        let expected = (0..PIECES).flat_map(u128::to_le_bytes);
+        let expected = (0..CHUNKS).flat_map(u128::to_le_bytes);
         assert!(received.into_iter().eq(expected));
         writes.await.unwrap();
         ends.abort();
@@ -299,9 +299,9 @@ mod tests {
         let ends = send_from_now_on_when_turns_end().await;
         let mut pairs = connections(3).await;
         let large = vec![7; KEPT_BYTES_MAX];
-        for (place, (mut server, mut client)) in pairs.drain(..).enumerate() {
+        for (index, (mut server, mut client)) in pairs.drain(..).enumerate() {
             server.write_all(b"small").await.unwrap();
-            match place {
+            match index {
                 0 => server.shutdown().await.unwrap(),
                 1 => drop(server),
                 _ => {
@@ -311,8 +311,8 @@ mod tests {
             }
             let mut received = Vec::new();
             client.read_to_end(&mut received).await.unwrap();
-            let rest = if place == 2 { &large[..] } else { &[] };
-            assert!(received == [b"small", rest].concat(), "{place}: {} bytes", received.len());
+            let rest = if index == 2 { &large[..] } else { &[] };
+            assert!(received == [b"small", rest].concat(), "{index}: {} bytes", received.len());
         }
         ends.abort();
     }

@@ -23,7 +23,7 @@ use crate::telemetry::Metrics;
 const COUNTED_BYTES_MIN: usize = 1024;
 /// Larger responses are written in chunks, so that a slow client can be distinguished from one that reads
 /// nothing.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// One client may use a quarter of the memory.
 const PART_OF_ONE_CLIENT: u64 = 4;
 /// Time after which refused clients should try again.
@@ -59,7 +59,7 @@ impl ResponseBudget {
 /// Responses that the client of one connection has not read yet.
 #[derive(Debug)]
 pub(crate) struct UnsentResponses {
-    room: ResponseBudget,
+    budget: ResponseBudget,
     bytes: AtomicU64,
     /// Bytes of finished responses in streams that still wait for their turn.
     unread_bytes: AtomicU64,
@@ -70,9 +70,9 @@ pub(crate) struct UnsentResponses {
 
 impl UnsentResponses {
     /// Creates the counters of a new connection.
-    pub(crate) fn new(room: ResponseBudget) -> Self {
+    pub(crate) fn new(budget: ResponseBudget) -> Self {
         Self {
-            room,
+            budget,
             bytes: AtomicU64::new(0),
             unread_bytes: AtomicU64::new(0),
             running: AtomicU64::new(0),
@@ -86,7 +86,7 @@ impl UnsentResponses {
             return Ok(());
         }
         let own = self.bytes.load(Relaxed) + self.unread_bytes.load(Relaxed);
-        let all = self.room.bytes();
+        let all = self.budget.bytes();
         let own_max = self.max_bytes();
         let is_over = |others: u64, max: u64| others > 0 && others + answer_bytes as u64 > max;
         let text = if is_over(own, own_max) {
@@ -95,16 +95,16 @@ impl UnsentResponses {
                  (a quarter of config key `max_request_bytes_in_flight`); it has to read responses as \
                  they come"
             )
-        } else if is_over(all, self.room.max_bytes) {
+        } else if is_over(all, self.budget.max_bytes) {
             format!(
                 "clients have yet to read {all} bytes of responses, and {} may wait for them (config key \
                  `max_request_bytes_in_flight`); try again later",
-                self.room.max_bytes
+                self.budget.max_bytes
             )
         } else {
             return Ok(());
         };
-        self.room.refused.inc();
+        self.budget.refused.inc();
         Err(InferError::Overloaded { reason: Overload::Memory, text, retry_after: RETRY_AFTER })
     }
 
@@ -131,13 +131,13 @@ impl UnsentResponses {
         }
         let bytes = answer_bytes as u64;
         self.unread_bytes.fetch_add(bytes, Relaxed);
-        self.room.bytes.add(bytes as i64);
+        self.budget.bytes.add(bytes as i64);
         Some(UnreadResponse { of: Arc::clone(self), bytes })
     }
 
     /// Maximum number of bytes that the client may leave unread.
     pub(super) fn max_bytes(&self) -> u64 {
-        self.room.max_bytes / PART_OF_ONE_CLIENT
+        self.budget.max_bytes / PART_OF_ONE_CLIENT
     }
 
     /// Number of bytes that wait only for the client to read them. Finished responses in a stream do not
@@ -153,12 +153,12 @@ impl UnsentResponses {
     }
 
     pub(crate) fn budget(&self) -> &ResponseBudget {
-        &self.room
+        &self.budget
     }
 
     fn hold(self: &Arc<Self>, bytes: u64) -> Held {
         self.bytes.fetch_add(bytes, Relaxed);
-        self.room.bytes.add(bytes as i64);
+        self.budget.bytes.add(bytes as i64);
         Held { by: Arc::clone(self), bytes }
     }
 }
@@ -185,7 +185,7 @@ impl Drop for UnreadResponse {
     fn drop(&mut self) {
         self.of.unread_bytes.fetch_sub(self.bytes, Relaxed);
         self.of.taken.fetch_add(1, Relaxed);
-        self.of.room.bytes.sub(self.bytes as i64);
+        self.of.budget.bytes.sub(self.bytes as i64);
     }
 }
 
@@ -204,7 +204,7 @@ impl Drop for Held {
         }
         self.by.bytes.fetch_sub(self.bytes, Relaxed);
         self.by.taken.fetch_add(1, Relaxed);
-        self.by.room.bytes.sub(self.bytes as i64);
+        self.by.budget.bytes.sub(self.bytes as i64);
     }
 }
 
@@ -217,20 +217,20 @@ struct Waiting {
 
 impl Waiting {
     /// Returns the next chunk, which counts until it is dropped.
-    fn next_piece(&mut self) -> Bytes {
-        let bytes = self.data.split_to(self.data.len().min(PIECE_BYTES));
+    fn next_chunk(&mut self) -> Bytes {
+        let bytes = self.data.split_to(self.data.len().min(CHUNK_BYTES));
         self.held.bytes -= bytes.len() as u64;
         let held = Held { by: Arc::clone(&self.held.by), bytes: bytes.len() as u64 };
-        Bytes::from_owner(Piece { bytes, _held: held })
+        Bytes::from_owner(Chunk { bytes, _held: held })
     }
 }
 
-struct Piece {
+struct Chunk {
     bytes: Bytes,
     _held: Held,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -247,17 +247,17 @@ pub(crate) struct SentBody {
 
 impl SentBody {
     pub(crate) fn new(body: ResponseBody, unsent: &Arc<UnsentResponses>) -> Self {
-        let is_small = body.whole_bytes().is_some_and(|bytes| bytes < COUNTED_BYTES_MIN);
+        let is_small = body.complete_bytes().is_some_and(|bytes| bytes < COUNTED_BYTES_MIN);
         Self { body, unsent: (!is_small).then(|| Arc::clone(unsent)), waiting: None }
     }
 
-    fn next_piece(&mut self) -> Option<Bytes> {
+    fn next_chunk(&mut self) -> Option<Bytes> {
         let waiting = self.waiting.as_mut()?;
-        let piece = waiting.next_piece();
+        let chunk = waiting.next_chunk();
         if waiting.data.is_empty() {
             self.waiting = None;
         }
-        Some(piece)
+        Some(chunk)
     }
 }
 
@@ -269,8 +269,8 @@ impl HttpBody for SentBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        if let Some(piece) = self.next_piece() {
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        if let Some(chunk) = self.next_chunk() {
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         let Some(unsent) = &self.unsent else { return Poll::Ready(frame) };
@@ -282,7 +282,7 @@ impl HttpBody for SentBody {
         let data = frame.and_then(Result::ok).and_then(|frame| frame.into_data().ok()).unwrap_or_default();
         let held = unsent.hold(data.len() as u64);
         self.waiting = Some(Waiting { data, held });
-        Poll::Ready(self.next_piece().map(|piece| Ok(Frame::data(piece))))
+        Poll::Ready(self.next_chunk().map(|chunk| Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -309,14 +309,14 @@ mod tests {
     const KIB: usize = 1024;
 
     /// Allows 64 KiB for all clients and 16 KiB for each.
-    fn room() -> ResponseBudget {
+    fn test_budget() -> ResponseBudget {
         let flags = [("max_request_bytes_in_flight", "64KiB".to_owned())].into();
         let settings = resolve(&RawSettings { flags, ..RawSettings::default() }).unwrap();
         ResponseBudget::new(&settings, &Metrics::new().unwrap())
     }
 
-    fn client(room: &ResponseBudget) -> Arc<UnsentResponses> {
-        Arc::new(UnsentResponses::new(room.clone()))
+    fn client(budget: &ResponseBudget) -> Arc<UnsentResponses> {
+        Arc::new(UnsentResponses::new(budget.clone()))
     }
 
     async fn next(body: &mut SentBody) -> Bytes {
@@ -325,68 +325,68 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_counts_until_the_last_who_has_a_part_of_it_lets_go() {
-        let client = client(&room());
-        let whole = Bytes::from(vec![7; 2 * PIECE_BYTES + 5]);
-        let mut body = SentBody::new(ResponseBody::Whole(whole.clone()), &client);
-        assert_eq!(body.size_hint().exact(), Some(whole.len() as u64));
+        let client = client(&test_budget());
+        let complete = Bytes::from(vec![7; 2 * CHUNK_BYTES + 5]);
+        let mut body = SentBody::new(ResponseBody::Complete(complete.clone()), &client);
+        assert_eq!(body.size_hint().exact(), Some(complete.len() as u64));
         let first = next(&mut body).await;
         assert_eq!(
             (first.len(), client.bytes(), body.is_end_stream()),
-            (PIECE_BYTES, whole.len() as u64, false)
+            (CHUNK_BYTES, complete.len() as u64, false)
         );
         let before = client.taken();
         drop(first);
         assert_ne!(client.taken(), before, "a client that takes a piece is seen to");
-        assert_eq!(client.bytes(), (PIECE_BYTES + 5) as u64);
+        assert_eq!(client.bytes(), (CHUNK_BYTES + 5) as u64);
         let rest = [next(&mut body).await, next(&mut body).await];
         assert!(body.is_end_stream());
         drop(body);
-        assert_eq!(client.bytes(), (PIECE_BYTES + 5) as u64);
-        assert_eq!(rest.concat(), whole[PIECE_BYTES..]);
+        assert_eq!(client.bytes(), (CHUNK_BYTES + 5) as u64);
+        assert_eq!(rest.concat(), complete[CHUNK_BYTES..]);
         drop(rest);
-        assert_eq!((client.bytes(), client.room.bytes()), (0, 0));
+        assert_eq!((client.bytes(), client.budget.bytes()), (0, 0));
     }
 
     #[tokio::test]
     async fn an_answer_whose_stream_is_gone_counts_no_more() {
-        let client = client(&room());
+        let client = client(&test_budget());
         let mut body =
-            SentBody::new(ResponseBody::Message(Bytes::from(vec![7; 3 * PIECE_BYTES]), None), &client);
+            SentBody::new(ResponseBody::Message(Bytes::from(vec![7; 3 * CHUNK_BYTES]), None), &client);
         drop(next(&mut body).await);
         drop(body);
-        assert_eq!((client.bytes(), client.room.bytes()), (0, 0));
+        assert_eq!((client.bytes(), client.budget.bytes()), (0, 0));
     }
 
     #[tokio::test]
     async fn small_answers_pass_as_they_are() {
-        let client = client(&room());
+        let client = client(&test_budget());
         let small = Bytes::from(vec![7; COUNTED_BYTES_MIN - 1]);
-        let mut body = SentBody::new(ResponseBody::Whole(small.clone()), &client);
+        let mut body = SentBody::new(ResponseBody::Complete(small.clone()), &client);
         let sent = next(&mut body).await;
         assert_eq!((sent.as_ptr(), client.bytes()), (small.as_ptr(), 0));
     }
 
     #[test]
     fn what_is_ready_in_a_stream_counts_and_is_held_against_its_client_once_nothing_runs() {
-        let client = client(&room());
+        let client = client(&test_budget());
         let running = client.run();
         let unread = client.leave_unread(16 * KIB).unwrap();
         assert!(client.leave_unread(KIB).is_err());
         assert!(client.leave_unread(KIB - 1).unwrap().is_none(), "what is small passes");
-        assert_eq!((client.bytes(), client.room.bytes()), (0, 16 * KIB as u64));
+        assert_eq!((client.bytes(), client.budget.bytes()), (0, 16 * KIB as u64));
         drop(running);
         assert_eq!(client.bytes(), 16 * KIB as u64);
         let before = client.taken();
         drop(unread);
         assert_ne!(client.taken(), before);
-        assert_eq!((client.bytes(), client.room.bytes()), (0, 0));
+        assert_eq!((client.bytes(), client.budget.bytes()), (0, 0));
     }
 
     #[test]
     fn a_client_that_reads_nothing_is_refused_before_others_are() {
-        let room = room();
-        let silent = client(&room);
-        let other = client(&room);
+        let budget = test_budget();
+        let silent = client(&budget);
+        let other = client(&budget);
         silent.check_budget(100 * KIB).expect("one that is alone");
         let _unread = silent.hold(16 * KIB as u64);
         let refused = silent.check_budget(KIB).unwrap_err();
@@ -397,12 +397,13 @@ mod tests {
         );
         silent.check_budget(KIB - 1).expect("what is small passes");
         other.check_budget(16 * KIB).expect("the others have room");
-        assert!(!room.is_short());
+        assert!(!budget.is_short());
 
-        let _more = [client(&room), client(&room), client(&room)].map(|client| client.hold(16 * KIB as u64));
-        assert!(room.is_short());
+        let _more =
+            [client(&budget), client(&budget), client(&budget)].map(|client| client.hold(16 * KIB as u64));
+        assert!(budget.is_short());
         let refused = other.check_budget(KIB).unwrap_err();
         assert!(refused.to_string().contains("clients have yet to read 65536 bytes"), "{refused}");
-        assert_eq!(room.refused.get(), 2);
+        assert_eq!(budget.refused.get(), 2);
     }
 }

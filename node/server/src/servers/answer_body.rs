@@ -18,7 +18,7 @@ const OK: HeaderValue = HeaderValue::from_static("0");
 pub(crate) enum ResponseBody {
     /// A body from the router.
     Routed(Body),
-    Whole(Bytes),
+    Complete(Bytes),
     /// A single message, followed by trailers. Requests for shadows are copied after the message is sent.
     Message(Bytes, Option<Box<Copies>>),
     /// The body of a traced request. Its span ends when the body has been passed to the connection.
@@ -35,11 +35,11 @@ pub(crate) enum ResponseBody {
 
 impl ResponseBody {
     /// Size of the body, if it is complete.
-    pub(super) fn whole_bytes(&self) -> Option<usize> {
+    pub(super) fn complete_bytes(&self) -> Option<usize> {
         match self {
             Self::Routed(_) => None,
-            Self::Traced { body, .. } => body.whole_bytes(),
-            Self::Whole(bytes) | Self::Message(bytes, _) => Some(bytes.len()),
+            Self::Traced { body, .. } => body.complete_bytes(),
+            Self::Complete(bytes) | Self::Message(bytes, _) => Some(bytes.len()),
             Self::Trailers(_) | Self::Nothing => Some(0),
         }
     }
@@ -56,7 +56,7 @@ impl HttpBody for ResponseBody {
         let (frame, next) = match &mut *self {
             Self::Routed(body) => return Pin::new(body).poll_frame(context),
             Self::Traced { body, .. } => return Pin::new(&mut **body).poll_frame(context),
-            Self::Whole(bytes) => (Frame::data(std::mem::take(bytes)), Self::Nothing),
+            Self::Complete(bytes) => (Frame::data(std::mem::take(bytes)), Self::Nothing),
             Self::Message(message, copies) => {
                 (Frame::data(std::mem::take(message)), Self::Trailers(copies.take()))
             }
@@ -77,7 +77,7 @@ impl HttpBody for ResponseBody {
         match self {
             Self::Routed(body) => body.is_end_stream(),
             Self::Traced { body, .. } => body.is_end_stream(),
-            Self::Whole(bytes) => bytes.is_empty(),
+            Self::Complete(bytes) => bytes.is_empty(),
             Self::Message(..) | Self::Trailers(_) => false,
             Self::Nothing => true,
         }
@@ -87,7 +87,7 @@ impl HttpBody for ResponseBody {
         match self {
             Self::Routed(body) => body.size_hint(),
             Self::Traced { body, .. } => body.size_hint(),
-            Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Complete(bytes) => SizeHint::with_exact(bytes.len() as u64),
             // Trailers follow, so the length must not be announced.
             _ => SizeHint::default(),
         }

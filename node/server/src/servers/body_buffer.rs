@@ -11,16 +11,16 @@ pub(super) struct BodyBuffer {
 }
 
 impl BodyBuffer {
-    pub(super) fn push(&mut self, piece: Bytes) {
+    pub(super) fn push(&mut self, chunk: Bytes) {
         if self.as_slice().is_empty() {
-            self.first = piece;
+            self.first = chunk;
             return;
         }
         if self.gathered.is_empty() {
-            self.gathered.reserve(self.first.len() + piece.len());
+            self.gathered.reserve(self.first.len() + chunk.len());
             self.gathered.extend_from_slice(&std::mem::take(&mut self.first));
         }
-        self.gathered.extend_from_slice(&piece);
+        self.gathered.extend_from_slice(&chunk);
     }
 
     pub(super) fn as_slice(&self) -> &[u8] {
@@ -42,24 +42,24 @@ mod tests {
 
     #[test]
     fn one_piece_is_not_copied() {
-        let mut pieces = BodyBuffer::default();
-        let whole = Bytes::from(vec![7; 100]);
-        pieces.push(Bytes::new());
-        pieces.push(whole.clone());
-        assert_eq!(pieces.into_bytes().as_ptr(), whole.as_ptr());
+        let mut chunks = BodyBuffer::default();
+        let complete = Bytes::from(vec![7; 100]);
+        chunks.push(Bytes::new());
+        chunks.push(complete.clone());
+        assert_eq!(chunks.into_bytes().as_ptr(), complete.as_ptr());
     }
 
     #[test]
     fn many_pieces_are_moved_a_few_times_and_not_each_time() {
-        let mut pieces = BodyBuffer::default();
+        let mut chunks = BodyBuffer::default();
         let mut moves = 0;
         for number in 0..100_000_u32 {
-            let before = pieces.as_slice().as_ptr();
-            pieces.push(Bytes::copy_from_slice(&[number as u8]));
-            moves += u32::from(pieces.as_slice().as_ptr() != before);
+            let before = chunks.as_slice().as_ptr();
+            chunks.push(Bytes::copy_from_slice(&[number as u8]));
+            moves += u32::from(chunks.as_slice().as_ptr() != before);
         }
         assert!(moves < 50, "{moves}");
         let expected: Vec<u8> = (0..100_000_u32).map(|number| number as u8).collect();
-        assert_eq!(pieces.into_bytes(), expected);
+        assert_eq!(chunks.into_bytes(), expected);
     }
 }

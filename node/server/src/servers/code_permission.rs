@@ -39,12 +39,12 @@ pub(super) fn by_token(allows_code: bool) -> CodePermission {
     if allows_code { Ok(()) } else { Err(CodeForbidden::OtherToken) }
 }
 
-/// `shown` is the permission granted by the caller's token, or [`CodeForbidden::NoToken`].
-pub(super) fn decide(shown: CodePermission, origin: RequestOrigin, is_insecure: bool) -> CodePermission {
-    match (shown, origin) {
+/// `presented` is the permission granted by the caller's token, or [`CodeForbidden::NoToken`].
+pub(super) fn decide(presented: CodePermission, origin: RequestOrigin, is_insecure: bool) -> CodePermission {
+    match (presented, origin) {
         (_, RequestOrigin::OtherMachine) if is_insecure => Err(CodeForbidden::OtherMachine),
         (Err(CodeForbidden::NoToken), RequestOrigin::OwnUser) => Ok(()),
-        _ => shown,
+        _ => presented,
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
         let nothing = Err(CodeForbidden::NoToken);
         let plain = by_token(false);
         let with_code = by_token(true);
-        for (shown, origin, is_insecure, expected) in [
+        for (presented, origin, is_insecure, expected) in [
             (nothing, OwnUser, false, Ok(())),
             (nothing, OwnUser, true, Ok(())),
             (nothing, ThisMachine, false, Err(CodeForbidden::NoToken)),
@@ -72,7 +72,11 @@ mod tests {
             (with_code, OtherMachine, false, Ok(())),
             (with_code, OtherMachine, true, Err(CodeForbidden::OtherMachine)),
         ] {
-            assert_eq!(decide(shown, origin, is_insecure), expected, "{shown:?} {origin:?} {is_insecure}");
+            assert_eq!(
+                decide(presented, origin, is_insecure),
+                expected,
+                "{presented:?} {origin:?} {is_insecure}"
+            );
         }
     }
 }

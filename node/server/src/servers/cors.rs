@@ -35,9 +35,9 @@ impl ListedOrigin {
         }
         let mut response = Response::new(ResponseBody::Nothing);
         *response.status_mut() = StatusCode::NO_CONTENT;
-        let asked_for = request.headers().get(ACCESS_CONTROL_REQUEST_HEADERS).cloned();
+        let requested = request.headers().get(ACCESS_CONTROL_REQUEST_HEADERS).cloned();
         let headers = response.headers_mut();
-        headers.extend(asked_for.map(|names| (ACCESS_CONTROL_ALLOW_HEADERS, names)));
+        headers.extend(requested.map(|names| (ACCESS_CONTROL_ALLOW_HEADERS, names)));
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST"));
         headers.insert(ACCESS_CONTROL_MAX_AGE, PREFLIGHT_AGE_MAX);
         Some(response)

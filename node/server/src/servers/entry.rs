@@ -367,5 +367,5 @@ fn name(endpoint: Option<&Endpoint>) -> &'static str {
 }
 
 fn in_json(error: RestError) -> Response<ResponseBody> {
-    error.into_answer().map(ResponseBody::Whole)
+    error.into_answer().map(ResponseBody::Complete)
 }

@@ -146,7 +146,7 @@ pub(super) fn artifact_status(error: &ArtifactError) -> Status {
     match error {
         ArtifactError::Io { .. } => Status::internal(text),
         ArtifactError::DigestMismatch { .. } | ArtifactError::Damaged { .. } => Status::data_loss(text),
-        ArtifactError::NoRoom(_) => Status::resource_exhausted(text),
+        ArtifactError::DiskFull(_) => Status::resource_exhausted(text),
         ArtifactError::TooLarge { .. } => Status::invalid_argument(text),
         ArtifactError::NotFetched { .. } | ArtifactError::NoMajority { .. } => Status::unavailable(text),
     }

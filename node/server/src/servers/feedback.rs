@@ -101,10 +101,10 @@ impl FeedbackService {
     #[allow(clippy::result_large_err, reason = "tonic's handlers answer with a Status by value")]
     fn timeout<T>(&self, request: &Request<T>) -> Result<Duration, Status> {
         auth(request.extensions())?;
-        let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
+        let requested = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let ours = self.node.settings.admin_timeout;
-        Ok(asked.map_or(ours, |asked| asked.min(ours)))
+        Ok(requested.map_or(ours, |requested| requested.min(ours)))
     }
 }
 
@@ -170,7 +170,7 @@ impl FeedbackService {
         let mut requests = request.into_inner();
         tokio::spawn(async move {
             let timeout = node.settings.admin_timeout;
-            let mut has_begun = false;
+            let mut has_started = false;
             loop {
                 let next = tokio::select! {
                     next = requests.message() => next,
@@ -180,7 +180,7 @@ impl FeedbackService {
                 let answer = match next {
                     Ok(Some(request)) => {
                         // The first request was admitted together with the stream.
-                        let admitted = if std::mem::replace(&mut has_begun, true) {
+                        let admitted = if std::mem::replace(&mut has_started, true) {
                             admit_in_time(&node, &headers).await
                         } else {
                             Ok(())

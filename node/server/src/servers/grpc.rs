@@ -202,17 +202,17 @@ impl InferenceService {
         let request_id = extensions.get::<RequestId>().map_or("", RequestId::as_str);
         let context = RequestContext { traced, request_id, ..context };
         let mut answer = self.inference()?.predict(Box::new(request), &context).await.map_err(refused)?;
-        let has_room = match extensions.get::<Peer>() {
+        let has_capacity = match extensions.get::<Peer>() {
             Some(peer) => peer.unsent.check_budget(answer.response.encoded_len()),
             None => Ok(()),
         };
-        RequestTimer::close(answer.account.take(), has_room).map_err(refused)?;
+        RequestTimer::close(answer.account.take(), has_capacity).map_err(refused)?;
         let answer = answer.into_response();
-        let mut said = HeaderMap::new();
+        let mut message = HeaderMap::new();
         if starling_headers::metadata_is_wanted(&headers) {
-            starling_headers::response_headers(starling_headers::choices(&answer.parameters), &mut said);
+            starling_headers::response_headers(starling_headers::choices(&answer.parameters), &mut message);
         }
-        Ok(Response::from_parts(MetadataMap::from_headers(said), answer, http::Extensions::new()))
+        Ok(Response::from_parts(MetadataMap::from_headers(message), answer, http::Extensions::new()))
     }
 
     async fn model_stream_infer(
@@ -243,11 +243,11 @@ impl InferenceService {
         &self,
         request: Request<ModelReadyRequest>,
     ) -> Result<Response<ModelReadyResponse>, Status> {
-        let may_ask = auth(request.extensions())?.models.have(&request.get_ref().name);
+        let is_allowed = auth(request.extensions())?.models.have(&request.get_ref().name);
         let ModelReadyRequest { name, version } = request.into_inner();
         // Clients ask about models that may not exist yet, so an unknown model is not an error here.
         let ready = match self.inference()?.model_ready(&name, &version) {
-            Ok(ready) => ready && may_ask,
+            Ok(ready) => ready && is_allowed,
             Err(InferError::NotFound(_)) => false,
             Err(error) => return Err(infer_status(&error)),
         };

@@ -93,8 +93,7 @@ pub async fn finish(node: &Node, departure: Departure, limit: Duration) -> Resul
     let cluster = running.cluster.read().await;
     let cluster = cluster.as_ref().ok_or("the node has stopped")?;
     let timeout = QUORUM_AWAITED_MIN.max(node.settings.election_timeout_max * 2);
-    let time =
-        TimeLimit { consensus: &running.consensus, deadline: Instant::now() + limit, patience: timeout };
+    let time = TimeLimit { consensus: &running.consensus, deadline: Instant::now() + limit, timeout };
     let is_hopeless = || {
         departure == Departure::Stop
             && (custodians(running).is_empty() || !running.consensus.status().has_quorum)
@@ -175,7 +174,7 @@ struct TimeLimit<'a> {
     consensus: &'a Consensus,
     deadline: Instant,
     /// How long the quorum may be missing.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl TimeLimit<'_> {
@@ -189,11 +188,11 @@ impl TimeLimit<'_> {
         loop {
             match tokio::time::timeout_at(self.deadline.into(), step()).await {
                 Ok(Ok(done)) => return Ok(done),
-                Ok(Err(HandoverError::Blocked(why))) => return Err(why),
-                Ok(Err(HandoverError::Failed(why))) => reason = why,
+                Ok(Err(HandoverError::Blocked(cause))) => return Err(cause),
+                Ok(Err(HandoverError::Failed(cause))) => reason = cause,
                 Err(_) => return Err(reason),
             }
-            let is_hopeless = started.elapsed() >= self.patience && !self.consensus.status().has_quorum;
+            let is_hopeless = started.elapsed() >= self.timeout && !self.consensus.status().has_quorum;
             if is_hopeless || Instant::now() + RETRY_PAUSE >= self.deadline {
                 return Err(reason);
             }
@@ -205,7 +204,7 @@ impl TimeLimit<'_> {
     async fn with_quorum<E: Display>(&self, step: impl Future<Output = Result<(), E>>) -> Result<(), String> {
         let lost = async {
             let mut seen = Instant::now();
-            while seen.elapsed() < self.patience {
+            while seen.elapsed() < self.timeout {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 if self.consensus.status().has_quorum {
                     seen = Instant::now();

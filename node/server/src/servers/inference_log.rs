@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use starling_control::inference_log::drift_words::shown_event;
+use starling_control::inference_log::drift_words::displayed_event;
 use starling_control::inference_log::node_log::{InferenceLogError, InferenceLogQuery, QueryInfo};
 use starling_proto::admin::QueryRequest;
 use tempfile::TempDir;
@@ -95,7 +95,7 @@ async fn write_events(
                 "principal": event.principal.as_str(),
                 "class": "audit",
                 "kind": event.event.kind(),
-                "event": serde_json::to_string(&shown_event(&event.event)).unwrap_or_default(),
+                "event": serde_json::to_string(&displayed_event(&event.event)).unwrap_or_default(),
             });
             writeln!(file, "{line}")?;
         }

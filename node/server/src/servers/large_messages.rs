@@ -39,19 +39,19 @@ impl LargeMessageThreads {
         &self,
         answer: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     ) -> Response<Body> {
-        let whole = async move {
+        let complete = async move {
             let Ok(response) = answer.await;
             let (head, body) = response.into_parts();
             let body = body.collect().await?;
             let trailers = body.trailers().cloned();
-            let whole = Full::new(body.to_bytes());
+            let complete = Full::new(body.to_bytes());
             let body = match trailers {
-                Some(trailers) => Body::new(whole.with_trailers(std::future::ready(Some(Ok(trailers))))),
-                None => Body::new(whole),
+                Some(trailers) => Body::new(complete.with_trailers(std::future::ready(Some(Ok(trailers))))),
+                None => Body::new(complete),
             };
             Ok::<_, axum::Error>(Response::from_parts(head, body))
         };
-        match self.spawn(whole).await {
+        match self.spawn(complete).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => failed(&error),
             Err(error) => failed(&error),

@@ -77,21 +77,21 @@ where
     B::Error: Display,
 {
     let terms = terms.into();
-    let mut pieces = BodyBuffer::default();
+    let mut chunks = BodyBuffer::default();
     let mut waiting = ReadTimer::default();
-    while let Some(frame) = waiting.next_frame(&mut body, pieces.len(), terms).await? {
+    while let Some(frame) = waiting.next_frame(&mut body, chunks.len(), terms).await? {
         let frame = frame.map_err(|error| BodyError::Broken(error.to_string()))?;
         if let Ok(data) = frame.into_data() {
-            if pieces.len() + data.len() > limit.bytes() {
+            if chunks.len() + data.len() > limit.bytes() {
                 return Err(BodyError::TooLarge(limit));
             }
-            pieces.push(data);
+            chunks.push(data);
         }
         if body.is_end_stream() {
             break;
         }
     }
-    Ok(pieces.into_bytes())
+    Ok(chunks.into_bytes())
 }
 
 #[cfg(test)]
@@ -103,12 +103,12 @@ mod tests {
 
     use super::*;
 
-    fn in_pieces(pieces: &'static [&'static str]) -> Body {
-        let pieces = pieces.iter().map(|piece| Ok::<_, Infallible>(Bytes::from_static(piece.as_bytes())));
-        Body::from_stream(tokio_stream::iter(pieces))
+    fn in_chunks(chunks: &'static [&'static str]) -> Body {
+        let chunks = chunks.iter().map(|chunk| Ok::<_, Infallible>(Bytes::from_static(chunk.as_bytes())));
+        Body::from_stream(tokio_stream::iter(chunks))
     }
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
     const FIVE: BodyLimit = BodyLimit::Fixed(5);
 
     #[tokio::test]
@@ -120,16 +120,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_is_gathered_from_its_pieces() {
-        assert_eq!(read(in_pieces(&["ab", "", "cd", "e"]), FIVE, PATIENCE).await.unwrap(), "abcde");
-        assert_eq!(read(in_pieces(&["abcde"]), FIVE, PATIENCE).await.unwrap(), "abcde");
-        assert_eq!(read(Body::empty(), FIVE, PATIENCE).await.unwrap(), "");
+        assert_eq!(read(in_chunks(&["ab", "", "cd", "e"]), FIVE, WAIT_TIMEOUT).await.unwrap(), "abcde");
+        assert_eq!(read(in_chunks(&["abcde"]), FIVE, WAIT_TIMEOUT).await.unwrap(), "abcde");
+        assert_eq!(read(Body::empty(), FIVE, WAIT_TIMEOUT).await.unwrap(), "");
     }
 
     #[tokio::test]
     async fn a_body_is_refused_as_soon_as_it_passes_the_limit() {
-        for pieces in [&["abcdef"][..], &["abc", "def"], &["abcde", "f"]] {
-            let outcome = read(in_pieces(pieces), FIVE, PATIENCE).await;
-            assert!(matches!(outcome, Err(BodyError::TooLarge(FIVE))), "{pieces:?}");
+        for chunks in [&["abcdef"][..], &["abc", "def"], &["abcde", "f"]] {
+            let outcome = read(in_chunks(chunks), FIVE, WAIT_TIMEOUT).await;
+            assert!(matches!(outcome, Err(BodyError::TooLarge(FIVE))), "{chunks:?}");
         }
     }
 

@@ -95,18 +95,18 @@ fn text(key: &str, parameter: &InferParameter) -> Result<String, InferError> {
         Some(ParameterChoice::StringParam(text)) => Ok(text.clone()),
         Some(ParameterChoice::Int64Param(number)) => Ok(number.to_string()),
         Some(ParameterChoice::Uint64Param(number)) => Ok(number.to_string()),
-        _ => Err(wrong(key, "a string or an integer")),
+        _ => Err(invalid(key, "a string or an integer")),
     }
 }
 
 fn flag(key: &str, parameter: &InferParameter) -> Result<bool, InferError> {
     match parameter.parameter_choice {
         Some(ParameterChoice::BoolParam(flag)) => Ok(flag),
-        _ => Err(wrong(key, "true or false")),
+        _ => Err(invalid(key, "true or false")),
     }
 }
 
-fn wrong(key: &str, expected: &str) -> InferError {
+fn invalid(key: &str, expected: &str) -> InferError {
     InferError::InvalidArgument(format!("parameter '{key}' must be {expected}"))
 }
 

@@ -19,13 +19,13 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::Node;
 
 /// Smallest chunk that extends the time limit: 1 KiB, or a sixteenth of the received data if that is more.
-const PIECE_BYTES_MIN: usize = 1024;
-const PIECE_PART: usize = 16;
+const CHUNK_BYTES_MIN: usize = 1024;
+const CHUNK_PART: usize = 16;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadLimits<'a> {
     /// Time limit for each chunk.
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
     /// Counts the memory of the received data; `None` if the data is too small to count.
     pub(super) admission: Option<&'a Arc<Admission>>,
 }
@@ -33,13 +33,13 @@ pub(super) struct ReadLimits<'a> {
 impl<'a> ReadLimits<'a> {
     /// Conditions for requests that may be large.
     pub(super) fn new(node: &Node, inference: &'a Inference) -> Self {
-        Self { patience: node.settings.header_read_timeout, admission: Some(inference.admission()) }
+        Self { timeout: node.settings.header_read_timeout, admission: Some(inference.admission()) }
     }
 }
 
 impl From<Duration> for ReadLimits<'_> {
     fn from(timeout: Duration) -> Self {
-        Self { patience: timeout, admission: None }
+        Self { timeout, admission: None }
     }
 }
 
@@ -53,26 +53,26 @@ pub(super) enum ReadAbort {
     },
     /// There is no memory for more of the request.
     #[error(transparent)]
-    NoRoom(InferError),
+    NoCapacity(InferError),
 }
 
 impl From<ReadAbort> for InferError {
     fn from(given_up: ReadAbort) -> Self {
         match given_up {
             ReadAbort::Stalled { .. } => Self::DeadlineExceeded(given_up.to_string()),
-            ReadAbort::NoRoom(error) => error,
+            ReadAbort::NoCapacity(error) => error,
         }
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct ReadTimer {
-    has_asked_again: bool,
+    has_requested_again: bool,
     /// Time at which the wait for the next chunk started, and the number of bytes received by then.
     since: Option<(Instant, usize)>,
     /// The timer is not reset for each chunk. When it fires, the current time limit is checked.
     timer: Option<Pin<Box<Sleep>>>,
-    room: Option<ReceivePermit>,
+    permit: Option<ReceivePermit>,
 }
 
 impl ReadTimer {
@@ -103,20 +103,20 @@ impl ReadTimer {
         context: &mut Context<'_>,
     ) -> Poll<ReadAbort> {
         // hyper delivers data that came with the head only at the second poll, so the wait begins after that.
-        if !self.has_asked_again {
-            self.has_asked_again = true;
+        if !self.has_requested_again {
+            self.has_requested_again = true;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
         if let Err(error) = self.keep(kept_bytes, terms) {
-            return Poll::Ready(ReadAbort::NoRoom(error));
+            return Poll::Ready(ReadAbort::NoCapacity(error));
         }
-        let give_up_at = self.waits_since(kept_bytes, Instant::now()) + terms.patience;
+        let give_up_at = self.waits_since(kept_bytes, Instant::now()) + terms.timeout;
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(give_up_at)));
         loop {
             ready!(timer.as_mut().poll(context));
             if timer.deadline() >= give_up_at {
-                return Poll::Ready(ReadAbort::Stalled { waited: terms.patience });
+                return Poll::Ready(ReadAbort::Stalled { waited: terms.timeout });
             }
             timer.as_mut().reset(give_up_at);
         }
@@ -124,7 +124,7 @@ impl ReadTimer {
 
     fn waits_since(&mut self, kept_bytes: usize, now: Instant) -> Instant {
         match self.since {
-            Some((since, bytes)) if kept_bytes < bytes + (bytes / PIECE_PART).max(PIECE_BYTES_MIN) => since,
+            Some((since, bytes)) if kept_bytes < bytes + (bytes / CHUNK_PART).max(CHUNK_BYTES_MIN) => since,
             _ => self.since.insert((now, kept_bytes)).0,
         }
     }
@@ -134,7 +134,7 @@ impl ReadTimer {
             return Ok(());
         }
         let Some(admission) = terms.admission else { return Ok(()) };
-        self.room.get_or_insert_with(|| admission.begin()).keep(bytes as u64)
+        self.permit.get_or_insert_with(|| admission.begin()).keep(bytes as u64)
     }
 }
 
@@ -158,12 +158,12 @@ mod tests {
     }
 
     /// A body of this number of one-byte chunks that never ends.
-    fn unfinished(pieces: usize) -> impl HttpBody<Data = Bytes, Error = Infallible> + Unpin {
-        let pieces = (0..pieces).map(|_| Ok(Frame::data(Bytes::from_static(b"x"))));
-        StreamBody::new(futures::stream::iter(pieces).chain(futures::stream::pending()))
+    fn unfinished(chunks: usize) -> impl HttpBody<Data = Bytes, Error = Infallible> + Unpin {
+        let chunks = (0..chunks).map(|_| Ok(Frame::data(Bytes::from_static(b"x"))));
+        StreamBody::new(futures::stream::iter(chunks).chain(futures::stream::pending()))
     }
 
-    fn has_room(admission: &Arc<Admission>, bytes: usize) -> bool {
+    fn has_capacity(admission: &Arc<Admission>, bytes: usize) -> bool {
         let request =
             ModelInferRequest { raw_input_contents: vec![vec![0; bytes].into()], ..Default::default() };
         admission.enter(&request).is_ok()
@@ -172,16 +172,16 @@ mod tests {
     #[tokio::test]
     async fn what_has_come_counts_while_its_client_is_waited_for_and_no_longer() {
         let admission = admission(100);
-        let terms = ReadLimits { patience: LONG, admission: Some(&admission) };
+        let terms = ReadLimits { timeout: LONG, admission: Some(&admission) };
         let mut waiting = ReadTimer::default();
         let mut body = unfinished(1);
         waiting.next_frame(&mut body, 0, terms).await.unwrap();
-        assert!(has_room(&admission, 100), "what is there when it is read is not counted");
+        assert!(has_capacity(&admission, 100), "what is there when it is read is not counted");
         assert!(waiting.next_frame(&mut body, 60, terms).now_or_never().is_none());
         assert!(waiting.next_frame(&mut body, 60, terms).now_or_never().is_none());
-        assert!(has_room(&admission, 40) && !has_room(&admission, 41));
+        assert!(has_capacity(&admission, 40) && !has_capacity(&admission, 41));
         drop(waiting);
-        assert!(has_room(&admission, 100));
+        assert!(has_capacity(&admission, 100));
     }
 
     #[tokio::test]
@@ -189,7 +189,7 @@ mod tests {
         let admission = admission(100);
         let mut other = admission.begin();
         other.keep(50).unwrap();
-        let terms = ReadLimits { patience: LONG, admission: Some(&admission) };
+        let terms = ReadLimits { timeout: LONG, admission: Some(&admission) };
         let outcome = ReadTimer::default().next_frame(&mut unfinished(0), 60, terms).await;
         let error = InferError::from(outcome.unwrap_err());
         assert!(matches!(error, InferError::Overloaded { .. }), "{error}");
@@ -216,6 +216,6 @@ mod tests {
         let started = Instant::now();
         let outcome = waiting.next_frame(&mut body, 3, terms).await;
         assert!(matches!(outcome, Err(ReadAbort::Stalled { .. })));
-        assert!(started.elapsed() >= terms.patience);
+        assert!(started.elapsed() >= terms.timeout);
     }
 }

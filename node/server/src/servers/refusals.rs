@@ -17,26 +17,30 @@ const GUESSING_MAX: usize = 256;
 /// State of one node.
 pub(super) struct Refusals {
     guessing: Semaphore,
-    began: Instant,
+    started: Instant,
     /// Second after the last one in which a refusal was logged; 0 if there was none.
-    said: AtomicU64,
+    last_logged: AtomicU64,
 }
 
 impl Default for Refusals {
     fn default() -> Self {
-        Self { guessing: Semaphore::new(GUESSING_MAX), began: Instant::now(), said: AtomicU64::new(0) }
+        Self {
+            guessing: Semaphore::new(GUESSING_MAX),
+            started: Instant::now(),
+            last_logged: AtomicU64::new(0),
+        }
     }
 }
 
 impl Refusals {
     /// Logs at most one refusal each second. The metrics count all of them.
     pub(super) async fn record(&self, peer: &Peer, endpoint: &str, refusal: AuthError) {
-        let second = self.began.elapsed().as_secs() + 1;
-        if self.said.swap(second, Relaxed) != second {
+        let second = self.started.elapsed().as_secs() + 1;
+        if self.last_logged.swap(second, Relaxed) != second {
             tracing::info!(client = %peer.address.ip(), endpoint, %refusal, "a request is refused");
         }
         if refusal == AuthError::UnknownToken
-            && let Ok(_seat) = self.guessing.try_acquire()
+            && let Ok(_permit) = self.guessing.try_acquire()
         {
             tokio::time::sleep(GUESS_TIME).await;
         }

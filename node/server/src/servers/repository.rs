@@ -7,13 +7,13 @@ use starling_engine::InferError;
 
 use super::Node;
 
-/// Waits until the model can serve requests, for `patience` or for the configured loading time. A `parameter`
+/// Waits until the model can serve requests, for `time_limit` or for the configured loading time. A `parameter`
 /// is refused, because it would change how the model runs, which is fixed for each version.
 pub(super) async fn load(
     node: &Node,
     model: &str,
     parameter: Option<&str>,
-    patience: Option<Duration>,
+    time_limit: Option<Duration>,
 ) -> Result<(), InferError> {
     if let Some(parameter) = parameter {
         return Err(InferError::Unimplemented(format!(
@@ -21,7 +21,7 @@ pub(super) async fn load(
         )));
     }
     let timeout = node.settings.load_timeout;
-    let timeout = patience.map_or(timeout, |patience| patience.min(timeout));
+    let timeout = time_limit.map_or(timeout, |time_limit| time_limit.min(timeout));
     tokio::select! {
         loaded = running(node)?.inference.wait_until_loaded(model, timeout) => loaded,
         () = node.stopping.cancelled() => Err(InferError::Unavailable(

@@ -51,8 +51,8 @@ impl RequestIds {
 fn push_hex(number: u64, to: &mut String) {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let digits = (64 - number.leading_zeros()).div_ceil(4).max(1);
-    for place in (0..digits).rev() {
-        to.push(char::from(DIGITS[(number >> (place * 4) & 0xf) as usize]));
+    for position in (0..digits).rev() {
+        to.push(char::from(DIGITS[(number >> (position * 4) & 0xf) as usize]));
     }
 }
 

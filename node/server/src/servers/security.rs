@@ -241,14 +241,14 @@ impl Security {
         Ok(AuthContext { role, code, ..auth })
     }
 
-    /// `shown` is the permission granted by the caller's token.
-    fn code_right<B>(&self, peer: &Peer, request: &Request<B>, shown: CodePermission) -> CodePermission {
+    /// `presented` is the permission granted by the caller's token.
+    fn code_right<B>(&self, peer: &Peer, request: &Request<B>, presented: CodePermission) -> CodePermission {
         let origin = if peer.is_local() && !is_proxied(peer, request) {
             if peer.owner() == SocketOwner::Own { RequestOrigin::OwnUser } else { RequestOrigin::ThisMachine }
         } else {
             RequestOrigin::OtherMachine
         };
-        code_permission::decide(shown, origin, self.insecure)
+        code_permission::decide(presented, origin, self.insecure)
     }
 
     /// Admits a signed request without a role. `signed.rs` gives it one if the signature fits the body.
@@ -283,7 +283,7 @@ impl Security {
     /// Signs in to the web UI with a token, and returns the sealed session.
     pub(super) fn sign_in(&self, peer: &Peer, token: &str) -> Result<String, AuthError> {
         self.check_way(peer)?;
-        let last = get_current_timestamp() + session::LASTS.as_secs();
+        let last = get_current_timestamp() + session::TTL.as_secs();
         let session = match &self.provider {
             Some(provider) if !token.starts_with(tokens::PREFIX) => {
                 let (auth, role, ends_at) = provider.identify_until(token)?;
@@ -355,7 +355,8 @@ impl Security {
                 Principal::local()
             } else if !self.trusts_loopback {
                 return Err(AuthError::Nobody);
-            } else if request.extensions().get::<ListedOrigin>().is_some() && is_own_name(asked(request)) {
+            } else if request.extensions().get::<ListedOrigin>().is_some() && is_own_name(requested(request))
+            {
                 return Ok((AuthContext::everywhere(Principal::local()), Role::Predictor));
             } else if is_of_other_site(request) {
                 return Err(AuthError::OtherSite);
@@ -383,7 +384,7 @@ fn is_proxied<B>(peer: &Peer, request: &Request<B>) -> bool {
     let has_header = OF_PROXIES.iter().any(|name| request.headers().contains_key(name));
     has_header
         || request.version() < Version::HTTP_11
-        || !is_loopback(asked(request))
+        || !is_loopback(requested(request))
         || peer.owner() == SocketOwner::Service
 }
 
@@ -405,12 +406,12 @@ fn is_of_other_site<B>(request: &Request<B>) -> bool {
     if !is_browser {
         return false;
     }
-    let asked = asked(request);
+    let requested = requested(request);
     let is_elsewhere =
         site.is_some_and(|site| !["same-origin", "none"].contains(&site)) && !is_link_to_page(request);
     let is_of_other =
-        origin.is_some_and(|origin| origin.split_once("://").is_none_or(|(_, host)| host != asked));
-    is_elsewhere || is_of_other || !is_own_name(asked)
+        origin.is_some_and(|origin| origin.split_once("://").is_none_or(|(_, host)| host != requested));
+    is_elsewhere || is_of_other || !is_own_name(requested)
 }
 
 /// Whether somebody follows a link to a page, such as one in a chat. Reading a page changes nothing.
@@ -429,19 +430,19 @@ fn is_of_own_page<B>(request: &Request<B>) -> bool {
         // Browsers send `Sec-Fetch-Site` only over TLS and to this machine.
         None => text(&ORIGIN)
             .and_then(|origin| origin.split_once("://"))
-            .is_some_and(|(_, host)| host == asked(request)),
+            .is_some_and(|(_, host)| host == requested(request)),
     }
 }
 
 /// Host and port by which the client addressed this node.
-fn asked<B>(request: &Request<B>) -> &str {
+fn requested<B>(request: &Request<B>) -> &str {
     let host = request.headers().get(HOST).map(|host| host.to_str().unwrap_or_default());
     host.or_else(|| request.uri().authority().map(Authority::as_str)).unwrap_or_default()
 }
 
-fn is_loopback(asked: &str) -> bool {
-    let Ok(asked) = asked.parse::<Authority>() else { return false };
-    let host = asked.host();
+fn is_loopback(requested: &str) -> bool {
+    let Ok(requested) = requested.parse::<Authority>() else { return false };
+    let host = requested.host();
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) => is_loopback_address(address) || address.is_unspecified(),
         Err(_) => host == "localhost" || host.ends_with(".localhost"),
@@ -449,9 +450,9 @@ fn is_loopback(asked: &str) -> bool {
 }
 
 /// Accepts addresses and names without a dot. A public host name can be pointed at any address by its owner.
-fn is_own_name(asked: &str) -> bool {
-    let Ok(asked) = asked.parse::<Authority>() else { return false };
-    let host = asked.host();
+fn is_own_name(requested: &str) -> bool {
+    let Ok(requested) = requested.parse::<Authority>() else { return false };
+    let host = requested.host();
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     is_address || !host.contains('.') || host.ends_with(".localhost")
 }
@@ -472,12 +473,13 @@ mod tests {
     }
 
     fn peer_of(address: SocketAddr, dialled: IpAddr, is_private: bool) -> Peer {
-        let room = ResponseBudget::new(&resolve(&RawSettings::default()).unwrap(), &Metrics::new().unwrap());
+        let budget =
+            ResponseBudget::new(&resolve(&RawSettings::default()).unwrap(), &Metrics::new().unwrap());
         Peer {
             address,
             dialled,
             is_private: Arc::new(is_private.into()),
-            unsent: Arc::new(UnsentResponses::new(room)),
+            unsent: Arc::new(UnsentResponses::new(budget)),
             owner: Arc::default(),
         }
     }
@@ -509,7 +511,7 @@ mod tests {
         let security = Security::new(false, true);
         let secret = ClusterSecret::generate();
         security.trust(std::slice::from_ref(&secret));
-        let bearer = format!("Bearer {}", tokens::of_secret(&secret));
+        let bearer = format!("Bearer {}", tokens::from_secret(&secret));
         let nobody = Err(AuthError::Nobody);
         let local = Ok("local admin".to_owned());
         for (client, dialled, expected) in [
@@ -526,9 +528,9 @@ mod tests {
             for headers in [&[][..], &[("host", "localhost")]] {
                 assert_eq!(identified(&security, &peer, headers), *expected, "{client} to {dialled}");
             }
-            let shown = identified(&security, &peer, &[("authorization", &bearer)]);
+            let presented = identified(&security, &peer, &[("authorization", &bearer)]);
             let may_show = peer.is_on_this_machine();
-            assert_eq!(shown.is_ok(), may_show, "a token stays on this machine: {client} to {dialled}");
+            assert_eq!(presented.is_ok(), may_show, "a token stays on this machine: {client} to {dialled}");
         }
     }
 
@@ -545,7 +547,7 @@ mod tests {
         assert!(security.admit(&here, &request(&[]), Role::Anyone).is_ok(), "probes have no token");
         let secret = ClusterSecret::generate();
         security.trust(std::slice::from_ref(&secret));
-        let bearer = format!("Bearer {}", tokens::of_secret(&secret));
+        let bearer = format!("Bearer {}", tokens::from_secret(&secret));
         assert_eq!(
             identified(&security, &here, &[("authorization", &bearer)]),
             Ok("secret admin".to_owned())
@@ -563,11 +565,11 @@ mod tests {
         let security = Security::new(false, true);
         let secret = ClusterSecret::generate();
         security.trust(std::slice::from_ref(&secret));
-        let bearer = format!("Bearer {}", tokens::of_secret(&secret));
-        let shown = [("authorization", bearer.as_str())];
-        assert_eq!(identified(&security, &clear, &shown), Err(AuthError::InTheClear));
+        let bearer = format!("Bearer {}", tokens::from_secret(&secret));
+        let presented = [("authorization", bearer.as_str())];
+        assert_eq!(identified(&security, &clear, &presented), Err(AuthError::InTheClear));
         assert_eq!(identified(&security, &private, &[]), Err(AuthError::Nobody));
-        assert_eq!(identified(&security, &private, &shown), Ok("secret admin".to_owned()));
+        assert_eq!(identified(&security, &private, &presented), Ok("secret admin".to_owned()));
         let invalid = format!("Bearer {}", tokens::generate());
         for peer in [&private, &peer("127.0.0.1:4", false)] {
             let refused = identified(&security, peer, &[("authorization", &invalid)]);
@@ -647,7 +649,7 @@ mod tests {
             assert_eq!(refused, AuthError::Nobody, "the API accepts no cookies");
             security.visitor(&there, &request, Role::Viewer).map(|(auth, role)| (auth.principal, role))
         };
-        let sealed = security.sign_in(&there, &tokens::of_secret(&secret)).unwrap();
+        let sealed = security.sign_in(&there, &tokens::from_secret(&secret)).unwrap();
         assert_eq!(visit(&sealed), Ok((Principal::named("secret"), Role::Admin)));
         let who = SessionUser::Token(hex::encode(tokens::hash(&tokens::generate())));
         let deleted = Session { exp: get_current_timestamp() + 60, who };

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use starling_raft::peers::secret::ClusterSecret;
 
 /// Time after which a user has to sign in again.
-pub(crate) const LASTS: Duration = Duration::from_hours(12);
+pub(crate) const TTL: Duration = Duration::from_hours(12);
 /// Browsers accept this name only over TLS and without a domain, so no other host can set the cookie.
 const UNDER_TLS: &str = "__Host-starling";
 const IN_THE_CLEAR: &str = "starling";
@@ -84,7 +84,7 @@ pub fn is_there(headers: &HeaderMap) -> bool {
 /// The `Set-Cookie` header of a sealed session. An empty one signs out.
 pub fn set(sealed: &str, is_private: bool) -> String {
     let (name, secure) = if is_private { (UNDER_TLS, "; Secure") } else { (IN_THE_CLEAR, "") };
-    let duration = if sealed.is_empty() { Duration::ZERO } else { LASTS };
+    let duration = if sealed.is_empty() { Duration::ZERO } else { TTL };
     set_cookie(name, sealed, duration) + secure
 }
 

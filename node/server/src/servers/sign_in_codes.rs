@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 /// Lifetime of a code.
-const LASTS: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_secs(60);
 /// Maximum number of codes that are kept. A further one replaces the oldest.
 const KEPT_MAX: usize = 1_000;
 
@@ -36,14 +36,14 @@ impl SignInCodes {
     /// Returns the sealed session, and forgets the code.
     pub fn take(&self, text: &str) -> Option<String> {
         let mut codes = self.0.lock();
-        let place = codes.iter().position(|code| code.text == text)?;
-        codes.remove(place).filter(Code::works).map(|code| code.session)
+        let index = codes.iter().position(|code| code.text == text)?;
+        codes.remove(index).filter(Code::works).map(|code| code.session)
     }
 }
 
 impl Code {
     fn works(&self) -> bool {
-        self.made_at.elapsed() < LASTS
+        self.made_at.elapsed() < TTL
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
     fn a_code_works_once_and_for_a_minute() {
         let codes = SignInCodes::default();
         let [first, second, old] = ["a", "b", "c"].map(|session| codes.make(session.to_owned()));
-        codes.0.lock()[2].made_at = Instant::now().checked_sub(LASTS).unwrap();
+        codes.0.lock()[2].made_at = Instant::now().checked_sub(TTL).unwrap();
         assert_eq!(codes.take(&second).as_deref(), Some("b"));
         assert_eq!(codes.take(&first).as_deref(), Some("a"));
         for code in [&first, &old, ""] {

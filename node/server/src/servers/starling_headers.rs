@@ -163,8 +163,8 @@ fn response_header(key: &str, choice: &ParameterChoice) -> Option<(HeaderName, H
 }
 
 /// Repeats the classes of the outputs as a JSON object, if the request asks for it and they fit into a header.
-pub(super) fn add_classes(asked: &HeaderMap, answer: &ModelInferResponse, headers: &mut HeaderMap) {
-    if asked.get(CLASSES).is_none_or(|value| value != "true") {
+pub(super) fn add_classes(request_headers: &HeaderMap, answer: &ModelInferResponse, headers: &mut HeaderMap) {
+    if request_headers.get(CLASSES).is_none_or(|value| value != "true") {
         return;
     }
     let classes = answer.outputs.iter().filter_map(|output| {

@@ -65,7 +65,7 @@ impl TokenCache {
 
     /// Gives all rights to callers with one of these secrets.
     pub(super) fn trust(&self, secrets: &[ClusterSecret]) {
-        let hashes = secrets.iter().map(|secret| tokens::hash(&tokens::of_secret(secret))).collect();
+        let hashes = secrets.iter().map(|secret| tokens::hash(&tokens::from_secret(secret))).collect();
         self.of_secrets.store(Arc::new(hashes));
     }
 
@@ -86,16 +86,16 @@ impl TokenCache {
         let known: HashMap<(u64, u64), ([u8; 32], Arc<KnownToken>)> =
             before.iter().map(|(hash, token)| (token.revision, (*hash, Arc::clone(token)))).collect();
         let mut now = ByHash::new();
-        let mut has_news = false;
+        let mut has_changes = false;
         for resource in resources {
             if let Some((hash, token)) = known.get(&revision(resource)) {
                 now.insert(*hash, Arc::clone(token));
             } else if let Some((hash, token)) = read(resource) {
-                has_news = true;
+                has_changes = true;
                 now.insert(hash, Arc::new(token));
             }
         }
-        if has_news || now.len() != before.len() {
+        if has_changes || now.len() != before.len() {
             self.declared.store(Arc::new(now));
         }
     }
@@ -134,21 +134,21 @@ fn read(resource: &Resource) -> Option<([u8; 32], KnownToken)> {
 
 /// Limits requests to a number per second, at any times within it.
 struct RateLimiter {
-    began: Instant,
+    started: Instant,
     every: Duration,
-    /// Nanoseconds since `began` up to which the limit is used up.
+    /// Nanoseconds since `started` up to which the limit is used up.
     used_until: AtomicU64,
 }
 
 impl RateLimiter {
     fn new(per_second: u32) -> Self {
         let every = Duration::from_secs(1) / per_second.max(1);
-        Self { began: Instant::now(), every, used_until: AtomicU64::new(0) }
+        Self { started: Instant::now(), every, used_until: AtomicU64::new(0) }
     }
 
     /// Counts one request, or returns the time until there is capacity for it.
     fn step(&self) -> Result<(), Duration> {
-        self.step_at(self.began.elapsed())
+        self.step_at(self.started.elapsed())
     }
 
     fn step_at(&self, now: Duration) -> Result<(), Duration> {
@@ -182,7 +182,7 @@ mod tests {
         let known = TokenCache::default();
         let secret = ClusterSecret::generate();
         known.trust(std::slice::from_ref(&secret));
-        let token = tokens::of_secret(&secret);
+        let token = tokens::from_secret(&secret);
         let (auth, role) = known.identify(&token).unwrap();
         assert_eq!((auth.principal.as_str(), role), ("secret", Role::Admin));
         known.trust(&[ClusterSecret::generate()]);

@@ -13,9 +13,9 @@ use prometheus::IntCounter;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// A pipe that polls as writable accepts at least this many bytes (POSIX calls it `PIPE_BUF`).
-const PIECE_BYTES: usize = 4096;
+const CHUNK_BYTES: usize = 4096;
 /// Time to wait for a slow reader, and the pause before the next wait after a timeout.
-const PATIENCE: Duration = Duration::from_millis(50);
+const WAIT_TIMEOUT: Duration = Duration::from_millis(50);
 const PATIENT_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 static STDERR: Mutex<Lines> = Mutex::new(Lines { lost: 0, is_torn: false, held_up: None });
@@ -68,13 +68,13 @@ struct Lines {
 impl Lines {
     /// Returns the number of lines that were lost before this one.
     fn write(&mut self, out: BorrowedFd<'_>, line: &[u8]) -> io::Result<u64> {
-        let whole = if self.is_torn { &[b"\n", line].concat() } else { line };
-        let mut rest = whole;
+        let complete = if self.is_torn { &[b"\n", line].concat() } else { line };
+        let mut rest = complete;
         while !rest.is_empty() {
-            match self.write_piece(out, &rest[..rest.len().min(PIECE_BYTES)]) {
+            match self.write_chunk(out, &rest[..rest.len().min(CHUNK_BYTES)]) {
                 Ok(written) => rest = &rest[written..],
                 Err(error) => {
-                    self.is_torn |= rest.len() < whole.len();
+                    self.is_torn |= rest.len() < complete.len();
                     self.lost += 1;
                     return Err(error);
                 }
@@ -84,20 +84,20 @@ impl Lines {
         Ok(std::mem::take(&mut self.lost))
     }
 
-    fn write_piece(&mut self, out: BorrowedFd<'_>, piece: &[u8]) -> io::Result<usize> {
+    fn write_chunk(&mut self, out: BorrowedFd<'_>, chunk: &[u8]) -> io::Result<usize> {
         let is_patient = self.held_up.is_none_or(|at| at.elapsed() > PATIENT_AGAIN_AFTER);
-        let timeout = if is_patient { PATIENCE } else { Duration::ZERO };
+        let timeout = if is_patient { WAIT_TIMEOUT } else { Duration::ZERO };
         let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(timeout.subsec_nanos()) };
-        let has_room = rustix::io::retry_on_intr(|| {
+        let has_capacity = rustix::io::retry_on_intr(|| {
             poll(&mut [PollFd::from_borrowed_fd(out, PollFlags::OUT)], Some(&timeout))
         })?;
-        if has_room == 0 {
+        if has_capacity == 0 {
             if is_patient {
                 self.held_up = Some(Instant::now());
             }
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        match rustix::io::retry_on_intr(|| rustix::io::write(out, piece))? {
+        match rustix::io::retry_on_intr(|| rustix::io::write(out, chunk))? {
             0 => Err(io::ErrorKind::WriteZero.into()),
             written => Ok(written),
         }
@@ -137,13 +137,13 @@ mod tests {
         }
         assert!((990..1_000).contains(&lost), "{lost}");
 
-        let mut heard = vec![0; 1 << 16];
-        let heard_bytes = reader.read(&mut heard).unwrap();
+        let mut received = vec![0; 1 << 16];
+        let received_bytes = reader.read(&mut received).unwrap();
         assert_eq!(lines.write(writer.as_fd(), b"here again\n").unwrap(), lost);
         drop(writer);
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
-        let text = String::from_utf8(heard[..heard_bytes].to_vec()).unwrap() + &rest;
+        let text = String::from_utf8(received[..received_bytes].to_vec()).unwrap() + &rest;
         assert_eq!(text.lines().last(), Some("here again"));
     }
 }

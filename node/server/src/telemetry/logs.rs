@@ -19,7 +19,7 @@ const QUIET_LIBRARIES: &str =
     "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
 /// Code that had another path in earlier releases, oldest first: filters that users wrote then still work.
-const FORMER_TARGETS: [(&str, &str); 20] = [
+const FORMER_TARGETS: [(&str, &str); 22] = [
     ("starling_actors", "starling_control"),
     ("starling_actors=", "starling_serving="),
     ("starling_actors::inference", "starling_serving"),
@@ -40,6 +40,8 @@ const FORMER_TARGETS: [(&str, &str); 20] = [
     ("starling_serving::explaining", "starling_serving::explanations"),
     ("starling_engine::trees", "starling_engine::native"),
     ("starling_raft::artefacts", "starling_raft::artifacts"),
+    ("starling_raft::log::history::lane", "starling_raft::log::history::class_segments"),
+    ("starling_serving::versions::lane", "starling_serving::versions::local_instance"),
 ];
 
 /// Starts logging for the whole process. `format` is `auto`, `pretty` or `json`. Lines are also `exported`,

@@ -121,12 +121,12 @@ impl Metrics {
     /// Writes all metrics in Prometheus' text format.
     pub(crate) fn render(
         &self,
-        is_shown: impl Fn(&[LabelPair]) -> bool,
+        is_visible: impl Fn(&[LabelPair]) -> bool,
     ) -> Result<String, prometheus::Error> {
         let mut text = String::with_capacity(16 * 1024);
         let mut families = self.registry.gather();
         families.retain_mut(|family| {
-            family.mut_metric().retain(|series| is_shown(series.get_label()));
+            family.mut_metric().retain(|series| is_visible(series.get_label()));
             !family.get_metric().is_empty()
         });
         TextEncoder::new().encode_utf8(&families, &mut text)?;

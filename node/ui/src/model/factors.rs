@@ -117,14 +117,14 @@ mod tests {
             vec![version("v1", &[("age", 0.5)]), version("v2", &[("<b>debt", 0.5), ("age", 0.125)])];
         let labels = ["v1".to_owned(), "v2".to_owned()];
         let view = PageContext::for_test("/ui/models/churn/factors", Role::Deployer);
-        let shown = show("churn", &labels, Some(&Ok(ModelFactorsResponse { versions })), &view).into_string();
+        let html = show("churn", &labels, Some(&Ok(ModelFactorsResponse { versions })), &view).into_string();
         for part in [
             "starling factors churn v1 v2",
             "100 logged rows",
             "&lt;b&gt;debt</th><td class=\"num\"><svg class=\"bar\" aria-hidden=\"true\"><rect x=\"0%\" width=\"0%\"></rect></svg>0.0000</td>",
             "<rect x=\"0%\" width=\"25%\"></rect></svg>0.1250</td>",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
         let refused = Err(Status::failed_precondition("no <b>background"));
         assert!(

@@ -98,7 +98,7 @@ async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext
         is_recorded(api, name),
         are_declared(api, name),
         sample::gather(api, &model, view),
-        logs::of_model(api, name, None),
+        logs::for_model(api, name, None),
         latest::gather(api, name),
     );
     let overview = overview.unwrap_or_default();
@@ -231,7 +231,7 @@ fn silent(nodes: impl Iterator<Item = u64>) -> Markup {
 }
 
 fn found(finding: &Finding, model: &str, now: Timestamp, view: &PageContext) -> Markup {
-    let look = if finding.severity == "info" { Tone::Waits } else { Tone::Wrong };
+    let look = if finding.severity == "info" { Tone::Waits } else { Tone::Error };
     let is_alert = finding.about.starts_with("alert ");
     let versions = Vec::from_iter(subject::versions(finding, model));
     html! {
@@ -354,14 +354,14 @@ mod tests {
         }
     }
 
-    fn shown(model: &Model, role: Role) -> String {
+    fn render(model: &Model, role: Role) -> String {
         let view = PageContext::for_test("/ui/models/eta?span=6h", role);
         show(model, TimeRange::new(&view), &view).into_string()
     }
 
     #[test]
     fn the_page_says_what_is_wrong_and_why_and_names_are_text() {
-        let page = shown(&model(), Role::Deployer);
+        let page = render(&model(), Role::Deployer);
         for part in [
             "<h1>&lt;b&gt;&amp;&quot;</h1>",
             "<a class=\"long\" href=\"../alerts/errors\">alert errors</a>: errorRatio of &lt;b&gt;&amp;&quot; is 2.3%, for 14 min",
@@ -387,7 +387,7 @@ mod tests {
     fn a_part_that_fails_leaves_the_others_alone() {
         let refused = || Status::unavailable("<b>no leader");
         let model = Model { series: Err(refused()), past: Err(refused()), errors: Err(refused()), ..model() };
-        let page = shown(&model, Role::Viewer);
+        let page = render(&model, Role::Viewer);
         assert_eq!(page.matches("&lt;b&gt;no leader").count(), 3, "{page}");
         assert!(page.contains("id=\"version-v5\"") && page.contains("firing</span>"), "{page}");
     }

@@ -64,8 +64,8 @@ impl AlertLimit {
     /// `None` if the alert has no limit, or watches other models.
     pub(super) fn new(alert: &Resource, model: &str) -> Option<Self> {
         let condition = condition_of(&alert.document).ok()?;
-        let is_meant = condition.only.as_ref().is_none_or(|only| matches_pattern(only, model));
-        if !is_meant {
+        let is_match = condition.only.as_ref().is_none_or(|only| matches_pattern(only, model));
+        if !is_match {
             return None;
         }
         let value = condition.limit()?;
@@ -81,7 +81,7 @@ pub(super) fn values<'a>(series: &'a SeriesResponse, signal: &str, version: &str
 }
 
 /// A line of every plot.
-struct Shown<'a> {
+struct PlottedVersion<'a> {
     name: &'a str,
     /// Its label; empty for all versions together.
     version: &'a str,
@@ -96,7 +96,7 @@ fn weight_of(model: &Model, version: &str) -> u32 {
 
 /// The versions that get traffic now and those with the most requests, in order of age. If there are none, all
 /// together.
-fn shown<'a>(series: &SeriesResponse, model: &'a Model) -> Vec<Shown<'a>> {
+fn visible_versions<'a>(series: &SeriesResponse, model: &'a Model) -> Vec<PlottedVersion<'a>> {
     let rank = |label: &str| {
         let requests = values(series, RATE, label).iter().filter(|value| value.is_finite()).sum::<f64>();
         (weight_of(model, label), requests)
@@ -108,14 +108,14 @@ fn shown<'a>(series: &SeriesResponse, model: &'a Model) -> Vec<Shown<'a>> {
     busiest.truncate(VERSIONS_MAX);
     busiest.sort_by_key(|(_, version)| version.ordinal);
     if busiest.is_empty() {
-        return vec![Shown { name: "all", version: "", class: "new" }];
+        return vec![PlottedVersion { name: "all", version: "", class: "new" }];
     }
-    let shown = busiest.into_iter().enumerate().map(|(position, (_, version))| Shown {
+    let visible = busiest.into_iter().enumerate().map(|(position, (_, version))| PlottedVersion {
         name: &version.label,
         version: &version.label,
         class: colour(position),
     });
-    shown.collect()
+    visible.collect()
 }
 
 /// Time of the newest change of the traffic split, if the last values of the plots count requests from before it.
@@ -147,19 +147,19 @@ pub(super) fn show(
     present: &[VersionTraffic],
     view: &PageContext,
 ) -> Markup {
-    let shown = shown(series, model);
+    let visible = visible_versions(series, model);
     let changes = changes(past, model, series);
     let changed = changed_within_last_step(past, series);
     let legend = |drawn: &Drawn| -> Vec<String> {
-        let text = |line: &Shown<'_>| match changed {
+        let text = |line: &PlottedVersion<'_>| match changed {
             Some(_) => drawn.since_change(line.version, model, present),
             None => drawn.text(values(series, drawn.signal, line.version).last().copied()),
         };
-        shown.iter().map(text).collect()
+        visible.iter().map(text).collect()
     };
     html! {
         div.plots {
-            @for drawn in &DRAWN { (drawn.show(series, &shown, &legend(drawn), limits, &changes, view)) }
+            @for drawn in &DRAWN { (drawn.show(series, &visible, &legend(drawn), limits, &changes, view)) }
         }
         @if let Some(at) = changed {
             p.more.soft {
@@ -190,23 +190,23 @@ impl Drawn {
     fn show(
         &self,
         series: &SeriesResponse,
-        shown: &[Shown<'_>],
+        visible: &[PlottedVersion<'_>],
         legend: &[String],
         limits: &[AlertLimit],
         changes: &[(Timestamp, String)],
         view: &PageContext,
     ) -> Markup {
         let scaled = |value: &f64| value.is_finite().then_some(value * self.times);
-        let scaled = |line: &Shown<'_>| -> Vec<Option<f64>> {
+        let scaled = |line: &PlottedVersion<'_>| -> Vec<Option<f64>> {
             // A version whose requests are not plotted yet has no values, but the time axis needs all steps.
             let steps = series.lines.first().map_or(0, |first| first.values.len());
             let known = values(series, self.signal, line.version);
             (0..steps).map(|step| known.get(step).and_then(scaled)).collect()
         };
-        let values: Vec<Vec<Option<f64>>> = shown.iter().map(scaled).collect();
+        let values: Vec<Vec<Option<f64>>> = visible.iter().map(scaled).collect();
         let newest: Vec<String> =
-            shown.iter().zip(legend).map(|(line, text)| format!("{} {text}", line.name)).collect();
-        let lines = shown.iter().zip(&values);
+            visible.iter().zip(legend).map(|(line, text)| format!("{} {text}", line.name)).collect();
+        let lines = visible.iter().zip(&values);
         let lines: Vec<PlotLine<'_>> = lines
             .map(|(line, values)| PlotLine { name: line.name, class: line.class, values, band: &[] })
             .collect();
@@ -324,17 +324,17 @@ mod tests {
         };
         let limit = AlertLimit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
         let view = PageContext::for_test("/ui/models/eta", Role::Viewer);
-        let shown = show(&series(), &[limit], &past, &model, &[], &view).into_string();
+        let visible = show(&series(), &[limit], &past, &model, &[], &view).into_string();
         for part in [
             "aria-label=\"Requests per second, now v4 0, &lt;b&gt;&amp;&quot; 96.5\"",
             "aria-label=\"Error rate, now v4 –, &lt;b&gt;&amp;&quot; 2.3%\"",
             "text-anchor=\"start\">&lt;b&gt;&amp;&quot;=100%</text>",
             "alert above 1%</text>",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(visible.contains(part), "{part}: {visible}");
         }
-        assert!(!shown.contains("<b>&") && !shown.contains("v3"), "{shown}");
-        assert_eq!(shown.matches("<line class=\"event\"").count(), DRAWN.len(), "{shown}");
+        assert!(!visible.contains("<b>&") && !visible.contains("v3"), "{visible}");
+        assert_eq!(visible.matches("<line class=\"event\"").count(), DRAWN.len(), "{visible}");
     }
 
     #[test]
@@ -358,11 +358,11 @@ mod tests {
         };
         let past = ModelHistory { changes, ..ModelHistory::default() };
         let view = PageContext::for_test("/ui/models/eta", Role::Viewer);
-        let shown = show(&series(), &[], &past, &model, &[counted], &view).into_string();
+        let visible = show(&series(), &[], &past, &model, &[counted], &view).into_string();
         for part in
             ["now v3 gets 100%, v4 gets 0%", "now v3 2.0%, v4 –", "path class=\"c0\"", "path class=\"c1\""]
         {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(visible.contains(part), "{part}: {visible}");
         }
     }
 

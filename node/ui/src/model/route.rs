@@ -279,7 +279,7 @@ fn refused(model: &Model, typed: &Fields, reason: &str, view: &PageContext) -> M
             h1 { "Traffic split" }
             @if !route.weights.is_empty() { p.long { "Current split: " (route_text::weights(&route.weights)) } }
         } }
-        p.notice.long role="alert" { (state(Tone::Wrong, "Error")) " " (reason) }
+        p.notice.long role="alert" { (state(Tone::Error, "Error")) " " (reason) }
         (form(model, &route, typed, view))
     }
 }
@@ -363,10 +363,11 @@ mod tests {
     #[test]
     fn one_button_leads_back_to_who_answered_before() {
         let model = model(vec![weighted("v5", 1_000_000)]);
-        let said = since(&model, &past(), &view(Role::Viewer)).unwrap().into_string();
+        let message = since(&model, &past(), &view(Role::Viewer)).unwrap().into_string();
         assert!(
-            said.starts_with("v5 has served all requests since <time") && said.ends_with("previously v4"),
-            "{said}"
+            message.starts_with("v5 has served all requests since <time")
+                && message.ends_with("previously v4"),
+            "{message}"
         );
         let offered = back(&model, &past(), &[], &[], &view(Role::Deployer)).unwrap().into_string();
         for part in [
@@ -390,8 +391,8 @@ mod tests {
         };
         let mut without = serving.clone();
         without.versions.remove(0);
-        for said in [offered(&without, &[]).unwrap(), offered(&serving, &["v4"]).unwrap()] {
-            assert!(said.contains("No rollback") && !said.contains("<button"), "{said}");
+        for message in [offered(&without, &[]).unwrap(), offered(&serving, &["v4"]).unwrap()] {
+            assert!(message.contains("No rollback") && !message.contains("<button"), "{message}");
         }
         let mut owned = serving;
         owned.route.as_mut().unwrap().owner = "eta-v5".to_owned();
@@ -414,10 +415,10 @@ mod tests {
         };
         let of_target = [about("v4")];
         let of_live = [about("v5")];
-        let said = offered(&model, &of_target);
-        assert!(said.contains("Alert errors is firing for v4.") && !said.contains("main"), "{said}");
-        let said = offered(&model, &of_live);
-        assert!(!said.contains("Alert") && said.contains("main"), "{said}");
+        let message = offered(&model, &of_target);
+        assert!(message.contains("Alert errors is firing for v4.") && !message.contains("main"), "{message}");
+        let message = offered(&model, &of_live);
+        assert!(!message.contains("Alert") && message.contains("main"), "{message}");
         model.rollback = Some(starling_proto::admin::Rollback {
             version: "v4".to_owned(),
             availability: starling_api::rollback::LOST.to_owned(),
@@ -429,13 +430,13 @@ mod tests {
     #[test]
     fn a_change_is_confirmed_only_as_far_as_the_route_shows_it() {
         let model = model(vec![weighted("v4", 1_000_000)]);
-        let said = |query: &str| {
+        let message = |query: &str| {
             let view = PageContext::for_test(&format!("/ui/models/eta{query}"), Role::Deployer);
             confirmation(&model, &view).map(Markup::into_string).unwrap_or_default()
         };
-        assert!(said("?rolled-back=1842").contains("Rolled back</span> v4 now serves all requests."));
-        assert!(said("?rolled-back=1800").contains("updated since your change"));
-        assert_eq!(said(""), "");
+        assert!(message("?rolled-back=1842").contains("Rolled back</span> v4 now serves all requests."));
+        assert!(message("?rolled-back=1800").contains("updated since your change"));
+        assert_eq!(message(""), "");
     }
 
     #[test]
@@ -448,17 +449,17 @@ mod tests {
             ..RouteRule::default()
         };
         model.route.as_mut().unwrap().rules.push(rule);
-        let shown = show(&model, &[], &view(Role::Deployer)).into_string();
+        let html = show(&model, &[], &view(Role::Deployer)).into_string();
         for part in [
             "<p>v4=90% v5=10%</p>",
             "rule 1 &lt;b&gt;&amp;&quot;: everything -&gt; v5",
             "name=\"weight.v4\" inputmode=\"decimal\" value=\"90%\"",
             "id=\"route-1842\"",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(html.contains(part), "{part}: {html}");
         }
-        let shown = show(&model, &[], &view(Role::Viewer)).into_string();
-        assert!(shown.contains("requires the role deployer") && !shown.contains("<form"), "{shown}");
+        let html = show(&model, &[], &view(Role::Viewer)).into_string();
+        assert!(html.contains("requires the role deployer") && !html.contains("<form"), "{html}");
     }
 
     #[test]

@@ -32,7 +32,7 @@ use super::{find, sample};
 /// Larger inputs have a field for JSON, without an example.
 const ELEMENTS_MAX: i64 = 64;
 /// Elements of an output that are shown.
-const ELEMENTS_SHOWN_MAX: usize = 8;
+const ELEMENTS_DISPLAYED_MAX: usize = 8;
 /// Longer values may break into lines.
 const NUMBER_BYTES_MAX: usize = 20;
 /// Maximum number of versions that are queried together.
@@ -52,7 +52,7 @@ struct TrialResponse {
     /// The version that was requested; empty if the route chose it.
     version: String,
     took: Duration,
-    said: Result<TrialOutput, String>,
+    result: Result<TrialOutput, String>,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -91,7 +91,7 @@ fn is_float(tensor: &Tensor) -> bool {
     ["FP16", "BF16", "FP32", "FP64"].contains(&tensor.datatype.as_str())
 }
 
-pub(super) fn type_in_words(tensor: &Tensor) -> &str {
+pub(super) fn describe_type(tensor: &Tensor) -> &str {
     match tensor.datatype.as_str() {
         FILE => FILE,
         "BYTES" => "text",
@@ -182,7 +182,7 @@ fn input(tensor: &Tensor, fields: &Fields) -> Markup {
     };
     html! {
         label {
-            (tensor.name) " " span.small.soft title=(tensor.datatype) { "(" (type_in_words(tensor)) @if !is_single { " " (format!("{:?}", tensor.shape)) } ")" }
+            (tensor.name) " " span.small.soft title=(tensor.datatype) { "(" (describe_type(tensor)) @if !is_single { " " (format!("{:?}", tensor.shape)) } ")" }
             @if tensor.datatype == FILE {
                 input type="file" name=(name) multiple[!is_single];
                 span.small { "Up to " (FORM_BYTES_MAX >> 20) " MiB. Without a file, the model's sample is sent." }
@@ -305,7 +305,7 @@ fn add_files(request: &mut ModelInferRequest, trial: &sample::Trial, files: &[Fo
     }
 }
 
-fn said(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
+fn result(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
     let text = |value: &Value| match value["b64"].as_str() {
         Some(encoded) => format!("({} bytes)", encoded.trim_end_matches('=').len() * 3 / 4),
         None => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
@@ -315,11 +315,11 @@ fn said(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
         let values = nested_json::to_json_with_names(raw, &output.datatype, &[count]);
         let values = values.map_err(|reason| format!("output '{}': {reason}", output.name))?;
         let values = values.as_array().map_or(&[][..], Vec::as_slice);
-        let mut shown: Vec<String> = values.iter().take(ELEMENTS_SHOWN_MAX).map(text).collect();
-        if values.len() > ELEMENTS_SHOWN_MAX {
-            shown.push(format!("… ({} values)", values.len()));
+        let mut formatted: Vec<String> = values.iter().take(ELEMENTS_DISPLAYED_MAX).map(text).collect();
+        if values.len() > ELEMENTS_DISPLAYED_MAX {
+            formatted.push(format!("… ({} values)", values.len()));
         }
-        Ok((output.name.clone(), shown.join(", ")))
+        Ok((output.name.clone(), formatted.join(", ")))
     };
     let parameter = |name: &str| answer.parameters.get(name)?.as_text().map(str::to_owned);
     let outputs = answer.outputs.iter().zip(&answer.raw_output_contents).map(output);
@@ -331,9 +331,9 @@ fn said(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
 }
 
 fn show_answers(answers: &[TrialResponse], view: &PageContext) -> Markup {
-    let first = answers.iter().find_map(|answer| answer.said.as_ref().ok());
+    let first = answers.iter().find_map(|answer| answer.result.as_ref().ok());
     let names: Vec<&str> =
-        first.into_iter().flat_map(|said| &said.outputs).map(|(name, _)| name.as_str()).collect();
+        first.into_iter().flat_map(|result| &result.outputs).map(|(name, _)| name.as_str()).collect();
     html! {
         table {
             thead { tr {
@@ -350,21 +350,21 @@ fn show_answers(answers: &[TrialResponse], view: &PageContext) -> Markup {
 
 fn row(answer: &TrialResponse, names: &[&str], view: &PageContext) -> Markup {
     let took = latency(answer.took.as_micros() as f64);
-    let said = match &answer.said {
-        Ok(said) => said,
+    let result = match &answer.result {
+        Ok(result) => result,
         Err(reason) => {
             return html! {
                 tr {
                     th scope="row" { (parts::name(&answer.version)) }
-                    td.long colspan=(names.len().max(1)) { (state(Tone::Wrong, "failed")) " " (reason) }
+                    td.long colspan=(names.len().max(1)) { (state(Tone::Error, "failed")) " " (reason) }
                     td.num { (took) }
                     td.num.wide.none { "–" }
                 }
             };
         }
     };
-    let value = |name: &str| said.outputs.iter().find(|(known, _)| known == name).map(|(_, value)| value);
-    let version = if answer.version.is_empty() { &said.version } else { &answer.version };
+    let value = |name: &str| result.outputs.iter().find(|(known, _)| known == name).map(|(_, value)| value);
+    let version = if answer.version.is_empty() { &result.version } else { &answer.version };
     html! {
         tr {
             th scope="row" { (parts::name(version)) }
@@ -374,9 +374,9 @@ fn row(answer: &TrialResponse, names: &[&str], view: &PageContext) -> Markup {
             }
             td.num { (took) }
             td.num.wide {
-                @if !said.decision.is_empty() {
-                    a href=(view.link(&["decisions", &said.decision])) {
-                        (said.decision.chars().take(6).collect::<String>()) "…"
+                @if !result.decision.is_empty() {
+                    a href=(view.link(&["decisions", &result.decision])) {
+                        (result.decision.chars().take(6).collect::<String>()) "…"
                     }
                 }
             }
@@ -420,9 +420,9 @@ pub(crate) async fn submit(
     let answers = match request(inputs, &fields) {
         Ok((mut request, body)) => {
             add_files(&mut request, &trial, &files);
-            let shown = if files.is_empty() { by_command(&name, &body) } else { by_hand(&name) };
+            let formatted = if files.is_empty() { by_command(&name, &body) } else { by_hand(&name) };
             let mut answers = Vec::new();
-            for version in asked(&model, &fields) {
+            for version in requested(&model, &fields) {
                 let model_name = name.clone();
                 let model_version = version.clone();
                 let started = Instant::now();
@@ -430,11 +430,15 @@ pub(crate) async fn submit(
                 let answer = servers::try_out(&node, extensions.clone(), request).await;
                 let took = started.elapsed();
                 let answer = answer.map_err(|status| status.message().to_owned());
-                answers.push(TrialResponse { version, took, said: answer.and_then(|answer| said(&answer)) });
+                answers.push(TrialResponse {
+                    version,
+                    took,
+                    result: answer.and_then(|answer| result(&answer)),
+                });
             }
             html! {
                 (show_answers(&answers, &visit.view))
-                div.after { (command(&shown)) }
+                div.after { (command(&formatted)) }
             }
         }
         Err(invalid) => html! { p.wrong.long { (invalid) } },
@@ -443,7 +447,7 @@ pub(crate) async fn submit(
 }
 
 /// The versions that the form selects. An empty one is left to the route.
-fn asked(model: &Model, fields: &Fields) -> Vec<String> {
+fn requested(model: &Model, fields: &Fields) -> Vec<String> {
     let chosen = fields.iter().find(|(name, _)| name == "version").map_or("", |(_, value)| value.as_str());
     let each: Vec<String> = loaded(model).map(|version| version.label.clone()).collect();
     if chosen == EACH && !each.is_empty() { each } else { vec![chosen.replace(EACH, "")] }
@@ -487,7 +491,7 @@ mod tests {
             tensor("words", "BYTES", &[2]),
         ];
         let view = PageContext::for_test("/ui/models/eta", Role::Predictor);
-        let shown = form(&model(), &inputs, &[], &view).into_string();
+        let formatted = form(&model(), &inputs, &[], &view).into_string();
         for part in [
             "<form method=\"post\" action=\"../models/eta/try\" id=\"try-0-4\">",
             "<input name=\"input.&lt;b&gt;&amp;&quot;\" inputmode=\"decimal\" value=\"1.0\">",
@@ -496,31 +500,35 @@ mod tests {
             "value=\"[&quot;text&quot;,&quot;text&quot;]\"",
             "<option value=\"v4\">v4</option>",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(formatted.contains(part), "{part}: {formatted}");
         }
-        assert!(!shown.contains("v3"), "no node has it: {shown}");
+        assert!(!formatted.contains("v3"), "no node has it: {formatted}");
         let typed = fields(&[("input.rain", "on"), ("version", "v4")]);
-        let shown = form(&model(), &inputs, &typed, &view).into_string();
+        let formatted = form(&model(), &inputs, &typed, &view).into_string();
         assert!(
-            shown.contains("name=\"input.rain\" checked>") && shown.contains("value=\"v4\" selected>"),
-            "{shown}"
+            formatted.contains("name=\"input.rain\" checked>")
+                && formatted.contains("value=\"v4\" selected>"),
+            "{formatted}"
         );
-        let shown = form(&model(), &inputs, &[], &PageContext::for_test("/ui/models/eta", Role::Viewer))
+        let formatted = form(&model(), &inputs, &[], &PageContext::for_test("/ui/models/eta", Role::Viewer))
             .into_string();
-        assert!(shown.contains("requires the role predictor") && !shown.contains("<form"), "{shown}");
+        assert!(
+            formatted.contains("requires the role predictor") && !formatted.contains("<form"),
+            "{formatted}"
+        );
     }
 
     #[test]
     fn halves_have_numbers_and_large_inputs_a_field_for_json() {
         let inputs = [tensor("half", "FP16", &[1]), tensor("image", "FP32", &[-1, 3, 224, 224])];
         let view = PageContext::for_test("/ui/models/eta", Role::Predictor);
-        let shown = form(&model(), &inputs, &fields(&[("input.image", "[[<b>")]), &view).into_string();
+        let formatted = form(&model(), &inputs, &fields(&[("input.image", "[[<b>")]), &view).into_string();
         for part in [
             "<input name=\"input.half\" inputmode=\"decimal\" value=\"1.0\">",
             "<textarea name=\"input.image\" rows=\"4\"",
             ">[[&lt;b&gt;</textarea>",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(formatted.contains(part), "{part}: {formatted}");
         }
     }
 
@@ -606,13 +614,13 @@ mod tests {
             ],
             ..ModelInferResponse::default()
         };
-        let answer = |version: &str, said| TrialResponse {
+        let answer = |version: &str, result| TrialResponse {
             version: version.to_owned(),
             took: Duration::from_micros(2_300),
-            said,
+            result,
         };
-        let answers = [answer("", said(&answered)), answer("v4", Err("no <i>room".to_owned()))];
-        let shown = show_answers(&answers, &PageContext::for_test("/ui/models/eta/try", Role::Predictor))
+        let answers = [answer("", result(&answered)), answer("v4", Err("no <i>room".to_owned()))];
+        let formatted = show_answers(&answers, &PageContext::for_test("/ui/models/eta/try", Role::Predictor))
             .into_string();
         for part in [
             "<th scope=\"row\">v5</th><td class=\"num\"><b>27.4</b></td>",
@@ -624,7 +632,7 @@ mod tests {
             "<th scope=\"row\">v4</th><td class=\"long\" colspan=\"4\">",
             "no &lt;i&gt;room",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(formatted.contains(part), "{part}: {formatted}");
         }
     }
 
@@ -632,7 +640,7 @@ mod tests {
     fn each_loaded_version_is_asked_or_the_one_that_was_chosen() {
         let model = model();
         for (chosen, expected) in [(EACH, &["v5", "v4"][..]), ("v4", &["v4"]), ("", &[""])] {
-            assert_eq!(asked(&model, &fields(&[("version", chosen)])), expected);
+            assert_eq!(requested(&model, &fields(&[("version", chosen)])), expected);
         }
     }
 }

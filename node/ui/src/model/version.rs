@@ -13,7 +13,7 @@ use super::super::parts::{self, Tone, command, state};
 use super::super::section::or_error;
 use super::super::view::PageContext;
 use super::history::{self, PushEvent};
-use super::try_it::type_in_words;
+use super::try_it::describe_type;
 use super::{ERRORS_MAX, find, is_recorded, latest, reasons};
 
 pub(crate) async fn page(visit: PageRequest, Path((name, label)): Path<(String, String)>) -> Page {
@@ -25,7 +25,7 @@ pub(crate) async fn page(visit: PageRequest, Path((name, label)): Path<(String, 
     let (past, errors, log, is_recorded, signals) = tokio::join!(
         history::gather(api, &model),
         api.list_errors(ListErrorsRequest { model: name.clone(), limit: 0 }),
-        logs::of_model(api, &name, Some(version)),
+        logs::for_model(api, &name, Some(version)),
         is_recorded(api, &name),
         latest::gather(api, &name),
     );
@@ -43,7 +43,7 @@ pub(crate) async fn page(visit: PageRequest, Path((name, label)): Path<(String, 
                     a.long href=(view.link(&["models", &name])) { (name) } " /"
                 }
                 h1.long { (label) }
-                @if version.phase == "failed" { p.long { (state(Tone::Wrong, "cannot be loaded")) " " (version.reason) } }
+                @if version.phase == "failed" { p.long { (state(Tone::Error, "cannot be loaded")) " " (version.reason) } }
                 @for warning in &version.warnings { p.long { (state(Tone::Waits, "warning")) " " (warning) } }
             }
             (command(&format!("starling describe version {name} {label}")))
@@ -117,7 +117,7 @@ fn tensors(title: &str, tensors: &[Tensor]) -> Markup {
                 @for tensor in tensors {
                     tr {
                         th scope="row" { (parts::name(&tensor.name)) }
-                        td { (type_in_words(tensor)) " (" (tensor.datatype) ")" }
+                        td { (describe_type(tensor)) " (" (tensor.datatype) ")" }
                         td { "[" (tensor.shape.iter().map(axis).collect::<Vec<_>>().join(", ")) "]" }
                     }
                 }
@@ -139,7 +139,7 @@ fn nodes(version: &admin::Version, view: &PageContext) -> Markup {
                 @for absence in &version.missing_on {
                     tr {
                         (link(absence.node_id))
-                        td.long { @if absence.reason.is_empty() { (state(Tone::Moves, "loading")) } @else { (state(Tone::Wrong, "not loaded")) " " (absence.reason) } }
+                        td.long { @if absence.reason.is_empty() { (state(Tone::Moves, "loading")) } @else { (state(Tone::Error, "not loaded")) " " (absence.reason) } }
                     }
                 }
             } }

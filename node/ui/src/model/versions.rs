@@ -16,7 +16,7 @@ const FAILS_ABOVE: f64 = 0.01;
 /// Fewer failed requests do not keep a version from being offered for a rollback.
 const ERRORS_MIN: u64 = 5;
 /// Nodes without the version that are named.
-const MISSING_SHOWN_MAX: usize = 3;
+const MISSING_DISPLAYED_MAX: usize = 3;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct VersionRow {
@@ -110,7 +110,7 @@ impl VersionRow {
         match self.phase.as_str() {
             "retired" => return html! { span.soft { "retired" } },
             "failed" => {
-                return html! { (state(Tone::Wrong, "cannot be loaded")) br; span.small.soft.long { (self.reason) } };
+                return html! { (state(Tone::Error, "cannot be loaded")) br; span.small.soft.long { (self.reason) } };
             }
             _ => {}
         }
@@ -119,7 +119,7 @@ impl VersionRow {
                 span.soft { "idle" } br;
                 span.small.soft { "the next request loads it" }
             } @else if self.nodes == 0 && self.weight_ppm > 0 {
-                (state(Tone::Wrong, "no node"))
+                (state(Tone::Error, "no node"))
             } @else {
                 (several(self.nodes, "node"))
             }
@@ -127,7 +127,7 @@ impl VersionRow {
                 br;
                 span.small.soft { "up to " (format_bytes(self.max_memory_bytes)) " a process" }
             }
-            @for missing in self.missing_on.iter().take(MISSING_SHOWN_MAX) {
+            @for missing in self.missing_on.iter().take(MISSING_DISPLAYED_MAX) {
                 br;
                 span.small.soft.long {
                     "not on " (missing.node_id) ": "
@@ -271,12 +271,9 @@ mod tests {
             ..VersionRow::default()
         };
         let versions: Vec<VersionRow> = (0..300).map(version).collect();
-        let shown =
+        let html =
             show(&versions, &PageContext::for_test("/ui/models/eta?page=2", Role::Viewer)).into_string();
-        assert_eq!(shown.matches("<tr id=").count(), 50);
-        assert!(
-            shown.contains("Page 2 of 6") && shown.contains("no such node &lt;b&gt;&amp;&quot;"),
-            "{shown}"
-        );
+        assert_eq!(html.matches("<tr id=").count(), 50);
+        assert!(html.contains("Page 2 of 6") && html.contains("no such node &lt;b&gt;&amp;&quot;"), "{html}");
     }
 }

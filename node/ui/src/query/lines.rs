@@ -66,12 +66,12 @@ fn found(answer: &QueryResult) -> Option<(Steps, Vec<Plotted>)> {
         for (row, time) in answer.rows.iter().zip(&times) {
             let name: Vec<String> = names.iter().filter_map(|name| row.get(*name)).map(named).collect();
             let line = lines.entry(name.join(" ")).or_insert_with(|| vec![None; steps.count as usize]);
-            let place = line.get_mut(((time - steps.from) / steps.step) as usize)?;
+            let index = line.get_mut(((time - steps.from) / steps.step) as usize)?;
             // Several rows with the same time and name do not form a series.
-            if place.is_some() {
+            if index.is_some() {
                 return None;
             }
-            *place = row.get(column).and_then(Value::as_f64);
+            *index = row.get(column).and_then(Value::as_f64);
         }
         let sum = |values: &[Option<f64>]| values.iter().flatten().sum::<f64>();
         let mut lines: Vec<_> = lines.into_iter().collect();
@@ -97,9 +97,9 @@ pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
 }
 
 fn plot(steps: Steps, Plotted { title, lines }: &Plotted, view: &PageContext) -> Markup {
-    let drawn = lines.iter().enumerate().map(|(place, (name, values))| PlotLine {
+    let drawn = lines.iter().enumerate().map(|(index, (name, values))| PlotLine {
         name,
-        class: if place == 0 { "new" } else { "other" },
+        class: if index == 0 { "new" } else { "other" },
         values,
         band: &[],
     });
@@ -156,8 +156,8 @@ mod tests {
             ("car".to_owned(), vec![None, None, Some(1.0)]),
         ];
         assert_eq!(plots, [Plotted { title: "failed".to_owned(), lines }]);
-        let shown = show(&answer, &PageContext::for_test("/ui/query", Role::Deployer)).into_string();
-        assert!(shown.contains("&lt;b&gt;&amp;&quot; <span class=\"now\">131.0</span>"), "{shown}");
+        let html = show(&answer, &PageContext::for_test("/ui/query", Role::Deployer)).into_string();
+        assert!(html.contains("&lt;b&gt;&amp;&quot; <span class=\"now\">131.0</span>"), "{html}");
     }
 
     #[test]

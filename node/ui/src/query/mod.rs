@@ -42,7 +42,7 @@ const FILES: [(&str, AnswerFormat, &str); 3] = [
 ];
 
 struct QueryPage {
-    asked: QueryState,
+    query: QueryState,
     tables: Result<QueryTables, Status>,
 }
 
@@ -92,7 +92,7 @@ fn show(page: &QueryPage, view: &PageContext) -> Markup {
                         " " span.soft.small { "or Ctrl+Enter. This page's address has the query in it." }
                     }
                 }
-                @match &page.asked {
+                @match &page.query {
                     QueryState::Nothing => {}
                     QueryState::Elsewhere => {
                         p.wait role="status" { "This query comes from a link. Read it before you run it." }
@@ -113,7 +113,7 @@ fn show(page: &QueryPage, view: &PageContext) -> Markup {
 
 fn answered(answer: &QueryResult, took: Duration, view: &PageContext) -> Markup {
     let sql = view.parameter("sql");
-    let shown = answer.rows.len().min(ROWS_MAX);
+    let visible = answer.rows.len().min(ROWS_MAX);
     html! {
         section role="status" {
             header {
@@ -127,7 +127,7 @@ fn answered(answer: &QueryResult, took: Duration, view: &PageContext) -> Markup 
                 }
             }
             (lines::show(answer, view))
-            @if shown > 0 {
+            @if visible > 0 {
                 div.scroll.after tabindex="0" role="region" aria-label="Rows" {
                     table {
                         thead { tr {
@@ -136,7 +136,7 @@ fn answered(answer: &QueryResult, took: Duration, view: &PageContext) -> Markup 
                             }
                         } }
                         tbody {
-                            @for row in &answer.rows[..shown] {
+                            @for row in &answer.rows[..visible] {
                                 tr {
                                     @for (column, value) in answer.columns.iter().zip(row) {
                                         td class=[parts::class(class(column))] { (cell(column, value, view)) }
@@ -149,8 +149,8 @@ fn answered(answer: &QueryResult, took: Duration, view: &PageContext) -> Markup 
             }
             @for note in &answer.notes { p.more.wait { (note) } }
             p.more.soft {
-                @if answer.count > shown as u64 {
-                    "These are the first " (count(shown as u64)) ". The downloads contain all rows. "
+                @if answer.count > visible as u64 {
+                    "These are the first " (count(visible as u64)) ". The downloads contain all rows. "
                 }
                 "It took " (format!("{:.1}", took.as_secs_f64())) " s."
             }
@@ -197,8 +197,8 @@ pub(super) async fn page(visit: PageRequest, headers: HeaderMap) -> Page {
             }
         }
     };
-    let (asked, tables) = tokio::join!(answered, tables::gather(api));
-    let content = show(&QueryPage { asked, tables }, view);
+    let (query, tables) = tokio::join!(answered, tables::gather(api));
+    let content = show(&QueryPage { query, tables }, view);
     // The query does not refresh automatically.
     Ok(layout::page(view, "SQL", false, &content))
 }
@@ -248,8 +248,8 @@ mod tests {
 
     const ADDRESS: &str = "/ui/query?sql=SELECT%20'%3Cb%3E%26%22'";
 
-    fn shown(asked: QueryState, address: &str) -> String {
-        let page = QueryPage { asked, tables: Err(Status::unavailable("no <tables>")) };
+    fn render(query: QueryState, address: &str) -> String {
+        let page = QueryPage { query, tables: Err(Status::unavailable("no <tables>")) };
         show(&page, &PageContext::for_test(address, Role::Deployer)).into_string()
     }
 
@@ -271,7 +271,7 @@ mod tests {
                 vec![json!(null), json!("x".repeat(CHARACTERS_MAX + 1)), json!(-0.5), json!([1])],
             ],
         };
-        let page = shown(QueryState::Answered(Ok(answer), Duration::from_millis(210)), ADDRESS);
+        let page = render(QueryState::Answered(Ok(answer), Duration::from_millis(210)), ADDRESS);
         for part in [
             "autocapitalize=\"off\">SELECT '&lt;b&gt;&amp;&quot;'</textarea>",
             "<h2>28\u{202f}950 rows</h2>",
@@ -292,15 +292,15 @@ mod tests {
     #[test]
     fn a_mistake_is_told_in_its_words() {
         let mistake = Status::invalid_argument("table '<b>' is not found");
-        let page = shown(QueryState::Answered(Err(mistake), Duration::ZERO), ADDRESS);
+        let page = render(QueryState::Answered(Err(mistake), Duration::ZERO), ADDRESS);
         assert!(page.contains("<pre class=\"wrong\">table '&lt;b&gt;' is not found</pre>"), "{page}");
     }
 
     #[test]
     fn a_link_from_elsewhere_only_fills_the_form() {
-        let page = shown(QueryState::Elsewhere, ADDRESS);
+        let page = render(QueryState::Elsewhere, ADDRESS);
         assert!(page.contains("SELECT '&lt;b&gt;") && page.contains("Read it before you run it"), "{page}");
-        assert!(shown(QueryState::Nothing, "/ui/query").contains("date_bin"));
+        assert!(render(QueryState::Nothing, "/ui/query").contains("date_bin"));
         for (headers, expected) in [
             (&[("sec-fetch-site", "same-origin")][..], true),
             (&[("sec-fetch-site", "none")], true),

@@ -127,7 +127,7 @@ pub(super) struct QueryTable {
 
 #[derive(Debug, Default)]
 pub(super) struct QueryTables {
-    shown: Vec<QueryTable>,
+    visible: Vec<QueryTable>,
     /// Recorded models whose tables are not shown.
     others: usize,
 }
@@ -142,16 +142,17 @@ pub(super) async fn gather(api: &AdminApi) -> Result<QueryTables, Status> {
     let recorded: BTreeSet<String> = captures.into_iter().map(|capture| capture.name).collect();
     let is_recorded = |model: &&Model| recorded.contains(&model.name);
     let recorded: Vec<&Model> = models.models.iter().filter(is_recorded).collect();
-    let mut shown: Vec<QueryTable> = recorded.iter().take(MODELS_MAX).map(|model| of_model(model)).collect();
-    if !shown.is_empty() {
+    let mut visible: Vec<QueryTable> =
+        recorded.iter().take(MODELS_MAX).map(|model| for_model(model)).collect();
+    if !visible.is_empty() {
         let predictions = [&[("model", "text")][..], &COMMON].concat();
-        shown.push(QueryTable { about: "of all models", ..table("predictions", &predictions) });
+        visible.push(QueryTable { about: "of all models", ..table("predictions", &predictions) });
         // A model that is called `labels` keeps its table.
         let has_namesake = recorded.iter().any(|model| model.name == "labels");
-        shown.push(table(if has_namesake { "_labels" } else { "labels" }, &LABELS));
-        shown.extend([table("feedback", &FEEDBACK), table("shadows", &SHADOWS), table("events", &EVENTS)]);
+        visible.push(table(if has_namesake { "_labels" } else { "labels" }, &LABELS));
+        visible.extend([table("feedback", &FEEDBACK), table("shadows", &SHADOWS), table("events", &EVENTS)]);
     }
-    Ok(QueryTables { shown, others: recorded.len().saturating_sub(MODELS_MAX) })
+    Ok(QueryTables { visible, others: recorded.len().saturating_sub(MODELS_MAX) })
 }
 
 fn table(name: &str, columns: &[(&str, &str)]) -> QueryTable {
@@ -160,7 +161,7 @@ fn table(name: &str, columns: &[(&str, &str)]) -> QueryTable {
 }
 
 /// Inputs and outputs are those of the newest version.
-fn of_model(model: &Model) -> QueryTable {
+fn for_model(model: &Model) -> QueryTable {
     // Without quotes, the name would refer to the built-in table.
     let is_built_in = BUILT_IN_TABLES.contains(&model.name.as_str());
     let name = if is_built_in { format!("\"{}\"", model.name) } else { quoted(&model.name) };
@@ -197,13 +198,13 @@ pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> 
     }
 }
 
-fn list(QueryTables { shown, others }: &QueryTables) -> Markup {
+fn list(QueryTables { visible, others }: &QueryTables) -> Markup {
     html! {
-        @if shown.is_empty() {
+        @if visible.is_empty() {
             (nothing("Inference logging is off. Push a model with “monitor=True” in Python or with “--monitor”, or add “capture: {}” to its settings.", "starling model push churn model.pkl --monitor training.csv"))
         }
-        @for (place, table) in shown.iter().enumerate() {
-            details open[place == 0] {
+        @for (index, table) in visible.iter().enumerate() {
+            details open[index == 0] {
                 summary { (table.name) " " span.soft { (table.about) } }
                 ul.columns { @for (name, datatype) in &table.columns { li { (name) " " span { (datatype) } } } }
             }
@@ -229,9 +230,9 @@ mod tests {
             ..Version::default()
         };
         let versions = vec![Version { inputs: vec![tensor("old")], ..Version::default() }, newest];
-        let table = of_model(&Model { name: "eta-2".to_owned(), versions, ..Model::default() });
-        let tables = QueryTables { shown: vec![table], others: 980 };
-        let shown = show(&Ok(tables), &PageContext::for_test("/ui/query", Role::Deployer)).into_string();
+        let table = for_model(&Model { name: "eta-2".to_owned(), versions, ..Model::default() });
+        let tables = QueryTables { visible: vec![table], others: 980 };
+        let visible = show(&Ok(tables), &PageContext::for_test("/ui/query", Role::Deployer)).into_string();
         for part in [
             "<details open><summary>&quot;eta-2&quot; ",
             "<li>time <span>timestamp</span></li>",
@@ -241,18 +242,18 @@ mod tests {
             "<a href=\"?sql=SELECT%20principal",
             "The tables of 980 other models have the names of their models.",
         ] {
-            assert!(shown.contains(part), "{part}: {shown}");
+            assert!(visible.contains(part), "{part}: {visible}");
         }
-        assert!(!shown.contains("inputs.old"), "{shown}");
+        assert!(!visible.contains("inputs.old"), "{visible}");
     }
 
     #[test]
     fn where_nothing_is_recorded_the_first_step_is_shown() {
-        let shown = show(&Ok(QueryTables::default()), &PageContext::for_test("/ui/query", Role::Deployer))
+        let visible = show(&Ok(QueryTables::default()), &PageContext::for_test("/ui/query", Role::Deployer))
             .into_string();
         assert!(
-            shown.contains("Inference logging is off") && shown.contains("Requests by caller"),
-            "{shown}"
+            visible.contains("Inference logging is off") && visible.contains("Requests by caller"),
+            "{visible}"
         );
     }
 }

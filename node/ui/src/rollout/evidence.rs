@@ -88,9 +88,10 @@ fn gate(
     let title = title(report, stable);
     let (look, word) = verdict(report.verdict());
     let bound = if unit.higher_is_better { "at least" } else { "at most" };
-    let limit = points.last().map(|last| format!("{bound} {}", unit.shown(last.limit))).unwrap_or_default();
+    let limit =
+        points.last().map(|last| format!("{bound} {}", unit.format_value(last.limit))).unwrap_or_default();
     let drawing = Drawing { title: &title, unit, class: "new", limit: &limit };
-    let value = report.value.map_or_else(|| "–".to_owned(), |value| unit.shown(value));
+    let value = report.value.map_or_else(|| "–".to_owned(), |value| unit.format_value(value));
     html! {
         div {
             @match plot(&drawing, points, happened, view) {
@@ -100,11 +101,11 @@ fn gate(
             p.small.soft {
                 @if let Some(look) = look { (state(look, word)) } @else { (word) }
                 @if let Some((lower, upper)) = report.lower.zip(report.upper) {
-                    ", between " (unit.shown(lower)) " and " (unit.shown(upper))
+                    ", between " (unit.format_value(lower)) " and " (unit.format_value(upper))
                 }
                 @if report.samples > 0 || report.samples_needed > 0 {
                     ", " (count(report.samples)) " samples"
-                    @if report.samples < report.samples_needed && look != Some(Tone::Wrong) {
+                    @if report.samples < report.samples_needed && look != Some(Tone::Error) {
                         " (" (count(report.samples_needed)) " needed)"
                     }
                 }
@@ -116,7 +117,7 @@ fn gate(
 fn verdict(verdict: RolloutVerdict) -> (Option<Tone>, &'static str) {
     match verdict {
         RolloutVerdict::Pass => (Some(Tone::Passes), "passes"),
-        RolloutVerdict::Fail => (Some(Tone::Wrong), "fails"),
+        RolloutVerdict::Fail => (Some(Tone::Error), "fails"),
         RolloutVerdict::Inconclusive => (Some(Tone::Waits), "inconclusive"),
         RolloutVerdict::NotAsked => (None, "not checked in this stage"),
     }
@@ -167,7 +168,7 @@ impl GateUnit {
         Self { factor, sign, higher_is_better: !wants_less, is_from_zero }
     }
 
-    pub(super) fn shown(self, value: f64) -> String {
+    pub(super) fn format_value(self, value: f64) -> String {
         let value = value * self.factor;
         // Two decimals are enough, except for small numbers.
         number(if value.abs() >= 1.0 { (value * 100.0).round() / 100.0 } else { value }) + self.sign
@@ -197,10 +198,10 @@ pub(super) fn plot(
     let steps = points.len().min(VALUES_MAX) - 1;
     let step = until.duration_since(from).checked_div(i32::try_from(steps).ok()?);
     let step = step.filter(SignedDuration::is_positive)?;
-    let shown = evenly(points, steps);
-    let values: Vec<Option<f64>> = shown.iter().map(|point| Some(point.value * unit.factor)).collect();
+    let visible = evenly(points, steps);
+    let values: Vec<Option<f64>> = visible.iter().map(|point| Some(point.value * unit.factor)).collect();
     let band: Vec<(f64, f64)> =
-        clipped(&shown).into_iter().map(|(low, high)| (low * unit.factor, high * unit.factor)).collect();
+        clipped(&visible).into_iter().map(|(low, high)| (low * unit.factor, high * unit.factor)).collect();
     let changes: Vec<(Timestamp, String)> = happened
         .iter()
         .filter(|happening| ["RolloutAdvanced", "RolloutHeld"].contains(&happening.kind.as_str()))
@@ -209,7 +210,7 @@ pub(super) fn plot(
         .collect();
     let changes: Vec<(Timestamp, &str)> = changes.iter().map(|(at, what)| (*at, what.as_str())).collect();
     let sentence =
-        format!("{title} over time: now {}; the dotted line marks {limit}", unit.shown(last.value));
+        format!("{title} over time: now {}; the dotted line marks {limit}", unit.format_value(last.value));
     let plot = Plot {
         title,
         sentence: &sentence,

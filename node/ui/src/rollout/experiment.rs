@@ -83,10 +83,10 @@ fn result(arm: &RolloutVersion, test: &AbTestStrategy, unit: GateUnit) -> Markup
     html! {
         @if let Some(relative) = arm.lift { b { "Lift " (lift(relative)) } ". " }
         span.soft {
-            "Difference " (unit.shown(difference))
+            "Difference " (unit.format_value(difference))
             @if let Some((lower, upper)) = arm.difference_lower.zip(arm.difference_upper) {
                 ", " (weight(1_000_000_u32.saturating_sub(test.alpha_ppm))) " confidence interval "
-                (unit.shown(lower)) " to " (unit.shown(upper))
+                (unit.format_value(lower)) " to " (unit.format_value(upper))
             }
             @if unit.sign.is_empty() { "." } @else { " (percentage points)." }
         }

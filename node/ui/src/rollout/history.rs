@@ -16,7 +16,7 @@ use super::super::parts::heading;
 use super::super::view::PageContext;
 
 /// Maximum number of events that are shown.
-const SHOWN_MAX: usize = 50;
+const DISPLAYED_MAX: usize = 50;
 
 /// Events of rollouts by revision, which changes with each event. So the files are read once for each, and
 /// not for every page view.
@@ -28,13 +28,13 @@ pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<
     if let Some(known) = kept.get(&revision) {
         return Ok(known);
     }
-    let asked =
-        RolloutHistoryRequest { name: rollout.name.clone(), all_runs: false, newest: SHOWN_MAX as u32 };
-    let mut happenings = api.rollout_history(asked).await?;
+    let request =
+        RolloutHistoryRequest { name: rollout.name.clone(), all_runs: false, newest: DISPLAYED_MAX as u32 };
+    let mut happenings = api.rollout_history(request).await?;
     let mut newest = VecDeque::new();
     while let Some(happening) = happenings.try_next().await? {
         newest.push_front(happening);
-        newest.truncate(SHOWN_MAX);
+        newest.truncate(DISPLAYED_MAX);
     }
     let newest = Arc::new(Vec::from(newest));
     if newest.first().is_some_and(|last| last.log_index == revision) {
@@ -54,8 +54,8 @@ pub(super) fn show(
             @match history {
                 Ok(happenings) => {
                     ol.events { @for happening in happenings.iter() { (item(happening, view)) } }
-                    @if happenings.len() >= SHOWN_MAX {
-                        p.more.soft { "These are the newest " (SHOWN_MAX) "." }
+                    @if happenings.len() >= DISPLAYED_MAX {
+                        p.more.soft { "These are the newest " (DISPLAYED_MAX) "." }
                     }
                 }
                 Err(status) => { p.soft.long { "The history cannot be read: " (status.message()) } }
@@ -85,9 +85,9 @@ fn item(happening: &RolloutHappening, view: &PageContext) -> Markup {
 
 /// Returns a text such as `v8 75%, v9 25%`.
 pub(super) fn weights(weights: &[WeightedVersion]) -> String {
-    let shown: Vec<String> = weights
+    let formatted: Vec<String> = weights
         .iter()
         .map(|weighted| format!("{} {}", weighted.version, weight(weighted.weight_ppm)))
         .collect();
-    shown.join(", ")
+    formatted.join(", ")
 }

@@ -28,7 +28,7 @@ use super::view::PageContext;
 pub(super) use history::RolloutHistoryCache;
 
 /// Timeout for the leader's response. `page.js` gives up after ten seconds.
-const PATIENCE: Duration = Duration::from_secs(4);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 const NO_QUORUM: &str = "this node cannot reach a quorum";
 
 /// A rollout with the responses of all calls. A call that failed leaves its error.
@@ -42,7 +42,7 @@ struct RolloutData {
 
 async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
     let gates = GateHistoryRequest { name: name.to_owned(), stale: api.is_cut_off };
-    let told = async {
+    let result = async {
         let rollout = standing(api, name).await?;
         let history = if api.is_cut_off {
             Err(Status::unavailable(NO_QUORUM))
@@ -51,9 +51,9 @@ async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
         };
         Ok::<_, Status>((rollout, history))
     };
-    let (told, gates, overview) =
-        tokio::join!(told, in_time(api.gate_history(gates)), in_time(api.overview()));
-    let (rollout, history) = told?;
+    let (result, gates, overview) =
+        tokio::join!(result, in_time(api.gate_history(gates)), in_time(api.overview()));
+    let (rollout, history) = result?;
     Ok(RolloutData {
         rollout,
         gates,
@@ -64,23 +64,23 @@ async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
 
 /// Fetches the rollout's status from the leader, or else from the local state.
 async fn standing(api: &AdminApi, name: &str) -> Result<Rollout, Status> {
-    let asked = |stale| api.get_rollout(GetRolloutRequest { name: name.to_owned(), stale });
+    let call = |stale| api.get_rollout(GetRolloutRequest { name: name.to_owned(), stale });
     let problem = if api.is_cut_off {
         NO_QUORUM.to_owned()
     } else {
-        match in_time(asked(false)).await {
+        match in_time(call(false)).await {
             Err(status) if [Code::Unavailable, Code::DeadlineExceeded].contains(&status.code()) => {
                 status.message().to_owned()
             }
             answer => return answer,
         }
     };
-    Ok(Rollout { problem, ..asked(true).await? })
+    Ok(Rollout { problem, ..call(true).await? })
 }
 
 async fn in_time<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Err(Status::deadline_exceeded(format!("no answer within {PATIENCE:?}")));
-    tokio::time::timeout(PATIENCE, answer).await.unwrap_or_else(late)
+    let late = |_| Err(Status::deadline_exceeded(format!("no answer within {WAIT_TIMEOUT:?}")));
+    tokio::time::timeout(WAIT_TIMEOUT, answer).await.unwrap_or_else(late)
 }
 
 /// The version that is compared with the stable one; empty for experiments with several arms.

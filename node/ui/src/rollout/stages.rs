@@ -12,23 +12,23 @@ use super::super::view::PageContext;
 use super::candidate;
 
 /// More steps would not fit on a phone.
-const SHOWN_MAX: usize = 6;
+const DISPLAYED_MAX: usize = 6;
 
 /// Nothing for rollouts with a single stage: its next step is more informative.
 pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &PageContext) -> Markup {
     let count = rollout.stages.len();
     let present = rollout.stage as usize;
-    let shown = window(count, present);
+    let visible = window(count, present);
     html! {
         @if count > 1 {
             ol.steps {
-                @for place in shown.clone() {
-                    @if let Some(stage) = rollout.stages.get(place) {
-                        @let (state, text) = state(rollout, place, stage);
+                @for index in visible.clone() {
+                    @if let Some(stage) = rollout.stages.get(index) {
+                        @let (state, text) = state(rollout, index, stage);
                         li class=[(state == StageState::Done).then_some("done")]
                             aria-current=[(state == StageState::Present).then_some("step")] {
                             b { (label(rollout, stage)) }
-                            @if let Some(at) = entered(happened, place) && place <= present {
+                            @if let Some(at) = entered(happened, index) && index <= present {
                                 (view.time(at)) ", "
                             }
                             (text)
@@ -36,7 +36,7 @@ pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &Page
                     }
                 }
             }
-            @if shown.len() < count { p.more.soft { "Stage " (present + 1) " of " (count) } }
+            @if visible.len() < count { p.more.soft { "Stage " (present + 1) " of " (count) } }
         }
     }
 }
@@ -49,11 +49,11 @@ enum StageState {
     Open,
 }
 
-fn state(rollout: &Rollout, place: usize, stage: &RolloutStage) -> (StageState, String) {
+fn state(rollout: &Rollout, index: usize, stage: &RolloutStage) -> (StageState, String) {
     let present = rollout.stage as usize;
     match rollout.ending() {
-        _ if place < present => (StageState::Done, "passed".to_owned()),
-        _ if place > present => (StageState::Open, length(stage)),
+        _ if index < present => (StageState::Done, "passed".to_owned()),
+        _ if index > present => (StageState::Open, length(stage)),
         RolloutEnding::None => (StageState::Present, "now".to_owned()),
         RolloutEnding::Promoted | RolloutEnding::Completed | RolloutEnding::Undone => {
             (StageState::Done, "passed".to_owned())
@@ -83,15 +83,15 @@ pub(super) fn weight_of(stage: &RolloutStage, version: &str) -> u32 {
 }
 
 /// The time at which the rollout entered a stage. `happened` has the newest events first.
-fn entered(happened: &[RolloutHappening], place: usize) -> Option<Timestamp> {
-    let came = happened.iter().find(|happening| happening.stage.is_some_and(|stage| stage as usize == place));
+fn entered(happened: &[RolloutHappening], index: usize) -> Option<Timestamp> {
+    let came = happened.iter().find(|happening| happening.stage.is_some_and(|stage| stage as usize == index));
     moment(came?.wall_time_us)
 }
 
 /// The stages that are shown, with the present one among them.
 fn window(count: usize, present: usize) -> Range<usize> {
-    let first = present.saturating_sub(1).min(count.saturating_sub(SHOWN_MAX));
-    first..(first + SHOWN_MAX).min(count)
+    let first = present.saturating_sub(1).min(count.saturating_sub(DISPLAYED_MAX));
+    first..(first + DISPLAYED_MAX).min(count)
 }
 
 #[cfg(test)]

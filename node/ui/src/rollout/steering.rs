@@ -237,9 +237,9 @@ pub(crate) async fn abort(
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.into_request(&name);
-    let asked =
+    let request =
         AbortRolloutRequest { name: name.clone(), request_id, expected_revision, ..Default::default() };
-    let answer = visit.api.abort_rollout(asked).await?;
+    let answer = visit.api.abort_rollout(request).await?;
     done(&visit, &name, answer).await
 }
 
@@ -257,13 +257,13 @@ pub(crate) async fn promote_winner(
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.into_request(&name);
-    let asked = PromoteRolloutRequest {
+    let request = PromoteRolloutRequest {
         name: name.clone(),
         winner,
         request_id,
         expected_revision,
         ..Default::default()
     };
-    let answer = visit.api.promote_rollout(asked).await?;
+    let answer = visit.api.promote_rollout(request).await?;
     done(&visit, &name, answer).await
 }

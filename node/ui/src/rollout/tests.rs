@@ -77,7 +77,7 @@ fn known(rollout: Rollout) -> RolloutData {
     }
 }
 
-fn shown(known: &RolloutData, role: Role) -> String {
+fn render(known: &RolloutData, role: Role) -> String {
     show(known, &PageContext::for_test("/ui/rollouts/r", role)).into_string()
 }
 
@@ -141,7 +141,7 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
         gates: Ok(GateHistoryResponse { gates: vec![series], ..GateHistoryResponse::default() }),
         history: Ok(Arc::new(vec![held, advanced, happening(30, "12:30", "RolloutStarted", Some(0))])),
     };
-    let page = shown(&known, Role::Deployer);
+    let page = render(&known, Role::Deployer);
     assert_has(
         &page,
         &[
@@ -165,7 +165,7 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
             "<input type=\"hidden\" name=\"revision\" value=\"41\">",
         ],
     );
-    let page = shown(&known, Role::Viewer);
+    let page = render(&known, Role::Viewer);
     assert!(page.contains("Abort requires the role deployer.") && !page.contains("<form"), "{page}");
 }
 
@@ -184,7 +184,7 @@ fn blue_green_says_what_comes_next_and_what_it_waits_for() {
     let strategy = Strategy::BlueGreen(BlueGreenStrategy { to: "v9".into(), ..BlueGreenStrategy::default() });
     let mut rollout = Rollout { stages, next: Some(next), ..rollout(strategy) };
     assert_has(
-        &shown(&known(rollout.clone()), Role::Deployer),
+        &render(&known(rollout.clone()), Role::Deployer),
         &[
             "A blue-green switch of ",
             "<li aria-current=\"step\"><b>shadow</b>now</li><li><b>10%</b>10m</li>",
@@ -195,7 +195,7 @@ fn blue_green_says_what_comes_next_and_what_it_waits_for() {
         ],
     );
     rollout.stage = 2;
-    assert_has(&shown(&known(rollout), Role::Deployer), &["Keep all traffic on v9?"]);
+    assert_has(&render(&known(rollout), Role::Deployer), &["Keep all traffic on v9?"]);
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn a_shadow_shows_its_copies_and_no_steps() {
         versions: vec![RolloutVersion { copies: Some(copies), ..version("v9", "candidate") }],
         ..rollout(Strategy::Shadow(shadow))
     };
-    let page = shown(&known(rollout), Role::Deployer);
+    let page = render(&known(rollout), Role::Deployer);
     assert_has(
         &page,
         &["v8 serves, and v9 gets mirrored requests", "Agreement", "91%", "Has v9 been compared"],
@@ -238,7 +238,7 @@ fn each_arm_of_an_experiment_can_win() {
         };
         let mut known = known(rollout);
         assert_has(
-            &shown(&known, Role::Deployer),
+            &render(&known, Role::Deployer),
             &[
                 kind,
                 "with v8, v9.",
@@ -251,7 +251,7 @@ fn each_arm_of_an_experiment_can_win() {
             ],
         );
         known.rollout.phase = RolloutPhase::Finished.into();
-        assert!(!shown(&known, Role::Deployer).contains("/promote/"));
+        assert!(!render(&known, Role::Deployer).contains("/promote/"));
     }
 }
 
@@ -284,7 +284,7 @@ fn an_ab_test_shows_its_difference_over_time_its_lift_and_its_winner() {
         ..known(Rollout { versions: vec![version("v8", "a"), arm], ..rollout(Strategy::AbTest(test)) })
     };
     assert_has(
-        &shown(&known, Role::Viewer),
+        &render(&known, Role::Viewer),
         &[
             "Winner</span> <b>v9</b>",
             "<b>v9 minus v8</b>",
@@ -305,13 +305,13 @@ fn one_that_is_over_can_be_undone_if_it_was_promoted() {
         stage,
         ..canary()
     };
-    let page = shown(&known(over(RolloutEnding::Promoted, 3)), Role::Deployer);
+    let page = render(&known(over(RolloutEnding::Promoted, 3)), Role::Deployer);
     assert_has(
         &page,
         &["promoted</span>", ", finished ", "<b>100%</b>passed", "The traffic split becomes v8 100% again."],
     );
     assert!(!page.contains("aria-current=\"step\"") && !page.contains("Abort"), "{page}");
-    let page = shown(&known(over(RolloutEnding::RolledBack, 1)), Role::Deployer);
+    let page = render(&known(over(RolloutEnding::RolledBack, 1)), Role::Deployer);
     assert_has(&page, &["rolled back</span>", "<li><b>25%</b>ended here</li>"]);
     assert!(!page.contains("<form"), "{page}");
 }
@@ -326,7 +326,7 @@ fn a_part_that_nobody_answers_says_so_and_the_rest_is_shown() {
     };
     let known = RolloutData { findings: Vec::new(), rollout, gates: Err(silent()), history: Err(silent()) };
     assert_has(
-        &shown(&known, Role::Viewer),
+        &render(&known, Role::Viewer),
         &[
             "The leader's counts are missing: no answer within 4s",
             "Earlier values may be missing: there is no leader",

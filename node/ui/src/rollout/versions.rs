@@ -93,13 +93,13 @@ fn name(version: &RolloutVersion) -> Markup {
     html! {
         (version.version)
         @if !version.arm.is_empty() && version.arm != version.version { " " span.soft { (version.arm) } }
-        @if version.quarantined { " " (state(Tone::Wrong, "quarantined")) }
+        @if version.quarantined { " " (state(Tone::Error, "quarantined")) }
         @if version.winner { br; (state(Tone::Passes, "winner")) }
     }
 }
 
-fn share(part: u64, whole: u64) -> Option<String> {
-    (whole > 0).then(|| percent(part as f64 / whole as f64))
+fn share(part: u64, total: u64) -> Option<String> {
+    (total > 0).then(|| percent(part as f64 / total as f64))
 }
 
 fn interval(version: &RolloutVersion) -> Option<String> {

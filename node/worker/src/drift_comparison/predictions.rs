@@ -71,7 +71,7 @@ where
             let table = values(quoted(name));
             let limit = ages.len() * CLASSES_MAX + 1;
             let sql = format!("SELECT age, x, count(*) AS n FROM {table} GROUP BY age, x LIMIT {limit}");
-            if let Some(found) = of_classes(&self.text_rows(sql).await?) {
+            if let Some(found) = from_classes(&self.text_rows(sql).await?) {
                 return Ok(found);
             }
         }
@@ -80,7 +80,7 @@ where
         let sql = format!(
             "SELECT age, count(*) AS n, sum(x) AS total, sum(x * x) AS squares, min(x) AS lowest FROM {table} AND abs(x) < 1e150 GROUP BY age"
         );
-        Ok(of_score(&format!("{name}{element}"), &self.text_rows(sql).await?))
+        Ok(from_score(&format!("{name}{element}"), &self.text_rows(sql).await?))
     }
 }
 
@@ -112,7 +112,7 @@ fn score_output<'a>(order: &'a [String], outputs: &FeatureSet) -> Option<(&'a St
 }
 
 /// Each row has an age, a class and a count. `None` if there are too many classes.
-fn of_classes(rows: &[Vec<String>]) -> Option<PredictionDrift> {
+fn from_classes(rows: &[Vec<String>]) -> Option<PredictionDrift> {
     let mut days = BTreeMap::<u32, BTreeMap<String, f64>>::new();
     for row in rows {
         let [age, class, count] = &row[..] else { return None };
@@ -130,7 +130,7 @@ fn of_classes(rows: &[Vec<String>]) -> Option<PredictionDrift> {
 }
 
 /// Each row has an age, a count, a sum, a sum of squares and a minimum.
-fn of_score(name: &str, rows: &[Vec<String>]) -> PredictionDrift {
+fn from_score(name: &str, rows: &[Vec<String>]) -> PredictionDrift {
     let mut days = BTreeMap::new();
     for row in rows {
         let numbers = Vec::from_iter(row.iter().filter_map(|text| text.parse::<f64>().ok()));

@@ -314,8 +314,8 @@ fn open(
     let signature = model.signature();
     let native = signature.native();
     let input = |declared: ColumnSpec| {
-        let is_it = |place: &usize| native.inputs.get(*place).is_some_and(|it| it.name == declared.name);
-        let known = model.input_rules().categories.iter().find(|(place, _)| is_it(place));
+        let is_it = |index: &usize| native.inputs.get(*index).is_some_and(|it| it.name == declared.name);
+        let known = model.input_rules().categories.iter().find(|(index, _)| is_it(index));
         let absent_as = model.input_rules().absent_as.get(&declared.name).cloned();
         ColumnSpec {
             optional: declared.optional && absent_as.is_none(),

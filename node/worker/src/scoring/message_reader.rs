@@ -31,7 +31,7 @@ pub(super) struct KeptFields {
 /// Messages that have the same fields in the same order.
 pub(super) struct MessageTable {
     /// The index of each row's message.
-    pub places: Vec<usize>,
+    pub indexes: Vec<usize>,
     columns: Vec<Column>,
     kept_names: Arc<[String]>,
     /// The JSON of those fields, row by row, and where each value ends.
@@ -70,11 +70,11 @@ impl<'a> MessageReader<'a> {
         Self { schema, options, known: Vec::new() }
     }
 
-    /// Returns the request of a message, unless it has become a row of a table. It can only if it has a `place`.
+    /// Returns the request of a message, unless it has become a row of a table. It can only if it has a `index`.
     pub(super) fn read(
         &mut self,
         message: &[u8],
-        place: Option<usize>,
+        index: Option<usize>,
     ) -> Result<Option<(ModelInferRequest, KeptFields)>, String> {
         let mut names = Vec::with_capacity(32);
         let mut values = Vec::with_capacity(32);
@@ -91,8 +91,8 @@ impl<'a> MessageReader<'a> {
         }
         let known = self.known.get_mut(at).unwrap_or_else(|| spare.insert(new()));
         if at < LAYOUTS_MAX
-            && let Some(place) = place
-            && known.add_row(place, &values, schema).is_some()
+            && let Some(index) = index
+            && known.add_row(index, &values, schema).is_some()
         {
             return Ok(None);
         }
@@ -103,7 +103,7 @@ impl<'a> MessageReader<'a> {
     }
 
     pub(super) fn into_tables(self) -> impl Iterator<Item = MessageTable> {
-        self.known.into_iter().flat_map(|known| known.tables).filter(|table| !table.places.is_empty())
+        self.known.into_iter().flat_map(|known| known.tables).filter(|table| !table.indexes.is_empty())
     }
 }
 
@@ -121,14 +121,14 @@ impl KnownNames {
     }
 
     /// `None` if the message needs a conversion.
-    fn add_row(&mut self, place: usize, values: &[Json<'_>], schema: &RequestSchema) -> Option<()> {
+    fn add_row(&mut self, index: usize, values: &[Json<'_>], schema: &RequestSchema) -> Option<()> {
         let layout = self.layout.as_ref().ok()?;
         let own_type = |at: usize| plain_values::own_type(values[layout.feeds[at].sources[0]]);
         let has_types = |table: &MessageTable| {
             self.untyped.iter().all(|at| Some(table.columns[*at].element) == own_type(*at))
         };
         if let Some(table) = self.tables.iter_mut().find(|table| has_types(table)) {
-            return table.add(place, values, layout);
+            return table.add(index, values, layout);
         }
         let column = |at: usize| {
             let feed = &layout.feeds[at];
@@ -143,8 +143,8 @@ impl KnownNames {
         }
         let columns = (0..layout.feeds.len()).map(column).collect::<Option<_>>()?;
         let kept_names = Arc::clone(&self.kept_names);
-        self.tables.push(MessageTable { places: Vec::new(), columns, kept_names, kept: Default::default() });
-        self.tables.last_mut()?.add(place, values, layout)
+        self.tables.push(MessageTable { indexes: Vec::new(), columns, kept_names, kept: Default::default() });
+        self.tables.last_mut()?.add(index, values, layout)
     }
 }
 
@@ -154,7 +154,7 @@ fn span(ends: &[usize], at: usize) -> Range<usize> {
 
 impl MessageTable {
     /// Changes nothing if a value needs a conversion.
-    fn add(&mut self, place: usize, values: &[Json<'_>], layout: &MessageLayout) -> Option<()> {
+    fn add(&mut self, index: usize, values: &[Json<'_>], layout: &MessageLayout) -> Option<()> {
         let fits = self.columns.iter_mut().zip(&layout.feeds).all(|(column, feed)| {
             let append = |at: &usize| {
                 let is_allowed = feed.sources.len() == 1 || !values[*at].text().starts_with('[');
@@ -172,7 +172,7 @@ impl MessageTable {
                 text.push_str(&messages::kept_text(values[*at]));
                 ends.push(text.len());
             }
-            self.places.push(place);
+            self.indexes.push(index);
         })
     }
 
@@ -280,16 +280,24 @@ mod tests {
                 "1E-3",
                 "\"\"",
             ];
-            let whole = format!("{}{}", self.one_of(&["", "-"]), self.digits(9).parse::<u64>().unwrap() + 1);
+            let integer =
+                format!("{}{}", self.one_of(&["", "-"]), self.digits(9).parse::<u64>().unwrap() + 1);
             match element {
                 _ if self.below(12) == 0 => self.one_of(&odd),
-                Element::Bytes => {
-                    self.one_of(&["\"a \\u00e9\\n\"", "\"007\"", "\"2026-01-02\"", "\"NA\"", "null", &whole])
-                }
+                Element::Bytes => self.one_of(&[
+                    "\"a \\u00e9\\n\"",
+                    "\"007\"",
+                    "\"2026-01-02\"",
+                    "\"NA\"",
+                    "null",
+                    &integer,
+                ]),
                 Element::Bool => self.one_of(&["true", "false"]),
                 Element::Fp32 | Element::Fp64 if self.below(8) == 0 => "null".to_owned(),
-                Element::Fp32 | Element::Fp64 if self.below(4) > 0 => format!("{whole}.{}", self.digits(12)),
-                _ => whole,
+                Element::Fp32 | Element::Fp64 if self.below(4) > 0 => {
+                    format!("{integer}.{}", self.digits(12))
+                }
+                _ => integer,
             }
         }
 
@@ -347,12 +355,12 @@ mod tests {
             texts
                 .iter()
                 .enumerate()
-                .for_each(|(place, text)| drop(reader.read(text.as_bytes(), Some(place))));
+                .for_each(|(index, text)| drop(reader.read(text.as_bytes(), Some(index))));
             let mut count = 0;
             for table in reader.into_tables() {
                 let mut rows = Vec::new();
-                for (row, place) in table.places.iter().enumerate() {
-                    let text = &texts[*place];
+                for (row, index) in table.indexes.iter().enumerate() {
+                    let text = &texts[*index];
                     let (expected, kept) =
                         alone(text, &schema, &options).unwrap_or_else(|reason| panic!("{reason}: {text}"));
                     assert_eq!(
@@ -443,9 +451,9 @@ mod tests {
     fn every_number_is_the_nearest_float() {
         let mut random = Messages(2);
         for _ in 0..50_000 {
-            let whole = random.digits(17).parse::<u64>().unwrap();
+            let integer = random.digits(17).parse::<u64>().unwrap();
             let end = random.one_of(&["", "", "e-7", "E+2"]);
-            let text = format!("{}{whole}.{}{end}", random.one_of(&["", "-"]), random.digits(18));
+            let text = format!("{}{integer}.{}{end}", random.one_of(&["", "-"]), random.digits(18));
             let mut raw = Vec::new();
             assert_eq!(
                 plain_values::append(&mut raw, Element::Fp64, Json::parse(text.as_bytes()).unwrap()),

@@ -47,7 +47,7 @@ pub(super) enum CallError {
 
 pub(super) struct Retries {
     backoff: Backoff,
-    patience: Duration,
+    timeout: Duration,
     since: Option<Instant>,
 }
 
@@ -55,14 +55,14 @@ impl Retries {
     pub(super) fn new() -> Self {
         Self {
             backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
-            patience: REFUSED_FOR_MAX,
+            timeout: REFUSED_FOR_MAX,
             since: None,
         }
     }
 
     /// Waits for the next attempt. Returns false if it is time to give up.
     pub(super) async fn wait(&mut self) -> bool {
-        let may_retry = self.since.get_or_insert_with(Instant::now).elapsed() < self.patience;
+        let may_retry = self.since.get_or_insert_with(Instant::now).elapsed() < self.timeout;
         if may_retry {
             sleep(self.backoff.next_wait()).await;
         }
@@ -84,7 +84,7 @@ async fn until_answered(
             return Ok(());
         }
         if left.len() < open.len() {
-            retries = Retries { patience: retries.patience, ..Retries::new() };
+            retries = Retries { timeout: retries.timeout, ..Retries::new() };
             sleep(RETRY_DELAY_MIN).await;
         } else if !retries.wait().await {
             return Err(CallError::Refused(reason));
@@ -273,15 +273,15 @@ impl RowAnswers {
         let Self { rows, result, decisions, defaults } = self;
         let together = if rows.len() > 1 { result.as_ref().ok() } else { None };
         let together = together.map(|response| ResponseRows::new(response.clone(), rows.len()));
-        rows.into_iter().enumerate().map(move |(place, row)| {
+        rows.into_iter().enumerate().map(move |(index, row)| {
             let own = match &together {
                 None => result.clone(),
-                Some(Some(together)) => Ok(together.row(place)),
+                Some(Some(together)) => Ok(together.row(index)),
                 Some(None) => Err("the node's response does not have its row".to_owned()),
             };
             let with_parameters = |mut response: ModelInferResponse| {
                 for (name, texts) in [("starling_decision", &decisions), (DEFAULTS, &defaults)] {
-                    let text = texts.get(place).filter(|text| !text.is_empty());
+                    let text = texts.get(index).filter(|text| !text.is_empty());
                     response
                         .parameters
                         .extend(text.map(|text| (name.to_owned(), InferParameter::text(text))));
@@ -294,14 +294,14 @@ impl RowAnswers {
 }
 
 /// The bytes that the rows of an `InferRows` call may take, if the rest of its request is like `one`.
-pub(super) fn room_for_rows(one: &ModelInferRequest) -> usize {
+pub(super) fn capacity_for_rows(one: &ModelInferRequest) -> usize {
     let contents: usize = one.raw_input_contents.iter().map(|raw| raw.len()).sum();
     // Lengths take more digits, and any input may get the parameter for missing strings.
     CALL_BYTES_MAX.saturating_sub(one.encoded_len() - contents + 48 * (one.inputs.len() + 1) + FIELD_BYTES)
 }
 
-/// Divides consecutive messages of these sizes among calls. Returns the number in each. One that exceeds `room` is alone.
-pub(super) fn calls(sizes: impl Iterator<Item = usize>, room: usize) -> Vec<usize> {
+/// Divides consecutive messages of these sizes among calls. Returns the number in each. One that exceeds `capacity` is alone.
+pub(super) fn calls(sizes: impl Iterator<Item = usize>, capacity: usize) -> Vec<usize> {
     let mut calls = Vec::new();
     let mut bytes_left = 0;
     for size in sizes.map(|size| size + FIELD_BYTES) {
@@ -312,7 +312,7 @@ pub(super) fn calls(sizes: impl Iterator<Item = usize>, room: usize) -> Vec<usiz
             }
             _ => {
                 calls.push(1);
-                bytes_left = room.saturating_sub(size);
+                bytes_left = capacity.saturating_sub(size);
             }
         }
     }
@@ -339,7 +339,7 @@ mod tests {
     #[tokio::test]
     async fn only_refused_messages_are_sent_again_and_patience_lasts_while_some_are_answered() {
         let mut sent = Vec::new();
-        let impatient = || Retries { patience: Duration::ZERO, ..Retries::new() };
+        let impatient = || Retries { timeout: Duration::ZERO, ..Retries::new() };
         let answered = until_answered(3, impatient(), async |open: &[usize]| {
             sent.push(open.to_vec());
             Ok((open[1..].to_vec(), "busy".to_owned()))

@@ -20,7 +20,7 @@ use crate::ScoringError;
 
 /// A service that is overloaded or down is retried for this long. That is safe, because it has no side
 /// effects.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 #[derive(Clone)]
@@ -74,7 +74,7 @@ impl ThroughNode {
             match client.call_remote(request.clone()).await {
                 Err(status)
                     if matches!(status.code(), Code::ResourceExhausted | Code::Unavailable)
-                        && started.elapsed() < PATIENCE =>
+                        && started.elapsed() < WAIT_TIMEOUT =>
                 {
                     tokio::time::sleep(backoff.next_wait()).await;
                 }

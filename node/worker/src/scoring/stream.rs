@@ -28,8 +28,7 @@ pub async fn run(
             let per_second = ((status.messages - before) as f64 / seconds) as u64;
             before = status.messages;
             at = Instant::now();
-            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, why: ref reason, .. } =
-                *status;
+            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref reason, .. } = *status;
             let partitions = partitions.clone();
             let reason = reason.clone();
             report(

@@ -78,19 +78,19 @@ pub(super) fn write(
 
 /// Writes the responses to similar rows together, which costs much less.
 fn write_rows(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
-    let are_alike =
+    let are_compatible =
         |(one, answer): &Row, (next, other): &Row| one.names == next.names && answer.outputs == other.outputs;
-    rows.chunk_by(are_alike).flat_map(write_alike).collect()
+    rows.chunk_by(are_compatible).flat_map(write_group).collect()
 }
 
-fn write_alike(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
+fn write_group(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
     let kept = rows.iter().map(|(kept, _)| kept.values.iter().map(String::as_str));
     let outputs = table_request::outputs(joined(rows));
     match outputs.and_then(|outputs| messages::write(&rows[0].0.names, kept, &outputs)) {
         Ok(answers) => answers.into_iter().map(Ok).collect(),
         Err(reason) if rows.len() == 1 => vec![Err(reason)],
         // One invalid response must not fail the others.
-        Err(_) => rows.chunks(1).flat_map(write_alike).collect(),
+        Err(_) => rows.chunks(1).flat_map(write_group).collect(),
     }
 }
 
@@ -100,7 +100,7 @@ fn joined(rows: &[Row]) -> ModelInferResponse {
     let output = |output: &InferOutputTensor| {
         let of_row = match &output.shape[..] {
             [1, of_row @ ..] => of_row,
-            whole => whole,
+            complete => complete,
         };
         InferOutputTensor { shape: [&[rows.len() as i64][..], of_row].concat(), ..output.clone() }
     };
@@ -170,11 +170,11 @@ pub(super) fn write_together(table: &MessageTable, answers: &RowAnswers) -> Opti
     mark_missing_texts(&mut answer);
     let shared = headers(&answer);
     let values = table.write(rows, &table_request::outputs(answer).ok()?).ok()?;
-    let message = |(place, value)| {
+    let message = |(index, value)| {
         let header = |(_, header): &(&str, &'static str)| {
             let own = match *header {
-                DECISION_HEADER => decisions.get(place),
-                DEFAULTS_HEADER => defaults.get(place),
+                DECISION_HEADER => decisions.get(index),
+                DEFAULTS_HEADER => defaults.get(index),
                 _ => None,
             };
             let shared = || shared.iter().find(|(name, _)| name == header).map(|(_, text)| text);

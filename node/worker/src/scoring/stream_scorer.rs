@@ -14,7 +14,7 @@ use starling_api::client::connection::Channel;
 use starling_api::json_rows::message::names_in_messages;
 use starling_api::rest::decode::{decode, decode_raw};
 use starling_control::jobs::{OnOutage, Values};
-use starling_engine::batching::request_rows::{alike_rows, join};
+use starling_engine::batching::request_rows::{group_rows, join};
 use starling_engine::parameters::MAPPED;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
@@ -30,7 +30,7 @@ use super::cluster_scorer::{ClusterScorer, routing_key};
 use super::local_scorer::LocalScorer;
 use super::message_reader::{MessageReader, MessageTable};
 use super::node_calls::{
-    CallError, MessageResult, Retries, RowAnswers, answer_requests, answer_rows, calls, room_for_rows,
+    CallError, MessageResult, Retries, RowAnswers, answer_requests, answer_rows, calls, capacity_for_rows,
 };
 use super::stream_answers::{Form, write, write_together};
 use super::table_request;
@@ -100,7 +100,7 @@ pub struct StreamScorer {
 /// The request for one message, and the form of its response.
 struct Single {
     /// Index of the message in its part of the batch.
-    place: usize,
+    index: usize,
     request: ModelInferRequest,
     form: Form,
 }
@@ -217,10 +217,10 @@ impl StreamScorer {
         let mut results = Vec::from_iter(incoming.iter().map(|_| None));
         let mut reader = MessageReader::new(self.model.schema(), &self.options);
         let mut singles = Vec::new();
-        for (place, message) in incoming.iter().enumerate() {
-            match self.read(&mut reader, place, message) {
-                Ok(single) => singles.extend(single.map(|(request, form)| Single { place, request, form })),
-                Err(reason) => results[place] = Some(Outgoing::Refused(reason)),
+        for (index, message) in incoming.iter().enumerate() {
+            match self.read(&mut reader, index, message) {
+                Ok(single) => singles.extend(single.map(|(request, form)| Single { index, request, form })),
+                Err(reason) => results[index] = Some(Outgoing::Refused(reason)),
             }
         }
         for table in reader.into_tables() {
@@ -228,21 +228,21 @@ impl StreamScorer {
                 ModelLocation::Cluster(cluster) => {
                     self.score_table((cluster, &cluster.connections()[part]), &table, incoming, &mut results)?
                 }
-                ModelLocation::Here(_) => (0..table.places.len()).collect(),
+                ModelLocation::Here(_) => (0..table.indexes.len()).collect(),
             };
             singles.extend(left.into_iter().map(|row| Single {
-                place: table.places[row],
+                index: table.indexes[row],
                 request: table.request(row..row + 1),
                 form: Form::Row(table.kept(row)),
             }));
         }
-        singles.sort_by_key(|single| single.place);
-        let mut places = Vec::new();
+        singles.sort_by_key(|single| single.index);
+        let mut indexes = Vec::new();
         let mut requests = Vec::new();
         let mut forms = Vec::new();
-        for Single { place, mut request, form } in singles {
-            self.address(&mut request, incoming[place].key);
-            places.push(place);
+        for Single { index, mut request, form } in singles {
+            self.address(&mut request, incoming[index].key);
+            indexes.push(index);
             requests.push(request);
             forms.push(form);
         }
@@ -258,8 +258,8 @@ impl StreamScorer {
                 answers.map(|answer| answer.map_err(|failure| failure.to_string())).collect()
             }
         };
-        for (place, answer) in places.into_iter().zip(write(forms, answers, &self.has_left_out_fields)) {
-            results[place] = Some(answer);
+        for (index, answer) in indexes.into_iter().zip(write(forms, answers, &self.has_left_out_fields)) {
+            results[index] = Some(answer);
         }
         let not_scored = || Outgoing::Refused("it was not scored".to_owned());
         Ok(results.into_iter().map(|result| result.unwrap_or_else(not_scored)).collect())
@@ -269,7 +269,7 @@ impl StreamScorer {
     fn read(
         &self,
         reader: &mut MessageReader<'_>,
-        place: usize,
+        index: usize,
         message: &Incoming<'_>,
     ) -> Result<Option<(ModelInferRequest, Form)>, String> {
         let body = || Bytes::copy_from_slice(message.value);
@@ -280,7 +280,7 @@ impl StreamScorer {
         } else if is_of_protocol(message.value) {
             (decode(&body(), None), Form::Protocol)
         } else {
-            return Ok(reader.read(message.value, Some(place))?.map(|(it, kept)| (it, Form::Row(kept))));
+            return Ok(reader.read(message.value, Some(index))?.map(|(it, kept)| (it, Form::Row(kept))));
         };
         Ok(Some((decoded.map_err(|error| error.to_string())?.request, form)))
     }
@@ -299,30 +299,30 @@ impl StreamScorer {
             request
         };
         let default_key = key_in(&self.parameters);
-        let key = |place: &usize| incoming[*place].key.map_or_else(|| default_key.to_owned(), routing_key);
-        let keys = Vec::from_iter(table.places.iter().map(key));
+        let key = |index: &usize| incoming[*index].key.map_or_else(|| default_key.to_owned(), routing_key);
+        let keys = Vec::from_iter(table.indexes.iter().map(key));
         // A table marks a missing string with more bytes than its position takes.
         let size = |row: usize| table.bytes(row) + keys[row].len();
-        let room = room_for_rows(&request(0..1));
+        let capacity = capacity_for_rows(&request(0..1));
         let mut too_large = Vec::new();
         let mut end = 0;
-        for count in calls((0..keys.len()).map(size), room) {
+        for count in calls((0..keys.len()).map(size), capacity) {
             let first = end;
             end += count;
-            if size(first) > room {
+            if size(first) > capacity {
                 too_large.push(first);
                 continue;
             }
             let take = |mut answers: RowAnswers| {
                 cluster.note_version(&answers.result);
                 answers.rows.iter_mut().for_each(|row| *row += first);
-                let places = Vec::from_iter(answers.rows.iter().map(|row| table.places[*row]));
+                let indexes = Vec::from_iter(answers.rows.iter().map(|row| table.indexes[*row]));
                 let written = write_together(table, &answers).unwrap_or_else(|| {
                     let (forms, answers) =
                         answers.by_row().map(|(row, it)| (Form::Row(table.kept(row)), it)).unzip();
                     write(forms, answers, &self.has_left_out_fields)
                 });
-                places.into_iter().zip(written).for_each(|(place, answer)| results[place] = Some(answer));
+                indexes.into_iter().zip(written).for_each(|(index, answer)| results[index] = Some(answer));
             };
             self.runtime.block_on(answer_rows(connection, &request(first..end), &keys[first..end], take))?;
         }
@@ -357,18 +357,18 @@ async fn answer_singles(
         contents * if has_gaps { 3 } else { 1 } + key_in(parameters).len()
     };
     let is_row = |at: &usize| {
-        matches!(forms[*at], Form::Row(_) | Form::Decoded) && size(at) <= room_for_rows(&requests[*at])
+        matches!(forms[*at], Form::Row(_) | Form::Decoded) && size(at) <= capacity_for_rows(&requests[*at])
     };
     let mut answers = vec![None; requests.len()];
-    for alike in alike_rows(&requests, (0..requests.len()).filter(is_row)) {
-        let mut rest = &alike[..];
-        for count in calls(alike.iter().map(size), room_for_rows(&requests[alike[0]])) {
-            let places;
-            (places, rest) = rest.split_at(count);
-            let rows = Vec::from_iter(places.iter().map(|at| &requests[*at]));
+    for group in group_rows(&requests, (0..requests.len()).filter(is_row)) {
+        let mut rest = &group[..];
+        for count in calls(group.iter().map(size), capacity_for_rows(&requests[group[0]])) {
+            let indexes;
+            (indexes, rest) = rest.split_at(count);
+            let rows = Vec::from_iter(indexes.iter().map(|at| &requests[*at]));
             let keys = Vec::from_iter(rows.iter().map(|row| key_in(&row.parameters).to_owned()));
             let take =
-                |taken: RowAnswers| taken.by_row().for_each(|(row, it)| answers[places[row]] = Some(it));
+                |taken: RowAnswers| taken.by_row().for_each(|(row, it)| answers[indexes[row]] = Some(it));
             answer_rows(connection, &join(&rows), &keys, take).await?;
         }
     }
@@ -376,7 +376,7 @@ async fn answer_singles(
     let (open, requests): (Vec<_>, Vec<_>) = open.unzip();
     open.into_iter()
         .zip(answer_requests(connection, &requests).await?)
-        .for_each(|(place, it)| *place = Some(it));
+        .for_each(|(index, it)| *index = Some(it));
     Ok(answers.into_iter().flatten().collect())
 }
 

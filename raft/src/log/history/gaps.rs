@@ -104,8 +104,8 @@ impl Gaps {
         self.0.push(gap);
         self.0.sort_by_key(|gap| (gap.class, gap.indexes.start));
         self.0.dedup_by(|next, gap| {
-            let is_alike = (gap.class, gap.is_lost) == (next.class, next.is_lost);
-            let continues = is_alike && gap.indexes.end == next.indexes.start;
+            let is_similar = (gap.class, gap.is_lost) == (next.class, next.is_lost);
+            let continues = is_similar && gap.indexes.end == next.indexes.start;
             if continues {
                 gap.indexes.end = next.indexes.end;
             }

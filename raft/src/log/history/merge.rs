@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use super::class_segments::EventBatch;
 use super::gaps::Gaps;
-use super::lane::EventBatch;
 use super::segment::{OpenSegment, SealedSegment, with_path};
 use super::staged::StagedSegment;
 use super::view::SegmentView;
@@ -38,9 +38,9 @@ impl Merge {
         let run = sealed.chunk_by(belong_together).find(|run| run.len() >= RUN_MIN)?;
         let mut bytes = 0;
         let taken = run.iter().take_while(|segment| {
-            let has_room = bytes < MERGED_BYTES;
+            let has_capacity = bytes < MERGED_BYTES;
             bytes += segment.size_bytes;
-            has_room
+            has_capacity
         });
         Some(Self { dir: dir.to_owned(), segments: taken.cloned().collect() })
     }

@@ -330,7 +330,7 @@ impl OpenSegment {
         let mut extent: Option<Extent> = None;
         let mut end = SEGMENT_HEADER_BYTES as u64;
         if reader.header == header_bytes(name.class) {
-            while let Some((id, wall_time)) = reader.next_whole()? {
+            while let Some((id, wall_time)) = reader.next_complete()? {
                 hasher.update(&reader.frame_bytes);
                 end = reader.offset;
                 let first = extent.map_or(id, |extent| extent.first);
@@ -430,7 +430,7 @@ impl SegmentReader {
     }
 
     /// Works like [`SegmentReader::next`], but treats a corrupt frame as the end.
-    fn next_whole(&mut self) -> io::Result<Option<(EventId, WallTime)>> {
+    fn next_complete(&mut self) -> io::Result<Option<(EventId, WallTime)>> {
         if self.offset >= self.end {
             return Ok(None);
         }

@@ -52,7 +52,7 @@ pub(crate) fn with_new_views<T>(read: impl Fn() -> Result<T, HistoryError>) -> R
 /// The events that were readable when the view was taken.
 #[derive(Debug, Clone)]
 pub struct HistoryView {
-    pub(super) lanes: Vec<Segments>,
+    pub(super) classes: Vec<Segments>,
     pub(super) gaps: Gaps,
 }
 
@@ -163,9 +163,9 @@ impl HistoryView {
     }
 
     fn records(&self, from: LogIndex, end: LogIndex, limit: usize) -> io::Result<Vec<HistoryRecord>> {
-        let mut cursors = Vec::with_capacity(self.lanes.len());
-        for lane in &self.lanes {
-            cursors.push(LaneCursor::start(lane, from)?);
+        let mut cursors = Vec::with_capacity(self.classes.len());
+        for segments in &self.classes {
+            cursors.push(ClassCursor::start(segments, from)?);
         }
         let mut page: Vec<HistoryRecord> = Vec::new();
         let mut page_bytes = 0;
@@ -285,16 +285,16 @@ fn record(reader: &SegmentReader) -> io::Result<HistoryRecord> {
 }
 
 /// Walks through the segments of a class, and skips events that overlapping segments repeat.
-struct LaneCursor {
+struct ClassCursor {
     segments: Segments,
     /// Position of the next segment.
     position: usize,
     reader: Option<SegmentReader>,
-    /// Id of the event that [`LaneCursor::take`] returns next.
+    /// Id of the event that [`ClassCursor::take`] returns next.
     id: Option<EventId>,
 }
 
-impl LaneCursor {
+impl ClassCursor {
     fn start(segments: &Segments, from: LogIndex) -> io::Result<Self> {
         let position = segments.sealed.partition_point(|sealed| sealed.last.index < from);
         let mut cursor = Self { segments: segments.clone(), position, reader: None, id: None };

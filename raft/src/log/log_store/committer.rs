@@ -296,7 +296,7 @@ impl<D: Disk> Committer<D> {
             writer.put(Meta::Committed, encode_log_id(Meta::Committed, &committed));
         }
         self.write_and_sync(writer.into_batches())?;
-        self.refuse_if_told_to(appends)?;
+        self.inject_refusal(appends)?;
         if promised != self.high_water {
             self.high_water = promised;
             write_high_water(&mut self.disk, &mut self.high_water)?;
@@ -407,7 +407,7 @@ impl<D: Disk> Committer<D> {
         Ok(())
     }
 
-    fn refuse_if_told_to(&self, appends: u64) -> io::Result<()> {
+    fn inject_refusal(&self, appends: u64) -> io::Result<()> {
         let acknowledged = self.known.counters.appends.load(Ordering::Relaxed);
         match self.fail_after_appends {
             Some(allowed) if acknowledged + appends > allowed => {

@@ -56,8 +56,8 @@ pub(super) enum FormatError {
     Misplaced { what: &'static str, found: u64, expected: u64 },
     #[error("{what} is not text")]
     NotText { what: &'static str },
-    #[error("a stored membership is not valid: {why}")]
-    Membership { why: String },
+    #[error("a stored membership is not valid: {reason}")]
+    Membership { reason: String },
     #[error("entry {index} is {entry_bytes} bytes, the most is {ENTRY_BYTES_MAX}")]
     EntryTooLarge { index: u64, entry_bytes: usize },
 }
@@ -457,7 +457,7 @@ impl<'a> ByteReader<'a> {
                 .map_err(|_| FormatError::NotText { what: "the address of a member" })?;
             nodes.insert(id, BasicNode::new(address));
         }
-        Membership::new(configs, nodes).map_err(|error| FormatError::Membership { why: error.to_string() })
+        Membership::new(configs, nodes).map_err(|error| FormatError::Membership { reason: error.to_string() })
     }
 
     fn rest(&mut self) -> &'a [u8] {

@@ -90,7 +90,7 @@ impl LogStore {
     /// undo it.
     pub async fn set_marker(&self, cluster_id: ClusterId) -> io::Result<()> {
         let marker = *cluster_id.uuid().as_bytes();
-        self.ask(|done| LogOperation::SetMarker { marker, done }).await
+        self.submit(|done| LogOperation::SetMarker { marker, done }).await
     }
 
     pub fn stats(&self) -> LogStats {
@@ -119,7 +119,7 @@ impl LogStore {
     }
 
     /// Queues an operation and waits until it is durable.
-    async fn ask(&self, operation: impl FnOnce(Completion) -> LogOperation) -> io::Result<()> {
+    async fn submit(&self, operation: impl FnOnce(Completion) -> LogOperation) -> io::Result<()> {
         let permit = self.space_for(0).await?;
         let answer = {
             let tail = self.inner.known.tail();
@@ -219,10 +219,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let asked = half_open(&range);
+        let requested = half_open(&range);
         let contained = self.inner.known.tail().indices();
-        let remaining = asked.start.max(contained.start)..asked.end.min(contained.end);
-        let pieces = stream::unfold((self.clone(), remaining), |(mut store, remaining)| async move {
+        let remaining = requested.start.max(contained.start)..requested.end.min(contained.end);
+        let chunks = stream::unfold((self.clone(), remaining), |(mut store, remaining)| async move {
             if remaining.is_empty() {
                 return None;
             }
@@ -235,7 +235,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 Err(error) => Some((stream::iter(vec![Err(error)]), (store, 0..0))),
             }
         });
-        Box::pin(futures::StreamExt::flatten(pieces))
+        Box::pin(futures::StreamExt::flatten(chunks))
     }
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
@@ -257,7 +257,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.ask(|done| LogOperation::SaveVote { vote, done }).await
+        self.submit(|done| LogOperation::SaveVote { vote, done }).await
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {

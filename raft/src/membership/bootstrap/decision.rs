@@ -53,7 +53,7 @@ pub enum BootstrapStep {
         addresses: Vec<String>,
     },
     /// Grant the own candidacy, then ask the other nodes for their grants.
-    Ask {
+    Request {
         candidacy: Candidacy,
         /// Addresses of the other nodes.
         addresses: Vec<String>,
@@ -282,7 +282,7 @@ fn meet(
     if taking_part.len() < expect as usize {
         return BootstrapStep::Wait { reason: format!("{} of {expect} nodes to be here", taking_part.len()) };
     }
-    BootstrapStep::Ask {
+    BootstrapStep::Request {
         candidacy: Candidacy { node_uuid: own, number: identity.candidacy },
         addresses: taking_part
             .iter()

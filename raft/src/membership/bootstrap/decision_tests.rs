@@ -66,8 +66,8 @@ fn waits_for(step: &BootstrapStep, what: &str) -> bool {
     matches!(step, BootstrapStep::Wait { reason } if reason.contains(what))
 }
 
-fn is_refused(step: &BootstrapStep, why: &str) -> bool {
-    matches!(step, BootstrapStep::Refuse { reason } if reason.contains(why))
+fn is_refused(step: &BootstrapStep, cause: &str) -> bool {
+    matches!(step, BootstrapStep::Refuse { reason } if reason.contains(cause))
 }
 
 const ALL: [u128; 3] = [1, 2, 3];
@@ -142,7 +142,7 @@ fn the_lowest_uuid_asks_and_the_others_wait_for_it() {
     let seen = [waits(1), waits(2), waits(3)];
     assert_eq!(
         step(&identity(1), &settings(1, &ALL, Some(3)), &seen, &[]),
-        BootstrapStep::Ask {
+        BootstrapStep::Request {
             candidacy: candidacy(1, 0),
             addresses: vec!["n2:1".to_owned(), "n3:1".to_owned()]
         }
@@ -158,7 +158,7 @@ fn a_list_of_the_others_only_does_as_well() {
     let seen = [waits(2), waits(3)];
     assert_eq!(
         step(&identity(1), &settings(1, &[2, 3], Some(3)), &seen, &[1, 3]),
-        BootstrapStep::Ask { candidacy: candidacy(1, 0), addresses: vec!["n2:1".to_owned()] }
+        BootstrapStep::Request { candidacy: candidacy(1, 0), addresses: vec!["n2:1".to_owned()] }
     );
 }
 
@@ -181,7 +181,7 @@ fn all_grants_found_the_cluster_and_two_of_three_do_not() {
     let seen = [waits(1), waits(2), waits(3)];
     let settings = settings(1, &ALL, Some(3));
     assert_eq!(step(&granted, &settings, &seen, &[1, 2, 3]), BootstrapStep::Found);
-    assert!(matches!(step(&granted, &settings, &seen, &[1, 2]), BootstrapStep::Ask { .. }));
+    assert!(matches!(step(&granted, &settings, &seen, &[1, 2]), BootstrapStep::Request { .. }));
 }
 
 #[test]

@@ -36,7 +36,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 const GRANT_DEADLINE: Duration = Duration::from_secs(5);
 const ROUND_PAUSE_MIN: Duration = Duration::from_millis(100);
 const ROUND_PAUSE_MAX: Duration = Duration::from_secs(2);
-const SAY_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapOutcome {
@@ -75,17 +75,17 @@ pub async fn begin(
                     Ok(admitted) => return Ok(BootstrapOutcome::Join(admitted)),
                     Err(JoinError::Refused { reason, .. }) => return Err(StartError::Refused(reason)),
                     Err(JoinError::Unavailable(reason)) => {
-                        meeting.say(&format!("cluster {cluster_id} to let it in: {reason}"))
+                        meeting.log_waiting(&format!("cluster {cluster_id} to let it in: {reason}"))
                     }
                 }
             }
-            BootstrapStep::Ask { candidacy, addresses } => {
-                meeting.ask(candidacy, &addresses).await?;
+            BootstrapStep::Request { candidacy, addresses } => {
+                meeting.send_request(candidacy, &addresses).await?;
                 backoff.reset();
                 if meeting.grants.len() >= settings.expect.unwrap_or(1) as usize {
                     continue;
                 }
-                meeting.say("the other nodes to grant it the right to found the cluster");
+                meeting.log_waiting("the other nodes to grant it the right to found the cluster");
             }
             BootstrapStep::Renounce { in_favour_of } => {
                 tracing::info!(%in_favour_of, "renounces its own candidacy");
@@ -102,7 +102,7 @@ pub async fn begin(
                 meeting.update(move |identity| decision::release(identity, candidacy)).await?;
                 backoff.reset();
             }
-            BootstrapStep::Wait { reason } => meeting.say(&reason),
+            BootstrapStep::Wait { reason } => meeting.log_waiting(&reason),
         }
         sleep(backoff.next_wait()).await;
     }
@@ -115,7 +115,7 @@ struct Bootstrap<'a> {
     /// Nodes that have granted the current candidacy.
     grants: BTreeSet<NodeUuid>,
     unanswered: UnreachableSeeds,
-    said: Option<(String, Instant)>,
+    last_logged: Option<(String, Instant)>,
 }
 
 impl<'a> Bootstrap<'a> {
@@ -136,7 +136,7 @@ impl<'a> Bootstrap<'a> {
             seeds,
             grants: BTreeSet::new(),
             unanswered: UnreachableSeeds::default(),
-            said: None,
+            last_logged: None,
         })
     }
 
@@ -156,7 +156,7 @@ impl<'a> Bootstrap<'a> {
     }
 
     /// Grants the candidacy itself, then asks the other nodes, all at once.
-    async fn ask(&mut self, candidacy: Candidacy, addresses: &[String]) -> Result<(), StartError> {
+    async fn send_request(&mut self, candidacy: Candidacy, addresses: &[String]) -> Result<(), StartError> {
         let expect = self.settings.expect.unwrap_or(0);
         let granted =
             self.update(move |identity| decision::grant(identity, Some(expect), candidacy, expect)).await?;
@@ -169,11 +169,11 @@ impl<'a> Bootstrap<'a> {
             bootstrap_expect: expect,
             candidacy: candidacy.number,
         };
-        let asked = addresses
+        let calls = addresses
             .iter()
             .filter_map(|address| self.seeds.get(address))
-            .map(|client| ask_for_grant(client.clone(), request.clone()));
-        let answers: Vec<Option<NodeUuid>> = join_all(asked).await;
+            .map(|client| request_grant(client.clone(), request.clone()));
+        let answers: Vec<Option<NodeUuid>> = join_all(calls).await;
         self.grants.extend(answers.into_iter().flatten());
         Ok(())
     }
@@ -225,14 +225,14 @@ impl<'a> Bootstrap<'a> {
     }
 
     /// Logs what this node waits for, when the reason changes and at intervals.
-    fn say(&mut self, reason: &str) {
-        let news = match &self.said {
-            Some((said, at)) => said != reason || at.elapsed() >= SAY_AGAIN_AFTER,
+    fn log_waiting(&mut self, reason: &str) {
+        let is_new = match &self.last_logged {
+            Some((last_logged, at)) => last_logged != reason || at.elapsed() >= REPORT_AGAIN_AFTER,
             None => true,
         };
-        if news {
+        if is_new {
             tracing::info!(seeds = ?self.settings.seeds, "waits for {reason}");
-            self.said = Some((reason.to_owned(), Instant::now()));
+            self.last_logged = Some((reason.to_owned(), Instant::now()));
         }
     }
 }
@@ -281,7 +281,7 @@ async fn probe(
 }
 
 /// Returns the node that granted; `None` if it refused or did not answer.
-async fn ask_for_grant(mut client: MembershipClient<Channel>, request: GrantRequest) -> Option<NodeUuid> {
+async fn request_grant(mut client: MembershipClient<Channel>, request: GrantRequest) -> Option<NodeUuid> {
     let answer = timeout(GRANT_DEADLINE, client.grant(request)).await.ok()?.ok()?.into_inner();
     if !answer.granted {
         tracing::info!(

@@ -51,14 +51,14 @@ impl JoinPolicy for Doors {
 /// One run of a node until it is killed. It has its own runtime, so that its connections end with it.
 struct Process {
     runtime: Runtime,
-    begun: JoinHandle<Result<ClusterId, StartError>>,
+    started: JoinHandle<Result<ClusterId, StartError>>,
 }
 
 impl Process {
     fn start(dir: &Path, listener: TcpListener, settings: BootstrapConfig, doors: &Arc<Doors>) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let begun = runtime.spawn(run(dir.to_owned(), listener, settings, doors.clone()));
-        Self { runtime, begun }
+        let started = runtime.spawn(run(dir.to_owned(), listener, settings, doors.clone()));
+        Self { runtime, started }
     }
 
     /// Kills the process at any await. A write that has begun is still completed.
@@ -174,8 +174,8 @@ async fn race(seed: u64, nodes: usize, expect: u32, kills: usize) {
 
     let mut clusters = BTreeSet::new();
     for process in &mut processes {
-        let begun = timeout(Duration::from_secs(60), &mut process.begun).await;
-        clusters.insert(begun.expect("every node comes to a cluster").unwrap().unwrap());
+        let started = timeout(Duration::from_secs(60), &mut process.started).await;
+        clusters.insert(started.expect("every node comes to a cluster").unwrap().unwrap());
     }
     for process in processes {
         process.kill().await;
@@ -224,7 +224,7 @@ async fn a_node_with_other_settings_is_refused_with_the_reason() {
     let mut processes = [two, three];
     for process in &mut processes {
         let refusal =
-            timeout(Duration::from_secs(20), &mut process.begun).await.unwrap().unwrap().unwrap_err();
+            timeout(Duration::from_secs(20), &mut process.started).await.unwrap().unwrap().unwrap_err();
         assert!(matches!(&refusal, StartError::Refused(reason) if reason.contains("give all the same")));
     }
     for process in processes {

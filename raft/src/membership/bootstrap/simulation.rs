@@ -22,7 +22,7 @@ struct Node {
 
 #[derive(Debug, Clone)]
 enum Message {
-    Ask { from: usize, to: usize, candidacy: Candidacy },
+    Request { from: usize, to: usize, candidacy: Candidacy },
     Granted { to: usize, boot: u32, by: NodeUuid, candidacy: Candidacy },
 }
 
@@ -135,9 +135,9 @@ impl World {
             return;
         }
         let seen = (0..self.nodes.len()).filter_map(|seed| {
-            let asked = self.nodes[node].settings.seeds.contains(&address(seed));
+            let is_seed = self.nodes[node].settings.seeds.contains(&address(seed));
             let answers = self.nodes[seed].running && (mask >> (seed % 8)) & 1 == 1;
-            (asked && answers).then(|| SeedReply {
+            (is_seed && answers).then(|| SeedReply {
                 dialled: address(seed),
                 peer_address: address(seed),
                 node_uuid: self.nodes[seed].identity.node_uuid,
@@ -164,13 +164,13 @@ impl World {
                 }
             }
             BootstrapStep::Join { cluster_id, .. } => node.identity.cluster_id = Some(cluster_id),
-            BootstrapStep::Ask { candidacy, addresses } => {
+            BootstrapStep::Request { candidacy, addresses } => {
                 if decision::grant(&mut node.identity, Some(expect), candidacy, expect).is_err() {
                     return;
                 }
                 node.grants.insert(own.node_uuid);
                 for to in (0..self.nodes.len()).filter(|to| addresses.contains(&address(*to))) {
-                    self.on_the_way.push(Message::Ask { from: at, to, candidacy });
+                    self.on_the_way.push(Message::Request { from: at, to, candidacy });
                 }
             }
             BootstrapStep::Renounce { .. } => {
@@ -185,7 +185,7 @@ impl World {
 
     fn deliver(&mut self, message: Message) {
         match message {
-            Message::Ask { from, to, candidacy } => {
+            Message::Request { from, to, candidacy } => {
                 let boot = self.nodes[from].identity.boot;
                 let granter = &mut self.nodes[to];
                 if !granter.running {

@@ -10,10 +10,10 @@ use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 /// Nodes that are started together find each other within this time.
-const SAY_AFTER: Duration = Duration::from_secs(2);
+const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// Interval between searches for the cause. A new cause is logged at once.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
-const SAY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
+const RECHECK_AFTER: Duration = Duration::from_secs(10);
+const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +44,7 @@ pub(super) struct UnreachableSeeds {
 struct Silent {
     since: Instant,
     looked_at: Option<Instant>,
-    said: Option<(SeedError, Instant)>,
+    last_logged: Option<(SeedError, Instant)>,
 }
 
 impl UnreachableSeeds {
@@ -54,7 +54,7 @@ impl UnreachableSeeds {
         let due = self.due(answers, now);
         let faults = join_all(due.iter().map(|(address, code)| find_fault(address, *code))).await;
         for ((address, _), fault) in due.iter().zip(faults) {
-            if self.is_news(address, &fault, now) {
+            if self.is_changed(address, &fault, now) {
                 tracing::warn!("--join {address}: {fault}; this node goes on trying");
             }
         }
@@ -69,10 +69,10 @@ impl UnreachableSeeds {
                 continue;
             };
             let silent = self.by_address.entry((*address).to_owned());
-            let silent = silent.or_insert(Silent { since: now, looked_at: None, said: None });
+            let silent = silent.or_insert(Silent { since: now, looked_at: None, last_logged: None });
             let is_due = match silent.looked_at {
-                None => now - silent.since >= SAY_AFTER,
-                Some(at) => now - at >= LOOK_AGAIN_AFTER,
+                None => now - silent.since >= REPORT_AFTER,
+                Some(at) => now - at >= RECHECK_AFTER,
             };
             if is_due {
                 silent.looked_at = Some(now);
@@ -82,12 +82,14 @@ impl UnreachableSeeds {
         due
     }
 
-    fn is_news(&mut self, address: &str, fault: &SeedError, now: Instant) -> bool {
+    fn is_changed(&mut self, address: &str, fault: &SeedError, now: Instant) -> bool {
         let Some(silent) = self.by_address.get_mut(address) else { return false };
-        let is_known =
-            silent.said.as_ref().is_some_and(|(said, at)| said == fault && now - *at < SAY_AGAIN_AFTER);
+        let is_known = silent
+            .last_logged
+            .as_ref()
+            .is_some_and(|(last_logged, at)| last_logged == fault && now - *at < REPORT_AGAIN_AFTER);
         if !is_known {
-            silent.said = Some((fault.clone(), now));
+            silent.last_logged = Some((fault.clone(), now));
         }
         !is_known
     }
@@ -153,12 +155,12 @@ mod tests {
         let mut unanswered = UnreachableSeeds::default();
         let start = Instant::now();
         unanswered.due(&[(DEAD, Some(Code::Unavailable))], start);
-        let mut is_news =
-            |after_secs, fault| unanswered.is_news(DEAD, &fault, start + Duration::from_secs(after_secs));
-        assert!(is_news(2, SeedError::Refused));
-        assert!(!is_news(12, SeedError::Refused));
-        assert!(is_news(22, SeedError::OtherPort));
-        assert!(!is_news(300, SeedError::OtherPort));
-        assert!(is_news(322, SeedError::OtherPort));
+        let mut is_changed =
+            |after_secs, fault| unanswered.is_changed(DEAD, &fault, start + Duration::from_secs(after_secs));
+        assert!(is_changed(2, SeedError::Refused));
+        assert!(!is_changed(12, SeedError::Refused));
+        assert!(is_changed(22, SeedError::OtherPort));
+        assert!(!is_changed(300, SeedError::OtherPort));
+        assert!(is_changed(322, SeedError::OtherPort));
     }
 }

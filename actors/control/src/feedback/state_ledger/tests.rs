@@ -30,7 +30,7 @@ fn decision(cluster: &TestState, bucket: u32) -> Decision {
     }
 }
 
-fn why_not(ledger: &StateLedger, decision: Decision) -> String {
+fn refusal_reason(ledger: &StateLedger, decision: Decision) -> String {
     match ledger.credit_to(&decision, None, None) {
         Err(
             NoCredit::NotInExperiment(reason)
@@ -81,18 +81,18 @@ fn what_no_experiment_decided_says_why() {
     let ledger = ledger(&cluster);
     let epoch = before.epoch;
     assert_eq!(
-        why_not(&ledger, before),
+        refusal_reason(&ledger, before),
         format!("no rollout owned the route of its model at revision {epoch}")
     );
     let inside = decision(&cluster, 7);
     let by_rule = Decision { rule: Some(0), ..inside };
-    assert_eq!(why_not(&ledger, by_rule), "a rule of the route decided, and no experiment");
+    assert_eq!(refusal_reason(&ledger, by_rule), "a rule of the route decided, and no experiment");
     let pinned = Decision { arm: None, enrolment: None, ..inside };
-    assert_eq!(why_not(&ledger, pinned), "the request named its version, and no experiment decided");
+    assert_eq!(refusal_reason(&ledger, pinned), "the request named its version, and no experiment decided");
     let deleted = Decision { model_id: 99, ..inside };
-    assert_eq!(why_not(&ledger, deleted), "its model (id 99) is not there, or not any more");
+    assert_eq!(refusal_reason(&ledger, deleted), "its model (id 99) is not there, or not any more");
     let never = Decision { epoch: Epoch::new(999), ..inside };
-    assert_eq!(why_not(&ledger, never), "no rollout owned the route of its model at revision 999");
+    assert_eq!(refusal_reason(&ledger, never), "no rollout owned the route of its model at revision 999");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_canary_learns_from_rewards_if_one_of_its_gates_looks_at_them() {
     let mut cluster = two_versions();
     cluster.start_rollout("step", canary("m", "v1", "v2", 100_000));
     assert_eq!(
-        why_not(&ledger(&cluster), decision(&cluster, 7)),
+        refusal_reason(&ledger(&cluster), decision(&cluster, 7)),
         "rollout 'step', which owned the route then, learns from no rewards"
     );
     cluster.abort_rollout("step");
@@ -112,8 +112,8 @@ fn a_canary_learns_from_rewards_if_one_of_its_gates_looks_at_them() {
     cluster.start_rollout("step", plan);
     let credit = ledger(&cluster).credit_to(&decision(&cluster, 7), None, None).unwrap();
     assert!(credit.clustered);
-    for (said, reward) in [(RewardInput::Number(-12.5), -12.5), (RewardInput::Flag(true), 1.0)] {
-        assert_eq!(credit.rule.reward(&said), Ok(Fixed::from_f64(reward).unwrap()));
+    for (reward_input, reward) in [(RewardInput::Number(-12.5), -12.5), (RewardInput::Flag(true), 1.0)] {
+        assert_eq!(credit.rule.reward(&reward_input), Ok(Fixed::from_f64(reward).unwrap()));
     }
 }
 
@@ -165,16 +165,16 @@ fn a_bandits_rewards_are_credited_however_often_it_has_published_since() {
     let started = cluster.state.rollouts.get("arms").unwrap().started;
     let plain = decision(&cluster, 7);
     let drawn = Some(Drawn::new(Ordinal::new(2), started));
-    let said = Decision { drawn, ..plain };
-    let credit = ledger(&cluster).credit_to(&said, None, None).unwrap();
+    let reward_input = Decision { drawn, ..plain };
+    let credit = ledger(&cluster).credit_to(&reward_input, None, None).unwrap();
     assert_eq!(credit.arm, Ordinal::new(1), "as long as they are known, the weights say whom it drew");
     change_weights_often(&mut cluster, "arms");
     let newest = cluster.state.routes.get("m").unwrap().epoch;
-    let credit = ledger(&cluster).credit_to(&said, None, None).unwrap();
+    let credit = ledger(&cluster).credit_to(&reward_input, None, None).unwrap();
     assert_eq!((credit.arm, credit.epoch), (Ordinal::new(2), newest), "all epochs are summed up as one");
-    assert!(why_not(&ledger(&cluster), plain).contains("so many route revisions since"));
+    assert!(refusal_reason(&ledger(&cluster), plain).contains("so many route revisions since"));
     let nobody = Decision { drawn: Some(Drawn::new(Ordinal::new(3), started)), ..plain };
-    assert!(why_not(&ledger(&cluster), nobody).contains("so many route revisions since"));
+    assert!(refusal_reason(&ledger(&cluster), nobody).contains("so many route revisions since"));
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn an_a_b_tests_rewards_need_the_weights_of_their_epoch() {
     let early = Decision { drawn, ..decision(&cluster, 7) };
     assert!(ledger(&cluster).credit_to(&early, None, None).is_ok());
     change_weights_often(&mut cluster, "ab");
-    assert!(why_not(&ledger(&cluster), early).contains("so many route revisions since"));
+    assert!(refusal_reason(&ledger(&cluster), early).contains("so many route revisions since"));
 }
 
 #[test]
@@ -195,10 +195,10 @@ fn a_reward_belongs_to_the_time_of_its_decision_whenever_it_comes() {
     let started = cluster.state.rollouts.get("arms").unwrap().started;
     let hours = |hours: u64| started.plus_micros(hours * 3_600_000_000 + 1_000_000);
     let drawn = Some(Drawn::new(Ordinal::new(1), hours(2)));
-    let said = Decision { drawn, ..decision(&cluster, 7) };
+    let reward_input = Decision { drawn, ..decision(&cluster, 7) };
     for came in [hours(2), hours(3), hours(400)] {
         cluster.state.cluster.log_time = came;
-        assert_eq!(ledger(&cluster).credit_to(&said, None, None).unwrap().slice, 3);
+        assert_eq!(ledger(&cluster).credit_to(&reward_input, None, None).unwrap().slice, 3);
     }
     let credit = ledger(&cluster).credit_to(&decision(&cluster, 7), None, None).unwrap();
     assert_eq!(credit.slice, 401, "an id of an older binary does not say when");
@@ -229,10 +229,10 @@ fn where_missing_rewards_count_arms_are_counted_and_rewards_belong_to_the_time_o
     assert_eq!([slice(0), slice(3_600), slice(7_300)], [1, 2, 3]);
     // The decision was made a moment after it was counted. The second count is an inexact one, long after it.
     let drawn = Some(Drawn::new(Ordinal::new(1), started.plus_micros(3_601_000_000)));
-    let said = Decision { drawn, ..decision(&cluster, 7) };
+    let reward_input = Decision { drawn, ..decision(&cluster, 7) };
     let slice = |counted_seconds: u64| {
         let counted = Some(started.plus_micros(counted_seconds * 1_000_000));
-        ledger.credit_to(&said, None, counted).unwrap().slice
+        ledger.credit_to(&reward_input, None, counted).unwrap().slice
     };
     assert_eq!([slice(3_599), slice(7_300)], [1, 2]);
 }

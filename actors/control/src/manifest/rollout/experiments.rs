@@ -245,10 +245,10 @@ fn listed_arm(form: ListedArm) -> Parsed<Arm<VersionChoice>> {
 /// The first arms get the remainder of the division.
 fn share_evenly(arms: &mut [Arm<VersionChoice>]) {
     let count = u32::try_from(arms.len()).unwrap_or(u32::MAX).max(1);
-    let whole = PartsPerMillion::WHOLE.get();
+    let total = PartsPerMillion::ALL.get();
     for (index, arm) in arms.iter_mut().enumerate() {
-        let extra = u32::from((index as u32) < whole % count);
-        arm.weight = PartsPerMillion::new(whole / count + extra).unwrap_or_default();
+        let extra = u32::from((index as u32) < total % count);
+        arm.weight = PartsPerMillion::new(total / count + extra).unwrap_or_default();
     }
 }
 

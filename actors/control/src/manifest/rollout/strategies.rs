@@ -94,7 +94,7 @@ impl BlueGreen {
         Ok(Strategy::BlueGreen {
             to,
             validate: at("validate", self.validate.map(BeforeTraffic::validation).transpose())?,
-            steps: steps.unwrap_or_else(|| vec![PartsPerMillion::WHOLE]),
+            steps: steps.unwrap_or_else(|| vec![PartsPerMillion::ALL]),
             every: self.every.map_or(Millis(300_000), millis),
             keep_warm: self.keep_blue_warm.map_or(Millis(3_600_000), millis),
         })

@@ -132,7 +132,7 @@ spec:
         validate: Some(Validation {
             hold: Millis(600_000),
             min_requests: 1_000,
-            portion: PartsPerMillion::WHOLE,
+            portion: PartsPerMillion::ALL,
             when: vec![],
             comparison: compared_by(Agreement::TopOne),
         }),
@@ -160,7 +160,7 @@ fn blue_green_at_once_without_validation() {
     let strategy = Strategy::BlueGreen {
         to: version("v2"),
         validate: None,
-        steps: vec![PartsPerMillion::WHOLE],
+        steps: vec![PartsPerMillion::ALL],
         every: Millis(300_000),
         keep_warm: Millis(3_600_000),
     };
@@ -274,7 +274,7 @@ fn a_shadow_of_a_part_that_some_requests_belong_to() {
     let all = Validation {
         hold: Millis(600_000),
         min_requests: 1_000,
-        portion: PartsPerMillion::WHOLE,
+        portion: PartsPerMillion::ALL,
         when: vec![],
         comparison: compared_by(Agreement::TopOne),
     };
@@ -345,7 +345,7 @@ fn an_a_b_test_with_everything_and_with_its_defaults() {
             alpha: ppm(50_000),
             correction: Correction::Holm,
             decide_automatically: true,
-            enrolment: PartsPerMillion::WHOLE,
+            enrolment: PartsPerMillion::ALL,
             min_rewards: 100,
             max_duration: Millis(1_209_600_000),
             guardrails: vec![],
@@ -371,7 +371,7 @@ fn a_bandit_of_each_policy() {
         floor: ppm(10_000),
         half_life: None,
         publish_every: Millis(10_000),
-        enrolment: PartsPerMillion::WHOLE,
+        enrolment: PartsPerMillion::ALL,
         stop: None,
     };
     assert_eq!(bandit("{ thompson: {} }"), thompson);
@@ -466,17 +466,22 @@ fn the_examples_of_the_documentation_can_be_read() {
 
 #[test]
 fn mistakes_in_the_head_are_named() {
-    let said = |rest: &str| {
+    let message = |rest: &str| {
         read(&yaml(&format!("apiVersion: starling/v1\nkind: Rollout\n{rest}"))).unwrap_err().to_string()
     };
     let spec = "spec: { model: digits, to: v2, strategy: shadow }";
-    assert_eq!(said(spec), "metadata: is missing; write `metadata: { name: digits }`");
+    assert_eq!(message(spec), "metadata: is missing; write `metadata: { name: digits }`");
     assert_eq!(
-        said("metadata: { name: r }\nspc: {}"),
+        message("metadata: { name: r }\nspc: {}"),
         "spc: is not known here; known are apiVersion, kind, metadata, spec; did you mean 'spec'?"
     );
-    assert_eq!(said(&format!("metadata: {{}}\n{spec}")), "metadata.name: is missing; write `name: digits`");
-    assert!(said(&format!("metadata: {{ name: a b }}\n{spec}")).starts_with("metadata.name: rollout name "));
+    assert_eq!(
+        message(&format!("metadata: {{}}\n{spec}")),
+        "metadata.name: is missing; write `name: digits`"
+    );
+    assert!(
+        message(&format!("metadata: {{ name: a b }}\n{spec}")).starts_with("metadata.name: rollout name ")
+    );
 }
 
 #[test]
@@ -618,8 +623,8 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
     let invalid: Vec<String> = cases
         .iter()
         .map(|(spec, expected)| (refusal(spec), *expected))
-        .filter(|(said, expected)| said != expected)
-        .map(|(said, expected)| format!("said     {said}\nexpected {expected}"))
+        .filter(|(message, expected)| message != expected)
+        .map(|(message, expected)| format!("said     {message}\nexpected {expected}"))
         .collect();
     assert!(invalid.is_empty(), "{}", invalid.join("\n"));
 }

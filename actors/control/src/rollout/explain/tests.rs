@@ -28,7 +28,7 @@ fn model(cluster: &TestState) -> Arc<RoutedModel> {
     routed_model(&cluster.state, "digits").unwrap()
 }
 
-fn says(explanation: &Explanation) -> Vec<String> {
+fn descriptions(explanation: &Explanation) -> Vec<String> {
     explanation.steps.iter().map(RoutingStep::to_string).collect()
 }
 
@@ -93,8 +93,8 @@ fn a_million_past_decisions_are_replayed_from_their_ids_and_the_events_to_the_by
             // Two of three requests have a key.
             let key = (request % 3 > 0).then(|| format!("user-{request}"));
             let attributes = Attributes::default();
-            let asked = RouteRequest { model: "digits", version: "", key: key.as_deref(), attributes };
-            let mut routed = route(&table, asked, || ids.next()).unwrap();
+            let requested = RouteRequest { model: "digits", version: "", key: key.as_deref(), attributes };
+            let mut routed = route(&table, requested, || ids.next()).unwrap();
             if table.ids_include_draw {
                 routed.record_draw(|| cluster.state.cluster.log_time);
             }
@@ -146,7 +146,7 @@ fn every_step_of_a_decision_in_an_experiment_is_said() {
     };
     let explanation = explain(&model, &decision).unwrap();
     assert_eq!(
-        says(&explanation),
+        descriptions(&explanation),
         [
             "node 1001 decided it, as number 42 since its start number 3",
             &format!("the route of revision {} was in force: v1=50% v2=50%", cluster.index),
@@ -162,7 +162,7 @@ fn every_step_of_a_decision_in_an_experiment_is_said() {
     let left_out = Decision { enrolment: Bucket::new(400_000), arm: None, ..decision };
     let explanation = explain(&model, &left_out).unwrap();
     assert_eq!(
-        says(&explanation)[2],
+        descriptions(&explanation)[2],
         "rollout 'ab' enrols 40%: bucket 400000 of 1000000 is not below 400000, so it gets the stable version, v1"
     );
     let chosen = explanation.chosen.unwrap();
@@ -173,9 +173,10 @@ fn every_step_of_a_decision_in_an_experiment_is_said() {
 fn a_pinned_version_is_said_to_be_the_requests_own() {
     let cluster = with_versions(2);
     let table = RoutingTable::default().updated(&cluster.state).unwrap();
-    let asked = RouteRequest { model: "digits", version: "v2", key: None, attributes: Attributes::default() };
+    let request =
+        RouteRequest { model: "digits", version: "v2", key: None, attributes: Attributes::default() };
     let ticket = DecisionSerial { node: NodeId::new(1_000), boot: 1, sequence: 1 };
-    let pinned = route(&table, asked, || ticket).unwrap();
+    let pinned = route(&table, request, || ticket).unwrap();
     let explanation = explain(table.model("digits").unwrap(), &pinned.decision).unwrap();
     assert_eq!(explanation.chosen, None);
     assert_eq!(explanation.steps[2], RoutingStep::Pinned);
@@ -198,9 +199,9 @@ fn a_key_is_told_rule_by_rule_and_gets_what_its_request_would() {
     for number in 0..2_000 {
         let key = format!("user-{number}");
         let attributes = Attributes::default();
-        let asked = RouteRequest { model: "digits", version: "", key: Some(&key), attributes };
+        let request = RouteRequest { model: "digits", version: "", key: Some(&key), attributes };
         let ticket = DecisionSerial { node: NodeId::new(1_000), boot: 1, sequence: 1 };
-        let routed = route(&table, asked, || ticket).unwrap();
+        let routed = route(&table, request, || ticket).unwrap();
         let explanation = explain_key(model, &key, attributes).unwrap();
         let chosen = explanation.chosen.unwrap();
         assert_eq!((chosen.ordinal, chosen.propensity), (routed.version.id.ordinal, routed.propensity));

@@ -198,8 +198,8 @@ fn too_few_rewards(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String
 }
 
 fn advantage(look: &experiment_analysis::ExperimentAnalysis, version: Ordinal) -> String {
-    let place = look.arms.iter().position(|arm| *arm == version);
-    let result = look.outcome.arms.iter().find(|result| Some(result.arm) == place);
+    let index = look.arms.iter().position(|arm| *arm == version);
+    let result = look.outcome.arms.iter().find(|result| Some(result.arm) == index);
     let Some(Ok(comparison)) = result.map(|result| &result.comparison) else { return String::new() };
     format!(
         "by {} ({} to {})",
@@ -245,7 +245,7 @@ fn sample_ratio_evidence(
     look: &experiment_analysis::ExperimentAnalysis,
     measures: &Measures,
 ) -> Vec<Measure> {
-    let units: Vec<u64> = (0..look.arms.len()).map(|place| measures.units_of(place)).collect();
+    let units: Vec<u64> = (0..look.arms.len()).map(|index| measures.units_of(index)).collect();
     let all: u64 = units.iter().sum();
     if all == 0 {
         return Vec::new();
@@ -271,7 +271,7 @@ pub(super) fn decide_bandit(
         return Decided::waiting(what, vec!["rewards that can be judged".to_owned()]);
     };
     let mut waits_for: Vec<String> =
-        look.waiting.iter().filter_map(|waiting| waiting_in_words(input, bandit, waiting)).collect();
+        look.waiting.iter().filter_map(|waiting| describe_waiting(input, bandit, waiting)).collect();
     if let Some(winner) = look.winner {
         let label = input.label(winner);
         let of_winner: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
@@ -355,7 +355,7 @@ fn weights_without_learning(
     (!is_in_force).then_some(weights)
 }
 
-fn waiting_in_words(input: &PlanInput<'_>, bandit: &Bandit, waiting: &UnmetCondition) -> Option<String> {
+fn describe_waiting(input: &PlanInput<'_>, bandit: &Bandit, waiting: &UnmetCondition) -> Option<String> {
     let label = |arm| bandit_analysis::version_of(bandit, arm).map(|version| input.label(version));
     match *waiting {
         UnmetCondition::NoArms => Some("an arm".to_owned()),

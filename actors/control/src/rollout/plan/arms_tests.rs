@@ -142,8 +142,8 @@ fn an_arm_that_is_better_wins_only_with_its_guardrails() {
     world.conversions(STABLE, 5_000, 2_500);
     world.conversions(CANDIDATE, 5_000, 3_500);
     let open = "guardrail basket: no result for v2 yet (limit 0%; 0 rewards): inconclusive";
-    let said = waits(&world.step());
-    assert!(said.starts_with(open), "{said}");
+    let message = waits(&world.step());
+    assert!(message.starts_with(open), "{message}");
     world.conversions_of(1, STABLE, 20_000, 16_000);
     world.conversions_of(1, CANDIDATE, 20_000, 16_000);
     world.step();

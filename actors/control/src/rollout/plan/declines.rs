@@ -19,7 +19,7 @@ const HELD: &str = "declined requests: ";
 
 /// Whether the rollout is held for this reason. A user who resumes it has accepted the declined requests.
 pub(super) fn are_reported(rollout: &Rollout) -> bool {
-    matches!(&rollout.phase, RolloutPhase::Held { why } if why.starts_with(HELD))
+    matches!(&rollout.phase, RolloutPhase::Held { why: reason } if reason.starts_with(HELD))
 }
 
 pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {

@@ -26,7 +26,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     waits_for.extend(open.iter().cloned());
     waits_for.extend(input.unreported());
     waits_for.extend(input.behind_fence.iter().chain(input.outages).cloned());
-    let what = next_in_words(input, stage);
+    let what = describe_next(input, stage);
     if waits_for.is_empty() {
         let passed: Vec<_> = gates.iter().filter(|gate| gate.is_enforced()).map(|gate| gate.name()).collect();
         let reason = if passed.is_empty() {
@@ -56,8 +56,8 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         .then(|| approval_needed(input, &what, !open.is_empty()))
         .or_else(|| blocked.map(|(_, gate)| ManualAction::Obstacle(gate.summary(input.model))));
     let waiting = Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person };
-    let is_heard = input.unreported.is_empty() && input.behind_fence.is_empty();
-    let is_only_open = not_before.is_none() && approval.is_none() && is_heard;
+    let is_reachable = input.unreported.is_empty() && input.behind_fence.is_empty();
+    let is_only_open = not_before.is_none() && approval.is_none() && is_reachable;
     if !is_only_open || is_patient {
         return waiting;
     }
@@ -70,9 +70,9 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     }
     let mut missing: Vec<String> = too_few.iter().cloned().collect();
     missing.extend(open.iter().cloned());
-    let said = if open.is_empty() { "there was too little traffic" } else { "the gates could not tell" };
+    let message = if open.is_empty() { "there was too little traffic" } else { "the gates could not tell" };
     let waited = if is_final { String::new() } else { format!(" for {} s", timeout / 1_000_000) };
-    let reason = format!("{said}{waited}: {}", missing.join("; "));
+    let reason = format!("{message}{waited}: {}", missing.join("; "));
     let action = match rollout.spec.on_inconclusive {
         OnInconclusive::Promote if blocked.is_some() => OnInconclusive::Hold,
         planned => planned,
@@ -94,7 +94,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
             if !enough {
                 return waiting;
             }
-            let what = next_in_words(input, stage);
+            let what = describe_next(input, stage);
             go_on(input, &gates, format!("{reason}; the plan goes on then"), what)
         }
     }
@@ -135,7 +135,7 @@ fn too_few_requests(input: &PlanInput<'_>, stage: &Stage) -> Option<String> {
     (have < need).then(|| format!("{have} of {need} {what}"))
 }
 
-fn next_in_words(input: &PlanInput<'_>, stage: &Stage) -> String {
+fn describe_next(input: &PlanInput<'_>, stage: &Stage) -> String {
     let rollout = input.rollout;
     let stages = rollout.spec.stages();
     let candidate = rollout.spec.candidate().map(|candidate| input.label(*candidate)).unwrap_or_default();

@@ -28,7 +28,7 @@ fn kind(plan: &RolloutPlan) -> &'static str {
     }
 }
 
-fn why(plan: &RolloutPlan) -> String {
+fn reason(plan: &RolloutPlan) -> String {
     match &plan.command {
         Some(
             RolloutCommand::Advance { step, .. }
@@ -50,7 +50,7 @@ fn a_good_candidate_is_promoted_step_by_step_and_each_step_names_its_numbers() {
     world.pass(MINUTE);
     let advanced = world.step();
     assert_eq!(
-        (kind(&advanced), why(&advanced).as_str()),
+        (kind(&advanced), reason(&advanced).as_str()),
         ("advance", "stage 1 is over and its gates pass: errorRate")
     );
     let rollout = world.rollout();
@@ -103,7 +103,7 @@ fn a_candidate_that_declines_clearly_more_is_held_once() {
     world.ended(CANDIDATE, 600, declined);
     let plan = world.step();
     assert_eq!(kind(&plan), "hold");
-    assert_eq!(why(&plan), "declined requests: v2 declined 800 of 2800, and v1 200 of 2200");
+    assert_eq!(reason(&plan), "declined requests: v2 declined 800 of 2800, and v1 200 of 2200");
     assert_eq!(kind(&world.step()), "wait");
     world.apply(RolloutCommand::Resume { name: world.rollout().name.clone() }).unwrap();
     world.pass(MINUTE);
@@ -118,9 +118,9 @@ fn a_candidate_so_slow_that_only_its_requests_run_out_of_time_is_taken_back() {
     world.ended(CANDIDATE, 50, starling_serving::traffic::RequestOutcome::Failed(Fault::Shortage));
     let plan = world.step();
     assert_eq!(kind(&plan), "roll back");
-    let why = why(&plan);
-    assert!(why.starts_with("rejected requests: v2 is 50% higher than v1 ("), "{why}");
-    assert!(why.ends_with("; limit 1%; 100 requests): failed"), "{why}");
+    let reason = reason(&plan);
+    assert!(reason.starts_with("rejected requests: v2 is 50% higher than v1 ("), "{reason}");
+    assert!(reason.ends_with("; limit 1%; 100 requests): failed"), "{reason}");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_candidate_that_errs_is_taken_back_in_every_phase() {
         world.requests(CANDIDATE, 12, 12, MS);
         let plan = world.step();
         assert_eq!(kind(&plan), "roll back", "{phase}");
-        assert!(why(&plan).starts_with("error rate: v2 is at 100% ("), "{}", why(&plan));
+        assert!(reason(&plan).starts_with("error rate: v2 is at 100% ("), "{}", reason(&plan));
         let RolloutPhase::Finished { ending, .. } = world.rollout().phase.clone() else { panic!("{phase}") };
         assert_eq!(ending, RolloutOutcome::RolledBack, "{phase}");
     }
@@ -184,7 +184,7 @@ fn a_version_that_nobody_can_serve_is_taken_back_whatever_the_phase() {
     world.gone.insert(CANDIDATE, Some("node 7: no such operator".to_owned()));
     let plan = world.step();
     let expected = "no live node has v2 loaded any more: node 7: no such operator";
-    assert_eq!((kind(&plan), why(&plan).as_str()), ("roll back", expected));
+    assert_eq!((kind(&plan), reason(&plan).as_str()), ("roll back", expected));
 }
 
 #[test]
@@ -217,9 +217,9 @@ fn enough_samples_that_cannot_tell_go_on_only_if_the_plan_says_so() {
     let plan = world.step();
     assert_eq!(kind(&plan), "advance");
     assert!(
-        why(&plan).starts_with("the gates could not tell for 300 s: error rate: v2 is at 1% ("),
+        reason(&plan).starts_with("the gates could not tell for 300 s: error rate: v2 is at 1% ("),
         "{}",
-        why(&plan)
+        reason(&plan)
     );
 }
 
@@ -320,10 +320,10 @@ fn a_green_that_gets_everything_at_once_is_compared_with_what_blue_did_before() 
     let plan = world.look_twice();
     assert_eq!(kind(&plan), "roll back");
     assert!(
-        why(&plan).contains("higher than v1 was earlier (")
-            && why(&plan).ends_with("; limit 20%; 300 requests): failed"),
+        reason(&plan).contains("higher than v1 was earlier (")
+            && reason(&plan).ends_with("; limit 20%; 300 requests): failed"),
         "{}",
-        why(&plan)
+        reason(&plan)
     );
 }
 
@@ -352,7 +352,7 @@ fn copies_are_validated_before_any_traffic_shifts() {
     world.copies(CANDIDATE, 600, 599);
     let validated = world.step();
     assert_eq!(kind(&validated), "advance");
-    assert_eq!(why(&validated), "stage 1 is over and its gates pass: agreement");
+    assert_eq!(reason(&validated), "stage 1 is over and its gates pass: agreement");
     let latency = &validated.gates[1];
     assert!((latency.judgement.estimate.unwrap() - 100.0).abs() < 2.0, "it is shown all the same");
     assert!(
@@ -385,7 +385,7 @@ fn without_gates_the_candidate_still_has_to_answer_somebody() {
 
     world.pass(MINUTE * 6);
     assert_eq!(
-        why(&world.step()),
+        reason(&world.step()),
         "there was too little traffic for 300 s: 0 of 1 requests answered by the candidate"
     );
 }

@@ -45,8 +45,8 @@ fn a_candidate_that_breaks_after_many_good_requests_is_taken_back_by_its_last_on
     assert!(step.why.contains("requests in the last 5m): failed"), "{}", step.why);
     assert!(step.evidence[0].samples < 30_000, "{} of 204000", step.evidence[0].samples);
 
-    let whole = Gate { window: WAIT_MAX, ..max_error_rate(10_000) };
-    let mut world = for_an_hour(whole);
+    let complete = Gate { window: WAIT_MAX, ..max_error_rate(10_000) };
+    let mut world = for_an_hour(complete);
     world.minutes(50, 4_000, 0);
     assert_eq!(world.minutes(1, 4_000, 400).command, None, "400 of 204000 are few");
 }

@@ -6,7 +6,7 @@ struct Leader {
     cluster: TestState,
     nodes: [NodeId; 3],
     words: BTreeMap<NodeId, LeaseReport>,
-    began: Instant,
+    started: Instant,
     now: Instant,
     seen: FirstSeen,
     departures: Departures,
@@ -28,9 +28,8 @@ impl Leader {
         let now = started + 3_600 * SECOND;
         let seen = FirstSeen::new();
         let departures = Departures::default();
-        let mut leader =
-            Self { cluster, nodes, words: BTreeMap::new(), began: started, now, seen, departures };
-        nodes.into_iter().for_each(|node| leader.hears(node));
+        let mut leader = Self { cluster, nodes, words: BTreeMap::new(), started, now, seen, departures };
+        nodes.into_iter().for_each(|node| leader.receives(node));
         leader
     }
 
@@ -42,11 +41,11 @@ impl Leader {
         leader
     }
 
-    fn hears(&mut self, node: NodeId) {
-        self.hears_of(node, self.cluster.index, None);
+    fn receives(&mut self, node: NodeId) {
+        self.learns_of(node, self.cluster.index, None);
     }
 
-    fn hears_of(&mut self, node: NodeId, index: u64, obstacle: Option<&str>) {
+    fn learns_of(&mut self, node: NodeId, index: u64, obstacle: Option<&str>) {
         let model_id = self.cluster.state.models.get("digits").unwrap().id;
         let obstacles = obstacle.map(|reason| (model_id, reason.to_owned())).into_iter().collect();
         let word = LeaseReport { at: self.now, routed_index: LogIndex::new(index), obstacles };
@@ -54,7 +53,7 @@ impl Leader {
     }
 
     fn steps(&mut self) -> FenceSteps {
-        let Self { cluster, words, began: started, now, seen, departures, .. } = self;
+        let Self { cluster, words, started, now, seen, departures, .. } = self;
         departures.record(&cluster.state, *now);
         let state = &cluster.state;
         plan(&FenceInput { state, words, departures, leads_since: *started, now: *now }, seen)
@@ -84,12 +83,12 @@ impl Leader {
 fn weights_are_activated_once_every_node_can_go_by_them() {
     let mut leader = Leader::switching(WhenCutOff::Refuse);
     let [one, two, three] = leader.nodes;
-    leader.hears(one);
-    leader.hears(two);
+    leader.receives(one);
+    leader.receives(two);
     assert_eq!(leader.steps().commands, []);
-    leader.hears_of(three, leader.cluster.index, Some("it knows no node that has v2 loaded"));
+    leader.learns_of(three, leader.cluster.index, Some("it knows no node that has v2 loaded"));
     assert_eq!(leader.steps().commands, []);
-    leader.hears(three);
+    leader.receives(three);
     let prepared_at = LogIndex::new(leader.cluster.index);
     let witnesses = FenceAcks { acknowledged: vec![one, two, three], cut_off: vec![] };
     let model = "digits".parse().unwrap();
@@ -100,13 +99,13 @@ fn weights_are_activated_once_every_node_can_go_by_them() {
 fn a_silent_node_is_waited_for_until_its_lease_has_run_out_by_any_clock() {
     let mut leader = Leader::switching(WhenCutOff::Refuse);
     let [one, two, three] = leader.nodes;
-    let heard = leader.now;
+    let last_seen = leader.now;
     leader.now += 5 * SECOND;
-    leader.hears(one);
-    leader.hears(two);
+    leader.receives(one);
+    leader.receives(two);
     let steps = leader.steps();
-    assert_eq!((steps.commands, steps.recheck_at), (vec![], Some(heard + LEASE_OUTLASTED)));
-    leader.now = heard + LEASE_OUTLASTED;
+    assert_eq!((steps.commands, steps.recheck_at), (vec![], Some(last_seen + LEASE_OUTLASTED)));
+    leader.now = last_seen + LEASE_OUTLASTED;
     assert_eq!(leader.witnesses(), Some((vec![one, two], vec![three])));
 }
 
@@ -115,9 +114,9 @@ fn a_new_leader_waits_for_the_leases_that_it_does_not_know_of() {
     let mut leader = Leader::switching(WhenCutOff::Refuse);
     let [one, two, three] = leader.nodes;
     leader.words.clear();
-    leader.began = leader.now;
-    leader.hears(one);
-    leader.hears(two);
+    leader.started = leader.now;
+    leader.receives(one);
+    leader.receives(two);
     assert_eq!(leader.witnesses(), None);
     leader.now += LEASE_OUTLASTED;
     assert_eq!(leader.witnesses(), Some((vec![one, two], vec![three])));
@@ -140,7 +139,7 @@ fn a_node_that_may_not_know_the_fence_is_left_out_only_where_that_makes_no_diffe
         leader.cluster.settle("digits");
         let newest = leader.cluster.join();
         leader.cluster.route("digits", &[("v2", 1_000_000)]);
-        leader.nodes.into_iter().for_each(|node| leader.hears(node));
+        leader.nodes.into_iter().for_each(|node| leader.receives(node));
         let expected = is_left_out.then(|| (leader.nodes.to_vec(), vec![newest]));
         assert_eq!(leader.witnesses(), expected, "{when_cut_off:?}");
     }
@@ -151,15 +150,15 @@ fn who_holds_a_switch_up_is_said_after_a_second_and_once() {
     let mut leader = Leader::switching(WhenCutOff::Freeze);
     let [one, two, three] = leader.nodes;
     let reason = "it knows no node that has v2 loaded";
-    let hear_all = |leader: &mut Leader| {
-        leader.hears(one);
-        leader.hears(two);
-        leader.hears_of(three, leader.cluster.index, Some(reason));
+    let receive_all = |leader: &mut Leader| {
+        leader.receives(one);
+        leader.receives(two);
+        leader.learns_of(three, leader.cluster.index, Some(reason));
     };
-    hear_all(&mut leader);
+    receive_all(&mut leader);
     assert_eq!(leader.delay(), None);
     leader.now += SECOND;
-    hear_all(&mut leader);
+    receive_all(&mut leader);
     assert_eq!(leader.delay(), Some((three, reason.to_owned())));
     let command = leader.steps().commands.remove(0);
     let prepared_at = leader.cluster.index;
@@ -172,15 +171,15 @@ fn what_is_in_force_is_settled_by_time_alone_where_a_node_hears_and_does_not_app
     let mut leader = Leader::new(WhenCutOff::Freeze);
     let [one, two, three] = leader.nodes;
     let behind = leader.cluster.index - 1;
-    leader.hears_of(three, behind, None);
+    leader.learns_of(three, behind, None);
     assert_eq!(leader.witnesses(), None);
     for _ in 0..5 {
         leader.now += SECOND;
-        leader.hears_of(three, behind, None);
+        leader.learns_of(three, behind, None);
         assert_eq!(leader.witnesses(), None);
     }
     leader.now += SECOND;
-    leader.hears_of(three, behind, None);
+    leader.learns_of(three, behind, None);
     assert_eq!(leader.witnesses(), Some((vec![one, two], vec![three])), "it cannot have had a new lease");
 }
 
@@ -191,11 +190,11 @@ fn a_node_that_was_removed_is_waited_for_as_long_as_it_may_answer() {
     assert_eq!(leader.witnesses(), None);
     let removal = starling_domain::MemberCommand::Remove { node_id: three };
     leader.cluster.apply(starling_domain::Command::Member(removal));
-    leader.hears(one);
-    leader.hears(two);
+    leader.receives(one);
+    leader.receives(two);
     assert_eq!(leader.witnesses(), None);
     leader.words.remove(&three);
-    leader.began = leader.now;
+    leader.started = leader.now;
     assert_eq!(leader.witnesses(), None, "an earlier leader may have given it a lease");
     leader.now += LEASE_OUTLASTED;
     assert_eq!(leader.witnesses(), Some((vec![one, two], vec![])));

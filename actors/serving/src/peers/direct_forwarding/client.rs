@@ -15,7 +15,7 @@ use starling_raft::peers::PeerIdentity;
 use starling_raft::peers::tls::{FORWARDING, PeerTls};
 use tokio::sync::oneshot;
 
-use super::frame::{DirectFrame, FrameKind, HEAD_BYTES, bare, begun, framed};
+use super::frame::{DirectFrame, FrameKind, HEAD_BYTES, bare, framed, start_frame};
 use super::incoming::{FrameReader, set_options};
 use super::outgoing::{FrameQueue, FrameWriter};
 use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
@@ -161,7 +161,7 @@ impl DirectClient {
         }
     }
 
-    fn why_over(&self) -> String {
+    fn close_reason(&self) -> String {
         self.state.lock().over.clone().unwrap_or_else(|| CloseReason::Closed.to_string())
     }
 }
@@ -191,7 +191,7 @@ async fn greet(
 
 /// Encodes the same bytes as `ForwardRequest`, but without copying the request first.
 fn request_frame(id: u64, envelope: &ForwardRequest, request: &impl Message, body_bytes: usize) -> Bytes {
-    let mut frame = begun(FrameKind::Request, id, body_bytes);
+    let mut frame = start_frame(FrameKind::Request, id, body_bytes);
     envelope.encode_raw(&mut frame);
     frame.put_u8(REQUEST_KEY);
     let encoded = request.encode_length_delimited(&mut frame);
@@ -227,7 +227,7 @@ impl PendingCall {
                 Ok(refusal) => Err(from_refusal(refusal)),
                 Err(error) => Err(unreadable(error.to_string())),
             },
-            Err(_) => Err(InferError::Unavailable(self.connection.why_over())),
+            Err(_) => Err(InferError::Unavailable(self.connection.close_reason())),
         }
     }
 }
@@ -254,8 +254,8 @@ mod tests {
             ..ModelInferRequest::default()
         };
         let envelope = ForwardRequest { ordinal: 3, decision: "d".into(), ..ForwardRequest::default() };
-        let whole = ForwardRequest { request: Some(request.clone()), ..envelope.clone() };
-        let frame = request_frame(9, &envelope, &request, whole.encoded_len());
-        assert_eq!(ForwardRequest::decode(frame.slice(HEAD_BYTES..)).unwrap(), whole);
+        let complete = ForwardRequest { request: Some(request.clone()), ..envelope.clone() };
+        let frame = request_frame(9, &envelope, &request, complete.encoded_len());
+        assert_eq!(ForwardRequest::decode(frame.slice(HEAD_BYTES..)).unwrap(), complete);
     }
 }

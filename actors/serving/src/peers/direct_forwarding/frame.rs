@@ -43,18 +43,18 @@ pub(super) struct DirectFrame {
 
 pub(super) fn framed(kind: FrameKind, id: u64, message: &impl Message) -> Bytes {
     let body_bytes = message.encoded_len();
-    let mut frame = begun(kind, id, body_bytes);
+    let mut frame = start_frame(kind, id, body_bytes);
     message.encode_raw(&mut frame);
     frame.freeze()
 }
 
 /// Encodes a frame without a body.
 pub(super) fn bare(kind: FrameKind, id: u64) -> Bytes {
-    begun(kind, id, 0).freeze()
+    start_frame(kind, id, 0).freeze()
 }
 
 /// Starts a frame whose body of `body_bytes` bytes is written later.
-pub(super) fn begun(kind: FrameKind, id: u64, body_bytes: usize) -> BytesMut {
+pub(super) fn start_frame(kind: FrameKind, id: u64, body_bytes: usize) -> BytesMut {
     let mut frame = BytesMut::with_capacity(HEAD_BYTES + body_bytes);
     frame.put_u32(u32::try_from(body_bytes).unwrap_or(u32::MAX));
     frame.put_u8(kind as u8);
@@ -97,8 +97,8 @@ mod tests {
         for size in [1, 5, 13, sent.len()] {
             let mut read = BytesMut::new();
             let mut frames = Vec::new();
-            for piece in sent.chunks(size) {
-                read.extend_from_slice(piece);
+            for chunk in sent.chunks(size) {
+                read.extend_from_slice(chunk);
                 while let Some(frame) = take(&mut read, 100).unwrap() {
                     frames.push(frame);
                 }

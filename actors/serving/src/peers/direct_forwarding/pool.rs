@@ -50,7 +50,7 @@ impl DirectPool {
         let node_id = peer.node_id;
         let mut ways = self.cores.get(core)?.lock();
         match ways.get(&node_id) {
-            Some(PoolSlot::Open(asking)) if !asking.is_over() => return Some(Arc::clone(asking)),
+            Some(PoolSlot::Open(client)) if !client.is_over() => return Some(Arc::clone(client)),
             // The task that keeps the connection will close it in a moment.
             Some(PoolSlot::Opening | PoolSlot::Open(_)) => return None,
             Some(PoolSlot::Closed { until }) if Instant::now() < *until => return None,
@@ -81,21 +81,21 @@ impl DirectPool {
     async fn open_and_run(&self, core: usize, peer: &Replica) -> CloseReason {
         let node_id = peer.node_id;
         let Some(address) = self.peers.address(node_id) else { return CloseReason::Gone };
-        let (asking, mut connection) =
+        let (client, mut connection) =
             match DirectClient::open(&address, self.peers.tls(), self.peers.identity(), node_id).await {
                 Ok(opened) => opened,
                 Err(over) => return over,
             };
         if let Some(ways) = self.cores.get(core) {
-            ways.lock().insert(node_id, PoolSlot::Open(Arc::clone(&asking)));
+            ways.lock().insert(node_id, PoolSlot::Open(Arc::clone(&client)));
         }
         let over = tokio::select! {
             biased;
-            over = asking.run(&mut connection) => over,
+            over = client.run(&mut connection) => over,
             // A node that is dead, paused or behind a broken link does not close the connection.
             () = peer.load.lost.cancelled() => CloseReason::Gone,
         };
-        asking.end(&over);
+        client.end(&over);
         over
     }
 }

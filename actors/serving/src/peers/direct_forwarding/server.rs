@@ -68,12 +68,12 @@ where
     let mut running = Running::default();
     let mut is_leaving = false;
     loop {
-        let has_room = running.tasks.len() < REQUESTS_MAX && !outgoing.is_clogged();
+        let has_capacity = running.tasks.len() < REQUESTS_MAX && !outgoing.is_clogged();
         tokio::select! {
             biased;
             flushed = writer.flush() => flushed?,
             Some(ended) = running.tasks.join_next() => running.record(ended),
-            frame = incoming.next(), if has_room => {
+            frame = incoming.next(), if has_capacity => {
                 let DirectFrame { kind, id, body } = frame?;
                 match kind {
                     FrameKind::Request => {

@@ -29,9 +29,9 @@ use crate::context::{RunContext, RunFacts};
 use crate::peers::forward::Forwarded;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 use crate::routing::test_states::routed_version;
-use crate::versions::testing::{PATIENCE, eventually};
+use crate::versions::testing::{WAIT_TIMEOUT, eventually};
 
-const ASKED: u64 = 8;
+const REQUESTED: u64 = 8;
 
 fn with_and_without_secret() -> [PeerTls; 2] {
     [PeerTls::new(&[ClusterSecret::generate()], true).unwrap(), PeerTls::default()]
@@ -58,7 +58,7 @@ where
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve(
                 tls.accept(stream).await.unwrap(),
-                identity(1, ASKED),
+                identity(1, REQUESTED),
                 answer.clone(),
                 end.clone(),
             ));
@@ -69,15 +69,15 @@ where
 
 /// Opens a connection. The task returns the reason when it ends.
 async fn open(address: &str, tls: &PeerTls) -> (Arc<DirectClient>, JoinHandle<String>) {
-    let opened = DirectClient::open(address, tls, identity(1, 7), NodeId::new(ASKED)).await;
-    let (asking, mut connection) = opened.unwrap();
-    let kept = Arc::clone(&asking);
+    let opened = DirectClient::open(address, tls, identity(1, 7), NodeId::new(REQUESTED)).await;
+    let (client, mut connection) = opened.unwrap();
+    let kept = Arc::clone(&client);
     let over = tokio::spawn(async move {
         let over = kept.run(&mut connection).await;
         kept.end(&over);
         over.to_string()
     });
-    (asking, over)
+    (client, over)
 }
 
 struct Sender {
@@ -107,13 +107,13 @@ impl Sender {
         }
     }
 
-    fn ask(&self, asking: &Arc<DirectClient>) -> Option<super::client::PendingCall> {
-        asking.request(self.forwarded(), Some(Duration::from_micros(1_500)))
+    fn send_request(&self, client: &Arc<DirectClient>) -> Option<super::client::PendingCall> {
+        client.request(self.forwarded(), Some(Duration::from_micros(1_500)))
     }
 
-    async fn answer(&self, asking: &Arc<DirectClient>) -> Result<ForwardResponse, InferError> {
-        let pending = self.ask(asking).expect("it takes requests");
-        tokio::time::timeout(PATIENCE, pending.answer()).await.expect("an answer in time")
+    async fn answer(&self, client: &Arc<DirectClient>) -> Result<ForwardResponse, InferError> {
+        let pending = self.send_request(client).expect("it takes requests");
+        tokio::time::timeout(WAIT_TIMEOUT, pending.answer()).await.expect("an answer in time")
     }
 }
 
@@ -133,11 +133,11 @@ async fn echo(request: ForwardRequest) -> Result<ForwardResponse, InferError> {
 async fn many_requests_share_a_connection_and_each_gets_its_own_answer() {
     for tls in &with_and_without_secret() {
         let address = node(tls, echo, &CancellationToken::new()).await;
-        let (asking, _over) = open(&address, tls).await;
+        let (client, _over) = open(&address, tls).await;
         let large: &'static [u8] = vec![9; REQUEST_BYTES_MAX - 1_000].leak();
         let senders: Vec<Sender> =
             [&b"a"[..], b"bb", large, b"", b"ccc"].into_iter().map(Sender::new).collect();
-        let answers = futures::future::join_all(senders.iter().map(|sender| sender.answer(&asking))).await;
+        let answers = futures::future::join_all(senders.iter().map(|sender| sender.answer(&client))).await;
         for (sender, answer) in senders.iter().zip(answers) {
             assert_eq!(answer.unwrap().raw_output_contents, sender.request.raw_input_contents);
         }
@@ -149,13 +149,13 @@ async fn a_request_that_is_too_large_and_one_too_many_are_not_taken() {
     for tls in &with_and_without_secret() {
         let never = |_| std::future::pending::<Result<ForwardResponse, InferError>>();
         let address = node(tls, never, &CancellationToken::new()).await;
-        let (asking, _over) = open(&address, tls).await;
-        assert!(Sender::new(vec![0; REQUEST_BYTES_MAX].leak()).ask(&asking).is_none());
+        let (client, _over) = open(&address, tls).await;
+        assert!(Sender::new(vec![0; REQUEST_BYTES_MAX].leak()).send_request(&client).is_none());
         let small = Sender::new(b"a");
-        let pending: Vec<_> = std::iter::from_fn(|| small.ask(&asking)).take(1_000).collect();
+        let pending: Vec<_> = std::iter::from_fn(|| small.send_request(&client)).take(1_000).collect();
         assert_eq!(pending.len(), super::REQUESTS_MAX);
         drop(pending);
-        assert!(small.ask(&asking).is_some());
+        assert!(small.send_request(&client).is_some());
     }
 }
 
@@ -170,8 +170,8 @@ async fn a_refusal_arrives_as_it_was_sent() {
             })
         };
         let address = node(tls, refuse, &CancellationToken::new()).await;
-        let (asking, _over) = open(&address, tls).await;
-        match Sender::new(b"a").answer(&asking).await.unwrap_err() {
+        let (client, _over) = open(&address, tls).await;
+        match Sender::new(b"a").answer(&client).await.unwrap_err() {
             InferError::Overloaded { reason, retry_after, .. } => {
                 assert_eq!((reason, retry_after), (Overload::QueueTime, Duration::from_millis(250)));
             }
@@ -194,9 +194,9 @@ async fn a_stranger_is_refused_before_it_can_ask() {
             }
         };
         assert!(
-            refused(identity(2, 7), ASKED).await.contains("cluster 00000000-0000-0000-0000-000000000002")
+            refused(identity(2, 7), REQUESTED).await.contains("cluster 00000000-0000-0000-0000-000000000002")
         );
-        assert!(refused(identity(1, ASKED), ASKED).await.starts_with("two nodes have the id 8"));
+        assert!(refused(identity(1, REQUESTED), REQUESTED).await.starts_with("two nodes have the id 8"));
         assert!(refused(identity(1, 7), 9).await.contains("addressed to node 9"));
     }
 }
@@ -207,7 +207,8 @@ async fn a_server_that_does_not_know_the_way_is_found_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
-        let over = DirectClient::open(&address, tls, identity(1, 7), NodeId::new(ASKED)).await.err().unwrap();
+        let over =
+            DirectClient::open(&address, tls, identity(1, 7), NodeId::new(REQUESTED)).await.err().unwrap();
         assert!(matches!(over, CloseReason::Closed | CloseReason::Io(_)), "{over:?}");
     }
 }
@@ -253,15 +254,15 @@ async fn a_request_that_is_dropped_is_cancelled_at_the_peer_and_the_others_go_on
         let may_answer = Arc::new(Semaphore::new(0));
         let answer = echo_when_let(&inside, &may_answer);
         let address = node(tls, answer, &CancellationToken::new()).await;
-        let (asking, _over) = open(&address, tls).await;
+        let (client, _over) = open(&address, tls).await;
         let sender = Sender::new(b"a");
-        let first = sender.ask(&asking).unwrap();
-        let second = sender.ask(&asking).unwrap();
+        let first = sender.send_request(&client).unwrap();
+        let second = sender.send_request(&client).unwrap();
         eventually("both run at the peer", || inside.load(SeqCst) == 2).await;
         drop(first);
         eventually("the peer has stopped one", || inside.load(SeqCst) == 1).await;
         may_answer.add_permits(1);
-        tokio::time::timeout(PATIENCE, second.answer()).await.unwrap().unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, second.answer()).await.unwrap().unwrap();
     }
 }
 
@@ -282,17 +283,22 @@ async fn a_peer_that_dies_ends_the_wait_at_once() {
                     std::future::pending::<Result<ForwardResponse, InferError>>().await
                 }
             };
-            serve(keys.accept(stream).await.unwrap(), identity(1, ASKED), never, CancellationToken::new())
-                .await;
+            serve(
+                keys.accept(stream).await.unwrap(),
+                identity(1, REQUESTED),
+                never,
+                CancellationToken::new(),
+            )
+            .await;
         });
-        let (asking, over) = open(&address, tls).await;
-        let pending = Sender::new(b"a").ask(&asking).unwrap();
+        let (client, over) = open(&address, tls).await;
+        let pending = Sender::new(b"a").send_request(&client).unwrap();
         eventually("it runs at the peer", || inside.load(SeqCst) == 1).await;
         victim.abort();
-        let error = tokio::time::timeout(PATIENCE, pending.answer()).await.unwrap().unwrap_err();
+        let error = tokio::time::timeout(WAIT_TIMEOUT, pending.answer()).await.unwrap().unwrap_err();
         assert!(matches!(error, InferError::Unavailable(_)), "{error:?}");
-        tokio::time::timeout(PATIENCE, over).await.unwrap().unwrap();
-        assert!(asking.is_over() && Sender::new(b"a").ask(&asking).is_none());
+        tokio::time::timeout(WAIT_TIMEOUT, over).await.unwrap().unwrap();
+        assert!(client.is_over() && Sender::new(b"a").send_request(&client).is_none());
     }
 }
 
@@ -306,9 +312,9 @@ async fn a_panic_at_the_peer_is_a_refusal_of_that_request_only() {
             echo(request).await
         };
         let address = node(tls, answer, &CancellationToken::new()).await;
-        let (asking, _over) = open(&address, tls).await;
-        assert!(Sender::new(b"").answer(&asking).await.is_err());
-        Sender::new(b"a").answer(&asking).await.unwrap();
+        let (client, _over) = open(&address, tls).await;
+        assert!(Sender::new(b"").answer(&client).await.is_err());
+        Sender::new(b"a").answer(&client).await.unwrap();
     }
 }
 
@@ -320,15 +326,15 @@ async fn a_node_that_leaves_answers_what_it_has_and_takes_nothing_new() {
         let answer = echo_when_let(&inside, &may_answer);
         let end = CancellationToken::new();
         let address = node(tls, answer, &end).await;
-        let (asking, over) = open(&address, tls).await;
-        let pending = Sender::new(b"a").ask(&asking).unwrap();
+        let (client, over) = open(&address, tls).await;
+        let pending = Sender::new(b"a").send_request(&client).unwrap();
         eventually("it runs at the peer", || inside.load(SeqCst) == 1).await;
         end.cancel();
-        eventually("this side has heard it", || asking.is_over()).await;
-        assert!(Sender::new(b"b").ask(&asking).is_none());
+        eventually("this side has heard it", || client.is_over()).await;
+        assert!(Sender::new(b"b").send_request(&client).is_none());
         may_answer.add_permits(1);
-        tokio::time::timeout(PATIENCE, pending.answer()).await.unwrap().unwrap();
-        tokio::time::timeout(PATIENCE, over).await.expect("the connection must end").unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, pending.answer()).await.unwrap().unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, over).await.expect("the connection must end").unwrap();
     }
 }
 
@@ -346,13 +352,13 @@ async fn a_large_answer_that_is_read_late_arrives_whole() {
         };
         let address = node(tls, large, &CancellationToken::new()).await;
         let (client, mut connection) =
-            DirectClient::open(&address, tls, identity(1, 7), NodeId::new(ASKED)).await.unwrap();
-        let pending = Sender::new(b"a").ask(&client).unwrap();
+            DirectClient::open(&address, tls, identity(1, 7), NodeId::new(REQUESTED)).await.unwrap();
+        let pending = Sender::new(b"a").send_request(&client).unwrap();
         // One poll sends the request. The response then fills the socket's buffers.
         assert!(client.run(&mut connection).now_or_never().is_none());
         eventually("the peer has answered", || answered.load(SeqCst) == 1).await;
         tokio::spawn(async move { client.run(&mut connection).await });
-        let arrived = tokio::time::timeout(PATIENCE, pending.answer()).await.unwrap().unwrap();
+        let arrived = tokio::time::timeout(WAIT_TIMEOUT, pending.answer()).await.unwrap().unwrap();
         assert!(arrived.raw_output_contents == [contents]);
     }
 }

@@ -28,16 +28,16 @@ fn versions_without_traffic_go_first_then_the_least_recently_used_and_no_more_th
     let started = Instant::now();
     let idle = |seconds| Hold::Idle(started + Duration::from_secs(seconds));
     let spare = |ordinal| Hold::Spare(Ordinal::new(ordinal));
-    let room = |needed, holds: &[Hold]| {
+    let capacity = |needed, holds: &[Hold]| {
         let held: Vec<_> = (0..).zip(holds).map(|(number, hold)| (id(number), 25, *hold)).collect();
-        make_room(100, needed, &held)
+        free_capacity(100, needed, &held)
     };
-    let after = |numbers: &[u64]| Room::After(numbers.iter().copied().map(id).collect());
-    assert_eq!(room(26, &[Hold::Fixed, idle(3), idle(1), idle(2)]), after(&[2, 3]));
-    assert_eq!(room(51, &[idle(1), spare(2), idle(0), spare(1)]), after(&[3, 1, 2]));
-    assert_eq!(room(26, &[Hold::Busy, idle(3), Hold::Unloading, idle(2)]), after(&[3]));
-    assert_eq!(room(26, &[Hold::Busy; 3]), after(&[]));
-    assert_eq!(room(76, &[Hold::Fixed]), Room::Exhausted);
+    let after = |numbers: &[u64]| Capacity::After(numbers.iter().copied().map(id).collect());
+    assert_eq!(capacity(26, &[Hold::Fixed, idle(3), idle(1), idle(2)]), after(&[2, 3]));
+    assert_eq!(capacity(51, &[idle(1), spare(2), idle(0), spare(1)]), after(&[3, 1, 2]));
+    assert_eq!(capacity(26, &[Hold::Busy, idle(3), Hold::Unloading, idle(2)]), after(&[3]));
+    assert_eq!(capacity(26, &[Hold::Busy; 3]), after(&[]));
+    assert_eq!(capacity(76, &[Hold::Fixed]), Capacity::Exhausted);
 }
 
 /// Models with files, processes and native sizes, of which some versions are routed.
@@ -89,9 +89,9 @@ fn admitted(budget: u64, order: &[(MemoryPriority, &Version)]) -> BTreeSet<Memor
     let claims: Vec<_> = order.iter().map(|(turn, version)| (*turn, binding_footprint(version))).collect();
     let mut residents = Residents::default();
     let mut loaded = BTreeSet::new();
-    for (place, &(turn, footprint)) in claims.iter().enumerate() {
+    for (index, &(turn, footprint)) in claims.iter().enumerate() {
         let waiting =
-            claims[place + 1..].iter().copied().filter(|(turn, _)| turn.rank.is_resident()).collect();
+            claims[index + 1..].iter().copied().filter(|(turn, _)| turn.rank.is_resident()).collect();
         if claim(budget, residents.clone(), waiting, (turn, footprint)).is_ok() && turn.rank.is_resident() {
             residents.add(footprint);
             loaded.insert(turn);
@@ -151,8 +151,8 @@ fn no_order_of_loads_has_a_lower_peak() {
         let peak = peak_bytes(footprints.clone());
         let peak_of_some_order = |_| {
             footprints.shuffle(&mut random);
-            let before = |place: usize| footprints[..place].iter().map(|it| it.stays).sum::<u64>();
-            (0..4).map(|place| before(place) + footprints[place].while_loading()).max().unwrap()
+            let before = |index: usize| footprints[..index].iter().map(|it| it.stays).sum::<u64>();
+            (0..4).map(|index| before(index) + footprints[index].while_loading()).max().unwrap()
         };
         assert_eq!((0..400).map(peak_of_some_order).min(), Some(peak));
     }

@@ -9,7 +9,7 @@ use starling_engine::output_classes;
 use starling_timing::Backoff;
 use tokio::time::Instant;
 
-use super::{LOOK_AGAIN, Ticket};
+use super::{POLL_INTERVAL, Ticket};
 use crate::placement::placement_plan::{LoadOrder, LocalPhase};
 use crate::placement::rank::MemoryPriority;
 use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
@@ -177,7 +177,7 @@ impl Entry {
         let times = match &self.phase {
             Phase::Loaded { version, release_at, recent, .. } => {
                 let is_old_at = if let Recent::Since(since) = recent { Some(*since + idle) } else { None };
-                [*release_at, is_old_at, (!version.is_healthy()).then_some(now + LOOK_AGAIN)]
+                [*release_at, is_old_at, (!version.is_healthy()).then_some(now + POLL_INTERVAL)]
             }
             Phase::Failed { retry_at } => {
                 [Some(*retry_at), self.hurried_at.map(|at| at + HURRIED_EVERY), None]

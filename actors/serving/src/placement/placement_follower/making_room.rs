@@ -4,7 +4,7 @@ use starling_domain::{ModelName, Version};
 
 use super::{Demand, Done, Entry, Phase, PlacementFollower, Work};
 use crate::placement::footprint::{Footprint, Residents, binding_footprint, footprint};
-use crate::placement::memory_budget::{BUDGET_SINCE, Hold, Room, claim, make_room};
+use crate::placement::memory_budget::{BUDGET_SINCE, Capacity, Hold, claim, free_capacity};
 use crate::placement::placement_plan::{LoadOrder, PlacementInput};
 use crate::placement::rank::{MemoryPriority, Rank, rank};
 use crate::placement::readiness_view::LoadFailure;
@@ -67,7 +67,7 @@ impl Work {
     }
 
     /// Whether a load that takes `needed` bytes leaves enough memory for all queued loads, in any order.
-    fn has_room_for_queue(&self, budget: u64, needed: u64) -> bool {
+    fn has_capacity_for_queue(&self, budget: u64, needed: u64) -> bool {
         let queued = self.queue.values().map(|order| footprint(&order.version, None).while_loading());
         queued.fold(self.memory.total().saturating_add(needed), u64::saturating_add) <= budget
     }
@@ -92,15 +92,17 @@ impl PlacementFollower {
             return if work.loads_running > 0 { Admission::Wait } else { Admission::LeaveOut };
         }
         // A version that fits now may still take memory that a queued version with a higher priority needs.
-        let lack = (budget.is_strict && !work.has_room_for_queue(budget.bytes, needed) || !fits_now)
-            .then(|| self.lack_of_room(work, input, &order.key.model, order.id, order.turn))
+        let lack = (budget.is_strict && !work.has_capacity_for_queue(budget.bytes, needed) || !fits_now)
+            .then(|| self.memory_shortage(work, input, &order.key.model, order.id, order.turn))
             .flatten();
         if let Some(failure) = lack.clone()
             && budget.is_strict
         {
             return Admission::Refuse(failure);
         }
-        if !fits_now && let Room::After(unloads) = make_room(budget.bytes, needed, &self.held(work, input)) {
+        if !fits_now
+            && let Capacity::After(unloads) = free_capacity(budget.bytes, needed, &self.held(work, input))
+        {
             unloads.into_iter().for_each(|id| self.displace(work, input, id));
             return Admission::Wait;
         }
@@ -112,7 +114,7 @@ impl PlacementFollower {
 
     /// Explains why a version does not fit next to those that cannot be unloaded. Sizes come from the Raft log. Only
     /// for a new version do this node's measurements count too.
-    fn lack_of_room(
+    fn memory_shortage(
         &self,
         work: &Work,
         input: &PlacementInput<'_>,
@@ -161,9 +163,9 @@ impl PlacementFollower {
             if let Some(turn) = turn
                 && self.model_memory.is_strict
                 && has_budget(input)
-                && let Some(failure) = self.lack_of_room(work, input, &name, id, turn)
+                && let Some(failure) = self.memory_shortage(work, input, &name, id, turn)
             {
-                self.unload_for_room(work, input, &name, id, Done::Load(Err(failure)));
+                self.unload_to_free_memory(work, input, &name, id, Done::Load(Err(failure)));
             }
         }
     }
@@ -173,7 +175,7 @@ impl PlacementFollower {
         let budget = self.model_memory.bytes;
         if work.memory.total() > budget
             && has_budget(input)
-            && let Room::After(unloads) = make_room(budget, 0, &self.held(work, input))
+            && let Capacity::After(unloads) = free_capacity(budget, 0, &self.held(work, input))
         {
             unloads.into_iter().for_each(|id| self.displace(work, input, id));
         }
@@ -207,11 +209,11 @@ impl PlacementFollower {
     fn displace(&self, work: &mut Work, input: &PlacementInput<'_>, id: VersionId) {
         let name = work.entries().find(|(other, _)| **other == id).map(|(_, entry)| entry.key.model.clone());
         if let Some(name) = name {
-            self.unload_for_room(work, input, &name, id, Done::Displacement);
+            self.unload_to_free_memory(work, input, &name, id, Done::Displacement);
         }
     }
 
-    fn unload_for_room(
+    fn unload_to_free_memory(
         &self,
         work: &mut Work,
         input: &PlacementInput<'_>,

@@ -381,7 +381,7 @@ fn a_node_that_reaches_no_holder_loads_the_model_and_releases_it_afterwards() {
 fn an_idle_version_is_released_and_a_request_at_any_node_loads_it_where_it_is_placed() {
     let mut input = Scene::from_nodes(2);
     let ordinal = input.cluster.register("digits");
-    input.cluster.place("digits", 1, Some(60_000));
+    input.cluster.set_placement("digits", 1, Some(60_000));
     let (placed, other) = input.placed_and_other("digits");
     assert_eq!(loads(&input.plan_of(placed)), [1], "a new version is loaded to become ready");
     input.cluster.ready("digits", ordinal);
@@ -402,7 +402,7 @@ fn with_an_idle_time_a_rollout_keeps_its_versions_loaded_and_an_old_version_can_
     let mut input = Scene::from_nodes(1);
     let versions: Vec<VersionId> = (0..VERSIONS_KEPT_WARM_MAX + 4).map(|_| input.push()).collect();
     input.cluster.start_rollout("next", canary("digits", "v1", "v2", 100_000));
-    input.cluster.place("digits", 0, Some(60_000));
+    input.cluster.set_placement("digits", 0, Some(60_000));
     let node = input.nodes[0];
     assert_eq!(loads(&input.plan_of(node)), [1, 2]);
     input.gets_requests(node, versions[2]);
@@ -428,7 +428,7 @@ fn change(input: &mut Scene, name: &ModelName, kind: u32, number: usize) {
             input.cluster.register(model);
         }
         (1 | 2, ..) => input.cluster.ready(model, id.ordinal),
-        (3, ..) => input.cluster.place(model, number as u32 % 3, Some(number as u64 % 2 * 1_000)),
+        (3, ..) => input.cluster.set_placement(model, number as u32 % 3, Some(number as u64 % 2 * 1_000)),
         (4, ..) if may_get_traffic => input.cluster.route(model, &[(label, 1_000_000)]),
         (5, _, Some(stable)) if may_get_traffic => {
             input.cluster.start_rollout(model, canary(model, &stable.to_string(), label, 100_000));

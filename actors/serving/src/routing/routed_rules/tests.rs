@@ -47,12 +47,12 @@ fn table_of(cluster: &TestState) -> RoutingTable {
 
 /// The attributes of a request.
 #[derive(Default)]
-struct Says {
+struct SentFields {
     parameters: ParameterMap,
     metadata: HeaderMap,
 }
 
-impl Says {
+impl SentFields {
     fn tier(tier: &str) -> Self {
         let choice = ParameterChoice::StringParam(tier.to_owned());
         let parameter = InferParameter { parameter_choice: Some(choice) };
@@ -69,9 +69,9 @@ impl Says {
     }
 }
 
-fn routed(table: &RoutingTable, says: &Says, version: &str, key: Option<&str>) -> Routed {
+fn routed(table: &RoutingTable, sent: &SentFields, version: &str, key: Option<&str>) -> Routed {
     let ids = DecisionIds::new(NodeId::new(1_000), 1);
-    let request = RouteRequest { model: "digits", version, key, attributes: says.attributes() };
+    let request = RouteRequest { model: "digits", version, key, attributes: sent.attributes() };
     route(table, request, || ids.next()).unwrap()
 }
 
@@ -88,14 +88,14 @@ fn the_first_rule_that_holds_chooses_the_version_and_is_named_by_the_decision() 
     ];
     cluster.configure("digits", rules, vec![]);
     let table = table_of(&cluster);
-    for (says, version, index) in [
-        (Says::tier("gold").country("de"), "v3", Some(0)),
-        (Says::tier("gold").country("fr"), "v2", Some(1)),
-        (Says::tier("gold"), "v2", Some(1)),
-        (Says::tier("silver").country("de"), "v1", None),
-        (Says::default(), "v1", None),
+    for (sent, version, index) in [
+        (SentFields::tier("gold").country("de"), "v3", Some(0)),
+        (SentFields::tier("gold").country("fr"), "v2", Some(1)),
+        (SentFields::tier("gold"), "v2", Some(1)),
+        (SentFields::tier("silver").country("de"), "v1", None),
+        (SentFields::default(), "v1", None),
     ] {
-        let routed = routed(&table, &says, "", Some("ada"));
+        let routed = routed(&table, &sent, "", Some("ada"));
         assert_eq!((label(&routed), routed.decision.rule), (version, index));
         assert_eq!(routed.propensity, 1.0);
         assert_eq!(routed.decision.arm.is_some(), index.is_none(), "no arm is drawn where a rule decides");
@@ -108,9 +108,9 @@ fn a_pinned_version_comes_before_every_rule() {
     let mut cluster = cluster();
     cluster.configure("digits", vec![rule("everybody", vec![], 1_000_000, "v2")], vec![]);
     let table = table_of(&cluster);
-    let pinned = routed(&table, &Says::default(), "v3", Some("ada"));
+    let pinned = routed(&table, &SentFields::default(), "v3", Some("ada"));
     assert_eq!((label(&pinned), pinned.decision.rule), ("v3", None));
-    assert_eq!(label(&routed(&table, &Says::default(), "", Some("ada"))), "v2");
+    assert_eq!(label(&routed(&table, &SentFields::default(), "", Some("ada"))), "v2");
 }
 
 #[test]
@@ -120,8 +120,8 @@ fn a_portion_of_a_segment_is_drawn_by_key_and_stays_as_the_portion_grows() {
         let mut cluster = cluster();
         cluster.configure("digits", vec![rule("gold", vec![tier("gold")], portion, "v2")], vec![]);
         let table = table_of(&cluster);
-        let says = Says::tier("gold");
-        keys.iter().map(|key| label(&routed(&table, &says, "", Some(key))) == "v2").collect()
+        let sent = SentFields::tier("gold");
+        keys.iter().map(|key| label(&routed(&table, &sent, "", Some(key))) == "v2").collect()
     };
     let tenth = taken(100_000);
     let third = taken(333_333);
@@ -146,10 +146,10 @@ fn the_draws_of_two_rules_are_independent_and_do_not_depend_on_their_order() {
     let mut agreed = 0;
     for number in 0..20_000 {
         let key = format!("user-{number}");
-        let ahead = routed(&forwards, &Says::default(), "", Some(&key));
-        let back = routed(&backwards, &Says::default(), "", Some(&key));
-        let place = ["v1", "v2", "v3"].iter().position(|one| *one == label(&ahead)).unwrap();
-        counts[place] += 1;
+        let ahead = routed(&forwards, &SentFields::default(), "", Some(&key));
+        let back = routed(&backwards, &SentFields::default(), "", Some(&key));
+        let index = ["v1", "v2", "v3"].iter().position(|one| *one == label(&ahead)).unwrap();
+        counts[index] += 1;
         // A key that matches neither rule does so in any order.
         assert_eq!(label(&ahead) == "v1", label(&back) == "v1");
         agreed += u32::from(label(&ahead) == label(&back));
@@ -186,8 +186,8 @@ fn a_shadow_picks_by_condition_and_by_decision_not_by_key() {
     let labels: Vec<&str> =
         model.shadows.iter().map(|shadow| shadow.version.version.label.as_str()).collect();
     assert_eq!(labels, ["v2", "v3"]);
-    let gold = Says::tier("gold");
-    let silver = Says::tier("silver");
+    let gold = SentFields::tier("gold");
+    let silver = SentFields::tier("silver");
     let ids = DecisionIds::new(NodeId::new(1_000), 1);
     let mut picked = 0;
     for _ in 0..10_000 {
@@ -209,10 +209,10 @@ fn a_rollout_compares_its_candidate_only_with_answers_of_whom_the_weights_drew()
     let table = table_of(&cluster);
     let shadow = &table.model("digits").unwrap().shadows[0];
     let ids = DecisionIds::new(NodeId::new(1_000), 1);
-    let plain = Says::default();
-    let tester = Says::tier("gold");
-    for (version, says, expected) in [("", &plain, true), ("v3", &plain, false), ("", &tester, false)] {
-        let attributes = says.attributes();
+    let plain = SentFields::default();
+    let tester = SentFields::tier("gold");
+    for (version, sent, expected) in [("", &plain, true), ("v3", &plain, false), ("", &tester, false)] {
+        let attributes = sent.attributes();
         let request = RouteRequest { model: "digits", version, key: None, attributes };
         let decision = route(&table, request, || ids.next()).unwrap().decision;
         assert_eq!(shadow.picks(attributes, &decision), expected, "{version:?}");

@@ -266,12 +266,12 @@ fn closed_loop_after_overload(model: Model, callers: usize, seconds: usize) -> V
     let mut gate = LoadGate::new(QueueTime::Adaptive);
     gate.refuse();
     let mut pace = WaitEstimator::default();
-    let mut asking: BinaryHeap<Reverse<Instant>> = (0..callers).map(|_| Reverse(started)).collect();
+    let mut arrivals: BinaryHeap<Reverse<Instant>> = (0..callers).map(|_| Reverse(started)).collect();
     let mut busy_until = vec![started; model.parallelism.instances];
     let mut runs: Vec<(Instant, usize, Duration)> = Vec::new();
     let mut waiting = 0;
     let mut refused = vec![0; seconds];
-    while let Some(Reverse(now)) = asking.pop() {
+    while let Some(Reverse(now)) = arrivals.pop() {
         let Some(refused) = refused.get_mut((now - started).as_secs() as usize) else { break };
         note_ended(&mut pace, &mut runs, now);
         let wait = pace.wait(Backlog { requests: waiting, rows: waiting }, model.parallelism, now);
@@ -279,7 +279,7 @@ fn closed_loop_after_overload(model: Model, callers: usize, seconds: usize) -> V
         match wait.zip(full_run).map(|(wait, full_run)| gate.admit(wait, full_run, model.parallelism, now)) {
             Some(Err(_)) => {
                 *refused += 1;
-                asking.push(Reverse(now + MS));
+                arrivals.push(Reverse(now + MS));
             }
             _ => waiting += 1,
         }
@@ -291,7 +291,7 @@ fn closed_loop_after_overload(model: Model, callers: usize, seconds: usize) -> V
                 pace.begin(rows, now, model.parallelism.instances);
                 runs.push((now + took, rows, took));
                 waiting -= rows;
-                asking.extend((0..rows).map(|_| Reverse(now + took)));
+                arrivals.extend((0..rows).map(|_| Reverse(now + took)));
             }
         }
     }

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 /// Interval between checks.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A run that was first seen this long ago is long. This is less than the interval between checks, because a
 /// check may come slightly early.
 const LONG: Duration = Duration::from_millis(80);
@@ -50,7 +50,7 @@ mod tests {
         let mut runs = LongRuns::default();
         let started = Instant::now();
         assert!(!runs.evaluate(Some(started), started + SHORT));
-        assert!(runs.evaluate(Some(started), started + SHORT + LOOK_EVERY));
+        assert!(runs.evaluate(Some(started), started + SHORT + POLL_INTERVAL));
     }
 
     #[test]
@@ -58,7 +58,7 @@ mod tests {
         let mut runs = LongRuns::default();
         let started = Instant::now();
         for look in 1..100 {
-            let now = started + look * LOOK_EVERY;
+            let now = started + look * POLL_INTERVAL;
             assert!(!runs.evaluate(Some(now - SHORT), now));
         }
     }
@@ -71,6 +71,6 @@ mod tests {
         // The missed checks follow in quick succession.
         assert!(!runs.evaluate(Some(started), after_the_pause));
         assert!(!runs.evaluate(Some(started), after_the_pause + SHORT));
-        assert!(!runs.evaluate(None, after_the_pause + LOOK_EVERY));
+        assert!(!runs.evaluate(None, after_the_pause + POLL_INTERVAL));
     }
 }

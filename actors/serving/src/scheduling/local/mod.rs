@@ -3,7 +3,7 @@
 //!
 //! They complement the dedicated instances of a version and never replace them. The ordinary queue takes
 //! every request that a core cannot run, because its session is being replaced, a run had to be ended, or the
-//! request came on another thread. The sessions of the cores are in `versions/lanes.rs`.
+//! request came on another thread. The sessions of the cores are in `versions/local_instances.rs`.
 
 pub mod core;
 mod long_runs;
@@ -11,6 +11,6 @@ mod mode;
 pub mod reply_queues;
 mod usual_size;
 
-pub(crate) use long_runs::{LOOK_EVERY, LongRuns};
+pub(crate) use long_runs::{LongRuns, POLL_INTERVAL};
 pub(crate) use mode::{Mode, ModeInput, choose};
 pub(crate) use usual_size::UsualSize;

@@ -43,7 +43,7 @@ fn arrival(id: &str, terms: QueuePolicy, deadline: Option<Instant>) -> Arrival {
         terms,
         deadline,
         for_service: None,
-        kind: ArrivalKind::Asked,
+        kind: ArrivalKind::Requested,
     }
 }
 
@@ -290,10 +290,10 @@ fn a_pause_ends_when_its_time_is_over() {
     let queue = new_queue(10);
     let _answer = push(&queue, "a", None).unwrap();
     let delay = Duration::from_millis(20);
-    let asked_at = Instant::now();
+    let requested_at = Instant::now();
     let jobs = queue.take(BatchLimits { max_rows: 2, max_bytes: None, max_delay: delay }, || false).unwrap();
     assert_eq!(jobs.len(), 1);
-    assert!(jobs[0].queued_at.elapsed() >= delay, "{:?}", asked_at.elapsed());
+    assert!(jobs[0].queued_at.elapsed() >= delay, "{:?}", requested_at.elapsed());
 }
 
 /// Without the limits of the request, it would wait for an hour.

@@ -25,18 +25,18 @@ impl WaitList {
     /// Inserts the request behind those that are more urgent or arrived earlier.
     pub(super) fn insert(&mut self, job: QueuedRequest) {
         self.rows += job.request.rows;
-        let place = place_of(&job);
-        if self.jobs.back().is_none_or(|last| place_of(last) < place) {
+        let sort_key = position_of(&job);
+        if self.jobs.back().is_none_or(|last| position_of(last) < sort_key) {
             self.jobs.push_back(job);
             return;
         }
-        let index = self.jobs.partition_point(|waiting| place_of(waiting) < place);
+        let index = self.jobs.partition_point(|waiting| position_of(waiting) < sort_key);
         self.jobs.insert(index, job);
     }
 
     /// Returns false if the request is not here.
-    pub(super) fn remove(&mut self, place: (u32, u64)) -> bool {
-        let Ok(index) = self.jobs.binary_search_by_key(&place, place_of) else { return false };
+    pub(super) fn remove(&mut self, sort_key: (u32, u64)) -> bool {
+        let Ok(index) = self.jobs.binary_search_by_key(&sort_key, position_of) else { return false };
         let Some(job) = self.jobs.remove(index) else { return false };
         self.rows -= job.request.rows;
         true
@@ -98,8 +98,8 @@ impl WaitList {
     // Leaves the queue out of order until the batch is taken, which follows at once.
     fn bring_oldest_to_front(&mut self) {
         // Copies may starve.
-        let asked = (0..self.jobs.len()).filter(|index| self.jobs[*index].kind != ArrivalKind::Copy);
-        let oldest = asked.min_by_key(|index| self.jobs[*index].id);
+        let requested = (0..self.jobs.len()).filter(|index| self.jobs[*index].kind != ArrivalKind::Copy);
+        let oldest = requested.min_by_key(|index| self.jobs[*index].id);
         if let Some(index) = oldest.filter(|index| *index > 0)
             && let Some(job) = self.jobs.remove(index)
         {
@@ -117,6 +117,6 @@ impl WaitList {
     }
 }
 
-fn place_of(job: &QueuedRequest) -> (u32, u64) {
+fn position_of(job: &QueuedRequest) -> (u32, u64) {
     (job.class, job.id)
 }

@@ -18,10 +18,11 @@ impl ClusterTraffic {
             Some(report)
         };
         let boots = self.by_node.clone().into_iter().map(move |(node_id, known)| {
-            let RunningBoot { boot, sequence, ledgers, known_since, heard_at } = known;
+            let RunningBoot { boot, sequence, ledgers, known_since, last_seen } = known;
             let report = NodeReport { node_id: node_id.get(), boot, sequence, ..NodeReport::default() };
-            let [known_since_ms, heard_at_ms] = [known_since, heard_at].map(as_millis);
-            let boot = Boot { counts: with_counts(&ledgers, report), known_since_ms, heard_at_ms };
+            let [known_since_ms, last_seen_ms] = [known_since, last_seen].map(as_millis);
+            let boot =
+                Boot { counts: with_counts(&ledgers, report), known_since_ms, heard_at_ms: last_seen_ms };
             CountsPart { boot: Some(boot), ..CountsPart::default() }
         });
         let ended = std::iter::once(self.ended.clone()).map(move |ended| CountsPart {
@@ -54,11 +55,11 @@ impl ClusterTraffic {
                 [head.started_ms, head.missing_until_ms, head.dropped_at_ms]
                     .map(|at| at.map(Duration::from_millis));
         }
-        if let Some(Boot { counts: Some(counts), known_since_ms, heard_at_ms }) = &part.boot {
-            let [known_since, heard_at] = [*known_since_ms, *heard_at_ms].map(Duration::from_millis);
+        if let Some(Boot { counts: Some(counts), known_since_ms, heard_at_ms: last_seen_ms }) = &part.boot {
+            let [known_since, last_seen] = [*known_since_ms, *last_seen_ms].map(Duration::from_millis);
             let NodeReport { node_id, boot, sequence, .. } = counts;
             let ledgers = Ledgers::from_wire(counts);
-            let running = RunningBoot { boot: *boot, sequence: *sequence, ledgers, known_since, heard_at };
+            let running = RunningBoot { boot: *boot, sequence: *sequence, ledgers, known_since, last_seen };
             self.by_node.insert(NodeId::new(*node_id), running);
         }
         if let Some(ended) = &part.ended {

@@ -16,33 +16,33 @@ use crate::traffic::windows::{ByVersion, WindowCounts};
 pub(super) const VERSIONS_MAX: usize = 256;
 
 /// Merges time buckets into one for each step, which begins at a multiple of its length.
-pub(super) fn thinned<'a>(pieces: impl Iterator<Item = &'a Piece>, step_s: u64) -> Vec<Piece> {
+pub(super) fn thinned<'a>(buckets: impl Iterator<Item = &'a Piece>, step_s: u64) -> Vec<Piece> {
     let mut by_step: BTreeMap<u64, Vec<&Piece>> = BTreeMap::new();
-    for piece in pieces {
-        by_step.entry(piece.start_s - piece.start_s % step_s).or_default().push(piece);
+    for bucket in buckets {
+        by_step.entry(bucket.start_s - bucket.start_s % step_s).or_default().push(bucket);
     }
-    by_step.into_iter().map(|(start_s, pieces)| merged(start_s, &pieces)).collect()
+    by_step.into_iter().map(|(start_s, buckets)| merged(start_s, &buckets)).collect()
 }
 
 /// Sums the request counts, and averages the metrics of machines and streams.
-pub(super) fn merged(start_s: u64, pieces: &[&Piece]) -> Piece {
-    if let [piece] = pieces {
-        return Piece { start_s, ..(*piece).clone() };
+pub(super) fn merged(start_s: u64, buckets: &[&Piece]) -> Piece {
+    if let [bucket] = buckets {
+        return Piece { start_s, ..(*bucket).clone() };
     }
     let mut counts = ByVersion::new();
-    for (version, recent) in pieces.iter().flat_map(|piece| &piece.versions).map(counted) {
+    for (version, recent) in buckets.iter().flat_map(|bucket| &bucket.versions).map(counted) {
         counts.entry(version).or_default().merge(&recent);
     }
     let (versions, is_cut) = busiest(counts);
-    let sum = |of: fn(&Piece) -> u64| pieces.iter().map(|piece| of(piece)).fold(0, u64::saturating_add);
+    let sum = |of: fn(&Piece) -> u64| buckets.iter().map(|bucket| of(bucket)).fold(0, u64::saturating_add);
     Piece {
         start_s,
-        seen_ms: sum(|piece| piece.seen_ms),
-        requests: sum(|piece| piece.requests),
+        seen_ms: sum(|bucket| bucket.seen_ms),
+        requests: sum(|bucket| bucket.requests),
         versions,
-        is_cut: is_cut || pieces.iter().any(|piece| piece.is_cut),
-        machine: mean_machine(pieces),
-        streams: mean_streams(pieces),
+        is_cut: is_cut || buckets.iter().any(|bucket| bucket.is_cut),
+        machine: mean_machine(buckets),
+        streams: mean_streams(buckets),
     }
 }
 
@@ -80,8 +80,8 @@ pub fn counted(version: &Version) -> (VersionId, WindowCounts) {
     (id, recent)
 }
 
-fn mean_machine(pieces: &[&Piece]) -> Option<Machine> {
-    let machines: Vec<Machine> = pieces.iter().filter_map(|piece| piece.machine).collect();
+fn mean_machine(buckets: &[&Piece]) -> Option<Machine> {
+    let machines: Vec<Machine> = buckets.iter().filter_map(|bucket| bucket.machine).collect();
     let mean = |of: fn(&Machine) -> Option<f64>| {
         let known: Vec<f64> = machines.iter().filter_map(of).collect();
         (!known.is_empty()).then(|| known.iter().sum::<f64>() / known.len() as f64)
@@ -98,10 +98,10 @@ fn mean_machine(pieces: &[&Piece]) -> Option<Machine> {
 }
 
 /// A stream may have been on this node for a part of the time only.
-fn mean_streams(pieces: &[&Piece]) -> Vec<Stream> {
+fn mean_streams(buckets: &[&Piece]) -> Vec<Stream> {
     let mut streams: BTreeMap<u64, Stream> = BTreeMap::new();
-    let share = 1.0 / pieces.len().max(1) as f64;
-    for Stream { uid, per_second, lag } in pieces.iter().flat_map(|piece| &piece.streams) {
+    let share = 1.0 / buckets.len().max(1) as f64;
+    for Stream { uid, per_second, lag } in buckets.iter().flat_map(|bucket| &bucket.streams) {
         let mean = streams.entry(*uid).or_insert_with(|| Stream { uid: *uid, ..Stream::default() });
         mean.per_second += per_second * share;
         mean.lag += lag * share;

@@ -45,12 +45,12 @@ impl TrafficStore {
     /// Writes the file. Blocks.
     pub(crate) fn save(&self) {
         let file = self.file.lock();
-        let pieces = {
+        let buckets = {
             let mut history = self.history.lock();
             history.close();
             history.to_file()
         };
-        if let Err(error) = write(&file, &pieces) {
+        if let Err(error) = write(&file, &buckets) {
             tracing::warn!(%error, file = %file.display(), "cannot save the traffic history, so a restart will lose the last minutes of plots");
         }
     }
@@ -61,8 +61,8 @@ fn now_s() -> u64 {
     starling_timing::since_epoch().as_secs()
 }
 
-fn write(file: &Path, pieces: &PiecesFile) -> io::Result<()> {
-    atomic_file::replace(file, |mut file| file.write_all(&frames::encode_file(pieces)))
+fn write(file: &Path, buckets: &PiecesFile) -> io::Result<()> {
+    atomic_file::replace(file, |mut file| file.write_all(&frames::encode_file(buckets)))
 }
 
 fn read(file: &Path) -> io::Result<TrafficHistory> {
@@ -86,7 +86,7 @@ mod tests {
     fn requests(history: &TrafficStore) -> u64 {
         let now_s = now_s();
         let request = PiecesRequest { now_s, until_s: now_s + 60, step_s: 60, ..PiecesRequest::default() };
-        history.answer(&request).iter().map(|piece| piece.requests).sum()
+        history.answer(&request).iter().map(|bucket| bucket.requests).sum()
     }
 
     #[test]

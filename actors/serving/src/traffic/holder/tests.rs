@@ -78,10 +78,10 @@ impl World {
         self.servers[server].confirmed = self.now;
     }
 
-    fn whole_of(&self, holder: usize) -> Holder {
-        let mut whole = SnapshotAssembler::default();
-        self.holders[holder].whole(self.now).for_each(|part| whole.add(&part));
-        whole.finish(self.now).unwrap()
+    fn snapshot_of(&self, holder: usize) -> Holder {
+        let mut snapshot = SnapshotAssembler::default();
+        self.holders[holder].snapshot(self.now).for_each(|part| snapshot.add(&part));
+        snapshot.finish(self.now).unwrap()
     }
 
     fn message_for(&self, to: usize) -> CopyCountsRequest {
@@ -91,8 +91,8 @@ impl World {
     fn receive(&mut self, to: usize, message: CopyCountsRequest) {
         let term = message.term;
         if to != self.leader && self.holders[to].receive(message, self.now) == Ok(true) {
-            let whole = self.whole_of(self.leader);
-            self.holders[to].install(term, whole).unwrap();
+            let snapshot = self.snapshot_of(self.leader);
+            self.holders[to].install(term, snapshot).unwrap();
         }
     }
 
@@ -101,13 +101,13 @@ impl World {
     }
 
     /// The new leader takes the newer of its own copy and the one of the node that it reaches.
-    fn elect(&mut self, leader: usize, heard: usize) {
+    fn elect(&mut self, leader: usize, received: usize) {
         self.leader = leader;
         self.term += 1;
-        self.holders[heard].follow(self.term).unwrap();
-        if self.holders[heard].position() > self.holders[leader].position() {
-            let whole = self.whole_of(heard);
-            self.holders[leader].install(self.term, whole).unwrap();
+        self.holders[received].follow(self.term).unwrap();
+        if self.holders[received].position() > self.holders[leader].position() {
+            let snapshot = self.snapshot_of(received);
+            self.holders[leader].install(self.term, snapshot).unwrap();
         }
         self.holders[leader].take_over(self.term, &self.cluster.state, self.now).unwrap();
     }
@@ -144,13 +144,13 @@ impl Server {
 }
 
 /// Requests and errors that gates see.
-pub(in crate::traffic) fn of_gates(holder: &Holder) -> (u64, u64) {
+pub(in crate::traffic) fn for_gates(holder: &Holder) -> (u64, u64) {
     let cells = holder.traffic().counts_of(|_| true).requests;
     cells.values().fold((0, 0), |sum, cell| (sum.0 + cell.requests, sum.1 + cell.errors))
 }
 
 /// Requests and errors that alerts see.
-pub(in crate::traffic) fn of_alerts(holder: &Holder, now: Instant, over: Duration) -> (u64, u64) {
+pub(in crate::traffic) fn for_alerts(holder: &Holder, now: Instant, over: Duration) -> (u64, u64) {
     let counts = holder.traffic().window(holder.time(now), over, None).by_version.unwrap().counts;
     counts.iter().fold((0, 0), |sum, counts| (sum.0 + counts.requests, sum.1 + counts.errors))
 }
@@ -178,7 +178,7 @@ fn a_node_that_was_cut_off_causes_no_spike_and_counts_expire_only_by_age() {
     world.now += SECOND * 120;
     world.stop(0, true);
     world.tidy();
-    let seen = |world: &World| WINDOWS.map(|over| of_alerts(&world.holders[0], world.now, over).0);
+    let seen = |world: &World| WINDOWS.map(|over| for_alerts(&world.holders[0], world.now, over).0);
     assert_eq!(seen(&world), [0, 100, 100, 100, 100, 100, 100, 100, 100]);
     world.now += Duration::from_hours(71);
     assert_eq!(seen(&world), [0, 0, 0, 0, 0, 0, 0, 0, 100]);
@@ -198,7 +198,7 @@ fn a_leader_without_any_copy_says_that_its_windows_lack_the_past() {
     world.serve(0, 1);
     world.report(0);
     let leader = &world.holders[1];
-    assert_eq!((of_gates(leader), of_alerts(leader, world.now, WINDOWS[0])), ((4, 2), (2, 1)));
+    assert_eq!((for_gates(leader), for_alerts(leader, world.now, WINDOWS[0])), ((4, 2), (2, 1)));
     let is_missing =
         |after| !leader.traffic().window(leader.time(world.now + after), WINDOWS[0], None).missing.is_empty();
     assert_eq!([is_missing(SECOND * 50), is_missing(SECOND * 70)], [true, false]);
@@ -223,13 +223,13 @@ fn a_cluster_whose_terms_went_back_in_a_power_failure_goes_on_counting() {
     world.serve(0, 1);
     world.report(0);
     world.copy_to(1);
-    world.holders = [0, 1, 2].map(|holder| world.whole_of(holder));
+    world.holders = [0, 1, 2].map(|holder| world.snapshot_of(holder));
     world.term = 3;
     world.elect(2, 1);
     world.serve(0, 1);
     world.report(0);
     world.copy_to(0);
-    assert_eq!(of_gates(&world.holders[0]), (4, 2));
+    assert_eq!(for_gates(&world.holders[0]), (4, 2));
 }
 
 proptest! {
@@ -269,14 +269,14 @@ proptest! {
                 8 => world.stop(one, number % 2 == 0),
                 _ => world.tidy(),
             }
-            prop_assert!(of_gates(&world.holders[world.leader]).0 <= world.served());
+            prop_assert!(for_gates(&world.holders[world.leader]).0 <= world.served());
         }
         (0..3).for_each(|server| world.report(server));
         (0..3).for_each(|holder| world.copy_to(holder));
         let served = (world.served(), world.served() / 2);
         for holder in &world.holders {
-            prop_assert_eq!(of_gates(holder), served);
-            prop_assert_eq!(of_alerts(holder, world.now, WINDOWS[1]), served);
+            prop_assert_eq!(for_gates(holder), served);
+            prop_assert_eq!(for_alerts(holder, world.now, WINDOWS[1]), served);
         }
     }
 }

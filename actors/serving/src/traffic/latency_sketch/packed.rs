@@ -18,10 +18,10 @@ impl LatencySketch {
             *joint = joint.saturating_add(*count);
         }
         let (mut bytes, mut before): (Vec<u8>, usize) = Default::default();
-        for (place, count) in joined {
-            encode_varint((place - before) as u64, &mut bytes);
+        for (index, count) in joined {
+            encode_varint((index - before) as u64, &mut bytes);
             encode_varint(count, &mut bytes);
-            before = place;
+            before = index;
         }
         bytes
     }
@@ -29,10 +29,10 @@ impl LatencySketch {
     /// Counts each response in the middle of its joined buckets. The sum of all latencies is lost.
     pub(crate) fn unpack(mut bytes: &[u8]) -> Self {
         let mut sketch = Self::default();
-        let mut place = 0_usize;
+        let mut index = 0_usize;
         while let (Ok(further), Ok(count)) = (decode_varint(&mut bytes), decode_varint(&mut bytes)) {
-            place = place.saturating_add(further as usize).min(BUCKETS_MAX / JOINED);
-            sketch.add((place * JOINED + JOINED / 2).min(BUCKETS_MAX - 1), count);
+            index = index.saturating_add(further as usize).min(BUCKETS_MAX / JOINED);
+            sketch.add((index * JOINED + JOINED / 2).min(BUCKETS_MAX - 1), count);
         }
         sketch
     }

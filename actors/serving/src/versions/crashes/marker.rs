@@ -42,8 +42,8 @@ impl CrashSuspect {
     pub(crate) fn new(version: &VersionKey) -> Self {
         let line = format!("{} {}\n", version.model, version.ordinal);
         let mut suspect = Self::NOBODY;
-        if let Some(place) = suspect.bytes.get_mut(..line.len()) {
-            place.copy_from_slice(line.as_bytes());
+        if let Some(index) = suspect.bytes.get_mut(..line.len()) {
+            index.copy_from_slice(line.as_bytes());
             suspect.length = line.len();
         }
         suspect
@@ -109,10 +109,10 @@ extern "C" fn write_down(signal: c_int, info: *mut siginfo_t, _context: *mut c_v
         let _ = rustix::io::write(file, &line[..SIGNAL_BYTES + suspect.length]);
     }
     let former = SIGNALS.iter().position(|known| *known == signal);
-    if let (Some(place), Some(actions)) = (former, FORMER_ACTIONS.get()) {
+    if let (Some(index), Some(actions)) = (former, FORMER_ACTIONS.get()) {
         // SAFETY: The action was read by `sigaction` itself. On return, the thread repeats the instruction
         // that failed, and so meets this action.
-        unsafe { libc::sigaction(signal, &actions[place], ptr::null_mut()) };
+        unsafe { libc::sigaction(signal, &actions[index], ptr::null_mut()) };
     }
     // SAFETY: The kernel passes a valid description of the signal.
     let was_sent = unsafe { (*info).si_code } <= 0;

@@ -168,7 +168,7 @@ async fn run_last(
         kind: ArrivalKind::Copy,
     };
     loop {
-        match version.answer_whole(&arrival).await {
+        match version.serve_unsplit(&arrival).await {
             Err(InferError::Overloaded { .. }) if Instant::now() < deadline => {
                 tokio::time::sleep(TRY_AGAIN).await;
             }

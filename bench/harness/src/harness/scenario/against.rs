@@ -37,9 +37,9 @@ fn entries(bench: &Bench, starling: &mut Starling<'_>, build: &str) -> Result<Ve
     starling.serve("mlp", &bench.models.mlp, by_default())?;
     starling.push(FORWARDED, FIRST, &bench.models.tiny, by_default(), NODES)?;
     let holder = starling.place_on_one(FORWARDED)?;
-    let asked = |model: &str| if model == FORWARDED { (holder + 1) % NODES } else { 0 };
+    let endpoint = |model: &str| if model == FORWARDED { (holder + 1) % NODES } else { 0 };
     let entry = |(model, clients): (&str, usize)| {
-        let entry = starling.entry(asked(model), LoadProtocol::Grpc, model, clients)?;
+        let entry = starling.entry(endpoint(model), LoadProtocol::Grpc, model, clients)?;
         Ok(BenchEntry { name: format!("{build}, {}", entry.name), ..entry })
     };
     CASES.into_iter().map(entry).collect()

@@ -62,9 +62,9 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     for round in 1..=bench.pace.rounds {
         eprintln!("  round {round} of {}", bench.pace.rounds);
         let decisions = bench.runtime.block_on(decide(&predictions, &request))?;
-        let begun = Instant::now();
+        let started = Instant::now();
         bench.runtime.block_on(reward(&feedback, decisions))?;
-        per_second.push(DECISIONS_PER_ROUND as f64 / begun.elapsed().as_secs_f64());
+        per_second.push(DECISIONS_PER_ROUND as f64 / started.elapsed().as_secs_f64());
     }
     let rows = vec![Figure::new(
         NAME,
@@ -80,19 +80,21 @@ async fn decide(
     client: &GrpcInferenceServiceClient<Channel>,
     request: &ModelInferRequest,
 ) -> Result<Vec<String>> {
-    let asked = (0..DECISIONS_PER_ROUND).map(|_| {
+    let calls = (0..DECISIONS_PER_ROUND).map(|_| {
         let mut client = client.clone();
         async move {
             let answer = client.model_infer(request.clone()).await?.into_inner();
-            let said =
-                answer.parameters.get("starling_decision").and_then(|said| said.parameter_choice.clone());
-            match said {
+            let parameter = answer
+                .parameters
+                .get("starling_decision")
+                .and_then(|parameter| parameter.parameter_choice.clone());
+            match parameter {
                 Some(ParameterChoice::StringParam(decision)) => Ok(decision),
                 _ => Err(anyhow::anyhow!("the response has no decision")),
             }
         }
     });
-    let mut answers = futures::stream::iter(asked).buffer_unordered(PREDICTIONS_AT_ONCE);
+    let mut answers = futures::stream::iter(calls).buffer_unordered(PREDICTIONS_AT_ONCE);
     let mut decisions = Vec::with_capacity(DECISIONS_PER_ROUND);
     while let Some(decision) = answers.next().await {
         decisions.push(decision?);
@@ -117,9 +119,9 @@ async fn reward(client: &FeedbackClient<Channel>, decisions: Vec<String>) -> Res
 }
 
 fn request(decisions: &[String]) -> RecordRequest {
-    let item = |(place, decision): (usize, &String)| FeedbackItem {
+    let item = |(index, decision): (usize, &String)| FeedbackItem {
         decision: decision.clone(),
-        said: Some(Said::Flag(place % 3 == 0)),
+        said: Some(Said::Flag(index % 3 == 0)),
         ..FeedbackItem::default()
     };
     RecordRequest { items: decisions.iter().enumerate().map(item).collect(), wait_counted: false }

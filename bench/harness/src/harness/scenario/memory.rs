@@ -28,9 +28,9 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let with_models = steady_resident_bytes(starling.pid(0))?;
     let mib = |bytes: u64| vec![bytes as f64 / MIB];
     // A model takes at least the size of its file, so the result is too large rather than too small.
-    let besides = with_models.saturating_sub(files);
+    let extra = with_models.saturating_sub(files);
     let rows = vec![
-        Figure::new(NAME, "idle, three models, besides their files, MiB", Goal::AtMost(120.0), mib(besides)),
+        Figure::new(NAME, "idle, three models, besides their files, MiB", Goal::AtMost(120.0), mib(extra)),
         Figure::new(NAME, "idle, three models, all of it, MiB", Goal::Nothing, mib(with_models)),
         Figure::new(NAME, "idle, no model, MiB", Goal::Nothing, mib(empty)),
     ];

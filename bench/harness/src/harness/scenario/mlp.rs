@@ -33,12 +33,12 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         ours("mlp", 1)?,
         ours("mlp", 16)?,
     ];
-    let (measurements, sessions) = bench.alternate_beside_sessions(NAME, &entries, file, batch)?;
+    let (measurements, sessions) = bench.alternate_with_sessions(NAME, &entries, file, batch)?;
     let [echo_16, echo_64, on, off, local_16, local_64, dedicated_16, dedicated_64, _, _] = &measurements;
     let raw = sessions.rates();
     let bound_16 = bounds(&echo_16.rates(), &raw);
     let bound_64 = bounds(&echo_64.rates(), &raw);
-    let row = |figure: &str, asked, rounds| Figure::new(NAME, figure, asked, rounds);
+    let row = |figure: &str, goal, rounds| Figure::new(NAME, figure, goal, rounds);
     let at_least = Goal::AtLeast;
     let rows = vec![
         row("64 clients: batching on / off, rate", at_least(2.0), ratios(&on.rates(), &off.rates())),

@@ -34,7 +34,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
 }
 
 /// Gives the generator a core that the node does not use, so that any loss is caused by the node.
-pub(super) fn run_apart(bench: &Bench) -> Result<ScenarioResult> {
+pub(super) fn run_separate(bench: &Bench) -> Result<ScenarioResult> {
     make_slow_enough(bench)?;
     let cores = machine::cores()?;
     ensure!(cores.len() > 1, "the node and the generator need a core each");
@@ -63,7 +63,7 @@ fn measure(scenario: &str, bench: &Bench, starling: &mut Starling<'_>) -> Result
             measurement.rounds.push(answered(bench.turn(&entry)?)?);
         }
     }
-    let row = |figure, asked, rounds| Figure::new(scenario, figure, asked, rounds);
+    let row = |figure, goal, rounds| Figure::new(scenario, figure, goal, rounds);
     let rows = vec![
         row("2 × peak: goodput / peak", Goal::AtLeast(0.9), ratios(&twice.rates(), &peak.rates())),
         row("2 × peak: p99 of admitted / p99 at 0.9", Goal::AtMost(2.0), ratios(&twice.p99s(), &near.p99s())),

@@ -13,13 +13,13 @@ use crate::harness::triton::Triton;
 const NAME: &str = "rival";
 const CLIENTS: [usize; 3] = [1, 16, 64];
 /// Required rate of Starling, as a multiple of Triton's.
-const ASKED: [(&str, f64); 2] = [("tiny", 1.8), ("mlp", 1.5)];
+const GOALS: [(&str, f64); 2] = [("tiny", 1.8), ("mlp", 1.5)];
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     let files = [&bench.models.tiny, &bench.models.mlp];
     let mut described = Vec::new();
-    for ((model, _), file) in ASKED.iter().zip(files) {
+    for ((model, _), file) in GOALS.iter().zip(files) {
         starling.serve(model, file, by_default())?;
         let signature = bench.signature(&starling.served(0, LoadProtocol::Grpc, model))?;
         let answer = starling.answer_of(model)?;
@@ -50,7 +50,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     }
     let measurements = bench.alternate_all(NAME, &entries)?;
     let mut rows = Vec::new();
-    let points = ASKED.iter().flat_map(|asked| CLIENTS.iter().map(move |clients| (asked, clients)));
+    let points = GOALS.iter().flat_map(|goal| CLIENTS.iter().map(move |clients| (goal, clients)));
     for (((model, times), clients), pair) in points.zip(measurements.chunks_exact(2)) {
         let [theirs, ours] = pair else { continue };
         rows.push(Figure::new(

@@ -17,7 +17,7 @@ const CLIENTS_AT_PEAK: usize = 16;
 /// Share of the peak load.
 const QUARTER: f64 = 0.25;
 const SHADOW: &str = "shadow";
-const WHOLE_PPM: u32 = 1_000_000;
+const TOTAL_PPM: u32 = 1_000_000;
 
 /// The shadow's instance waits for a batch that never becomes full. It holds each request for a second
 /// without using a core.
@@ -59,7 +59,7 @@ fn run_with(
     starling.serve("shadowed", file, by_default())?;
     starling.push("shadowed", SHADOW, file, shadow, 1)?;
     let admin = starling.admin()?;
-    bench.runtime.block_on(admin.set_shadows("shadowed", vec![of_everything()]))?;
+    bench.runtime.block_on(admin.set_shadows("shadowed", vec![for_everything()]))?;
     let peak = starling.entry(0, LoadProtocol::Grpc, "plain", CLIENTS_AT_PEAK)?;
     let rate = bench.expectant_turn(&peak)?.sample.rate * QUARTER;
     let mut entries = [
@@ -84,12 +84,12 @@ fn run_with(
     Ok(ScenarioResult { rows, measurements: measurements.into() })
 }
 
-fn of_everything() -> RouteShadow {
+fn for_everything() -> RouteShadow {
     let exact = wire::Agreement { kind: Some(agreement::Kind::Exact(wire::ExactAgreement {})) };
     RouteShadow {
         version: SHADOW.to_owned(),
         when: Vec::new(),
-        portion_ppm: WHOLE_PPM,
+        portion_ppm: TOTAL_PPM,
         comparison: Some(wire::AnswerComparison { outputs: Vec::new(), others: Some(exact) }),
     }
 }

@@ -14,7 +14,7 @@ use crate::harness::contestants::{Starling, by_default};
 const NAME: &str = "switch";
 const MODEL: &str = "mlp";
 const CLIENTS_AT_PEAK: usize = 64;
-const WHOLE_ROUTE_PPM: u32 = 1_000_000;
+const TOTAL_PPM: u32 = 1_000_000;
 /// This is short enough to separate the requests before the push from those after it.
 const SLICE: Duration = Duration::from_millis(100);
 /// The scenario ends the load earlier.
@@ -27,7 +27,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         // Each round starts a new node, because a node loads a version faster the second time.
         one_round(bench, &mut rounds)?;
     }
-    let row = |figure: &str, asked, rounds| Figure::new(NAME, figure, asked, rounds);
+    let row = |figure: &str, goal, rounds| Figure::new(NAME, figure, goal, rounds);
     let measurement = |contestant: &str, rounds| LoadSeries {
         scenario: NAME.to_owned(),
         contestant: contestant.to_owned(),
@@ -72,7 +72,7 @@ fn one_round(bench: &Bench, rounds: &mut Rounds) -> Result<()> {
     let begin = Instant::now();
     starling.push(MODEL, "v2", &bench.models.mlp_2, by_default(), 1)?;
     let admin = starling.admin()?;
-    bench.runtime.block_on(admin.set_route(MODEL, &[("v2", WHOLE_ROUTE_PPM)]))?;
+    bench.runtime.block_on(admin.set_route(MODEL, &[("v2", TOTAL_PPM)]))?;
     rounds.took_seconds.push(begin.elapsed().as_secs_f64());
     std::thread::sleep(bench.pace.around_switch);
     let ended_at = running.elapsed().saturating_sub(warm_up);

@@ -33,8 +33,8 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         exporting.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?,
     ];
     let measurements = bench.alternate(NAME, &entries)?;
-    let told = receiver.received();
-    let has = |part: &str| told.iter().any(|message| message.get(part).is_some());
+    let received = receiver.received();
+    let has = |part: &str| received.iter().any(|message| message.get(part).is_some());
     ensure!(has("resourceSpans") && has("resourceMetrics"), "the node has exported no traces or no metrics");
     let [silent, exporting] = &measurements;
     let figure = "tiny, 16 clients: rate, exporting metrics and 1 % of traces / not";

@@ -26,7 +26,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         Ok(())
     })?;
     let [echo_1, ours_1, echo_16, ours_16, echo_64, ours_64] = &measurements;
-    let row = |figure: &str, asked, rounds| Figure::new(NAME, figure, asked, rounds);
+    let row = |figure: &str, goal, rounds| Figure::new(NAME, figure, goal, rounds);
     let times = |figure: fn(&ServerTimes) -> f64| of_one_client.iter().map(figure).collect::<Vec<_>>();
     let rows = vec![
         row("16 clients: rate / echo's", Goal::AtLeast(0.90), ratios(&ours_16.rates(), &echo_16.rates())),
@@ -36,7 +36,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         row(
             "1 client: in the server besides compute, µs",
             Goal::AtMost(40.0),
-            times(ServerTimes::besides_compute_us),
+            times(ServerTimes::overhead_us),
         ),
         row(
             "1 client: the four parts / the whole request",

@@ -17,7 +17,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let echo = starling.echo_of(NAME)?;
     let entries = [echo.entry(bench, CLIENTS), starling.entry(0, LoadProtocol::Grpc, NAME, CLIENTS)?];
     let (measurements, sessions) =
-        bench.alternate_beside_sessions(NAME, &entries, file, bench.best_batch(file)?)?;
+        bench.alternate_with_sessions(NAME, &entries, file, bench.best_batch(file)?)?;
     let [echo, ours] = &measurements;
     let bound = bounds(&echo.rates(), &sessions.rates());
     let rows = vec![Figure::new(

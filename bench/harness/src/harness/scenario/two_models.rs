@@ -27,7 +27,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     // The scenario ends the load earlier.
     endless.ending = starling_bench::load::EndCondition::After(Duration::from_secs(3_600));
     let mut alone = LoadSeries::new(NAME, "tiny at 1,000 per second, alone");
-    let mut beside = LoadSeries::new(NAME, "tiny at 1,000 per second, mlp saturated");
+    let mut concurrent = LoadSeries::new(NAME, "tiny at 1,000 per second, mlp saturated");
     for round in 1..=bench.pace.rounds {
         eprintln!("  round {round} of {}", bench.pace.rounds);
         alone.rounds.push(bench.expectant_turn(&tiny)?.sample);
@@ -38,13 +38,13 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         let mut sample = turn?.sample;
         // The processor time would be that of both models.
         sample.server_cpu_us = 0.0;
-        beside.rounds.push(sample);
+        concurrent.rounds.push(sample);
     }
     let rows = vec![Figure::new(
         NAME,
         "tiny's p99 while mlp is saturated / alone",
         Goal::AtMost(5.0),
-        ratios(&beside.p99s(), &alone.p99s()),
+        ratios(&concurrent.p99s(), &alone.p99s()),
     )];
-    Ok(ScenarioResult { rows, measurements: vec![alone, beside] })
+    Ok(ScenarioResult { rows, measurements: vec![alone, concurrent] })
 }

@@ -71,16 +71,17 @@ async fn routes_by(
     request: &ModelInferRequest,
     epoch: u64,
 ) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let answer = node.model_infer(request.clone()).await?.into_inner();
-        let said = answer.parameters.get("starling_epoch").and_then(|said| said.parameter_choice.as_ref());
-        let Some(ParameterChoice::Int64Param(seen)) = said else {
+        let parameter =
+            answer.parameters.get("starling_epoch").and_then(|parameter| parameter.parameter_choice.as_ref());
+        let Some(ParameterChoice::Int64Param(seen)) = parameter else {
             return Err(anyhow::anyhow!("the response has no epoch"));
         };
         if u64::try_from(*seen).context("an epoch below 0")? >= epoch {
             return Ok(());
         }
-        ensure!(begun.elapsed() < VISIBLE_LIMIT, "epoch {seen} instead of {epoch} after {VISIBLE_LIMIT:?}");
+        ensure!(started.elapsed() < VISIBLE_LIMIT, "epoch {seen} instead of {epoch} after {VISIBLE_LIMIT:?}");
     }
 }

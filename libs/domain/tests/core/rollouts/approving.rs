@@ -5,7 +5,7 @@ use starling_domain::{Event, Rejection};
 
 use crate::log::Log;
 use crate::plans::{
-    PERCENT, WHOLE, advance, blue_green, canary, hold, not_over, pause, promote, promote_fully,
+    PERCENT, TOTAL_PPM, advance, blue_green, canary, hold, not_over, pause, promote, promote_fully,
     promote_winner,
 };
 
@@ -67,11 +67,13 @@ fn to_promote_any_other_stage_ends_it_at_once() {
     let mut log = Log::running(canary());
     let events = log.accept(promote("trial"));
     assert_eq!(kinds(&events), ["RolloutAdvanced"]);
-    assert!(matches!(&events[..], [Event::Rollout(RolloutEvent::RolloutAdvanced { why, evidence, .. })]
-            if why == "promoted by a person" && evidence.is_empty()));
+    assert!(
+        matches!(&events[..], [Event::Rollout(RolloutEvent::RolloutAdvanced { why: reason, evidence, .. })]
+            if reason == "promoted by a person" && evidence.is_empty())
+    );
     assert_eq!(log.weights(), [(1, 75 * PERCENT), (2, 25 * PERCENT)]);
     log.accept(promote_fully("trial"));
-    assert_eq!((log.weights(), log.trial().stage), (vec![(2, WHOLE)], 2));
+    assert_eq!((log.weights(), log.trial().stage), (vec![(2, TOTAL_PPM)], 2));
     log.accept(promote("trial"));
     assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. }));
 }
@@ -88,7 +90,7 @@ fn to_promote_a_paused_rollout_ends_the_pause() {
 fn to_promote_blue_green_fully_goes_to_its_last_stage_where_blue_is_still_warm() {
     let mut log = Log::running(blue_green());
     log.accept(promote_fully("trial"));
-    assert_eq!((log.weights(), log.trial().stage), (vec![(2, WHOLE)], 3));
+    assert_eq!((log.weights(), log.trial().stage), (vec![(2, TOTAL_PPM)], 3));
     assert!(!log.trial().is_over());
 }
 

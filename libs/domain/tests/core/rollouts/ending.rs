@@ -5,8 +5,8 @@ use starling_domain::{Ordinal, Rejection};
 
 use crate::log::{Log, configure_route, delete_version, model, ppm, rule, set_route};
 use crate::plans::{
-    WHOLE, ab_test, abort, advance, arm, blue_green, canary, conclude, hold, pause, promote, promote_fully,
-    promote_winner, resume, roll_back, set_arms, start, undo,
+    TOTAL_PPM, ab_test, abort, advance, arm, blue_green, canary, conclude, hold, pause, promote,
+    promote_fully, promote_winner, resume, roll_back, set_arms, start, undo,
 };
 
 fn ending(log: &Log) -> RolloutOutcome {
@@ -20,7 +20,7 @@ fn promoted() -> Log {
     let mut log = Log::running(canary());
     log.accept(promote_fully("trial"));
     log.accept(promote("trial"));
-    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], RolloutOutcome::Promoted));
+    assert_eq!((log.weights(), ending(&log)), (vec![(2, TOTAL_PPM)], RolloutOutcome::Promoted));
     log
 }
 
@@ -28,12 +28,12 @@ fn promoted() -> Log {
 fn abort_gives_the_stable_version_everything_back_in_one_entry() {
     let mut log = Log::running(blue_green());
     log.accept(promote_fully("trial"));
-    assert_eq!(log.weights(), [(2, WHOLE)]);
+    assert_eq!(log.weights(), [(2, TOTAL_PPM)]);
     let events = log.accept(abort("trial"));
     assert_eq!(events.len(), 1);
-    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], RolloutOutcome::Aborted));
+    assert_eq!((log.weights(), ending(&log)), (vec![(1, TOTAL_PPM)], RolloutOutcome::Aborted));
     assert!(log.state.rollouts.owner_of(&model("digits")).is_none());
-    assert_eq!(log.trial().after, [(Ordinal::new(1), ppm(WHOLE))]);
+    assert_eq!(log.trial().after, [(Ordinal::new(1), ppm(TOTAL_PPM))]);
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn nothing_can_be_done_to_a_rollout_that_is_over() {
 fn undo_of_a_promotion_returns_to_what_was_before() {
     let mut log = promoted();
     log.accept(undo("trial"));
-    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], RolloutOutcome::Undone));
+    assert_eq!((log.weights(), ending(&log)), (vec![(1, TOTAL_PPM)], RolloutOutcome::Undone));
     log.find_unchanged(undo("trial"));
 }
 
@@ -96,27 +96,27 @@ fn undo_of_what_is_not_over_aborts_it_and_of_what_changed_nothing_changes_nothin
 fn undo_is_refused_when_somebody_moved_the_route_since() {
     let moved = Rejection::RouteMoved { rollout: "trial".parse().unwrap(), model: model("digits") };
     let mut log = promoted();
-    log.accept(set_route("digits", &[("v3", WHOLE)]));
+    log.accept(set_route("digits", &[("v3", TOTAL_PPM)]));
     assert_eq!(log.refuse(undo("trial")), moved);
 
     let mut arms = vec![arm("control", "v1", 40), arm("treatment", "v2", 30), arm("other", "v3", 30)];
     let mut log = Log::running(ab_test());
     log.accept(set_arms("trial", arms.clone()));
     log.accept(promote_winner("trial", "v2"));
-    log.accept(set_route("digits", &[("v3", WHOLE)]));
+    log.accept(set_route("digits", &[("v3", TOTAL_PPM)]));
     assert_eq!(log.refuse(undo("trial")), moved, "an arm, and not the one that won");
 
     arms.truncate(2);
-    log.accept(set_route("digits", &[("v2", WHOLE)]));
+    log.accept(set_route("digits", &[("v2", TOTAL_PPM)]));
     log.accept(undo("trial"));
 }
 
 #[test]
 fn undo_does_not_mind_rules_that_were_set_since() {
     let mut log = promoted();
-    log.accept(configure_route("digits", vec![rule("gold", WHOLE, "v3")], vec![], None));
+    log.accept(configure_route("digits", vec![rule("gold", TOTAL_PPM, "v3")], vec![], None));
     log.accept(undo("trial"));
-    assert_eq!(log.weights(), [(1, WHOLE)]);
+    assert_eq!(log.weights(), [(1, TOTAL_PPM)]);
 }
 
 #[test]

@@ -8,8 +8,8 @@ use starling_domain::{Ordinal, Rejection, VersionRef};
 
 use crate::log::{Log, model, ppm, request_id};
 use crate::plans::{
-    PERCENT, WHOLE, ab_test, arm, bandit, canary, conclude, epoch, not_over, pause, promote, promote_winner,
-    publish, set_arms, start,
+    PERCENT, TOTAL_PPM, ab_test, arm, bandit, canary, conclude, epoch, not_over, pause, promote,
+    promote_winner, publish, set_arms, start,
 };
 
 fn ending(log: &Log) -> RolloutOutcome {
@@ -44,13 +44,13 @@ fn the_winner_gets_everything_and_without_one_the_stable_version_does() {
     let mut log = Log::running(ab_test());
     let step = log.step();
     log.accept(conclude(step, Some(2)));
-    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], RolloutOutcome::Promoted));
+    assert_eq!((log.weights(), ending(&log)), (vec![(2, TOTAL_PPM)], RolloutOutcome::Promoted));
 
     for winner in [None, Some(1)] {
         let mut log = Log::running(ab_test());
         let step = log.step();
         log.accept(conclude(step, winner));
-        assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], RolloutOutcome::Completed));
+        assert_eq!((log.weights(), ending(&log)), (vec![(1, TOTAL_PPM)], RolloutOutcome::Completed));
     }
 }
 
@@ -72,11 +72,11 @@ fn a_person_who_promotes_an_experiment_names_the_winner() {
     assert_eq!(log.refuse(promote("trial")), Rejection::WinnerNeeded("trial".parse().unwrap()));
     assert!(matches!(log.refuse(promote_winner("trial", "v3")), Rejection::NoSuchArm { .. }));
     log.accept(promote_winner("trial", "v2"));
-    assert_eq!((log.weights(), ending(&log)), (vec![(2, WHOLE)], RolloutOutcome::Promoted));
+    assert_eq!((log.weights(), ending(&log)), (vec![(2, TOTAL_PPM)], RolloutOutcome::Promoted));
 
     let mut log = Log::running(ab_test());
     log.accept(promote_winner("trial", "v1"));
-    assert_eq!((log.weights(), ending(&log)), (vec![(1, WHOLE)], RolloutOutcome::Completed));
+    assert_eq!((log.weights(), ending(&log)), (vec![(1, TOTAL_PPM)], RolloutOutcome::Completed));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::log::{
     rule, set_route, shadow,
 };
 use crate::plans::{
-    PERCENT, WHOLE, abort, advance, blue_green, canary, epoch, pause, promote_fully, start, start_again,
+    PERCENT, TOTAL_PPM, abort, advance, blue_green, canary, epoch, pause, promote_fully, start, start_again,
     version,
 };
 
@@ -44,7 +44,7 @@ fn a_rollout_begins_with_the_weights_of_its_first_stage_in_the_epoch_of_its_entr
     assert_eq!((trial.phase.clone(), trial.stage, trial.approved), (RolloutPhase::Running, 0, false));
     assert_eq!((trial.started_at, trial.revision), (LogIndex::new(log.index), LogIndex::new(log.index)));
     assert_eq!(trial.started_by, Principal::local());
-    assert_eq!(trial.before, [(Ordinal::new(1), ppm(WHOLE))]);
+    assert_eq!(trial.before, [(Ordinal::new(1), ppm(TOTAL_PPM))]);
     assert_eq!(trial.after, []);
     assert_eq!(log.state.rollouts.owner_of(&model("digits")).map(|owner| owner.name.as_str()), Some("trial"));
     let epochs: Vec<_> = trial.epochs.iter().map(|known| (known.epoch, known.stratum)).collect();
@@ -54,7 +54,7 @@ fn a_rollout_begins_with_the_weights_of_its_first_stage_in_the_epoch_of_its_entr
 #[test]
 fn weights_of_an_owned_route_are_refused_with_who_owns_it() {
     let mut log = Log::running(canary());
-    let refused = log.refuse(set_route("digits", &[("v1", WHOLE)]));
+    let refused = log.refuse(set_route("digits", &[("v1", TOTAL_PPM)]));
     assert_eq!(refused, owned());
     assert_eq!(
         refused.to_string(),
@@ -63,14 +63,19 @@ fn weights_of_an_owned_route_are_refused_with_who_owns_it() {
     );
     assert_eq!(log.refuse(start("another", canary())), owned());
     log.accept(abort("trial"));
-    log.accept(set_route("digits", &[("v1", WHOLE / 2), ("v2", WHOLE / 2)]));
+    log.accept(set_route("digits", &[("v1", TOTAL_PPM / 2), ("v2", TOTAL_PPM / 2)]));
 }
 
 #[test]
 fn rules_and_shadows_of_an_owned_route_can_be_set_and_begin_an_epoch_of_the_same_stratum() {
     let mut log = Log::running(canary());
     let weights = log.weights();
-    log.accept(configure_route("digits", vec![rule("gold", WHOLE, "v3")], vec![shadow("v3", WHOLE)], None));
+    log.accept(configure_route(
+        "digits",
+        vec![rule("gold", TOTAL_PPM, "v3")],
+        vec![shadow("v3", TOTAL_PPM)],
+        None,
+    ));
     assert_eq!(log.weights(), weights);
     let strata: Vec<_> = log.trial().epochs.iter().map(|known| (known.epoch, known.stratum)).collect();
     assert_eq!(strata, [(epoch(log.index - 1), 0), (epoch(log.index), 0)]);
@@ -82,7 +87,7 @@ fn other_models_are_nobodys() {
     let mut log = Log::running(canary());
     log.push_ready("letters", "v1", 1);
     log.push_ready("letters", "v2", 2);
-    log.accept(set_route("letters", &[("v1", WHOLE / 2), ("v2", WHOLE / 2)]));
+    log.accept(set_route("letters", &[("v1", TOTAL_PPM / 2), ("v2", TOTAL_PPM / 2)]));
 }
 
 #[test]
@@ -94,7 +99,7 @@ fn the_same_plan_again_changes_nothing_while_it_runs_and_when_it_is_over() {
     log.find_unchanged(start("trial", canary()));
     log.accept(abort("trial"));
     log.find_unchanged(start("trial", canary()));
-    assert_eq!(log.weights(), [(1, WHOLE)]);
+    assert_eq!(log.weights(), [(1, TOTAL_PPM)]);
 }
 
 #[test]
@@ -179,7 +184,7 @@ fn a_rollout_needs_a_model_with_a_route_and_versions_that_are_ready() {
 #[test]
 fn versions_and_the_model_of_a_rollout_cannot_be_deleted_until_it_is_over() {
     let mut log = Log::running(blue_green());
-    assert_eq!(log.weights(), [(1, WHOLE)], "green answers nobody yet");
+    assert_eq!(log.weights(), [(1, TOTAL_PPM)], "green answers nobody yet");
     let in_route = Rejection::VersionInRoute { model: model("digits"), label: label("v2") };
     assert_eq!(log.refuse(delete_version("digits", "v2")), in_route);
     assert_eq!(log.refuse(delete_model("digits")), owned());
@@ -263,7 +268,7 @@ fn a_decision_is_remembered_while_its_candidate_exists_however_busy_other_models
     let undone = log.state.after(&crate::plans::undo("quiet")).unwrap();
     assert_eq!(undone.routes.get("digits").unwrap().weights, log.state.rollouts.get("quiet").unwrap().before);
 
-    log.accept(crate::log::set_route("digits", &[("v3", WHOLE)]));
+    log.accept(crate::log::set_route("digits", &[("v3", TOTAL_PPM)]));
     log.accept(crate::log::delete_version("digits", "v1"));
     assert!(log.state.rollouts.get("quiet").is_some());
     log.accept(crate::log::delete_version("digits", "v2"));
@@ -273,7 +278,7 @@ fn a_decision_is_remembered_while_its_candidate_exists_however_busy_other_models
 #[test]
 fn a_route_that_is_nobodys_keeps_its_rules_through_a_rollout() {
     let mut log = Log::for_rollouts();
-    log.accept(configure_route("digits", vec![rule("gold", WHOLE, "v3")], vec![], None));
+    log.accept(configure_route("digits", vec![rule("gold", TOTAL_PPM, "v3")], vec![], None));
     let rules = log.route().rules;
     log.accept(start("trial", canary()));
     log.accept(abort("trial"));

@@ -5,7 +5,7 @@ use starling_domain::{Event, FeatureLevel, Ordinal, Rejection};
 
 use crate::log::{Log, join, ppm, raise};
 use crate::plans::{
-    PERCENT, TestPlan, WHOLE, ab_test, arm, bandit, canary, feedback, pause, promote_winner, publish,
+    PERCENT, TOTAL_PPM, TestPlan, ab_test, arm, bandit, canary, feedback, pause, promote_winner, publish,
     quarantine, set_arms, start,
 };
 
@@ -28,8 +28,8 @@ fn an_arm_in_quarantine_gets_nothing_and_the_others_share_its_part() {
         let step = log.step();
         let events = log.accept(quarantine(step, &[3]));
         assert!(
-            matches!(&events[..], [Event::Rollout(RolloutEvent::RolloutArmsQuarantined { arms, why, evidence, .. })]
-            if *arms == [Ordinal::new(3)] && why == "the numbers say so" && evidence.len() == 1)
+            matches!(&events[..], [Event::Rollout(RolloutEvent::RolloutArmsQuarantined { arms, why: reason, evidence, .. })]
+            if *arms == [Ordinal::new(3)] && reason == "the numbers say so" && evidence.len() == 1)
         );
         assert_eq!(log.weights(), [(1, 40 * PERCENT), (2, 60 * PERCENT)]);
         let trial = log.trial();
@@ -58,7 +58,7 @@ fn when_only_the_stable_version_is_left_the_rollout_is_rolled_back() {
     let step = log.step();
     log.accept(quarantine(step, &[3]));
     assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: RolloutOutcome::RolledBack, .. }));
-    assert_eq!(log.weights(), [(1, WHOLE)]);
+    assert_eq!(log.weights(), [(1, TOTAL_PPM)]);
 
     let mut log = three_arms(ab_test());
     let step = log.step();
@@ -110,7 +110,7 @@ fn a_person_who_sets_the_arms_lets_it_take_part_again_or_win() {
     let step = log.step();
     log.accept(quarantine(step, &[3]));
     log.accept(promote_winner("trial", "v3"));
-    assert_eq!(log.weights(), [(3, WHOLE)]);
+    assert_eq!(log.weights(), [(3, TOTAL_PPM)]);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn below_feature_level_five_no_arm_is_taken_out() {
         log.push_ready("digits", label, digest);
     }
     log.accept(start("trial", ab_test()));
-    assert_eq!(log.weights(), [(1, ppm(WHOLE / 2).get()), (2, WHOLE / 2)]);
+    assert_eq!(log.weights(), [(1, ppm(TOTAL_PPM / 2).get()), (2, TOTAL_PPM / 2)]);
     let step = log.step();
     let needed = FeatureLevel::new(5);
     let current = FeatureLevel::new(4);

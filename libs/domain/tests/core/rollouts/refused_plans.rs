@@ -12,7 +12,7 @@ use starling_domain::{Rejection, Signature, VersionRef};
 
 use crate::log::{Log, mark_ready, ppm, register_with, set_route, signature};
 use crate::plans::{
-    PERCENT, TestPlan, WHOLE, ab_test, arm, bandit, blue_green, canary, gate, reward, shadowing, start,
+    PERCENT, TOTAL_PPM, TestPlan, ab_test, arm, bandit, blue_green, canary, gate, reward, shadowing, start,
     version,
 };
 
@@ -461,5 +461,5 @@ fn a_refusal_says_which_rollout_which_field_and_what_would_be_right() {
         refused.to_string(),
         "rollout 'trial': spec.strategy.canary.steps: steps must grow from one to the next and end with 100 %"
     );
-    assert_eq!(WHOLE, 100 * PERCENT);
+    assert_eq!(TOTAL_PPM, 100 * PERCENT);
 }

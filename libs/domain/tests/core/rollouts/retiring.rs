@@ -7,7 +7,7 @@ use crate::log::{
     Log, configure_route, join, label, mark_ready, model, raise, register, rule, set_route, shadow,
 };
 use crate::plans::{
-    WHOLE, advance, blue_green, canary, conclude, promote, promote_fully, recall, roll_back, start, undo,
+    TOTAL_PPM, advance, blue_green, canary, conclude, promote, promote_fully, recall, roll_back, start, undo,
 };
 
 fn phase(log: &Log, ordinal: u64) -> Phase {
@@ -44,7 +44,7 @@ fn a_retired_version_is_loaded_again_before_a_route_may_name_it() {
     log.accept(promote("trial"));
     let not_ready = Rejection::VersionNotReady { model: model("digits"), label: label("v1") };
     assert_eq!(log.refuse(undo("trial")), not_ready);
-    assert_eq!(log.refuse(set_route("digits", &[("v1", WHOLE)])), not_ready);
+    assert_eq!(log.refuse(set_route("digits", &[("v1", TOTAL_PPM)])), not_ready);
     log.find_unchanged(mark_ready("digits", 1));
 
     log.accept(recall("digits", "v1"));
@@ -53,7 +53,7 @@ fn a_retired_version_is_loaded_again_before_a_route_may_name_it() {
     assert_eq!(log.refuse(undo("trial")), not_ready);
     log.accept(mark_ready("digits", 1));
     log.accept(undo("trial"));
-    assert_eq!(log.weights(), [(1, WHOLE)]);
+    assert_eq!(log.weights(), [(1, TOTAL_PPM)]);
 }
 
 #[test]
@@ -66,7 +66,9 @@ fn to_push_the_bytes_of_a_retired_version_again_loads_it() {
 
 #[test]
 fn blue_stays_where_a_rule_or_a_shadow_needs_it_and_where_green_did_not_win() {
-    for (rules, shadows) in [(vec![rule("gold", WHOLE, "v1")], vec![]), (vec![], vec![shadow("v1", WHOLE)])] {
+    for (rules, shadows) in
+        [(vec![rule("gold", TOTAL_PPM, "v1")], vec![]), (vec![], vec![shadow("v1", TOTAL_PPM)])]
+    {
         let mut log = kept_warm(Log::for_rollouts());
         log.accept(configure_route("digits", rules, shadows, None));
         log.accept(promote("trial"));

@@ -2,13 +2,13 @@
 
 use starling_domain::rollouts::stages::StageKind;
 use starling_domain::rollouts::{
-    EVIDENCE_MAX, RolloutEvent, RolloutOutcome, RolloutPhase, WHY_CHARACTERS_MAX,
+    EVIDENCE_MAX, REASON_CHARACTERS_MAX, RolloutEvent, RolloutOutcome, RolloutPhase,
 };
 use starling_domain::{Event, LogIndex, Rejection};
 
 use crate::log::{Log, SECOND_MICROS};
 use crate::plans::{
-    PERCENT, WHOLE, advance, blue_green, canary, conclude, evidence, hold, not_over, pause, resume,
+    PERCENT, TOTAL_PPM, advance, blue_green, canary, conclude, evidence, hold, not_over, pause, resume,
     roll_back, shadowing, step,
 };
 
@@ -142,7 +142,7 @@ fn a_gate_rolls_back_whatever_state_the_rollout_is_in() {
         let step = log.step();
         let events = log.accept(roll_back(step));
         assert_eq!(events.len(), 1, "one entry");
-        assert_eq!(log.weights(), [(1, WHOLE)]);
+        assert_eq!(log.weights(), [(1, TOTAL_PPM)]);
         let trial = log.trial();
         assert!(matches!(trial.phase, RolloutPhase::Finished { ending: RolloutOutcome::RolledBack, .. }));
         assert_eq!(trial.evidence, [evidence()]);
@@ -170,7 +170,7 @@ fn blue_stays_in_the_rollout_for_as_long_as_it_is_kept_warm_and_then_green_is_pr
         let step = log.step();
         log.accept(advance(step, stage));
     }
-    assert_eq!(log.weights(), [(2, WHOLE)]);
+    assert_eq!(log.weights(), [(2, TOTAL_PPM)]);
     let versions: Vec<_> = log.trial().versions().iter().map(|version| version.get()).collect();
     assert_eq!(versions, [1, 2]);
     log.wait(3_599);
@@ -179,7 +179,7 @@ fn blue_stays_in_the_rollout_for_as_long_as_it_is_kept_warm_and_then_green_is_pr
     log.wait(1);
     log.accept(conclude(step, None));
     assert!(matches!(log.trial().phase, RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. }));
-    assert_eq!(log.weights(), [(2, WHOLE)]);
+    assert_eq!(log.weights(), [(2, TOTAL_PPM)]);
 }
 
 #[test]
@@ -193,28 +193,28 @@ fn only_the_last_stage_can_be_concluded() {
 #[test]
 fn a_shadow_answers_nobody_and_leaves_the_route_as_it_was() {
     let mut log = Log::running(shadowing());
-    assert_eq!(log.weights(), [(1, WHOLE)]);
+    assert_eq!(log.weights(), [(1, TOTAL_PPM)]);
     assert_eq!(log.trial().shadow().map(|shadow| shadow.version.get()), Some(2));
     log.wait(10);
     let step = log.step();
     log.accept(conclude(step, None));
     let trial = log.trial();
     assert!(matches!(trial.phase, RolloutPhase::Finished { ending: RolloutOutcome::Completed, .. }));
-    assert_eq!((trial.shadow(), log.weights()), (None, vec![(1, WHOLE)]));
+    assert_eq!((trial.shadow(), log.weights()), (None, vec![(1, TOTAL_PPM)]));
 }
 
 #[test]
 fn reasons_and_numbers_of_a_step_are_bounded() {
     let mut log = Log::running(canary());
     let mut long = log.step();
-    long.why = "ß".repeat(WHY_CHARACTERS_MAX + 1);
+    long.why = "ß".repeat(REASON_CHARACTERS_MAX + 1);
     long.evidence = vec![evidence(); EVIDENCE_MAX + 1];
     long.evidence[0].what = "x".repeat(1_000);
     let events = log.accept(hold(long));
     let [Event::Rollout(RolloutEvent::RolloutHeld { why: reason, evidence, .. })] = &events[..] else {
         panic!("{events:?}")
     };
-    assert_eq!((reason.chars().count(), evidence.len()), (WHY_CHARACTERS_MAX, EVIDENCE_MAX));
+    assert_eq!((reason.chars().count(), evidence.len()), (REASON_CHARACTERS_MAX, EVIDENCE_MAX));
     assert_eq!(evidence[0].what.len(), 64);
 }
 

@@ -78,15 +78,15 @@ impl PreparedTrees {
         output: usize,
     ) -> Option<Self> {
         let (mut trees, features) = match (read_booster(path), runtime.plan_file()) {
-            (Some(booster), _) => of_booster(booster, signature, background)?,
+            (Some(booster), _) => from_booster(booster, signature, background)?,
             (None, Some(file)) => {
                 // Explanations of a Python model add up to the prediction itself. Those of a compiled file do not have
                 // to.
                 let is_file = matches!(ModelKind::new(path), Ok(ModelKind::Trees));
-                of_plan(file, background, output)
+                from_plan(file, background, output)
                     .filter(|(trees, _)| is_file || trees.link == Link::Identity)?
             }
-            (None, None) => (of_graph(path, signature, background)?, Features::Columns(Vec::new(), None)),
+            (None, None) => (from_graph(path, signature, background)?, Features::Columns(Vec::new(), None)),
         };
         if let ([score], [_, 2]) = (&trees.scores[..], &signature.outputs[output].shape[..]) {
             // The probabilities of both classes come from one score.
@@ -183,7 +183,7 @@ impl PreparedTrees {
     }
 }
 
-fn of_graph(path: &Path, signature: &Signature, background: &InputRows) -> Option<Ensemble> {
+fn from_graph(path: &Path, signature: &Signature, background: &InputRows) -> Option<Ensemble> {
     let graph = graph_of(path)?;
     let mut inputs = columns_of_inputs(background);
     if let Some(matrix) = signature.matrix.as_ref().filter(|matrix| matrix.is_renamed) {
@@ -210,7 +210,7 @@ fn columns_of_inputs(background: &InputRows) -> Vec<Option<EnsembleFeatures>> {
 }
 
 /// Matches features with inputs by name, because a sample may have given the inputs another order.
-fn of_booster(
+fn from_booster(
     booster: Booster,
     signature: &Signature,
     background: &InputRows,
@@ -251,7 +251,7 @@ fn of_booster(
     Some((trees, Features::Columns(categories.collect::<Option<_>>()?, missing)))
 }
 
-fn of_plan(file: &[u8], background: &InputRows, output: usize) -> Option<(Ensemble, Features)> {
+fn from_plan(file: &[u8], background: &InputRows, output: usize) -> Option<(Ensemble, Features)> {
     let mut file = PlanFile::read(file).ok().filter(|file| file.plan.columns == background.columns())?;
     let trees = file.take_trees(output)?;
     let sources = file.plan.feature_columns();

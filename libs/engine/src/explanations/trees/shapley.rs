@@ -97,23 +97,23 @@ impl ShapleyWalk<'_> {
         } else {
             (split.failed, split.passed, rows & !passing)
         };
-        let apart = rows & !together;
+        let separate = rows & !together;
         let player = self.players[split.column];
         match way.sides[player] {
             Side::Row => self.below(own, rows, way),
-            Side::Background => self.below(own, together, way) + self.below(other, apart, way),
+            Side::Background => self.below(own, together, way) + self.below(other, separate, way),
             Side::Either => {
                 let undecided = self.below(own, together, way);
-                if apart == 0 {
+                if separate == 0 {
                     return undecided;
                 }
                 way.sides[player] = Side::Row;
                 way.from_row += 1;
-                let with_row = self.below(own, apart, way);
+                let with_row = self.below(own, separate, way);
                 way.from_row -= 1;
                 way.sides[player] = Side::Background;
                 way.from_background += 1;
-                let with_background = self.below(other, apart, way);
+                let with_background = self.below(other, separate, way);
                 way.from_background -= 1;
                 way.sides[player] = Side::Either;
                 way.values[player] += with_row.for_row - with_background.against_background;

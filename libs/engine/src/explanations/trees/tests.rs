@@ -150,7 +150,7 @@ fn factors_of_a_hundred_trees_add_up_to_the_score() {
     for explained_row in 0..explained.rows {
         let row = trees.numbers(&explained, |_| explained_row);
         let found = trees.share_out(&row, 0, &columns);
-        let whole = found.base + found.values.iter().sum::<f64>();
-        assert!((whole - trees.answer(&row)[0]).abs() < 1e-9, "{whole}");
+        let total = found.base + found.values.iter().sum::<f64>();
+        assert!((total - trees.answer(&row)[0]).abs() < 1e-9, "{total}");
     }
 }

@@ -87,7 +87,7 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
         attributes.integers("classlabels_int64s").len().max(attributes.texts("classlabels_strings").len());
     let (scores, transform) = match attributes.integer("n_targets") {
         None if classes == 2 && bases.len() < 2 && weights.iter().all(|weight| weight.sum == 0) => {
-            of_two_classes(&weights, bases.first().copied().unwrap_or_default(), transform)
+            for_two_classes(&weights, bases.first().copied().unwrap_or_default(), transform)
         }
         targets => (scores(targets.unwrap_or(classes), &bases)?, transform),
     };
@@ -124,11 +124,11 @@ fn scores(count: usize, bases: &[f64]) -> Option<Vec<Score>> {
 
 /// The scores of two classes for which the trees have a single sum. Without negative weights it is the
 /// probability of the second class, which is not transformed.
-fn of_two_classes(weights: &[Weight], base: f64, transform: Link) -> (Vec<Score>, Link) {
+fn for_two_classes(weights: &[Weight], base: f64, transform: Link) -> (Vec<Score>, Link) {
     let is_probability = weights.iter().all(|weight| weight.value >= 0.0);
-    let whole = if is_probability { 1.0 } else { 0.0 };
+    let total = if is_probability { 1.0 } else { 0.0 };
     let scores =
-        vec![Score { base: whole - base, sum: 0, factor: -1.0 }, Score { base, sum: 0, factor: 1.0 }];
+        vec![Score { base: total - base, sum: 0, factor: -1.0 }, Score { base, sum: 0, factor: 1.0 }];
     (scores, if is_probability { Link::Identity } else { transform })
 }
 

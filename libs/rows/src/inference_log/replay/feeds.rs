@@ -59,7 +59,7 @@ enum Form {
 }
 
 /// Requests that have the same inputs in the same types.
-pub(super) struct AlikeRows<'a> {
+pub(super) struct FeedGroup<'a> {
     pub requests: Vec<&'a Request>,
     pub rows: RecordBatch,
     /// The columns for each input of the model.
@@ -75,10 +75,10 @@ impl<'a> Feeds<'a> {
         let mut feeds = Vec::new();
         let mut read = IndexSet::new();
         let mut find = |name: &str| Some(read.insert_full(logged.find(name)?).0);
-        let mut places = HashMap::<&str, Vec<(&str, usize, usize)>>::new();
+        let mut indexes = HashMap::<&str, Vec<(&str, usize, usize)>>::new();
         for (matrix, columns) in &replayed.named_matrices {
-            for (place, column) in columns.iter().enumerate() {
-                places.entry(column).or_default().push((matrix, place, columns.len()));
+            for (index, column) in columns.iter().enumerate() {
+                indexes.entry(column).or_default().push((matrix, index, columns.len()));
             }
         }
         let sent: HashMap<&str, i64> =
@@ -90,9 +90,9 @@ impl<'a> Feeds<'a> {
         let is_only = replayed.versions.iter().all(|version| own_inputs(version) == 1);
         for &input in wanted.iter().filter(|input| !input.is_ignored) {
             let name = own_input_name(&input.name);
-            let in_matrices = places.get(name).into_iter().flatten();
+            let in_matrices = indexes.get(name).into_iter().flatten();
             let in_matrices =
-                in_matrices.filter_map(|&(matrix, place, width)| Some((find(matrix)?, place, width)));
+                in_matrices.filter_map(|&(matrix, index, width)| Some((find(matrix)?, index, width)));
             let in_matrices = Vec::from_iter(in_matrices);
             let mut matrices = replayed.named_matrices.iter().filter(|(matrix, _)| matrix == name);
             let columns =
@@ -148,7 +148,7 @@ impl<'a> Feeds<'a> {
         &self,
         window: &Window<'r>,
         skipped: &mut Skipped,
-    ) -> Result<Vec<AlikeRows<'r>>, RowsError> {
+    ) -> Result<Vec<FeedGroup<'r>>, RowsError> {
         let batch = &window.batch;
         let kinds = self.feeds.iter().map(|feed| kinds(feed.forms(batch)?, feed.input));
         let kinds: Vec<Vec<ArrayRef>> = kinds.collect::<Result<_, _>>()?;
@@ -165,7 +165,7 @@ impl<'a> Feeds<'a> {
         let named = named.flat_map(|(name, types)| types.iter().map(move |values| (*name, values)));
         let parameters =
             (!self.parameters.is_empty()).then(|| parameters::as_input(named, batch.rows)).transpose()?;
-        let alike = |(forms, requests): (Vec<Form>, Vec<(&'r Request, Range<usize>)>)| {
+        let group = |(forms, requests): (Vec<Form>, Vec<(&'r Request, Range<usize>)>)| {
             let all = requests.iter().flat_map(|(_, rows)| rows.clone());
             let all = UInt32Array::from_iter_values(all.map(|row| row as u32));
             let mut columns = IndexMap::<&str, ArrayRef>::new();
@@ -202,13 +202,13 @@ impl<'a> Feeds<'a> {
             let count = Some(all.len());
             let options = RecordBatchOptions::new().with_row_count(count);
             let rows = RecordBatch::try_new_with_options(schema, columns.into_values().collect(), &options)?;
-            Ok(AlikeRows {
+            Ok(FeedGroup {
                 requests: requests.into_iter().map(|(request, _)| request).collect(),
                 rows,
                 feeds,
             })
         };
-        by_forms.into_iter().map(alike).collect()
+        by_forms.into_iter().map(group).collect()
     }
 }
 
@@ -223,11 +223,11 @@ impl Feed<'_> {
                     forms.extend((width == 1).then(|| Arc::clone(values)));
                     continue;
                 };
-                let place = |row: usize| {
-                    let is_whole = lists.is_valid(row) && lists.value_length(row) as usize == width;
-                    is_whole.then(|| lists.value_offsets()[row] as u32 + column as u32)
+                let index = |row: usize| {
+                    let is_complete = lists.is_valid(row) && lists.value_length(row) as usize == width;
+                    is_complete.then(|| lists.value_offsets()[row] as u32 + column as u32)
                 };
-                forms.push(take(lists.values(), &(0..batch.rows).map(place).collect::<UInt32Array>(), None)?);
+                forms.push(take(lists.values(), &(0..batch.rows).map(index).collect::<UInt32Array>(), None)?);
             }
         }
         if let Some(fields) = &self.columns {
@@ -240,8 +240,8 @@ impl Feed<'_> {
                 columns.push(column.as_primitive::<Float64Type>().clone());
             }
             let row = |row: usize| {
-                let is_whole = columns.iter().all(|column| column.is_valid(row));
-                is_whole.then(|| columns.iter().map(move |column| Some(column.value(row))))
+                let is_complete = columns.iter().all(|column| column.is_valid(row));
+                is_complete.then(|| columns.iter().map(move |column| Some(column.value(row))))
             };
             forms.push(Arc::new(ListArray::from_iter_primitive::<Float64Type, _, _>(
                 (0..batch.rows).map(row),

@@ -42,7 +42,7 @@ impl FetchedLog {
             r#"FROM "{table}" WHERE outcome = 'OK' AND {recent}{condition} ORDER BY time DESC, decision, "row" LIMIT {limit}"#
         );
         let columns = r#"time, decision, "row", inputs, "parameters""#;
-        if !replayed.needs_whole_requests() {
+        if !replayed.needs_complete_requests() {
             return format!("SELECT {columns}, true AS is_chosen {chosen}");
         }
         let requests = format!(
@@ -151,8 +151,8 @@ impl FetchedLog {
         let feeds = Feeds::new(&self.log, replayed)?;
         let mut windows = Windows::new(&self.groups, &feeds.fields, &requests);
         while let Some(window) = windows.next().await? {
-            for alike in feeds.inputs(&window, &mut Skipped::default())? {
-                found.extend(single_request::rows_alone(&alike.rows, replayed.model.inputs(), &alike.feeds)?);
+            for group in feeds.inputs(&window, &mut Skipped::default())? {
+                found.extend(single_request::rows_alone(&group.rows, replayed.model.inputs(), &group.feeds)?);
             }
         }
         Ok(found)

@@ -20,7 +20,7 @@ use futures::StreamExt;
 
 pub use self::fetched::FetchedLog;
 
-use self::feeds::{AlikeRows, Feeds};
+use self::feeds::{FeedGroup, Feeds};
 use self::requests::Request;
 use self::windows::Windows;
 use super::parameters::PARAMETERS_INPUT;
@@ -55,7 +55,7 @@ pub struct ReplayedModel {
 impl ReplayedModel {
     /// Whether a version takes several rows in a request, and may predict differently for a row depending on
     /// the others.
-    fn needs_whole_requests(&self) -> bool {
+    fn needs_complete_requests(&self) -> bool {
         // A ranker may take a fixed number of rows.
         let has_rows = |input: &ColumnSpec| {
             input.name != PARAMETERS_INPUT && input.shape.first().is_some_and(|rows| *rows != 1)
@@ -121,10 +121,10 @@ pub(crate) async fn replay(
     receiver: &mut impl RowReceiver,
 ) -> Result<Skipped, RowsError> {
     let feeds = Feeds::new(log, replayed)?;
-    let is_whole = replayed.needs_whole_requests();
+    let is_complete = replayed.needs_complete_requests();
     let mut skipped = Skipped::default();
-    let requests = if is_whole {
-        requests::whole(groups, chosen, &mut skipped).await?
+    let requests = if is_complete {
+        requests::complete(groups, chosen, &mut skipped).await?
     } else {
         requests::each_alone(chosen)
     };
@@ -132,16 +132,17 @@ pub(crate) async fn replay(
     let mut windows = Windows::new(groups, &feeds.fields, &requests);
     while let Some(window) = windows.next().await? {
         let mut parts = Vec::new();
-        for alike in feeds.inputs(&window, &mut skipped)? {
-            let mapping = Mapping { feeds: alike.feeds.clone(), kept: vec![INDEX.to_owned()] };
+        for group in feeds.inputs(&window, &mut skipped)? {
+            let mapping = Mapping { feeds: group.feeds.clone(), kept: vec![INDEX.to_owned()] };
             let model = Arc::clone(&replayed.model);
             let quarantine = Arc::clone(&quarantine);
             let scorer = Arc::new(RowScorer { model, mapping, quarantine, watch: None, log: None });
-            parts.extend(parts_of(&alike, is_whole).map(|part| (Arc::clone(&scorer), part)));
+            parts.extend(parts_of(&group, is_complete).map(|part| (Arc::clone(&scorer), part)));
         }
         let scored = futures::stream::iter(parts).map(|(scorer, (requests, rows))| async move {
             let chosen = Vec::from_iter(requests.iter().flat_map(|request| request.chosen.iter().copied()));
-            let scored = tokio::task::spawn_blocking(move || score(&scorer, &rows, &chosen, is_whole)).await;
+            let scored =
+                tokio::task::spawn_blocking(move || score(&scorer, &rows, &chosen, is_complete)).await;
             (requests, scored.unwrap_or_else(|error| Err(RowsError::Model(error.to_string()))))
         });
         let mut scored = std::pin::pin!(scored.buffered(cores::count()));
@@ -165,14 +166,14 @@ pub(crate) async fn replay(
 
 /// Splits rows into complete requests, or into runs of independent rows.
 fn parts_of<'a>(
-    alike: &AlikeRows<'a>,
-    is_whole: bool,
+    group: &FeedGroup<'a>,
+    is_complete: bool,
 ) -> impl Iterator<Item = (Vec<&'a Request>, RecordBatch)> {
     let mut first = 0;
-    alike.requests.chunks(if is_whole { 1 } else { PART_ROWS_MAX }).map(move |requests| {
+    group.requests.chunks(if is_complete { 1 } else { PART_ROWS_MAX }).map(move |requests| {
         let count = requests.iter().map(|request| request.rows.len()).sum();
         first += count;
-        (requests.to_vec(), alike.rows.slice(first - count, count))
+        (requests.to_vec(), group.rows.slice(first - count, count))
     })
 }
 
@@ -181,12 +182,12 @@ fn score(
     scorer: &RowScorer,
     rows: &RecordBatch,
     chosen: &[(u32, usize)],
-    is_whole: bool,
+    is_complete: bool,
 ) -> Result<Result<Option<RecordBatch>, RequestFailure>, RowsError> {
     let indexes: ArrayRef =
         Arc::new(Int64Array::from_iter_values(chosen.iter().map(|(_, index)| *index as i64)));
     let index = Arc::new(Field::new(INDEX, DataType::Int64, true));
-    if !is_whole {
+    if !is_complete {
         let kept = RecordBatch::try_new(Arc::new(Schema::new([index])), vec![indexes])?;
         return scorer.answer(&LocatedBatch::new(rows, &kept)?).map(Ok);
     }

@@ -42,7 +42,7 @@ struct Run {
 }
 
 /// The requests of the chosen rows, with all their rows.
-pub(super) async fn whole(
+pub(super) async fn complete(
     groups: &[RowGroup],
     chosen: &[ChosenRow],
     skipped: &mut Skipped,
@@ -87,11 +87,11 @@ pub(super) async fn whole(
     }
     requests.sort_by_key(|(time, ..)| Reverse(*time));
     let mut complete = Vec::new();
-    let mut room = ROWS_MAX;
+    let mut remaining = ROWS_MAX;
     for (_, request, runs) in requests {
-        match rows_of(runs, room) {
+        match rows_of(runs, remaining) {
             Ok(rows) => {
-                room -= rows.len();
+                remaining -= rows.len();
                 complete.push(Request { rows, ..request });
             }
             Err(cause) => skipped.leave_out(&request, &cause),
@@ -101,12 +101,12 @@ pub(super) async fn whole(
 }
 
 /// Puts the rows of a request in order. Of a row that was logged twice, one copy counts.
-fn rows_of(mut runs: Vec<Run>, room: usize) -> Result<Vec<(u32, u32)>, LeftOut> {
+fn rows_of(mut runs: Vec<Run>, remaining: usize) -> Result<Vec<(u32, u32)>, LeftOut> {
     runs.sort_by_key(|run| run.first_row);
     let mut rows = Vec::new();
     for Run { first_row, group, position, length } in runs {
         let known = (rows.len() as u32).checked_sub(first_row).ok_or(LeftOut::ErasedRows)?;
-        if (first_row + length) as usize > room {
+        if (first_row + length) as usize > remaining {
             return Err(LeftOut::TooManyRows);
         }
         rows.extend((known..length).map(|at| (group, position + at)));
@@ -117,11 +117,11 @@ fn rows_of(mut runs: Vec<Run>, room: usize) -> Result<Vec<(u32, u32)>, LeftOut> 
 /// Calls `take` with the index in the batch, the prediction id, the number in its request and the time of
 /// each row.
 fn for_each_row(batch: &LogBatch, mut take: impl FnMut(usize, &str, u32, i64)) -> Result<(), RowsError> {
-    let column = |place: usize, data_type: &DataType| -> Result<ArrayRef, RowsError> {
+    let column = |index: usize, data_type: &DataType| -> Result<ArrayRef, RowsError> {
         let missing = || {
             RowsError::storage("a file of the inference log", "it has no column `decision`, `row` or `time`")
         };
-        Ok(cast(batch.fields[place].first().ok_or_else(missing)?, data_type)?)
+        Ok(cast(batch.fields[index].first().ok_or_else(missing)?, data_type)?)
     };
     let decisions = column(0, &DataType::Utf8)?;
     let rows = column(1, &DataType::Int64)?;

@@ -127,10 +127,10 @@ async fn a_chosen_row_is_replayed_beside_all_rows_of_its_request() {
     let folder = folder.path().join("m");
     let table = InferenceLogTable::at(folder.to_str().unwrap()).unwrap();
     let mut expected = BTreeMap::new();
-    for piece in 1..=3 {
+    for segment in 1..=3 {
         let mut requests = Vec::new();
         for number in 0..100 {
-            let id = format!("{piece}-{number}");
+            let id = format!("{segment}-{number}");
             let count = random.random_range(1..60);
             let x = Vec::from_iter((0..count).map(|_| f64::from(random.random_range(1..100))));
             // Versions have spelled the input differently, and taken it in different types.
@@ -149,7 +149,7 @@ async fn a_chosen_row_is_replayed_beside_all_rows_of_its_request() {
             let chosen = Vec::from_iter(totals(&x, bonus).into_iter().skip(2).step_by(3));
             expected.extend((!chosen.is_empty()).then_some((id, chosen)));
         }
-        append(&table, piece, requests).await;
+        append(&table, segment, requests).await;
     }
     let (found, skipped) = replayed(&folder, "\"row\" % 3 = 2", 100_000).await;
     assert_eq!((found, skipped.causes, skipped.refusal), (expected, Vec::new(), None));

@@ -119,9 +119,9 @@ fn joined(batches: &[LogBatch], fields: usize) -> Result<LogBatch, RowsError> {
             batches.iter().flat_map(|batch| batch.fields[field].iter().map(|it| it.data_type()).enumerate());
         let mut types: IndexSet<(usize, &DataType)> = types.collect();
         types.sort_by(|one, other| one.0.cmp(&other.0));
-        let of_type = |(place, data_type): (usize, &DataType)| {
+        let of_type = |(index, data_type): (usize, &DataType)| {
             let part = |batch: &LogBatch| {
-                let stored = batch.fields[field].get(place).filter(|values| values.data_type() == data_type);
+                let stored = batch.fields[field].get(index).filter(|values| values.data_type() == data_type);
                 stored.cloned().unwrap_or_else(|| new_null_array(data_type, batch.rows))
             };
             let parts: Vec<ArrayRef> = batches.iter().map(part).collect();

@@ -32,7 +32,7 @@ fn tensor(columns: Vec<ArrayRef>, spec: &ColumnSpec) -> Tensor {
     let values = convert(&batch, std::slice::from_ref(spec), &[feed], &mut 0)
         .unwrap()
         .unwrap_or_else(|invalid| panic!("{invalid:?}"));
-    assert_eq!(values[0].alike_from(0, batch.num_rows()), batch.num_rows());
+    assert_eq!(values[0].same_shape_from(0, batch.num_rows()), batch.num_rows());
     values[0].tensor(0..batch.num_rows())
 }
 
@@ -48,10 +48,10 @@ fn singles(values: &[f32]) -> Vec<u8> {
 
 #[test]
 fn columns_of_several_types_become_one_matrix() {
-    let whole: ArrayRef = Arc::new(Int64Array::from(vec![1, 2]));
+    let integer: ArrayRef = Arc::new(Int64Array::from(vec![1, 2]));
     let fractions: ArrayRef = Arc::new(Float64Array::from(vec![Some(0.1), None]));
     let flags: ArrayRef = Arc::new(BooleanArray::from(vec![true, false]));
-    let matrix = tensor(vec![whole, fractions, flags], &spec(Element::Fp32, &[-1, 3]));
+    let matrix = tensor(vec![integer, fractions, flags], &spec(Element::Fp32, &[-1, 3]));
     assert_eq!(matrix.shape, [2, 3]);
     assert_eq!(matrix.raw, singles(&[1.0, 0.1, 1.0, 2.0, f32::NAN, 0.0]));
 }
@@ -87,7 +87,7 @@ fn rows_of_different_lengths_do_not_run_together() {
     let batch = batch(vec![Arc::new(tokens)]);
     let spec = spec(Element::Int64, &[-1, -1]);
     let values = convert(&batch, std::slice::from_ref(&spec), &[feed(1)], &mut 0).unwrap().ok().unwrap();
-    assert_eq!(values[0].alike_from(0, 3), 2);
+    assert_eq!(values[0].same_shape_from(0, 3), 2);
     assert_eq!(values[0].tensor(2..3).shape, [1, 1]);
 }
 
@@ -148,16 +148,16 @@ proptest! {
     fn no_whole_number_becomes_another(values in proptest::collection::vec(any::<i64>(), 1..20)) {
         let column: ArrayRef = Arc::new(Int64Array::from(values.clone()));
         for element in [Element::Fp32, Element::Fp64, Element::Int16, Element::Uint64] {
-            let (converted, wrong) = exactly(&column, &spec(element, &[-1]), &mut 0).unwrap();
-            for (place, value) in values.iter().enumerate() {
-                let is_wrong = wrong.iter().any(|(other, _)| *other == place);
-                let text = array_value_to_string(&converted, place).unwrap();
+            let (converted, invalid) = exactly(&column, &spec(element, &[-1]), &mut 0).unwrap();
+            for (index, value) in values.iter().enumerate() {
+                let is_invalid = invalid.iter().any(|(other, _)| *other == index);
+                let text = array_value_to_string(&converted, index).unwrap();
                 let same = match element {
                     Element::Fp32 => text.parse() == Ok(*value as f32),
                     Element::Fp64 => text.parse() == Ok(*value as f64),
                     _ => text.parse() == Ok(*value),
                 };
-                prop_assert!(is_wrong || same, "{value} became {text} as {}", element.name());
+                prop_assert!(is_invalid || same, "{value} became {text} as {}", element.name());
             }
         }
     }
@@ -173,7 +173,7 @@ proptest! {
         let values = convert(&batch, std::slice::from_ref(&spec), &[feed(1)], &mut 0).unwrap().ok().unwrap();
         let mut received = Vec::new();
         while received.len() < cells.len() {
-            let rows = received.len()..received.len() + values[0].alike_from(received.len(), cells.len());
+            let rows = received.len()..received.len() + values[0].same_shape_from(received.len(), cells.len());
             let tensor = values[0].tensor(rows.clone());
             prop_assert_eq!(tensor.element == Element::Fp64, cells[rows].contains(&None));
             received.extend(tensor.raw.as_chunks().0.iter().map(|bytes| match tensor.element {

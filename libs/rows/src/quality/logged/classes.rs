@@ -51,12 +51,12 @@ impl ModelClasses {
         } else if width > 0 && known.len() <= count {
             // The mean scores of the rows with each predicted class.
             let mut means = vec![(0.0, vec![0.0; width]); known.len()];
-            let places: Vec<Option<usize>> =
+            let positions: Vec<Option<usize>> =
                 names.iter().map(|name| known.iter().position(|class| class == name)).collect();
             for (scores, class) in predictions.finite() {
-                let Some(place) = places.get(usize::from(class)).copied().flatten() else { continue };
-                means[place].0 += 1.0;
-                means[place].1.iter_mut().zip(scores).for_each(|(sum, score)| *sum += score);
+                let Some(position) = positions.get(usize::from(class)).copied().flatten() else { continue };
+                means[position].0 += 1.0;
+                means[position].1.iter_mut().zip(scores).for_each(|(sum, score)| *sum += score);
             }
             let mean = |(rows, sums): &(f64, Vec<f64>)| sums.iter().map(|sum| sum / rows.max(1.0)).collect();
             let means: Vec<Vec<f64>> = means.iter().map(mean).collect();

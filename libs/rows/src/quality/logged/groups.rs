@@ -246,20 +246,20 @@ impl Version {
     fn measure(&self, key: GroupKey, reader: &QueryReader<'_>, metrics: &[Metric], group: &mut Group) {
         if let Some(Ok(reading)) = &self.reading {
             let members = self.members.get(&key).map_or(&[][..], Vec::as_slice);
-            let is_whole = group.period.is_none() && group.segment.is_none();
+            let is_complete = group.period.is_none() && group.segment.is_none();
             let count = self.rows_of(key);
-            let indexes = (0..count).map(|at| if is_whole { at } else { members[at] as usize });
+            let indexes = (0..count).map(|at| if is_complete { at } else { members[at] as usize });
             let rows = indexes.clone().map(|index| &self.rows.rows[index]);
             let units = Units::new(rows.clone().map(|row| row.unit));
             let sample = reader.sample(reading, &self.rows.predictions, rows);
             group.measured_rows = count as u64;
-            if is_whole {
+            if is_complete {
                 (group.metrics, group.classes) = sample.metrics_with_classes(&units)
             } else {
                 group.metrics = sample.metrics(&units)
             }
             group.metrics.extend(self.custom.measure(&indexes, &sample, &units));
-            if let (LabelledSample::Classes(sample), true) = (&sample, is_whole) {
+            if let (LabelledSample::Classes(sample), true) = (&sample, is_complete) {
                 group.confusion = sample.confusion();
                 group.calibration = sample.calibration_bins();
             }

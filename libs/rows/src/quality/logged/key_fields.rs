@@ -61,7 +61,7 @@ impl KeyField {
                 // These keys were read before, so they cause no error.
                 let _ = for_each_key(keys, self.is_numeric(), |_, key, written| match key {
                     JoinKey::Text(text) => add(text, key),
-                    JoinKey::Whole(number) => {
+                    JoinKey::Integer(number) => {
                         let digits = number.to_string();
                         add(digits.as_bytes(), key);
                         written

@@ -73,33 +73,33 @@ pub(super) fn is_hash(text: &[u8]) -> bool {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JoinKey<'a> {
-    Whole(i64),
+    Integer(i64),
     Text(&'a [u8]),
 }
 
 impl<'a> JoinKey<'a> {
     /// `007` is the number 7 only if `is_numeric`, because the other side of the join has lost such zeros.
     pub(super) fn from_text(text: &'a [u8], is_numeric: bool) -> Self {
-        let whole = || {
+        let integer = || {
             let text = if is_numeric { text.trim_ascii() } else { text };
             let unsigned = text.strip_prefix(b"-").unwrap_or(text);
             let digits = unsigned.iter().take_while(|letter| letter.is_ascii_digit()).count();
-            let is_whole = match &unsigned[digits..] {
+            let is_complete = match &unsigned[digits..] {
                 [] => true,
                 [b'.', zeros @ ..] => zeros.iter().all(|digit| *digit == b'0'),
                 _ => false,
             };
-            if !is_whole || (digits > 1 && unsigned[0] == b'0' && !is_numeric) {
+            if !is_complete || (digits > 1 && unsigned[0] == b'0' && !is_numeric) {
                 return None;
             }
             str::from_utf8(&text[..text.len() - unsigned.len() + digits]).ok()?.parse().ok()
         };
-        whole().map_or(Self::Text(text), Self::Whole)
+        integer().map_or(Self::Text(text), Self::Integer)
     }
 
     pub(super) fn fingerprint(self) -> u64 {
         match self {
-            Self::Whole(number) => number.cast_unsigned(),
+            Self::Integer(number) => number.cast_unsigned(),
             Self::Text(text) => xxh3_64(text),
         }
     }
@@ -134,17 +134,17 @@ pub(super) fn for_each_key(
                     )));
                 }
                 if number.fract() == 0.0 {
-                    take(row, JoinKey::Whole(number as i64), None)
+                    take(row, JoinKey::Integer(number as i64), None)
                 } else {
                     take(row, JoinKey::Text(number.to_string().as_bytes()), None)
                 }
             }
         }
-        whole if whole.is_integer() && *whole != DataType::UInt64 => {
+        integer if integer.is_integer() && *integer != DataType::UInt64 => {
             let numbers = cast(keys, &DataType::Int64)?;
             for (row, number) in numbers.as_primitive::<Int64Type>().iter().enumerate() {
                 if let Some(number) = number {
-                    take(row, JoinKey::Whole(number), None);
+                    take(row, JoinKey::Integer(number), None);
                 }
             }
         }
@@ -186,7 +186,7 @@ mod tests {
             (".", true, None),
             ("99999999999999999999", true, None),
         ] {
-            let expected = expected.map_or(JoinKey::Text(text.as_bytes()), JoinKey::Whole);
+            let expected = expected.map_or(JoinKey::Text(text.as_bytes()), JoinKey::Integer);
             assert_eq!(JoinKey::from_text(text.as_bytes(), is_numeric), expected, "{text}");
         }
     }

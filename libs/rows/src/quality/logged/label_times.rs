@@ -55,12 +55,12 @@ impl TimeReader {
         let time = |(text, micros): (Option<&str>, Option<i64>)| match (text, micros) {
             (Some(text), Some(micros)) => Ok(Some(self.time(micros, !text.contains(':'), has_zone(text)))),
             (Some(text), None) if !crate::typing::is_missing(text) => {
-                let said = |value: &str| {
+                let describe = |value: &str| {
                     format!(
                         "labels.time: {value} is not a time such as 2025-03-01 or 2025-03-01T14:30:00Z; {advice}"
                     )
                 };
-                Err(RowsError::Unusable(Reason::quoting(said("a value"), said(&format!("'{text}'")))))
+                Err(RowsError::Unusable(Reason::quoting(describe("a value"), describe(&format!("'{text}'")))))
             }
             _ => Ok(None),
         };

@@ -20,7 +20,7 @@ use crate::RowsError;
 use crate::inference_log::query::LoggedTables;
 use crate::inference_log::scan::feedback_labels;
 use crate::mapping::UsedColumn;
-use crate::mapping::plan::{alike, listed};
+use crate::mapping::plan::{listed, similar_names};
 use crate::quality::plain;
 use crate::quarantine::Quarantine;
 use crate::source::{CsvForm, Selection, Source};
@@ -104,8 +104,8 @@ impl LabelIndex {
         budget: &Budget,
     ) -> Result<Self, RowsError> {
         let unreadable = |error: RowsError| {
-            let said = |text: String| format!("the labels cannot be read: {}", with_field_names(&text));
-            RowsError::Unusable(error.reason().map(said))
+            let describe = |text: String| format!("the labels cannot be read: {}", with_field_names(&text));
+            RowsError::Unusable(error.reason().map(describe))
         };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
         let csv = CsvForm::new(table.csv.iter().map(|(key, value)| (key.as_str(), value.as_str())));
@@ -120,7 +120,7 @@ impl LabelIndex {
         let columns = source.columns();
         let names = || columns.iter().map(|column| column.name().as_str());
         let used = |setting: &str, name: &str, is_text: bool| {
-            let problem = match alike(name, names()).map(|index| &columns[index]) {
+            let problem = match similar_names(name, names()).map(|index| &columns[index]) {
                 Some(column) if !column.data_type().is_nested() => {
                     return Ok(UsedColumn::new(column.name(), is_text));
                 }

@@ -165,7 +165,7 @@ fn add(
         return Ok(());
     };
     let times = integers(time)?;
-    let places = integers(row)?;
+    let indexes = integers(row)?;
     let epochs = integers(epoch)?;
     let ranks = rank.first().map(integers).transpose()?;
     let is_ok = Codes::new(outcome)?.is_any_of(&["OK"]);
@@ -189,7 +189,7 @@ fn add(
         .map(|row| row as u32)
         .partition(|row| times.value(*row as usize) <= join.complete_until);
     let (key, segments) = others.split_at(join.key.len());
-    let (_, found) = join.look_up(key, Some(&places), times.values(), &rows)?;
+    let (_, found) = join.look_up(key, Some(&indexes), times.values(), &rows)?;
     let units = join.unit.for_rows(unit, batch.rows)?;
     let codes = |(types, bins): (&Vec<ArrayRef>, &Option<super::bins::Bins>)| match bins {
         Some(bins) => types.iter().map(|values| bins.codes(values)).collect(),

@@ -10,7 +10,7 @@ use super::OutputNames;
 use super::codes::{Codes, NONE, VALUES_MAX};
 use crate::RowsError;
 use crate::inference_log::scan::LogField;
-use crate::mapping::plan::{alike, listed};
+use crate::mapping::plan::{listed, similar_names};
 use crate::quality::single_score::ScoresByClass;
 
 /// The names of the outputs that may hold the score and the class, the most likely first. Versions may have
@@ -42,7 +42,7 @@ impl ChosenOutputs {
         };
         let named = |setting: &str, wanted: &str, fitting: Vec<String>, kind: &str| {
             let known = || fitting.iter().map(String::as_str);
-            let found = alike(wanted.strip_prefix("outputs.").unwrap_or(wanted), known());
+            let found = similar_names(wanted.strip_prefix("outputs.").unwrap_or(wanted), known());
             found.map(|index| vec![fitting[index].clone()]).ok_or_else(|| {
                 let known = if fitting.is_empty() { "none".to_owned() } else { listed(known()) };
                 RowsError::Refused(format!(

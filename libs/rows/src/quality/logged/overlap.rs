@@ -25,7 +25,7 @@ const CANDIDATES_MAX: usize = 20_000;
 struct Candidate {
     row: i64,
     rank: i64,
-    place: ChosenRow,
+    location: ChosenRow,
     /// The other version's score.
     score: Option<f64>,
 }
@@ -70,7 +70,7 @@ async fn overlaps(
     let is_complete = |candidates: &[Candidate]| candidates.iter().all(|candidate| candidate.score.is_some());
     if !requests.is_empty() && !requests.values().any(|candidates| is_complete(candidates)) {
         let mut all = Vec::from_iter(requests.values_mut().flatten());
-        let chosen = Vec::from_iter(all.iter().map(|candidate| candidate.place));
+        let chosen = Vec::from_iter(all.iter().map(|candidate| candidate.location));
         let model = pair.loader.load(1).await.map_err(RowsError::Refused)?;
         let keep = |at: usize, (_, scores): (&str, &[f64]), _| all[at].score = score_of(scores);
         Box::pin(replay(measurement, model, groups, &chosen, &mut Dictionary::default(), keep)).await?;
@@ -121,14 +121,14 @@ fn newest(
             if !(*from..measurement.query.until_us).contains(&times.value(at)) {
                 continue;
             }
-            let place =
+            let location =
                 ChosenRow { group: group as u32, position: (batch.position + at) as u32, sent_at: None };
             let request =
                 requests.entry((times.value(at), decisions.as_string::<i32>().value(at).to_owned()));
             request.or_default().push(Candidate {
                 row: rows.value(at),
                 rank: ranks.value(at),
-                place,
+                location,
                 score: None,
             });
             *count += 1;

@@ -53,7 +53,7 @@ impl Score {
         match self {
             Self::Column(column) => scores[column],
             Self::Difference(column) => scores[column] - scores[1 - column],
-            Self::Complement(whole) => whole - scores[0],
+            Self::Complement(total) => total - scores[0],
         }
     }
 }
@@ -101,8 +101,8 @@ struct Classifier {
 }
 
 fn quoted(classes: &[String]) -> String {
-    let shown: Vec<String> = classes.iter().take(NAMED_MAX).map(|class| format!("'{class}'")).collect();
-    format!("{}{}", shown.join(", "), if classes.len() > NAMED_MAX { ", …" } else { "" })
+    let formatted: Vec<String> = classes.iter().take(NAMED_MAX).map(|class| format!("'{class}'")).collect();
+    format!("{}{}", formatted.join(", "), if classes.len() > NAMED_MAX { ", …" } else { "" })
 }
 
 fn index_in(classes: &[String], class: &str) -> u16 {
@@ -266,8 +266,8 @@ impl<'a> QueryReader<'a> {
             });
         // Columns that this version has not shown do not differ.
         let differs = |other: &ModelClasses| {
-            let is_shown = model.columns.iter().any(Option::is_some);
-            !is_shown
+            let is_visible = model.columns.iter().any(Option::is_some);
+            !is_visible
                 || model.columns.iter().zip(&other.columns).any(|(own, other)| own.is_some() && own != other)
         };
         let overruling = overruling.filter(|(_, other)| differs(other));

@@ -21,7 +21,7 @@ pub use self::layout::OutputLayout;
 use super::{Destination, SinkTarget, delta};
 use crate::RowsError;
 use crate::convert::{Converted, Lossy, convert, convert_all, is_same, plain, without_padding};
-use crate::mapping::to_tensors::WrongRows;
+use crate::mapping::to_tensors::InvalidRows;
 
 type Columns = IndexMap<String, DataType>;
 
@@ -120,8 +120,8 @@ impl OutputTypes {
     }
 
     /// Fails if a column cannot hold a valid value, because dropping such rows would go unnoticed.
-    pub(crate) fn convert_kept(&self, kept: RecordBatch) -> Result<(RecordBatch, WrongRows), RowsError> {
-        let mut invalid = WrongRows::new();
+    pub(crate) fn convert_kept(&self, kept: RecordBatch) -> Result<(RecordBatch, InvalidRows), RowsError> {
+        let mut invalid = InvalidRows::new();
         if self.conversions.is_empty() {
             return Ok((kept, invalid));
         }

@@ -78,14 +78,14 @@ impl CsvBlocks {
 
     /// End of the last complete record; `None` if the first one continues past the end of the text.
     fn end_of_records(&self, text: &[u8]) -> Result<Option<usize>, RowsError> {
-        let mut end = memrchr2(b'\n', b'\r', text).map_or(0, |place| place + 1);
+        let mut end = memrchr2(b'\n', b'\r', text).map_or(0, |offset| offset + 1);
         while end > 0 {
             let End { open_quote, line } = self.follow(&text[..end])?;
             let Some(begin) = open_quote else { return Ok(Some(end)) };
             // The line end is part of a value. The line in which that begins is the last that may begin a
             // record.
             let lines = (line - begin) as usize;
-            end = memrchr_iter(b'\n', &text[..end]).nth(lines).map_or(0, |place| place + 1);
+            end = memrchr_iter(b'\n', &text[..end]).nth(lines).map_or(0, |offset| offset + 1);
         }
         Ok(None)
     }

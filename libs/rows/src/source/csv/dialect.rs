@@ -61,7 +61,7 @@ impl CsvDialect {
         let further: Vec<Record> =
             further.iter().flat_map(|lines| read(lines)).filter(|row| row.len() == layout.width).collect();
         let further: Vec<&Record> = further.iter().collect();
-        let sample = |place: usize| (values_at(&rows, place), values_at(&further, place));
+        let sample = |index: usize| (values_at(&rows, index), values_at(&further, index));
         let samples: Vec<(Vec<&str>, Vec<&str>)> = (0..names.len()).map(sample).collect();
         let evidence =
             samples.iter().map(|(first, further)| MarkEvidence::new(&[&first[..], &further[..]].concat()));
@@ -103,9 +103,9 @@ fn rows_in(records: &[Record], width: usize, columns: usize) -> Vec<&Record> {
 }
 
 /// Returns the values of a column that are not missing.
-fn values_at<'a>(rows: &[&'a Record], place: usize) -> Vec<&'a str> {
+fn values_at<'a>(rows: &[&'a Record], index: usize) -> Vec<&'a str> {
     rows.iter()
-        .filter_map(|row| row.get(place))
+        .filter_map(|row| row.get(index))
         .map(String::as_str)
         .filter(|cell| !is_missing(cell))
         .collect()
@@ -122,12 +122,12 @@ fn assumption(column: &CsvColumn, delimiter: Option<u8>) -> Option<String> {
     Some(format!("column '{name}': {value} is read as {plain}; if that is wrong, use --csv decimal={other}"))
 }
 
-fn layout(lines: &str, said: &CsvForm) -> Result<CsvLayout, String> {
-    let has_quotes = said.quotes.unwrap_or(true);
+fn layout(lines: &str, specified: &CsvForm) -> Result<CsvLayout, String> {
+    let has_quotes = specified.quotes.unwrap_or(true);
     let style = Style { has_quotes, has_backslashes: has_quotes && are_escaped(lines)?, ..Style::PLAIN };
-    let delimiter = said.delimiter.or_else(|| has_quoted_names_between_spaces(lines).then_some(b' '));
+    let delimiter = specified.delimiter.or_else(|| has_quoted_names_between_spaces(lines).then_some(b' '));
     let layout = CsvLayout::new(lines, delimiter, style).ok_or(NO_ROWS)?;
-    let is_doubtful = said.quotes.is_none() && !style.has_backslashes;
+    let is_doubtful = specified.quotes.is_none() && !style.has_backslashes;
     if is_doubtful && lone_quotes::are_in(lines, layout.delimiter) {
         // If quotes are part of the strings, all rows have the same width once quotes are read as plain
         // characters.
@@ -221,7 +221,7 @@ mod tests {
         CsvDialect::new(lines, &[], &CsvForm::default()).unwrap()
     }
 
-    fn told(lines: &str) -> (char, Vec<String>, Vec<ColumnType>) {
+    fn detected(lines: &str) -> (char, Vec<String>, Vec<ColumnType>) {
         let dialect = dialect_of(lines);
         let (names, kinds) = dialect.columns.into_iter().map(|column| (column.name, column.kind)).unzip();
         (dialect.delimiter.into(), names, kinds)
@@ -231,7 +231,7 @@ mod tests {
     fn the_default_of_r_has_spaces_between_values_and_row_names() {
         use ColumnType::{Number, Text};
         let (delimiter, names, kinds) =
-            told("\"fee\" \"my plan\"\n\"1\" 2.5 \"a b\"\n\"2\" NA \"c\"\n\"3\" 3 \"d\"\n");
+            detected("\"fee\" \"my plan\"\n\"1\" 2.5 \"a b\"\n\"2\" NA \"c\"\n\"3\" 3 \"d\"\n");
         assert_eq!(
             (delimiter, names.join(","), kinds),
             (' ', "column_1,fee,my plan".to_owned(), vec![Text, Number, Text])
@@ -259,7 +259,7 @@ mod tests {
         ] {
             let expected =
                 (delimiter, vec!["id".into(), "fee".into(), "plan".into()], vec![Integer, Number, Text]);
-            assert_eq!(told(lines), expected, "{saved_as}");
+            assert_eq!(detected(lines), expected, "{saved_as}");
         }
     }
 
@@ -273,40 +273,41 @@ mod tests {
             (",a\n0,5\n1,7\n", &["column_1", "a"]),
         ] {
             assert_eq!(
-                (told(lines).1, dialect_of(lines).records_before_rows),
+                (detected(lines).1, dialect_of(lines).records_before_rows),
                 (names.iter().map(ToString::to_string).collect(), 1),
                 "{lines}"
             );
         }
-        assert_eq!(told("a,b\n1,5,6\n2,7,8\n").2[0], ColumnType::Text);
+        assert_eq!(detected("a,b\n1,5,6\n2,7,8\n").2[0], ColumnType::Text);
         let refused = CsvDialect::new("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvForm::default()).unwrap_err();
         assert!(refused.starts_with("its header has 2 names and its rows have 3 values"), "{refused}");
     }
 
     #[test]
     fn telephone_numbers_are_not_taken_for_thousands() {
-        let kinds = told("phone;fee\n555 123 456;12 500\n555 987 654;13 200\n").2;
+        let kinds = detected("phone;fee\n555 123 456;12 500\n555 987 654;13 200\n").2;
         assert_eq!(kinds, [ColumnType::Text, ColumnType::Integer]);
     }
 
     #[test]
     fn commas_between_fractions_are_not_taken_for_delimiters() {
-        let (delimiter, names, _) = told("a;b\n1,5;2,5\n3,5;4,5\n");
+        let (delimiter, names, _) = detected("a;b\n1,5;2,5\n3,5;4,5\n");
         assert_eq!((delimiter, names), (';', vec!["a".to_owned(), "b".to_owned()]));
     }
 
     #[test]
     fn a_single_column_has_no_delimiter() {
-        assert_eq!(told("text\nhello\nyou\n").1, ["text"]);
-        assert_eq!(told("text\n\"hello, world\"\n").1, ["text"]);
-        assert_eq!(told("text\nI came, saw\nok, fine\nyes, no\ngreat\n").1, ["text"]);
+        assert_eq!(detected("text\nhello\nyou\n").1, ["text"]);
+        assert_eq!(detected("text\n\"hello, world\"\n").1, ["text"]);
+        assert_eq!(detected("text\nI came, saw\nok, fine\nyes, no\ngreat\n").1, ["text"]);
     }
 
     #[test]
     fn fractions_further_on_are_noticed_and_nothing_else() {
         let kinds = |further: &str| {
-            let told = CsvDialect::new("id,fee\n1,2\n", &[further.to_owned()], &CsvForm::default()).unwrap();
-            told.columns.into_iter().map(|column| column.kind).collect::<Vec<_>>()
+            let detected =
+                CsvDialect::new("id,fee\n1,2\n", &[further.to_owned()], &CsvForm::default()).unwrap();
+            detected.columns.into_iter().map(|column| column.kind).collect::<Vec<_>>()
         };
         assert_eq!(kinds("2,2.5\nx,3\n"), [ColumnType::Integer, ColumnType::Number]);
         assert_eq!(kinds("02139,3\n"), [ColumnType::Text, ColumnType::Integer]);
@@ -338,14 +339,14 @@ mod tests {
 
     #[test]
     fn rows_without_names_get_some() {
-        assert_eq!(told("1,2.5\n3,4\n").1, ["column_1", "column_2"]);
+        assert_eq!(detected("1,2.5\n3,4\n").1, ["column_1", "column_2"]);
         assert_eq!(dialect_of("1,2.5\n3,4\n").records_before_rows, 0);
-        assert_eq!(told("0,1,2\n5,6,7\n").1, ["0", "1", "2"]);
-        assert_eq!(told(",a,a\n0,1,2\n").1, ["column_1", "a", "a_2"]);
+        assert_eq!(detected("0,1,2\n5,6,7\n").1, ["0", "1", "2"]);
+        assert_eq!(detected(",a,a\n0,1,2\n").1, ["column_1", "a", "a_2"]);
         let unclear = CsvDialect::new("A,5,7\nB,6,8\n", &[], &CsvForm::default()).unwrap_err();
         assert!(unclear.contains("'A', '5', '7'; use --csv names=yes or --csv names=no"), "{unclear}");
-        let said = CsvForm { names: Some(false), ..CsvForm::default() };
-        assert_eq!(CsvDialect::new("A,5,7\nB,6,8\n", &[], &said).unwrap().records_before_rows, 0);
+        let specified = CsvForm { names: Some(false), ..CsvForm::default() };
+        assert_eq!(CsvDialect::new("A,5,7\nB,6,8\n", &[], &specified).unwrap().records_before_rows, 0);
     }
 
     #[test]

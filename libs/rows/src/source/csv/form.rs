@@ -27,9 +27,9 @@ pub struct CsvForm {
 
 impl CsvForm {
     /// Reads pairs such as `delimiter` and `;`, from `--csv delimiter=';'` or from `csv:` in a job.
-    pub fn new<'a>(said: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
+    pub fn new<'a>(specified: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
         let mut form = Self::default();
-        for (key, value) in said {
+        for (key, value) in specified {
             match key {
                 "delimiter" => form.delimiter = Some(delimiter(value)?),
                 "decimal" => form.decimal = Some(decimal(value)?),

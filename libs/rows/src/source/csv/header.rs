@@ -45,8 +45,8 @@ struct Cell<'a> {
 }
 
 fn cells<'a>(line: &'a [String], rows: &[&'a Record]) -> Vec<Cell<'a>> {
-    let cell = |(place, text): (usize, &'a String)| {
-        let below = rows.iter().filter_map(|row| row.get(place)).map(|value| value.trim());
+    let cell = |(index, text): (usize, &'a String)| {
+        let below = rows.iter().filter_map(|row| row.get(index)).map(|value| value.trim());
         let below: Vec<&str> = below.filter(|value| !is_gap(value)).collect();
         let mut numbers: Vec<f64> = below.iter().filter_map(|value| any_number(value)).collect();
         if numbers.len() * 2 < below.len() {
@@ -70,7 +70,7 @@ impl Cell<'_> {
     /// Whether an integer is above numbers that all have a fraction.
     fn is_above_fractions(&self) -> bool {
         let numbers = || self.below.iter().filter(|value| any_number(value).is_some());
-        is_whole(self.text)
+        is_integer(self.text)
             && self.is_above_numbers()
             && numbers().all(|value| value.contains(['.', ',']))
             && numbers().any(|value| has_fraction(value))
@@ -115,7 +115,7 @@ impl Cell<'_> {
     }
 }
 
-fn is_whole(text: &str) -> bool {
+fn is_integer(text: &str) -> bool {
     text.parse::<i64>().is_ok()
 }
 
@@ -170,7 +170,7 @@ pub(super) fn classify(line: &[String], rows: &[&Record]) -> LineKind {
     numbers_as_names(&cells, &numbers, rows, has_words).unwrap_or_else(|| {
         let mut own = cells.iter().filter(|cell| cell.number.is_some());
         let is_measurement =
-            own.any(|cell| (!is_whole(cell.text) && !cell.is_outlier()) || cell.is_above_years());
+            own.any(|cell| (!is_integer(cell.text) && !cell.is_outlier()) || cell.is_above_years());
         if has_words && values == 0 {
             LineKind::Words
         } else if has_words && (rows.len() < ROWS_MIN || !is_measurement) {
@@ -188,29 +188,30 @@ fn numbers_as_names(
     rows: &[&Record],
     has_words: bool,
 ) -> Option<LineKind> {
-    let places: Vec<usize> = (0..cells.len()).filter(|place| cells[*place].number.is_some()).collect();
-    let all = |test: &dyn Fn(&Cell<'_>) -> bool| places.iter().all(|place| test(&cells[*place]));
+    let indexes: Vec<usize> = (0..cells.len()).filter(|index| cells[*index].number.is_some()).collect();
+    let all = |test: &dyn Fn(&Cell<'_>) -> bool| indexes.iter().all(|index| test(&cells[*index]));
     let most_rows = |test: &dyn Fn(&[f64]) -> bool| {
-        let of_row =
-            |row: &Record| places.iter().filter_map(|place| any_number(row.get(*place)?)).collect::<Vec<_>>();
+        let of_row = |row: &Record| {
+            indexes.iter().filter_map(|index| any_number(row.get(*index)?)).collect::<Vec<_>>()
+        };
         rows.iter().filter(|row| test(&of_row(row))).count() * 2 > rows.len()
     };
     let count = numbers.len();
     let step = even_step(numbers);
-    let are_whole = all(&|cell| is_whole(cell.text));
+    let are_integers = all(&|cell| is_integer(cell.text));
     let has_index = cells[0].text.is_empty() && !cells[0].below.is_empty() && count + 1 == cells.len();
-    let is_rare = || places.iter().map(|place| cells[*place].frequency()).product::<f64>() < COINCIDENCE_MAX;
+    let is_rare = || indexes.iter().map(|index| cells[*index].frequency()).product::<f64>() < COINCIDENCE_MAX;
     let above_fractions = all(&|cell| cell.is_above_fractions());
     let names_or_unclear =
         |are_names| Some(if are_names { LineKind::NumericLabels } else { LineKind::Unclear });
 
     // pandas numbers its rows from 0, and also columns that have no names.
     let is_counted =
-        |numbers: &[f64]| numbers.iter().enumerate().all(|(place, number)| *number == place as f64);
+        |numbers: &[f64]| numbers.iter().enumerate().all(|(index, number)| *number == index as f64);
     if has_index && cells[0].numbers.len() >= 2 && is_counted(&cells[0].numbers) {
         return names_or_unclear(true);
     }
-    if are_whole && is_counted(numbers) {
+    if are_integers && is_counted(numbers) {
         let above_texts = all(&|cell| !cell.is_above_numbers() && !cell.below.is_empty());
         if count > 1 || has_index || above_texts || above_fractions {
             return names_or_unclear(has_index || above_texts || (count > 1 && is_rare()));
@@ -218,7 +219,7 @@ fn numbers_as_names(
     }
     let is_series = count >= 3 && step.is_some() && !most_rows(&|row| even_step(row).is_some());
     let is_ordered = is_rising(numbers) || numbers.windows(2).all(|pair| pair[0] > pair[1]);
-    if are_whole && is_ordered && numbers.iter().all(|number| YEARS.contains(number)) {
+    if are_integers && is_ordered && numbers.iter().all(|number| YEARS.contains(number)) {
         let stands_out =
             all(&|cell| cell.is_above_fractions() || cell.is_outlier() || !cell.is_above_numbers());
         let is_long = count >= 3 || step.is_some_and(|step| step.abs() == 1.0);
@@ -270,9 +271,9 @@ pub(super) fn is_units_row(line: &[String], rows: &[&Record]) -> bool {
 /// Trims the names. An empty name becomes `column_N`, and a repeated one gets a number.
 pub(super) fn distinct(names: &[String]) -> Vec<String> {
     let mut taken: Vec<String> = Vec::with_capacity(names.len());
-    for (place, name) in names.iter().enumerate() {
+    for (index, name) in names.iter().enumerate() {
         let name = match name.trim() {
-            "" => format!("column_{}", place + 1),
+            "" => format!("column_{}", index + 1),
             name => name.to_owned(),
         };
         let others = (2..).map(|number| format!("{name}_{number}"));

@@ -196,7 +196,7 @@ fn are_split_numbers(records: &[Record]) -> bool {
 fn has_number_column(rows: &[&Record], width: usize) -> bool {
     // The first row may be the header.
     let below = rows.get(1..).filter(|below| !below.is_empty()).unwrap_or(rows);
-    (0..width).any(|place| below.iter().all(|row| any_number(&row[place]).is_some()))
+    (0..width).any(|index| below.iter().all(|row| any_number(&row[index]).is_some()))
 }
 
 /// Whether the line is not a phrase, and has no quotes that would enclose a value with another delimiter.

@@ -36,7 +36,7 @@ pub(super) fn follow(text: &[u8], delimiter: u8, mut line: u64) -> Result<End, u
     while let Some(byte) = text.get(begin) {
         match state {
             State::Outside => {
-                let Some(quote) = memchr(b'"', &text[begin..]).map(|place| begin + place) else { break };
+                let Some(quote) = memchr(b'"', &text[begin..]).map(|offset| begin + offset) else { break };
                 let before = if quote == 0 { b'\n' } else { text[quote - 1] };
                 if before == delimiter || matches!(before, b'\n' | b'\r') {
                     line += memchr_iter(b'\n', &text[counted..quote]).count() as u64;
@@ -46,7 +46,7 @@ pub(super) fn follow(text: &[u8], delimiter: u8, mut line: u64) -> Result<End, u
                 begin = quote + 1;
             }
             State::InQuotes { line, has_crossed } => {
-                let end = memchr(b'"', &text[begin..]).map_or(text.len(), |place| begin + place);
+                let end = memchr(b'"', &text[begin..]).map_or(text.len(), |offset| begin + offset);
                 let has_crossed = has_crossed || memchr2(delimiter, b'\n', &text[begin..end]).is_some();
                 state = if end < text.len() {
                     State::AtQuote { line, has_crossed }

@@ -142,11 +142,11 @@ pub(super) fn find(
                 break;
             }
             None => {
-                let shown: Vec<String> =
+                let formatted: Vec<String> =
                     candidate.names.iter().map(|cell| format!("'{}'", cell.trim())).collect();
                 return Err(format!(
                     "cannot determine whether the first line is a header or a row: {}; use --csv names=yes or --csv names=no",
-                    shown.join(", ")
+                    formatted.join(", ")
                 ));
             }
         }
@@ -182,9 +182,12 @@ fn with_header(records: &[Record], header: Candidate<'_>, width: usize) -> Resul
             &units,
             &rows_below(records, index, width).take(ROWS_COMPARED).collect::<Vec<_>>(),
         ) {
-            let shown: Vec<&str> =
+            let formatted: Vec<&str> =
                 units.iter().map(|unit| unit.trim()).filter(|unit| !unit.is_empty()).collect();
-            notes.push(format!("skipped the units below the column names: {}", shortened(&shown.join(", "))));
+            notes.push(format!(
+                "skipped the units below the column names: {}",
+                shortened(&formatted.join(", "))
+            ));
             first_row = index + 1;
         }
     }

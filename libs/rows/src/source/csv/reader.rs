@@ -16,7 +16,7 @@ use crate::quarantine::RowWarnings;
 /// The columns to read, and how to treat each row.
 pub(in crate::source) struct ColumnSelection {
     /// Indexes of the columns in the requested order; `None` if the file does not have the column.
-    pub places: Vec<Option<usize>>,
+    pub indexes: Vec<Option<usize>>,
     /// A row with fewer values is rejected. Columns beyond this width do not feed the model, so a row may be
     /// missing them.
     pub width_min: usize,
@@ -84,8 +84,8 @@ impl<'a> CsvReader<'a> {
         self.dialect.columns.len() == 1 || values.iter().any(|cell| !cell.trim_ascii().is_empty())
     }
 
-    fn value<'v>(&self, values: RecordValues<'v>, place: Option<usize>) -> Option<&'v str> {
-        let cell = values.get(place?).filter(|cell| !cell.is_empty())?;
+    fn value<'v>(&self, values: RecordValues<'v>, index: Option<usize>) -> Option<&'v str> {
+        let cell = values.get(index?).filter(|cell| !cell.is_empty())?;
         (!self.wanted.missing.iter().any(|word| word == cell.trim_ascii())).then_some(cell)
     }
 
@@ -102,7 +102,7 @@ impl RowReader for CsvReader<'_> {
         reject: &mut dyn FnMut(u64, String, Map<String, Value>) -> Result<(), RowsError>,
     ) -> Result<Option<RawRows>, RowsError> {
         let mut columns: Vec<StringBuilder> =
-            self.wanted.places.iter().map(|_| StringBuilder::new()).collect();
+            self.wanted.indexes.iter().map(|_| StringBuilder::new()).collect();
         let mut numbers = Vec::new();
         // The newest row, if it looks like a total. It is rejected if no row follows in the file.
         let mut total = None;
@@ -131,8 +131,8 @@ impl RowReader for CsvReader<'_> {
                 self.next = before;
                 break;
             }
-            for (column, place) in columns.iter_mut().zip(&self.wanted.places) {
-                column.append_option(self.value(values, *place));
+            for (column, index) in columns.iter_mut().zip(&self.wanted.indexes) {
+                column.append_option(self.value(values, *index));
             }
             if values.len() < self.dialect.columns.len() {
                 self.wanted.passed.short_row();
@@ -158,9 +158,9 @@ mod tests {
     use super::super::CsvForm;
     use super::*;
 
-    fn wanted(place: usize) -> ColumnSelection {
+    fn wanted(index: usize) -> ColumnSelection {
         ColumnSelection {
-            places: vec![Some(place)],
+            indexes: vec![Some(index)],
             width_min: 2,
             missing: Vec::new(),
             passed: Arc::default(),

@@ -35,31 +35,31 @@ impl RecordBuffer {
     }
 
     fn read_quoted(&mut self, text: &[u8], delimiter: u8) -> usize {
-        let mut place = 0;
+        let mut index = 0;
         loop {
-            if text.get(place) == Some(&b'"') {
-                place += 1;
+            if text.get(index) == Some(&b'"') {
+                index += 1;
                 loop {
-                    let end = memchr(b'"', &text[place..]).map_or(text.len(), |end| place + end);
-                    self.text.extend_from_slice(&text[place..end]);
-                    place = text.len().min(end + 1);
-                    if text.get(place) != Some(&b'"') {
+                    let end = memchr(b'"', &text[index..]).map_or(text.len(), |end| index + end);
+                    self.text.extend_from_slice(&text[index..end]);
+                    index = text.len().min(end + 1);
+                    if text.get(index) != Some(&b'"') {
                         break;
                     }
                     // Two quotes represent one.
                     self.text.push(b'"');
-                    place += 1;
+                    index += 1;
                 }
             }
             // Text after the closing quote belongs to the value.
-            let end = memchr3(delimiter, b'\n', b'\r', &text[place..]).map_or(text.len(), |end| place + end);
-            self.text.extend_from_slice(&text[place..end]);
+            let end = memchr3(delimiter, b'\n', b'\r', &text[index..]).map_or(text.len(), |end| index + end);
+            self.text.extend_from_slice(&text[index..end]);
             self.ends.push(self.text.len());
             if text.get(end) != Some(&delimiter) {
                 return text.len().min(end + 1);
             }
             self.text.push(delimiter);
-            place = end + 1;
+            index = end + 1;
         }
     }
 
@@ -74,16 +74,16 @@ impl<'a> RecordValues<'a> {
         self.ends.len()
     }
 
-    pub(super) fn get(self, place: usize) -> Option<&'a str> {
-        let begin = match place {
+    pub(super) fn get(self, index: usize) -> Option<&'a str> {
+        let begin = match index {
             0 => 0,
-            _ => self.ends.get(place - 1)? + 1,
+            _ => self.ends.get(index - 1)? + 1,
         };
-        self.text.get(begin..*self.ends.get(place)?)
+        self.text.get(begin..*self.ends.get(index)?)
     }
 
     pub(super) fn iter(self) -> impl Iterator<Item = &'a str> {
-        (0..self.len()).filter_map(move |place| self.get(place))
+        (0..self.len()).filter_map(move |index| self.get(index))
     }
 }
 

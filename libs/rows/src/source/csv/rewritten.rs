@@ -97,11 +97,11 @@ impl<R: Read> Read for Rewritten<R> {
 /// with the line.
 pub(super) fn are_escaped(lines: &str) -> Result<bool, String> {
     let bytes = lines.as_bytes();
-    let is_word = |place: usize| bytes.get(place).is_some_and(|byte| !b",;\t|\r\n\"".contains(byte));
-    let places = |mark: &'static str| lines.match_indices(mark).map(|(place, _)| place);
+    let is_word = |offset: usize| bytes.get(offset).is_some_and(|byte| !b",;\t|\r\n\"".contains(byte));
+    let positions = |mark: &'static str| lines.match_indices(mark).map(|(offset, _)| offset);
     // A quote between two letters can neither be an empty text nor close one.
-    let escaped = places("\\\"").find(|place| *place > 0 && is_word(place - 1) && is_word(place + 2));
-    let doubled = places("\"\"").find(|place| *place > 0 && is_word(place - 1) && is_word(place + 2));
+    let escaped = positions("\\\"").find(|offset| *offset > 0 && is_word(offset - 1) && is_word(offset + 2));
+    let doubled = positions("\"\"").find(|offset| *offset > 0 && is_word(offset - 1) && is_word(offset + 2));
     match (escaped, doubled) {
         (Some(one), Some(other)) => {
             let line = bytes[..one.max(other)].iter().filter(|byte| **byte == b'\n').count() + 1;

@@ -46,10 +46,10 @@ pub(in crate::source) fn from_rows<'a, Names: Iterator<Item = &'a str>>(
     // These columns appear in contradictory orders in different rows. Any order will do.
     let certain = order.len();
     order.extend((0..names.len()).filter(|name| before[*name] > 0));
-    let is_open = |place: usize| {
-        place > 0 && (place >= certain || !follows.contains(&(order[place - 1], order[place])))
+    let is_open = |index: usize| {
+        index > 0 && (index >= certain || !follows.contains(&(order[index - 1], order[index])))
     };
-    let ordered = |place: usize| OrderedColumn { name: names[order[place]].clone(), is_open: is_open(place) };
+    let ordered = |index: usize| OrderedColumn { name: names[order[index]].clone(), is_open: is_open(index) };
     (0..order.len()).map(ordered).collect()
 }
 
@@ -57,7 +57,7 @@ pub(in crate::source) fn from_rows<'a, Names: Iterator<Item = &'a str>>(
 mod tests {
     use super::*;
 
-    fn told(rows: &[&str]) -> String {
+    fn detected(rows: &[&str]) -> String {
         let order = from_rows(rows.iter().map(|row| row.split(' ')));
         order.iter().map(|one| format!("{}{} ", if one.is_open { "?" } else { "" }, one.name)).collect()
     }
@@ -71,7 +71,7 @@ mod tests {
             (&["id a b", "id b a"], "id ?a ?b "),
             (&["id a b", "error"], "id a b ?error "),
         ] {
-            assert_eq!(told(rows), expected, "{rows:?}");
+            assert_eq!(detected(rows), expected, "{rows:?}");
         }
     }
 }

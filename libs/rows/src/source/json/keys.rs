@@ -31,21 +31,21 @@ pub(in crate::source) struct KeyPaths {
 impl KeyPaths {
     /// Calls `on_new` with each path that no earlier line had.
     fn add(&mut self, line: &[u8], mut on_new: impl FnMut(&[u8])) {
-        let mut place = 0;
+        let mut index = 0;
         let mut keys = 0;
         self.path.clear();
         self.open.clear();
-        while let Some(byte) = line.get(place) {
-            place += 1;
+        while let Some(byte) = line.get(index) {
+            index += 1;
             match byte {
                 b'{' => self.open.push(self.path.len()),
                 b'}' => self.path.truncate(self.open.pop().unwrap_or(0)),
                 b'"' => {
-                    let Some(length) = string_length(&line[place..]) else { return };
-                    let key = &line[place..place + length];
-                    place += length + 1;
+                    let Some(length) = string_length(&line[index..]) else { return };
+                    let key = &line[index..index + length];
+                    index += length + 1;
                     let Some(parent) = self.open.last() else { continue };
-                    if !line[place..].trim_ascii_start().starts_with(b":") {
+                    if !line[index..].trim_ascii_start().starts_with(b":") {
                         continue;
                     }
                     self.path.truncate(*parent);
@@ -101,13 +101,13 @@ fn has_field(data_type: &DataType, keys: &[String]) -> bool {
 
 /// Returns the number of bytes before the closing quote.
 fn string_length(text: &[u8]) -> Option<usize> {
-    let mut place = 0;
+    let mut index = 0;
     loop {
-        place += memchr2(b'"', b'\\', text.get(place..)?)?;
-        if text[place] == b'"' {
-            return Some(place);
+        index += memchr2(b'"', b'\\', text.get(index..)?)?;
+        if text[index] == b'"' {
+            return Some(index);
         }
-        place += 2;
+        index += 2;
     }
 }
 

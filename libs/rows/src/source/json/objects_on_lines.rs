@@ -46,7 +46,7 @@ struct State {
     is_text: bool,
     is_escaped: bool,
     /// The current output line is not empty.
-    has_begun: bool,
+    has_started: bool,
 }
 
 impl State {
@@ -88,7 +88,7 @@ impl ObjectLines {
     /// Values between the objects get a line too, so that they are reported as bad rows.
     fn arrange(&mut self, byte: u8, to: &mut Vec<u8>) {
         let is_between = self.state.depth == 0 && !self.state.is_text;
-        if is_between && self.list == List::Ahead && !self.state.has_begun && byte == b'[' {
+        if is_between && self.list == List::Ahead && !self.state.has_started && byte == b'[' {
             self.list = List::Open;
             return;
         }
@@ -96,17 +96,17 @@ impl ObjectLines {
             if byte == b']' {
                 self.list = List::Closed;
             }
-            if std::mem::take(&mut self.state.has_begun) {
+            if std::mem::take(&mut self.state.has_started) {
                 to.push(b'\n');
             }
             return;
         }
         let is_of_text = self.state.pass(byte);
-        self.state.has_begun = true;
+        self.state.has_started = true;
         to.push(if !is_of_text && matches!(byte, b'\n' | b'\r') { b' ' } else { byte });
         if byte == b'}' && !is_of_text && self.state.depth == 0 {
             to.push(b'\n');
-            self.state.has_begun = false;
+            self.state.has_started = false;
         }
     }
 }

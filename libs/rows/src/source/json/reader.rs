@@ -246,18 +246,18 @@ impl RowReader for NdjsonReader<'_> {
             }
             let batch = self.decode(&lines, numbers.len());
             let batch = batch.or_else(|_| self.decode(&as_json(&lines), numbers.len())).or_else(|_| {
-                let repaired = ends.windows(2).flat_map(|place| self.repaired(&lines[place[0]..place[1]]));
+                let repaired = ends.windows(2).flat_map(|offset| self.repaired(&lines[offset[0]..offset[1]]));
                 self.decode(&repaired.collect::<Vec<u8>>(), numbers.len())
             });
             if let Ok(batch) = batch {
-                let each = ends.windows(2).map(|place| &lines[place[0]..place[1]]);
+                let each = ends.windows(2).map(|offset| &lines[offset[0]..offset[1]]);
                 return Ok(Some(self.raw_rows(&batch, numbers, each)));
             }
             let mut good = Vec::new();
             let mut good_numbers = Vec::new();
             let mut good_lines = Vec::new();
-            for (place, number) in ends.windows(2).zip(numbers) {
-                let line = &lines[place[0]..place[1]];
+            for (offset, number) in ends.windows(2).zip(numbers) {
+                let line = &lines[offset[0]..offset[1]];
                 match self.decode(&self.repaired(line), 1) {
                     Ok(batch) => {
                         good.push(batch);
@@ -290,22 +290,22 @@ pub(crate) fn as_json(line: &[u8]) -> Vec<u8> {
 /// Replaces the words outside strings.
 fn replaced(line: &[u8], words: &[(&[u8], &[u8])]) -> Vec<u8> {
     let mut written = Vec::with_capacity(line.len() + 8);
-    let mut place = 0;
+    let mut offset = 0;
     let mut is_text = false;
-    while let Some(byte) = line.get(place) {
-        let number = words.iter().find(|(word, _)| !is_text && line[place..].starts_with(word));
+    while let Some(byte) = line.get(offset) {
+        let number = words.iter().find(|(word, _)| !is_text && line[offset..].starts_with(word));
         if let Some((word, number)) = number {
             written.extend_from_slice(number);
-            place += word.len();
+            offset += word.len();
             continue;
         }
         written.push(*byte);
-        place += 1;
+        offset += 1;
         match byte {
             b'"' => is_text = !is_text,
             b'\\' if is_text => {
-                written.extend(line.get(place));
-                place += 1;
+                written.extend(line.get(offset));
+                offset += 1;
             }
             _ => {}
         }

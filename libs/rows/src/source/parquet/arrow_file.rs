@@ -33,7 +33,7 @@ pub(in crate::source) fn is_arrow(head: &[u8]) -> bool {
 /// Writes the rows of an Arrow file or stream to a Parquet file at `to`. The error describes the problem and
 /// the remedy, without the source's name.
 pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(), String> {
-    let (head, mut source) = peek(source, FILE_MAGIC.len() as u64).map_err(said)?;
+    let (head, mut source) = peek(source, FILE_MAGIC.len() as u64).map_err(describe)?;
     if head.starts_with(FEATHER_1_MAGIC) {
         return Err(
             "it is a Feather file of the old version 1; read it with pyarrow and write it as Parquet"
@@ -44,26 +44,26 @@ pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(),
         return write(StreamReader::try_new_buffered(source, None).map_err(unreadable)?, to);
     }
     // The index of the file is at its end, so the entire source is copied to a temporary file first.
-    let mut kept = tempfile::tempfile().map_err(said)?;
-    io::copy(&mut source, &mut kept).map_err(said)?;
+    let mut kept = tempfile::tempfile().map_err(describe)?;
+    io::copy(&mut source, &mut kept).map_err(describe)?;
     write(FileReader::try_new_buffered(kept, None).map_err(unreadable)?, to)
 }
 
 /// Writes the rows to a Parquet file at `to`.
 pub(super) fn write(batches: impl RecordBatchReader, to: &Path) -> Result<(), String> {
     let schema = parquet_schema(&batches.schema())?;
-    let file = File::create(to).map_err(said)?;
+    let file = File::create(to).map_err(describe)?;
     let properties = WriterProperties::builder().set_max_row_group_bytes(Some(ROW_GROUP_BYTES)).build();
-    let mut writer = ArrowWriter::try_new(file, Arc::clone(&schema), Some(properties)).map_err(said)?;
+    let mut writer = ArrowWriter::try_new(file, Arc::clone(&schema), Some(properties)).map_err(describe)?;
     for batch in batches {
         let batch = batch.map_err(unreadable)?;
         // Some programs write a whole table as one batch. Without its dictionaries it can be much larger.
         for start in (0..batch.num_rows()).step_by(BATCH_ROWS) {
             let rows = batch.slice(start, BATCH_ROWS.min(batch.num_rows() - start));
-            writer.write(&converted(&rows, &schema).map_err(unreadable)?).map_err(said)?;
+            writer.write(&converted(&rows, &schema).map_err(unreadable)?).map_err(describe)?;
         }
     }
-    writer.close().map_err(said)?;
+    writer.close().map_err(describe)?;
     Ok(())
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn converted(rows: &RecordBatch, schema: &SchemaRef) -> Result<Record
     RecordBatch::try_new(Arc::clone(schema), columns)
 }
 
-fn said(error: impl ToString) -> String {
+fn describe(error: impl ToString) -> String {
     error.to_string()
 }
 

@@ -31,7 +31,7 @@ pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(),
         if let Some(schema) = schema_without_uuids(&header) {
             builder = builder.with_reader_schema(schema);
         }
-        source = Box::new(WholeBlocks { source, marker: header.sync(), last: Vec::new() });
+        source = Box::new(CompleteBlocks { source, marker: header.sync(), last: Vec::new() });
     }
     let rows = builder.build(BufReader::new(source));
     let rows =
@@ -64,14 +64,14 @@ pub(crate) fn turn_uuids_into_texts(schema: &mut Value) {
 }
 
 /// Fails at the end of a file whose last block is truncated. The decoder would leave out its rows.
-struct WholeBlocks {
+struct CompleteBlocks {
     source: ByteSource,
     marker: [u8; MARKER_BYTES],
     /// The newest bytes read, at most as many as the marker has.
     last: Vec<u8>,
 }
 
-impl Read for WholeBlocks {
+impl Read for CompleteBlocks {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buffer)?;
         if count == 0 && !buffer.is_empty() && self.last != self.marker {
@@ -127,12 +127,12 @@ mod tests {
     #[test]
     fn a_file_that_is_cut_off_is_refused() {
         let to = tempfile::NamedTempFile::new().unwrap();
-        let whole = file();
+        let complete = file();
         for (length, expected) in [
             (40, "its Avro data cannot be read"),
-            (whole.len() - 1, "it ends in the middle of a block of rows"),
+            (complete.len() - 1, "it ends in the middle of a block of rows"),
         ] {
-            let cut = Cursor::new(whole[..length].to_vec());
+            let cut = Cursor::new(complete[..length].to_vec());
             let refused = as_parquet(Box::new(cut), to.path()).unwrap_err();
             assert!(refused.contains(expected), "{refused}");
         }

@@ -23,14 +23,14 @@ struct Column<'a> {
 /// `files` holds the name and the schema of each file. The columns keep the order in which they first appear.
 pub(in crate::source) fn merged(files: &[(&str, Schema)]) -> Result<Schema, RowsError> {
     let mut columns: IndexMap<&str, Column<'_>> = IndexMap::new();
-    for (place, (file, schema)) in files.iter().enumerate() {
+    for (index, (file, schema)) in files.iter().enumerate() {
         for field in schema.fields() {
             let column = columns.entry(field.name()).or_insert_with(|| Column {
                 field: field.as_ref().clone(),
                 typed_by: file,
                 files_in_a_row: 0,
             });
-            if column.files_in_a_row == place {
+            if column.files_in_a_row == index {
                 column.files_in_a_row += 1;
             }
             let joined =
@@ -57,14 +57,14 @@ fn no_common_type(column: &Column<'_>, field: &Field, file: &str) -> RowsError {
     let reason = format!(
         "its column '{}' is {}, but in {} it is {}, and no type holds both; read these files one by one",
         field.name(),
-        in_words(field.data_type()),
+        kind_name(field.data_type()),
         column.typed_by,
-        in_words(column.field.data_type()),
+        kind_name(column.field.data_type()),
     );
     RowsError::file(file, reason)
 }
 
-fn in_words(kind: &DataType) -> String {
+fn kind_name(kind: &DataType) -> String {
     match kind {
         DataType::Struct(_) | DataType::Map(..) => "an object".to_owned(),
         kind if kind.is_list() => "a list".to_owned(),
@@ -159,10 +159,10 @@ fn joined_number(one: &DataType, other: &DataType) -> Option<DataType> {
     if !one.is_decimal() && !other.is_decimal() {
         return binary_numeric_coercion(one, other);
     }
-    let (whole, fraction) = digits(one)?;
-    let (whole_of_other, fraction_of_other) = digits(other)?;
+    let (integer, fraction) = digits(one)?;
+    let (other_integer, fraction_of_other) = digits(other)?;
     let fraction = fraction.max(fraction_of_other);
-    let precision = u8::try_from(whole.max(whole_of_other) + fraction).ok()?;
+    let precision = u8::try_from(integer.max(other_integer) + fraction).ok()?;
     let scale = i8::try_from(fraction).ok()?;
     if precision <= DECIMAL128_MAX_PRECISION {
         return Some(DataType::Decimal128(precision, scale));
@@ -266,7 +266,7 @@ mod tests {
             ("c", schema(&[("id", Int32), ("new", Int64)])),
         ];
         let merged = merged(&files).unwrap();
-        let told = merged.fields().iter().map(|field| {
+        let described = merged.fields().iter().map(|field| {
             (
                 field.name().as_str(),
                 field.data_type().clone(),
@@ -279,7 +279,7 @@ mod tests {
             ("old", Utf8, true, Some("c".to_owned())),
             ("new", Int64, true, Some("a".to_owned())),
         ];
-        assert_eq!(told.collect::<Vec<_>>(), expected);
+        assert_eq!(described.collect::<Vec<_>>(), expected);
     }
 
     #[test]

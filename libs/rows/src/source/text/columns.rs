@@ -89,23 +89,23 @@ impl TextColumns {
         let names = files.iter().map(|(file, _)| file.clone()).collect::<Vec<_>>();
         let mut columns: Vec<TextColumn> = Vec::new();
         for (number, (file, found)) in files.into_iter().enumerate() {
-            let mut places: HashMap<String, usize> =
-                columns.iter().enumerate().map(|(place, column)| (column.name.clone(), place)).collect();
+            let mut indexes: HashMap<String, usize> =
+                columns.iter().enumerate().map(|(index, column)| (column.name.clone(), index)).collect();
             for mut column in found.columns {
                 // A file that shows no decimal mark has that of the other files.
                 if found.marks.is_empty() && agreed_mark(&marks).is_some() {
                     column.traits.unclear_value = None;
                 }
-                match places.remove(&column.name) {
-                    Some(place) => columns[place].join(column),
+                match indexes.remove(&column.name) {
+                    Some(index) => columns[index].join(column),
                     None => {
                         column.traits.absent_in = if number > 0 { names.first().cloned() } else { None };
                         columns.push(column);
                     }
                 }
             }
-            for place in places.into_values() {
-                columns[place].traits.absent_in.get_or_insert_with(|| file.clone());
+            for index in indexes.into_values() {
+                columns[index].traits.absent_in.get_or_insert_with(|| file.clone());
             }
         }
         Self { columns, marks, has_all_keys, has_texts: true, has_workbook }

@@ -22,11 +22,11 @@ pub(in crate::source) fn fed(name: &str, is_text: bool) -> String {
 }
 
 /// Recovers the name that the column has in the file.
-pub(in crate::source) fn shown(name: &str) -> &str {
+pub(in crate::source) fn visible_name(name: &str) -> &str {
     [WRITTEN, FED, FED_TEXT].iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name)
 }
 
 /// Name of a column by its index in the batch, because a batch may contain a column twice.
-pub(in crate::source) fn numbered(place: usize) -> String {
-    format!("{MARK}{place}")
+pub(in crate::source) fn numbered(index: usize) -> String {
+    format!("{MARK}{index}")
 }

@@ -17,8 +17,8 @@ use crate::storage::FileHandle;
 
 const SAMPLE_BYTES: u64 = 1 << 20;
 /// Number of positions in a large file that are sampled besides its beginning.
-const PLACES: u64 = 32;
-const PLACE_BYTES: u64 = 1 << 15;
+const PROBES: u64 = 32;
+const PROBE_BYTES: u64 = 1 << 15;
 /// Number of bytes that identify a compressed file or a workbook.
 const MARK_BYTES: u64 = 4;
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -29,7 +29,7 @@ pub(in crate::source) type ByteSource = Box<dyn Read + Send>;
 pub(in crate::source) struct OpenedText {
     pub sample: Vec<u8>,
     /// The sample is the entire text.
-    pub whole: bool,
+    pub complete: bool,
     /// The text was made from a sheet of a workbook.
     pub is_workbook: bool,
     /// Hint for the user about how the file is read.
@@ -61,7 +61,7 @@ impl OpenedText {
         let mut rest = objects_on_lines::on_lines(with_line_feeds(source)?)?;
         let mut sample = Vec::new();
         rest.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample)?;
-        Ok(Self { whole: (sample.len() as u64) < SAMPLE_BYTES, sample, is_workbook, note, rest })
+        Ok(Self { complete: (sample.len() as u64) < SAMPLE_BYTES, sample, is_workbook, note, rest })
     }
 
     /// The entire text from its beginning, including the sample.
@@ -72,7 +72,7 @@ impl OpenedText {
     /// The complete lines of the sample.
     pub(in crate::source) fn sampled_lines(&self) -> &[u8] {
         match self.sample.iter().rposition(|byte| matches!(byte, b'\n' | b'\r')) {
-            Some(last) if !self.whole => &self.sample[..=last],
+            Some(last) if !self.complete => &self.sample[..=last],
             _ => &self.sample,
         }
     }
@@ -90,13 +90,13 @@ pub(in crate::source) fn scattered_lines(file: &FileHandle) -> io::Result<Vec<St
     if head.contains(&0) || is_other || workbook::is_workbook(&head) {
         return Ok(Vec::new());
     }
-    let place = |number: u64| SAMPLE_BYTES + (size - SAMPLE_BYTES) / PLACES * number;
+    let offset = |number: u64| SAMPLE_BYTES + (size - SAMPLE_BYTES) / PROBES * number;
     let mut lines = Vec::new();
-    for place in (0..PLACES).map(place) {
-        let bytes = file.read_at(place, PLACE_BYTES)?;
+    for offset in (0..PROBES).map(offset) {
+        let bytes = file.read_at(offset, PROBE_BYTES)?;
         let text = String::from_utf8_lossy(&bytes);
-        let whole = text.split_once('\n').and_then(|(_, text)| text.rsplit_once('\n'));
-        lines.extend(whole.map(|(lines, _)| lines.to_owned()));
+        let complete = text.split_once('\n').and_then(|(_, text)| text.rsplit_once('\n'));
+        lines.extend(complete.map(|(lines, _)| lines.to_owned()));
     }
     Ok(lines)
 }
@@ -105,8 +105,8 @@ pub(in crate::source) fn scattered_lines(file: &FileHandle) -> io::Result<Vec<St
 pub(in crate::source) fn peek(mut source: ByteSource, bytes: u64) -> io::Result<(Vec<u8>, ByteSource)> {
     let mut head = Vec::new();
     source.by_ref().take(bytes).read_to_end(&mut head)?;
-    let whole = Cursor::new(head.clone()).chain(source);
-    Ok((head, Box::new(whole)))
+    let complete = Cursor::new(head.clone()).chain(source);
+    Ok((head, Box::new(complete)))
 }
 
 /// Recognises compression by the first bytes, not by the name of the file.
@@ -133,10 +133,13 @@ fn sheet(source: ByteSource, name: Option<&str>) -> io::Result<(ByteSource, Opti
     Ok((csv, Some(note)))
 }
 
-fn decoded(source: ByteSource, said: Option<&'static Encoding>) -> io::Result<(ByteSource, Option<String>)> {
+fn decoded(
+    source: ByteSource,
+    specified: Option<&'static Encoding>,
+) -> io::Result<(ByteSource, Option<String>)> {
     let (head, mut source) = peek(source, SAMPLE_BYTES)?;
     let encoding = match head[..] {
-        _ if said.is_some() => said,
+        _ if specified.is_some() => specified,
         // UTF-16 without a byte order mark: rows begin with ASCII, so every second byte is 0.
         [0xff, 0xfe, ..] | [_, 0, ..] => Some(UTF_16LE),
         [0xfe, 0xff, ..] | [0, _, ..] => Some(UTF_16BE),

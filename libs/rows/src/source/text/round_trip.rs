@@ -221,23 +221,23 @@ impl Column {
         let mut written = Vec::new();
         for row in 0..rows {
             let sign = if has_negatives && random.below(2) == 0 { "-" } else { "" };
-            let whole = random.below(end).to_string();
+            let integer = random.below(end).to_string();
             let fraction: String = (0..digits).map(|_| random.below(10).to_string()).collect();
             let mut grouped = String::new();
-            for (place, digit) in whole.chars().enumerate() {
-                if place > 0 && (whole.len() - place).is_multiple_of(3) {
+            for (index, digit) in integer.chars().enumerate() {
+                if index > 0 && (integer.len() - index).is_multiple_of(3) {
                     grouped.extend(separator);
                 }
                 grouped.push(digit);
             }
-            let number = |whole: &str, mark: char| match digits {
-                0 => format!("{sign}{whole}"),
-                _ => format!("{sign}{whole}{mark}{fraction}"),
+            let number = |integer: &str, mark: char| match digits {
+                0 => format!("{sign}{integer}"),
+                _ => format!("{sign}{integer}{mark}{fraction}"),
             };
             // A first row with missing values could not be distinguished from a title, in a file without a
             // header.
             let is_gap = has_gaps && row > 1 && random.below(5) == 0;
-            plain.push(if is_gap { String::new() } else { number(&whole, '.') });
+            plain.push(if is_gap { String::new() } else { number(&integer, '.') });
             written.push(if is_gap { String::new() } else { number(&grouped, mark) });
         }
         Self { mark: Some(mark), plain, written }
@@ -251,8 +251,8 @@ impl Column {
     /// Whether the values are other numbers with the other decimal mark, as `12.500` is.
     fn is_ambiguous(&self) -> bool {
         let fits_both = |value: &String| {
-            let (whole, rest) = value.trim_start_matches('-').split_once(['.', ',']).unwrap();
-            whole.len() <= 3 && whole != "0" && rest.len() == 3
+            let (integer, rest) = value.trim_start_matches('-').split_once(['.', ',']).unwrap();
+            integer.len() <= 3 && integer != "0" && rest.len() == 3
         };
         self.marked().next().is_some() && self.marked().all(fits_both)
     }
@@ -262,7 +262,7 @@ impl Column {
         (self.marked().next().is_some() && !self.is_ambiguous()).then_some(mark)
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_integer(&self) -> bool {
         self.mark.is_some() && self.plain.iter().all(|value| !value.contains('.'))
     }
 }
@@ -275,20 +275,20 @@ impl Case {
         let rows = random.pick(&[2, 3, 5, 12, 40]);
         // One column always has a number in each row.
         let complete = random.below(width);
-        let column = |place| {
-            if place != complete && random.below(3) == 0 {
+        let column = |index| {
+            if index != complete && random.below(3) == 0 {
                 Column::texts(random, rows)
             } else {
-                Column::numbers(random, rows, &style, place != complete)
+                Column::numbers(random, rows, &style, index != complete)
             }
         };
         let columns: Vec<Column> = (0..width).map(column).collect();
         let first_name = random.below(NAMES.len());
-        let name = |place: usize| match style.header {
-            Header::Words => NAMES[(first_name + place) % NAMES.len()].to_owned(),
-            Header::Counted => place.to_string(),
-            Header::Years => (2019 + place).to_string(),
-            Header::Absent => format!("column_{}", place + 1),
+        let name = |index: usize| match style.header {
+            Header::Words => NAMES[(first_name + index) % NAMES.len()].to_owned(),
+            Header::Counted => index.to_string(),
+            Header::Years => (2019 + index).to_string(),
+            Header::Absent => format!("column_{}", index + 1),
         };
         Self { names: (0..width).map(name).collect(), style, columns }
     }
@@ -369,14 +369,14 @@ impl Case {
             is_r && columns.len() == 1 && style.quoting == Quoting::Minimal && self.names[0].contains(' ');
         let has_value_as_name = is_single
             && matches!(style.header, Header::Counted | Header::Years)
-            && (columns[0].is_whole() || columns[0].is_ambiguous());
+            && (columns[0].is_integer() || columns[0].is_ambiguous());
         // A column that shows no decimal mark has that of the other columns, or the one that goes with the delimiter.
         let proven = self.proven_marks();
         let breaks_convention =
             columns.iter().filter(|column| column.is_ambiguous()).any(|column| match proven[..] {
                 [mark] => column.mark != Some(mark),
                 [] if style.delimiter == ',' || is_single => column.mark != Some('.'),
-                [] => style.delimiter == ';' && column.mark == Some('.') && column.is_whole(),
+                [] => style.delimiter == ';' && column.mark == Some('.') && column.is_integer(),
                 _ => false,
             });
         fills_header
@@ -410,7 +410,7 @@ impl Case {
                 let has_text = columns.iter().any(|column| column.mark.is_none());
                 has_text
                     && (self.rows() < 4
-                        || columns.iter().all(|column| column.mark.is_none() || column.is_whole()))
+                        || columns.iter().all(|column| column.mark.is_none() || column.is_integer()))
             }
             // A single number may be a value, and so may `0,1` above other numbers of one digit.
             Header::Counted | Header::Years => {
@@ -451,15 +451,15 @@ impl Case {
             strict,
             Arc::default(),
         );
-        let place = |(name, column): (&String, &Column)| {
+        let index = |(name, column): (&String, &Column)| {
             table.schema().index_of(&hidden_columns::fed(name, column.mark.is_none())).unwrap()
         };
-        let places: Vec<usize> = self.names.iter().zip(&self.columns).map(place).collect();
-        let batches = collect(table.scan(state, Some(&places), &[], None).await?, state.task_ctx()).await?;
-        let values = |place: usize| {
+        let indexes: Vec<usize> = self.names.iter().zip(&self.columns).map(index).collect();
+        let batches = collect(table.scan(state, Some(&indexes), &[], None).await?, state.task_ctx()).await?;
+        let values = |index: usize| {
             let of_batch = |batch: &RecordBatch| -> Vec<String> {
                 batch
-                    .column(place)
+                    .column(index)
                     .as_string::<i32>()
                     .iter()
                     .map(|value| value.unwrap_or_default().to_owned())
@@ -467,7 +467,7 @@ impl Case {
             };
             batches.iter().flat_map(of_batch).collect()
         };
-        Ok((0..places.len()).map(values).collect())
+        Ok((0..indexes.len()).map(values).collect())
     }
 }
 

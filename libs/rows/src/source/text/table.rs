@@ -136,7 +136,7 @@ impl std::fmt::Debug for Inner {
 pub(in crate::source) fn inspect(
     files: &[InputFile],
     format: TextFormat,
-    said: &TextOptions,
+    specified: &TextOptions,
     notes: &mut Vec<String>,
 ) -> Result<TableSummary, RowsError> {
     let mut found = Vec::new();
@@ -146,24 +146,25 @@ pub(in crate::source) fn inspect(
     let mut search_bytes = KEY_SEARCH_BYTES;
     for file in files.iter().take(FILES_LOOKED_AT) {
         let invalid = |error| RowsError::file(&file.name, error);
-        let open = || OpenedText::open(&file.file, &said.form, &uncounted).map_err(invalid);
+        let open = || OpenedText::open(&file.file, &specified.form, &uncounted).map_err(invalid);
         let text = open()?;
         let (further, late) = match format {
             TextFormat::Csv => (scattered_lines(&file.file).map_err(invalid)?, None),
-            TextFormat::Ndjson if text.whole => (Vec::new(), None),
+            TextFormat::Ndjson if text.complete => (Vec::new(), None),
             TextFormat::Ndjson => {
                 let late = keys::find_late(open()?.read(), text.sampled_lines().len(), &mut search_bytes);
                 // A corrupt file is reported when its rows are read.
                 (Vec::new(), late.ok())
             }
         };
-        found.push((file.name.clone(), look_at(&text, &further, late, format, &file.name, said, notes)?));
+        found
+            .push((file.name.clone(), look_at(&text, &further, late, format, &file.name, specified, notes)?));
         bytes += text.sample.len() as u64;
         lines += text.sample.iter().filter(|byte| **byte == b'\n').count() as u64;
     }
     let mut columns = TextColumns::joined(found);
     columns.has_all_keys &= files.len() <= FILES_LOOKED_AT;
-    let schema = columns.into_schema(&said.texts);
+    let schema = columns.into_schema(&specified.texts);
     Ok(TableSummary { schema, declared: None, rows: vec![0; files.len()], row_bytes: bytes / lines.max(1) })
 }
 
@@ -172,10 +173,10 @@ pub(in crate::source) fn infer_schema(
     text: &OpenedText,
     format: TextFormat,
     name: &str,
-    said: &TextOptions,
+    specified: &TextOptions,
     notes: &mut Vec<String>,
 ) -> Result<SchemaRef, RowsError> {
-    Ok(look_at(text, &[], None, format, name, said, notes)?.into_schema(&said.texts))
+    Ok(look_at(text, &[], None, format, name, specified, notes)?.into_schema(&specified.texts))
 }
 
 impl TextTable {
@@ -201,20 +202,20 @@ impl TextTable {
         let cells = if has_workbook { Cells::OfWorkbook } else { Cells::OfText };
         let all = || columns.fields().iter().enumerate();
         let mut sources: Vec<(FieldRef, ColumnSource)> =
-            all().map(|(place, field)| (Arc::clone(field), ColumnSource::Typed(place))).collect();
+            all().map(|(index, field)| (Arc::clone(field), ColumnSource::Typed(index))).collect();
         sources.extend(
-            partitions.iter().enumerate().map(|(place, one)| (one.field(), ColumnSource::Partition(place))),
+            partitions.iter().enumerate().map(|(index, one)| (one.field(), ColumnSource::Partition(index))),
         );
         sources.push((row_origins::file_field(), ColumnSource::File));
         sources.push((Arc::new(row_origins::number_field()), ColumnSource::Number));
         let as_texts = found.iter().enumerate().filter(|(_, column)| has_texts && column.nested.is_none());
-        for (place, column) in as_texts {
+        for (index, column) in as_texts {
             let field = |name: String| Arc::new(column::written(&name, column.kind));
-            sources.push((field(hidden_columns::written(&column.name)), ColumnSource::Written(place)));
-            sources.push((field(hidden_columns::fed(&column.name, false)), ColumnSource::Fed(place)));
+            sources.push((field(hidden_columns::written(&column.name)), ColumnSource::Written(index)));
+            sources.push((field(hidden_columns::fed(&column.name, false)), ColumnSource::Fed(index)));
             let texts = column::written(&hidden_columns::fed(&column.name, true), column.kind);
             let texts = if format == TextFormat::Csv { column::as_cells(texts, cells) } else { texts };
-            sources.push((Arc::new(texts), ColumnSource::FedText(place)));
+            sources.push((Arc::new(texts), ColumnSource::FedText(index)));
         }
         let (fields, sources): (Vec<FieldRef>, Vec<ColumnSource>) = sources.into_iter().unzip();
         let inner = Inner {
@@ -246,17 +247,17 @@ fn look_at(
     late: Option<LateKeys>,
     format: TextFormat,
     name: &str,
-    said: &TextOptions,
+    specified: &TextOptions,
     notes: &mut Vec<String>,
 ) -> Result<TextColumns, RowsError> {
     notes.extend(text.note.iter().map(|note| format!("{name}: {note}")));
     match format {
         TextFormat::Ndjson => {
-            let has_all_keys = text.whole || late.as_ref().is_some_and(|late| late.is_complete);
+            let has_all_keys = text.complete || late.as_ref().is_some_and(|late| late.is_complete);
             let late = late.map(|late| late.lines).unwrap_or_default();
             let columns = json::reader::columns(&[text.sampled_lines(), &late].concat());
             let columns = columns.map_err(|reason| RowsError::rejected(name, reason))?;
-            let is_alone = text.whole && text.sample.trim_ascii().iter().all(|byte| *byte != b'\n');
+            let is_alone = text.complete && text.sample.trim_ascii().iter().all(|byte| *byte != b'\n');
             let table = columns.iter().find(|column| is_table(column));
             if let Some(TextColumn { name: inner, .. }) = table
                 && is_alone
@@ -274,7 +275,7 @@ fn look_at(
             })
         }
         TextFormat::Csv => {
-            let dialect = dialect(text, further, &said.form, name)?;
+            let dialect = dialect(text, further, &specified.form, name)?;
             notes.extend(dialect.notes.iter().map(|note| format!("{name}: {note}")));
             let columns = dialect.columns.into_iter().map(|column| TextColumn {
                 name: column.name,
@@ -340,9 +341,9 @@ impl TableProvider for TextTable {
     ) -> Result<Arc<dyn ExecutionPlan>, DataFusionError> {
         let all = || (0..self.schema.fields().len()).collect();
         let picked = projection.cloned().unwrap_or_else(all);
-        for place in &picked {
-            let field = self.schema.field(*place);
-            let source = self.inner.sources[*place];
+        for position in &picked {
+            let field = self.schema.field(*position);
+            let source = self.inner.sources[*position];
             let unclear_value = Traits::new(field).unclear_value;
             if let (ColumnSource::Typed(_), Some(value)) = (source, unclear_value)
                 && field.data_type().is_numeric()
@@ -448,13 +449,13 @@ impl Scan {
         let mut wanted = BTreeMap::new();
         for source in &self.picked {
             match source {
-                ColumnSource::Typed(place)
-                | ColumnSource::Written(place)
-                | ColumnSource::Cells(place)
-                | ColumnSource::NumberCells(place) => {
-                    let _ = wanted.entry(*place).or_insert(false);
+                ColumnSource::Typed(index)
+                | ColumnSource::Written(index)
+                | ColumnSource::Cells(index)
+                | ColumnSource::NumberCells(index) => {
+                    let _ = wanted.entry(*index).or_insert(false);
                 }
-                ColumnSource::Fed(place) | ColumnSource::FedText(place) => drop(wanted.insert(*place, true)),
+                ColumnSource::Fed(index) | ColumnSource::FedText(index) => drop(wanted.insert(*index, true)),
                 ColumnSource::Partition(_) | ColumnSource::File | ColumnSource::Number => {}
             }
         }
@@ -476,7 +477,8 @@ impl Scan {
         if self.inner.format == TextFormat::Csv {
             return self.read_csv(one, text, give);
         }
-        let columns: Vec<&TextColumn> = wanted.keys().map(|place| &self.inner.columns[*place]).collect();
+        let columns: Vec<&TextColumn> =
+            wanted.keys().map(|position| &self.inner.columns[*position]).collect();
         let inner = &*self.inner;
         let mut paths = KeyPaths::default();
         let check_keys: LineObserver<'_> = Box::new(move |line| {
@@ -505,7 +507,7 @@ impl Scan {
         let dialect = match (dialect(&text, &[], &inner.form, name)?, one.file) {
             // Later values may show the decimal mark, as they did when the types were decided.
             (first, Some(file))
-                if !text.whole && first.columns.iter().any(|column| column.ambiguous.is_some()) =>
+                if !text.complete && first.columns.iter().any(|column| column.ambiguous.is_some()) =>
             {
                 let further = scattered_lines(&file.file).map_err(|error| RowsError::file(name, error))?;
                 dialect(&text, &further, &inner.form, name)?
@@ -513,7 +515,7 @@ impl Scan {
             (first, _) => first,
         };
         let wanted = inner.wanted_of(&dialect, one.wanted, name)?;
-        let formats = self.number_formats(&dialect, one.wanted.keys().copied().zip(&wanted.places), name)?;
+        let formats = self.number_formats(&dialect, one.wanted.keys().copied().zip(&wanted.indexes), name)?;
         let one = OneFile { formats: &formats, ..one };
         let read = |block: Block| -> Result<Vec<RecordBatch>, RowsError> {
             let mut reader = CsvReader::new(block, &dialect, &wanted);
@@ -552,18 +554,18 @@ impl Scan {
         name: &str,
     ) -> Result<BTreeMap<usize, NumberFormat>, RowsError> {
         let mut formats = BTreeMap::new();
-        for (place, column) in columns.filter_map(|(place, own)| Some((place, &dialect.columns[(*own)?]))) {
+        for (index, column) in columns.filter_map(|(index, own)| Some((index, &dialect.columns[(*own)?]))) {
             let format = match column.format {
                 NumberFormat::Assumed(None) if dialect.marks.is_empty() => {
                     NumberFormat::Assumed(self.inner.mark)
                 }
                 format => format,
             };
-            let is_typed = self.inner.columns[place].kind != ColumnType::Text;
+            let is_typed = self.inner.columns[index].kind != ColumnType::Text;
             let is_parsed = || {
-                self.picked.contains(&ColumnSource::Fed(place))
-                    || self.picked.contains(&ColumnSource::NumberCells(place))
-                    || (is_typed && self.picked.contains(&ColumnSource::Typed(place)))
+                self.picked.contains(&ColumnSource::Fed(index))
+                    || self.picked.contains(&ColumnSource::NumberCells(index))
+                    || (is_typed && self.picked.contains(&ColumnSource::Typed(index)))
             };
             if let Some(value) = column.ambiguous.as_ref()
                 && format.mark().is_none()
@@ -571,7 +573,7 @@ impl Scan {
             {
                 return Err(RowsError::file(name, question(&column.name, value)));
             }
-            formats.insert(place, format);
+            formats.insert(index, format);
         }
         Ok(formats)
     }
@@ -596,26 +598,26 @@ impl Scan {
         let inner = &*self.inner;
         let rows = read.numbers.len();
         let numbers = read.numbers;
-        let fed = one.wanted.keys().zip(read.fed).filter_map(|(place, column)| Some((*place, column?)));
+        let fed = one.wanted.keys().zip(read.fed).filter_map(|(index, column)| Some((*index, column?)));
         let fed: BTreeMap<usize, ArrayRef> = fed.collect();
         let read: BTreeMap<usize, ArrayRef> = one.wanted.keys().copied().zip(read.columns).collect();
         let mut invalid: BTreeMap<usize, (String, String)> = BTreeMap::new();
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.picked.len());
         let rewritten =
-            |place: &usize, each: fn(NumberFormat, &str) -> Cow<'_, str>| match one.formats.get(place) {
-                Some(format) => Arc::new(format.rewrite(read[place].as_string::<i32>(), each)) as ArrayRef,
-                None => Arc::clone(&read[place]),
+            |index: &usize, each: fn(NumberFormat, &str) -> Cow<'_, str>| match one.formats.get(index) {
+                Some(format) => Arc::new(format.rewrite(read[index].as_string::<i32>(), each)) as ArrayRef,
+                None => Arc::clone(&read[index]),
             };
         for source in &self.picked {
             columns.push(match source {
-                ColumnSource::Typed(place) => {
-                    let column = &inner.columns[*place];
-                    let values = &read[place];
+                ColumnSource::Typed(index) => {
+                    let column = &inner.columns[*index];
+                    let values = &read[index];
                     if column.kind == ColumnType::Text {
                         columns.push(Arc::clone(values));
                         continue;
                     }
-                    let plain = rewritten(place, NumberFormat::for_parsing);
+                    let plain = rewritten(index, NumberFormat::for_parsing);
                     let (mut values, mut reasons) = typed(plain.as_string::<i32>(), column.kind);
                     if !reasons.is_empty()
                         && let Some(converted) =
@@ -629,22 +631,22 @@ impl Scan {
                     }
                     values
                 }
-                ColumnSource::Fed(place) | ColumnSource::FedText(place) if fed.contains_key(place) => {
-                    Arc::clone(&fed[place])
+                ColumnSource::Fed(index) | ColumnSource::FedText(index) if fed.contains_key(index) => {
+                    Arc::clone(&fed[index])
                 }
                 // Strings are fed exactly as the file has them. Numbers get a decimal point, whatever the
                 // country.
-                ColumnSource::FedText(place) | ColumnSource::Cells(place) => Arc::clone(&read[place]),
-                ColumnSource::Written(place) if inner.columns[*place].kind == ColumnType::Text => {
-                    Arc::clone(&read[place])
+                ColumnSource::FedText(index) | ColumnSource::Cells(index) => Arc::clone(&read[index]),
+                ColumnSource::Written(index) if inner.columns[*index].kind == ColumnType::Text => {
+                    Arc::clone(&read[index])
                 }
-                ColumnSource::Written(place) => rewritten(place, NumberFormat::for_output),
-                ColumnSource::Fed(place) | ColumnSource::NumberCells(place) => {
-                    rewritten(place, NumberFormat::for_parsing)
+                ColumnSource::Written(index) => rewritten(index, NumberFormat::for_output),
+                ColumnSource::Fed(index) | ColumnSource::NumberCells(index) => {
+                    rewritten(index, NumberFormat::for_parsing)
                 }
-                ColumnSource::Partition(place) => {
+                ColumnSource::Partition(index) => {
                     let value =
-                        one.file.map_or(ScalarValue::Null, |file| inner.partitions[*place].value(file));
+                        one.file.map_or(ScalarValue::Null, |file| inner.partitions[*index].value(file));
                     value.to_array_of_size(rows)?
                 }
                 ColumnSource::File => ScalarValue::Int32(Some(one.index as i32)).to_array_of_size(rows)?,
@@ -658,7 +660,7 @@ impl Scan {
         }
         let written = read
             .iter()
-            .map(|(place, values)| (inner.columns[*place].name.as_str(), Arc::clone(values), true));
+            .map(|(index, values)| (inner.columns[*index].name.as_str(), Arc::clone(values), true));
         let written = RecordBatch::try_from_iter_with_nullable(written)?;
         let are_good: BooleanArray = (0..rows).map(|row| Some(!invalid.contains_key(&row))).collect();
         for (row, (column, reason)) in invalid {
@@ -679,22 +681,22 @@ impl Inner {
         wanted: &BTreeMap<usize, bool>,
         name: &str,
     ) -> Result<ColumnSelection, RowsError> {
-        let mut places = Vec::with_capacity(wanted.len());
+        let mut indexes = Vec::with_capacity(wanted.len());
         let mut width_min = 1;
         let in_file: BTreeMap<&String, usize> =
-            dialect.columns.iter().enumerate().rev().map(|(place, one)| (&one.name, place)).collect();
-        for (place, feeds) in wanted {
-            let column = &self.columns[*place].name;
-            let place = in_file.get(column).copied();
+            dialect.columns.iter().enumerate().rev().map(|(index, one)| (&one.name, index)).collect();
+        for (index, feeds) in wanted {
+            let column = &self.columns[*index].name;
+            let index = in_file.get(column).copied();
             if *feeds {
                 let reason = format!("it has no column '{column}', which feeds the model");
-                width_min = width_min.max(place.ok_or_else(|| RowsError::file(name, reason))? + 1);
+                width_min = width_min.max(index.ok_or_else(|| RowsError::file(name, reason))? + 1);
             }
-            places.push(place);
+            indexes.push(index);
         }
         let missing = self.form.missing.clone();
         let passed = Arc::clone(self.quarantine.passed());
-        Ok(ColumnSelection { places, width_min, missing, passed })
+        Ok(ColumnSelection { indexes, width_min, missing, passed })
     }
 }
 

@@ -299,9 +299,10 @@ impl RegistryClient {
     }
 
     fn call_at<T: DeserializeOwned>(&self, url: Url, body: Option<&Value>) -> Result<T, RegistryError> {
-        let place = format!("{}{}", url.origin().ascii_serialization(), url.path());
-        let unavailable =
-            |reason: String| RegistryError::Unavailable(format!("the schema registry at {place}: {reason}"));
+        let location = format!("{}{}", url.origin().ascii_serialization(), url.path());
+        let unavailable = |reason: String| {
+            RegistryError::Unavailable(format!("the schema registry at {location}: {reason}"))
+        };
         let mut request = match body {
             None => self.http.get(url),
             Some(body) => self.http.post(url).header(CONTENT_TYPE, MEDIA_TYPE).body(body.to_string()),

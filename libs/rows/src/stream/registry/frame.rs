@@ -61,21 +61,21 @@ pub(super) fn split_type(mut bytes: &[u8]) -> Option<(Vec<usize>, &[u8])> {
     if count / unit > DEPTH_MAX {
         return None;
     }
-    let mut place = Vec::new();
+    let mut indexes = Vec::new();
     for _ in 0..count / unit {
-        place.push(usize::try_from(decode_varint(&mut bytes).ok()? / unit).ok()?);
+        indexes.push(usize::try_from(decode_varint(&mut bytes).ok()? / unit).ok()?);
     }
     // The first type of the file has a short form.
-    Some((if place.is_empty() { vec![0] } else { place }, bytes))
+    Some((if indexes.is_empty() { vec![0] } else { indexes }, bytes))
 }
 
 /// Inverse of [`split_type`].
-pub(super) fn of_type(place: &[usize]) -> Vec<u8> {
-    if place == [0] {
+pub(super) fn for_type(indexes: &[usize]) -> Vec<u8> {
+    if indexes == [0] {
         return vec![0];
     }
     let mut bytes = Vec::new();
-    for number in std::iter::once(&place.len()).chain(place) {
+    for number in std::iter::once(&indexes.len()).chain(indexes) {
         encode_varint(*number as u64 * 2, &mut bytes);
     }
     bytes
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn the_place_of_a_protobuf_type_is_read_in_each_form_that_clients_write() {
-        for (bytes, place) in [
+        for (bytes, indexes) in [
             (&b"\x00rest"[..], vec![0]),
             (b"\x02\x00rest", vec![0]),
             (b"\x02\x02rest", vec![1]),
@@ -134,10 +134,10 @@ mod tests {
             // Written by old clients in Python.
             (b"\x01\x00rest", vec![0]),
         ] {
-            assert_eq!(split_type(bytes), Some((place.clone(), &b"rest"[..])), "{bytes:?}");
-            assert_eq!(split_type(&of_type(&place)), Some((place, &b""[..])));
+            assert_eq!(split_type(bytes), Some((indexes.clone(), &b"rest"[..])), "{bytes:?}");
+            assert_eq!(split_type(&for_type(&indexes)), Some((indexes, &b""[..])));
         }
-        assert_eq!(of_type(&[0]), [0]);
+        assert_eq!(for_type(&[0]), [0]);
         assert_eq!(split_type(b""), None);
         assert_eq!(split_type(b"\xfe\xff\x03"), None);
     }

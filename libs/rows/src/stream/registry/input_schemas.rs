@@ -91,16 +91,16 @@ impl InputSchemas {
         values: &[&[u8]],
     ) -> Result<Vec<Decoded>, String> {
         let mut by_schema: BTreeMap<SchemaId, (Vec<usize>, Vec<&[u8]>)> = BTreeMap::new();
-        for (place, value) in values.iter().enumerate() {
+        for (index, value) in values.iter().enumerate() {
             if let Some((id, body)) = frame::split(value) {
-                let (places, bodies) = by_schema.entry(id).or_default();
-                places.push(place);
+                let (indexes, bodies) = by_schema.entry(id).or_default();
+                indexes.push(index);
                 bodies.push(body);
             }
         }
         let mut decoded: Vec<Decoded> = values.iter().map(|_| Decoded::Plain).collect();
         let mut late = None;
-        for (id, (places, bodies)) in by_schema {
+        for (id, (indexes, bodies)) in by_schema {
             let rows = match self.load(registry, &id).map(|codec| codec.decode(&bodies)) {
                 Ok(rows) => rows,
                 Err(RegistryError::Missing(reason)) => {
@@ -114,8 +114,8 @@ impl InputSchemas {
                     return Err(reason);
                 }
             };
-            for (place, row) in places.into_iter().zip(rows) {
-                decoded[place] = match row {
+            for (index, row) in indexes.into_iter().zip(rows) {
+                decoded[index] = match row {
                     Ok(Some(row)) => Decoded::Row(id.clone(), row),
                     Ok(None) => Decoded::Deletion,
                     Err(reason) => Decoded::Invalid(reason),

@@ -38,7 +38,7 @@ use super::{Incoming, MessageScorer, Outgoing};
 use crate::RowsError;
 
 /// Time for which a stream's status shows a refused schema after its last dead letter.
-const WARNING_LASTS: Duration = Duration::from_mins(5);
+const WARNING_TTL: Duration = Duration::from_mins(5);
 
 /// Wraps a scorer that knows only JSON. Messages without the id of a schema pass unchanged.
 pub(super) struct Translator<'a> {
@@ -110,7 +110,7 @@ impl<'a> Translator<'a> {
                     Outgoing::Message(value, outputs.headers)
                 }
                 Err(OutputError::Unavailable(reason)) => return Err(reason),
-                Err(OutputError::Unfit(reason)) => Outgoing::Refused(reason),
+                Err(OutputError::Invalid(reason)) => Outgoing::Refused(reason),
                 Err(error) => {
                     if matches!(error, OutputError::Unregistered { .. }) {
                         unregistered.push(((id, row.record), error.clone()));
@@ -147,7 +147,7 @@ impl MessageScorer for Translator<'_> {
     }
 
     fn warning(&self) -> Option<String> {
-        let refusal = self.refusal.as_ref().filter(|(_, at)| at.elapsed() < WARNING_LASTS);
+        let refusal = self.refusal.as_ref().filter(|(_, at)| at.elapsed() < WARNING_TTL);
         let refusal =
             refusal.map(|(reason, _)| format!("some predictions go to the dead-letter topic: {reason}"));
         refusal.or_else(|| self.scorer.warning())

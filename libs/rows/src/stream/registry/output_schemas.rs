@@ -18,7 +18,7 @@ const RESUBMIT_AFTER: Duration = Duration::from_secs(2);
 /// Maximum number of results that are remembered. Beyond this number all are forgotten.
 const REMEMBERED_MAX: usize = 1_000;
 /// Longer schemas are left out of errors.
-const SCHEMA_SHOWN_BYTES_MAX: usize = 16 << 10;
+const SCHEMA_DISPLAYED_BYTES_MAX: usize = 16 << 10;
 
 /// How a schema is submitted to the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) enum SchemaSubmission {
 pub(super) enum OutputError {
     /// The values of this prediction do not fit the schema.
     #[error("{0}")]
-    Unfit(String),
+    Invalid(String),
     /// The registry refuses the schema, or the format cannot express it.
     #[error("{0}")]
     Refused(String),
@@ -52,7 +52,7 @@ impl OutputError {
     /// The message for a status. Unlike that in each dead letter, it includes the schema to register.
     pub(super) fn with_schema(&self) -> String {
         match self {
-            Self::Unregistered { schema, .. } if schema.len() <= SCHEMA_SHOWN_BYTES_MAX => {
+            Self::Unregistered { schema, .. } if schema.len() <= SCHEMA_DISPLAYED_BYTES_MAX => {
                 format!("{self}: {schema}")
             }
             _ => self.to_string(),
@@ -96,16 +96,17 @@ impl OutputSchemas {
         row: &DecodedRow,
         outputs: &RowOutputs,
     ) -> Result<Vec<u8>, OutputError> {
-        let unfit =
-            |reason: String| OutputError::Unfit(format!("the prediction cannot be written: {reason}"));
+        let incompatible =
+            |reason: String| OutputError::Invalid(format!("the prediction cannot be written: {reason}"));
         let declared = codec.declared_fields(row.record);
-        let (fields, mut values) = output_fields(outputs, &declared, &row.kept_names).map_err(unfit)?;
+        let (fields, mut values) =
+            output_fields(outputs, &declared, &row.kept_names).map_err(incompatible)?;
         let schema = self.resolve(registry, codec, (id.clone(), row.record, fields))?;
         let wrapped = |(index, lists): &(usize, usize)| {
             (0..*lists).fold(values[*index].take(), |value, _| Value::Array(vec![value]))
         };
         let values: Vec<Value> = schema.sources.iter().map(wrapped).collect();
-        Ok([frame::header(schema.id), (schema.encoder)(row, &values).map_err(unfit)?].concat())
+        Ok([frame::header(schema.id), (schema.encoder)(row, &values).map_err(incompatible)?].concat())
     }
 
     /// Returns the schema for these output fields. Only new fields cause a request to the registry.

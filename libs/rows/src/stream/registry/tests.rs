@@ -28,8 +28,8 @@ fn recorded(path: &str) -> Option<Value> {
 /// The recorded messages and the rows in them.
 fn messages() -> Vec<(Vec<u8>, Value)> {
     let recorded: Value = serde_json::from_str(RECORDED).unwrap();
-    let byte = |hex: &str, place: usize| u8::from_str_radix(&hex[place..place + 2], 16).unwrap();
-    let bytes = |hex: &str| (0..hex.len()).step_by(2).map(|place| byte(hex, place)).collect();
+    let byte = |hex: &str, offset: usize| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap();
+    let bytes = |hex: &str| (0..hex.len()).step_by(2).map(|offset| byte(hex, offset)).collect();
     let messages = recorded["messages"].as_array().unwrap().iter();
     messages.map(|one| (bytes(one["hex"].as_str().unwrap()), one["row"].clone())).collect()
 }

@@ -64,7 +64,7 @@ pub(super) struct StoredKdTree {
 pub(super) struct KdTree {
     width: usize,
     rows: Vec<f64>,
-    places: Vec<u32>,
+    indexes: Vec<u32>,
     leaf_ends: Vec<u32>,
     bounds: Vec<f64>,
 }
@@ -72,25 +72,25 @@ pub(super) struct KdTree {
 impl KdTree {
     pub(super) fn read(stored: &StoredKdTree, width: usize, data: &Data<'_>) -> Result<Self, TreeError> {
         let (rows, count) = dense_rows(stored.rows, width, data)?;
-        let places = data.indexes(stored.places)?;
+        let indexes = data.indexes(stored.places)?;
         let leaf_ends = data.indexes(stored.leaf_ends)?;
         let bounds = data.floats(stored.bounds)?;
-        let fits = places.len() == count
-            && places.iter().all(|place| (*place as usize) < count)
+        let fits = indexes.len() == count
+            && indexes.iter().all(|index| (*index as usize) < count)
             && leaf_ends.len().is_power_of_two()
             && leaf_ends.is_sorted()
             && leaf_ends.last() == Some(&(count as u32))
             && bounds.len() == (2 * leaf_ends.len() - 1) * 2 * width;
         require(fits, "its k-d tree does not fit its rows")?;
-        Ok(Self { width, rows, places, leaf_ends, bounds })
+        Ok(Self { width, rows, indexes, leaf_ends, bounds })
     }
 
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.indexes.len()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        bytes_of(&self.rows) + bytes_of(&self.places) + bytes_of(&self.leaf_ends) + bytes_of(&self.bounds)
+        bytes_of(&self.rows) + bytes_of(&self.indexes) + bytes_of(&self.leaf_ends) + bytes_of(&self.bounds)
     }
 
     pub(super) fn value(&self, row: usize, feature: usize) -> f64 {
@@ -107,11 +107,12 @@ impl KdTree {
     fn visit(&self, node: usize, row: &[f64], candidates: &mut Candidates, term: impl Fn(f64) -> f64 + Copy) {
         if let Some(leaf) = node.checked_sub(self.leaf_ends.len() - 1) {
             let start = leaf.checked_sub(1).map_or(0, |before| self.leaf_ends[before] as usize);
-            let places = &self.places[start..self.leaf_ends[leaf] as usize];
-            for (place, stored) in places.iter().zip(self.rows[start * self.width..].chunks_exact(self.width))
+            let indexes = &self.indexes[start..self.leaf_ends[leaf] as usize];
+            for (index, stored) in
+                indexes.iter().zip(self.rows[start * self.width..].chunks_exact(self.width))
             {
                 candidates
-                    .offer(row.iter().zip(stored).map(|(own, stored)| term(own - stored)).sum(), *place);
+                    .offer(row.iter().zip(stored).map(|(own, stored)| term(own - stored)).sum(), *index);
             }
             return;
         }

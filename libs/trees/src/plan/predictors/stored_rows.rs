@@ -166,12 +166,12 @@ fn in_passes<const ROWS: usize>(
         std::array::from_fn(|_| vec![[0.0; LANES]; count.div_ceil(LANES)]);
     let mut seen = 0;
     features.for_each_dense_row(chunk, |row| {
-        let place = seen % ROWS;
-        rows.iter_mut().zip(row).for_each(|(values, value)| values[place] = *value);
+        let index = seen % ROWS;
+        rows.iter_mut().zip(row).for_each(|(values, value)| values[index] = *value);
         seen += 1;
-        if place + 1 == ROWS || seen == chunk.len() {
+        if index + 1 == ROWS || seen == chunk.len() {
             compare(measure, &rows, groups, &mut found);
-            found[..=place].iter_mut().for_each(|found| take(&mut found.as_flattened_mut()[..count]));
+            found[..=index].iter_mut().for_each(|found| take(&mut found.as_flattened_mut()[..count]));
         }
     })
 }

@@ -41,9 +41,9 @@ pub(super) async fn steer(
     resource_permissions::check_automation(&caller.models, automation)?;
     let (run, detail) = match request.action() {
         Action::Run if request.dry_run => {
-            let says = running.resources.automations.forecast(automation, caller.timeout / 2).await;
-            let says = says.map_err(Status::failed_precondition)?;
-            return Ok(SteerAutomationResponse { says, ..SteerAutomationResponse::default() });
+            let description = running.resources.automations.forecast(automation, caller.timeout / 2).await;
+            let description = description.map_err(Status::failed_precondition)?;
+            return Ok(SteerAutomationResponse { says: description, ..SteerAutomationResponse::default() });
         }
         Action::Run => {
             let cause = caller.principal.as_str().to_owned();
@@ -77,8 +77,8 @@ impl AdminService {
             resource_permissions::check_automation(&caller.models, automation)?;
             if path.contains(&name) || path.len() > PATH_MAX {
                 let path = path.join(" → ");
-                let why = format!("automations would start each other without end: {path} → {name}");
-                return Err(Status::failed_precondition(why));
+                let explanation = format!("automations would start each other without end: {path} → {name}");
+                return Err(Status::failed_precondition(explanation));
             }
             let trigger = spec_of::<Automation>(automation).and_then(|spec| spec.when.webhook);
             if let Some(reason) = call.reason_to_ignore(automation, trigger.as_ref()) {

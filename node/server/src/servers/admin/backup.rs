@@ -14,7 +14,7 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tonic::Status;
 
-use super::pages::{lost_text, of_cluster};
+use super::pages::{from_cluster, lost_text};
 use super::{ResponseStream, streams};
 use crate::servers::Node;
 
@@ -29,7 +29,7 @@ type ChunkResult = Result<BackupResponse, Status>;
 
 pub(super) fn stream(node: &Arc<Node>, timeout: Duration) -> Result<ResponseStream<BackupResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
-        let source = of_cluster(node.running()?, ClusterNode::backups).await?;
+        let source = from_cluster(node.running()?, ClusterNode::backups).await?;
         let backup = source.collect(timeout).await.map_err(|error| Status::unavailable(error.to_string()))?;
         let header = Header {
             log_index: backup.log_index.get(),

@@ -159,9 +159,9 @@ mod tests {
         let cut_off =
             RaftStatus { leader: Some(NodeId::new(1)), voters: nodes(&[1, 2, 3]), ..RaftStatus::default() };
         let problem = |raft: &RaftStatus, live, shortcoming| problem(NodeId::new(1), raft, live, shortcoming);
-        let said = problem(&cut_off, &live, None);
+        let message = problem(&cut_off, &live, None);
         for part in ["keeps serving predictions", "Start nodes 2, 3 again", "starling serve --restore"] {
-            assert!(said.contains(part), "{said}");
+            assert!(message.contains(part), "{message}");
         }
         let well = RaftStatus { has_quorum: true, ..cut_off };
         assert_eq!(problem(&well, &live, None), "");

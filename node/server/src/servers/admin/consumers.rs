@@ -9,7 +9,7 @@ use starling_control::resources::document::spec_of;
 use starling_control::resources::{Kind, all_of};
 use starling_domain::models::{CLASSES_SINCE, OutputClasses, TensorSpec};
 use starling_domain::{Command, Model, State, Version};
-use starling_engine::output_classes::{named_matrix, of_columns, of_output};
+use starling_engine::output_classes::{for_columns, for_output, named_matrix};
 use starling_engine::output_ref::{
     Element, OutputRef, are_numbered, by_class, is_same_class, listed, position_of,
 };
@@ -38,7 +38,7 @@ struct Outputs<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// Positions whose class the new version has elsewhere.
-    wrong: Vec<String>,
+    invalid: Vec<String>,
     warnings: Vec<String>,
 }
 
@@ -51,8 +51,8 @@ pub(super) fn check_rollout(
     let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
     let findings = find(running, state, model, versions[0], &versions[1..]);
     // Below that level, a class cannot be named.
-    if !findings.wrong.is_empty() && state.cluster.feature_level >= CLASSES_SINCE {
-        return Err(Status::invalid_argument(findings.wrong.join("; ")));
+    if !findings.invalid.is_empty() && state.cluster.feature_level >= CLASSES_SINCE {
+        return Err(Status::invalid_argument(findings.invalid.join("; ")));
     }
     Ok(findings.into_notice())
 }
@@ -108,7 +108,7 @@ impl<'a> Outputs<'a> {
     /// The columns of a table or a message, as `starling_rows` names them. A list is given with its classes.
     fn columns(&self) -> Vec<String> {
         let of_spec =
-            |spec: &TensorSpec| match of_output(self.classes, &spec.name).filter(|it| it.pick.is_none()) {
+            |spec: &TensorSpec| match for_output(self.classes, &spec.name).filter(|it| it.pick.is_none()) {
                 Some(it) if it.is_in_responses && it.is_declared => {
                     (0..it.width).map(|at| format!("{}_{at}", spec.name)).collect()
                 }
@@ -124,19 +124,19 @@ impl<'a> Outputs<'a> {
 
 impl Findings {
     pub(super) fn into_notice(self) -> Option<String> {
-        Some([self.wrong, self.warnings].concat().join("; ")).filter(|notice| !notice.is_empty())
+        Some([self.invalid, self.warnings].concat().join("; ")).filter(|notice| !notice.is_empty())
     }
 
     fn compare(&mut self, old: Outputs<'_>, new: Outputs<'_>, consumers: &Consumers) {
         for before in old.classes {
-            if let Some(after) = of_output(new.classes, &before.output) {
+            if let Some(after) = for_output(new.classes, &before.output) {
                 self.compare_output(before, after, old.label, new.label);
             }
         }
         for (setting, written) in &consumers.settings {
             let reference = OutputRef::parse(written, |name| new.specs.iter().any(|spec| spec.name == name));
-            let before = of_columns(old.classes, reference.output);
-            let after = of_columns(new.classes, reference.output);
+            let before = for_columns(old.classes, reference.output);
+            let after = for_columns(new.classes, reference.output);
             match (reference.element, reference.column(after)) {
                 (Some(Element::Position(_)), Ok(Some(column))) => {
                     if let Some(class) = before.get(column)
@@ -144,7 +144,7 @@ impl Findings {
                     {
                         let name = by_class(reference.output, class);
                         let label = new.label;
-                        self.wrong.push(format!(
+                        self.invalid.push(format!(
                             "{setting} is {written}, and {label} has the class '{class}' in another column; set it to {name}"
                         ));
                     }
@@ -158,11 +158,11 @@ impl Findings {
         let listed_classes = &consumers.quality_classes;
         if let Some(matrix) = named_matrix(new.classes)
             && (0..listed_classes.len()).any(|column| has_moved(listed_classes, &matrix.classes, column))
-            && matrix.classes != of_columns(old.classes, &matrix.output)
+            && matrix.classes != for_columns(old.classes, &matrix.output)
         {
             let label = new.label;
             let own = listed(&matrix.classes);
-            self.wrong.push(format!(
+            self.invalid.push(format!(
                 "{label} has the classes {own}, and quality.classes has another order; leave that setting out"
             ));
         }
@@ -174,15 +174,16 @@ impl Findings {
         let is_same = |one: &String, other: &String| is_same_class(one, other);
         match (&before.pick, &after.pick) {
             (Some(_), Some(pick)) => match before.picked_class().zip(after.picked_class()) {
-                Some((meant, found)) if !is_same_class(meant, found) => {
-                    let change =
-                        format!("output '{output}' is the class '{meant}' in {old}, and '{found}' in {new}");
+                Some((expected, found)) if !is_same_class(expected, found) => {
+                    let change = format!(
+                        "output '{output}' is the class '{expected}' in {old}, and '{found}' in {new}"
+                    );
                     let is_elsewhere =
-                        position_of(&after.classes, meant).is_some() && !are_numbered(&before.classes);
+                        position_of(&after.classes, expected).is_some() && !are_numbered(&before.classes);
                     if is_elsewhere && !pick.is_by_name {
-                        self.wrong.push(format!(
+                        self.invalid.push(format!(
                             "{change}; pick it by its class, as in {}",
-                            by_class(&after.source, meant)
+                            by_class(&after.source, expected)
                         ));
                     } else {
                         self.warnings.push(change);
@@ -308,7 +309,7 @@ mod tests {
         ] {
             let found = compared(lists, is_by_name, &consumers);
             assert!(
-                found.wrong.concat().ends_with(invalid) && found.wrong.is_empty() == invalid.is_empty(),
+                found.invalid.concat().ends_with(invalid) && found.invalid.is_empty() == invalid.is_empty(),
                 "{found:?}"
             );
             assert_eq!(found.warnings.len(), warnings, "{found:?}");

@@ -30,12 +30,12 @@ pub(super) async fn list(
     timeout: Duration,
 ) -> Result<ListDecisionsResponse, Status> {
     let running = node.running()?;
-    let ask = |mut other: OtherNode| {
+    let query = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.list_decisions(request).await }
     };
     let whose = (request.node_id, request.all_nodes);
-    let (answers, silent) = query_selected(running, timeout, whose, || own(running, &request), ask).await?;
+    let (answers, silent) = query_selected(running, timeout, whose, || own(running, &request), query).await?;
     let mut records: Vec<_> = answers.into_iter().flat_map(|answer| answer.records).collect();
     // Records of a deleted model can still be listed, so the model is checked only if there are none.
     if records.is_empty() && request.decision.is_empty() {

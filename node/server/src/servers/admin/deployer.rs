@@ -251,7 +251,7 @@ async fn confirmed(
             .await
             .map_err(step_error)?;
         let followed = picked_classes::follow(options, label, &old, &new).map_err(StepError::permanent)?;
-        followed.remarks.iter().for_each(|remark| tracing::warn!(model = %model.name, "{remark}"));
+        followed.notes.iter().for_each(|note| tracing::warn!(model = %model.name, "{note}"));
         options = followed.options;
     }
     let has_its_columns = async {

@@ -92,13 +92,13 @@ mod tests {
                 Scope { state: &State::default(), models: &ModelPatterns::new(vec!["eta*".to_owned()]) },
             );
             assert_eq!(is_left.then_some(seen), expected, "{event:?}");
-            let mut whole = event.clone();
+            let mut complete = event.clone();
             assert!(
                 cut(
-                    &mut whole,
+                    &mut complete,
                     LogIndex::new(9),
                     Scope { state: &State::default(), models: &ModelPatterns::default() }
-                ) && whole == event
+                ) && complete == event
             );
         }
     }

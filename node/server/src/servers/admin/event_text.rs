@@ -22,12 +22,12 @@ const NAMED_MAX: usize = 3;
 /// names a version of the event's model.
 pub(super) fn describe(event: &Event, before: Option<&Weights>, label: &dyn Fn(Ordinal) -> String) -> String {
     match event {
-        Event::Cluster(event) => of_cluster(event),
-        Event::Member(event) => of_member(event),
-        Event::Model(event) => of_model(event, label),
-        Event::Route(event) => of_route(event, before, label),
-        Event::Rollout(event) => of_rollout(event, label),
-        Event::Resource(event) => of_resource(event),
+        Event::Cluster(event) => describe_cluster(event),
+        Event::Member(event) => describe_member(event),
+        Event::Model(event) => describe_model(event, label),
+        Event::Route(event) => describe_route(event, before, label),
+        Event::Rollout(event) => describe_rollout(event, label),
+        Event::Resource(event) => describe_resource(event),
     }
 }
 
@@ -112,7 +112,7 @@ pub(super) fn new_weights(event: &Event) -> Option<&Weights> {
     }
 }
 
-fn of_cluster(event: &ClusterEvent) -> String {
+fn describe_cluster(event: &ClusterEvent) -> String {
     match event {
         ClusterEvent::ClusterFounded { .. } => "the cluster was founded".to_owned(),
         ClusterEvent::FeatureLevelRaised { level } => format!("feature level {level} is in force"),
@@ -120,7 +120,7 @@ fn of_cluster(event: &ClusterEvent) -> String {
     }
 }
 
-fn of_member(event: &MemberEvent) -> String {
+fn describe_member(event: &MemberEvent) -> String {
     let happened = match event {
         MemberEvent::NodeJoined { starling_version, .. } => {
             format!("joined with starling {starling_version}")
@@ -157,7 +157,7 @@ fn node_of(event: &MemberEvent) -> starling_domain::NodeId {
     }
 }
 
-fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
+fn describe_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
     match event {
         ModelEvent::VersionRegistered { model, label, .. } => format!("{model}: {label} was pushed"),
         ModelEvent::VersionReady { model, ordinal } => format!("{model}: {} is ready", label(*ordinal)),
@@ -213,7 +213,7 @@ fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
     }
 }
 
-fn of_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(Ordinal) -> String) -> String {
+fn describe_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(Ordinal) -> String) -> String {
     match event {
         RouteEvent::RouteSet { model, weights }
         | RouteEvent::Fence(FenceEvent::RouteActivated { model, weights, .. }) => {
@@ -253,7 +253,7 @@ fn of_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(Ordinal
 }
 
 /// Uses the wording of `starling rollout history`.
-fn of_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> String {
+fn describe_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> String {
     let (happened, reason): (Cow<'_, str>, &str) = match event {
         RolloutEvent::RolloutStarted { .. } => ("started".into(), ""),
         RolloutEvent::RolloutPaused { .. } => ("paused".into(), ""),
@@ -300,7 +300,7 @@ fn drift_reference_name(key: &ResourceKey, document: &str) -> Option<String> {
     Some(format!("the drift reference of {} {}", spec["model"].as_str()?, spec["version"].as_str()?))
 }
 
-fn of_resource(event: &ResourceEvent) -> String {
+fn describe_resource(event: &ResourceEvent) -> String {
     match event {
         ResourceEvent::ResourcePut { key, document, .. } => {
             let name = drift_reference_name(key, document).unwrap_or_else(|| named(key, ' '));
@@ -315,10 +315,10 @@ fn of_resource(event: &ResourceEvent) -> String {
             let detail = |update: &DetailUpdate| {
                 format!("{}, {}: {}", named(&update.key, ' '), update.about, state(&update.text))
             };
-            let shown: Vec<String> = details.iter().filter(|update| !is_note(update)).map(detail).collect();
-            match (shown.is_empty(), details.first()) {
+            let visible: Vec<String> = details.iter().filter(|update| !is_note(update)).map(detail).collect();
+            match (visible.is_empty(), details.first()) {
                 (true, Some(update)) => format!("{}: notes of its controller", named(&update.key, ' ')),
-                _ => some(shown.into_iter()),
+                _ => some(visible.into_iter()),
             }
         }
         ResourceEvent::ResourceGoing { key } => format!("{} is being deleted", named(key, ' ')),
@@ -345,8 +345,8 @@ pub(super) fn named(key: &ResourceKey, between: char) -> String {
 
 /// Returns the state in a status or detail, with its reason.
 fn state(json: &str) -> String {
-    let said: Value = serde_json::from_str(json).unwrap_or_default();
-    let text = |field: &str| said[field].as_str().unwrap_or_default();
+    let fields: Value = serde_json::from_str(json).unwrap_or_default();
+    let text = |field: &str| fields[field].as_str().unwrap_or_default();
     let state = if text("state").is_empty() { "changed" } else { text("state") };
     let reason = if text("why").is_empty() { text("reason") } else { text("why") };
     format!("{state}{}", after_colon(reason))
@@ -544,7 +544,7 @@ mod tests {
         let of = |event, words| (Event::Rollout(event), words);
         let half = || weights(&[(4, 500_000), (5, 500_000)]);
         let all = || weights(&[(4, 1_000_000)]);
-        let why = || "too slow".to_owned();
+        let reason = || "too slow".to_owned();
         let evidence = Vec::new;
         let strategy = Strategy::Canary { to: Ordinal::new(5), steps: Vec::new() };
         let spec = RolloutSpec::new("eta".parse().unwrap(), Ordinal::new(4), strategy);
@@ -574,14 +574,14 @@ mod tests {
                 "rollout eta-v5: stage 2, v4 gets 50%, v5 50%",
             ),
             of(
-                RolloutEvent::RolloutHeld { name: name(), why: why(), evidence: evidence() },
+                RolloutEvent::RolloutHeld { name: name(), why: reason(), evidence: evidence() },
                 "rollout eta-v5: held: too slow",
             ),
             of(
                 RolloutEvent::RolloutPublished {
                     name: name(),
                     weights: half(),
-                    why: why(),
+                    why: reason(),
                     evidence: evidence(),
                 },
                 "rollout eta-v5: published, v4 gets 50%, v5 50%: too slow",
@@ -591,7 +591,7 @@ mod tests {
                     name: name(),
                     ending: RolloutOutcome::RolledBack,
                     weights: all(),
-                    why: why(),
+                    why: reason(),
                     evidence: evidence(),
                 },
                 "rollout eta-v5: rolled back, v4 gets 100%: too slow",
@@ -605,7 +605,7 @@ mod tests {
                     name: name(),
                     arms: vec![Ordinal::new(5)],
                     weights: all(),
-                    why: why(),
+                    why: reason(),
                     evidence: evidence(),
                 },
                 "rollout eta-v5: arms taken out, v4 gets 100%: too slow",

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_api::route_out;
-use starling_control::inference_log::drift_words::shown_event;
+use starling_control::inference_log::drift_words::displayed_event;
 use starling_domain::rollouts::Weights;
 use starling_domain::{Event, EventClass, LogIndex, Ordinal, State};
 use starling_proto::admin::{EventRecord, EventsRequest};
@@ -75,7 +75,7 @@ async fn send_history(
         let state = Arc::clone(&applied.borrow_and_update().state);
         let HistoryPage { records, lost } = page(running, EventFilter::All, from, PAGE, timeout).await?;
         let is_end = records.is_empty();
-        let mut told = Vec::from_iter(lost.iter().map(|gap| lost_record(gap, &records)));
+        let mut described = Vec::from_iter(lost.iter().map(|gap| lost_record(gap, &records)));
         from = lost.iter().map(|gap| gap.indexes.end).fold(from, u64::max);
         for mut record in records {
             from = from.max(record.log_index.get() + 1);
@@ -83,11 +83,11 @@ async fn send_history(
                 continue;
             }
             let is_wanted = is_wanted(&record, request, &state);
-            let record = routes.told(&record, &state)?;
-            told.extend(is_wanted.then_some(record));
+            let record = routes.described(&record, &state)?;
+            described.extend(is_wanted.then_some(record));
         }
-        told.sort_by_key(|record| record.log_index);
-        for record in told {
+        described.sort_by_key(|record| record.log_index);
+        for record in described {
             if sender.send(Ok(record)).await.is_err() {
                 return Ok(());
             }
@@ -120,7 +120,7 @@ async fn send_newest(
     let oldest = LogIndex::new(request.from_index);
     let mut found = Vec::new();
     let mut next = Some(LogIndex::new(first));
-    let mut told = Vec::new();
+    let mut described = Vec::new();
     let mut failure = None;
     while let Some(before) = next
         && found.len() < limit
@@ -149,16 +149,16 @@ async fn send_newest(
                 break;
             }
         };
-        told.extend(older.lost.iter().map(|gap| lost_record(gap, &older.records)));
+        described.extend(older.lost.iter().map(|gap| lost_record(gap, &older.records)));
         found.extend(older.records);
         next = older.before;
     }
     found.retain_mut(|record| {
         event_scope::cut(&mut record.event, record.log_index, Scope { state: &state, models })
     });
-    told.extend(to_wire_reversed(running, &state, &found).await?);
-    told.sort_by_key(|record| std::cmp::Reverse(record.log_index));
-    for record in told {
+    described.extend(to_wire_reversed(running, &state, &found).await?);
+    described.sort_by_key(|record| std::cmp::Reverse(record.log_index));
+    for record in described {
         if sender.send(Ok(record)).await.is_err() {
             return Ok(());
         }
@@ -202,10 +202,11 @@ pub(super) async fn to_wire_reversed(
     found: &[HistoryRecord],
 ) -> Result<Vec<EventRecord>, Status> {
     let mut routes = Routes::before(running, state, found).await?;
-    let told: Result<Vec<_>, Status> = found.iter().rev().map(|record| routes.told(record, state)).collect();
-    let mut told = told?;
-    told.reverse();
-    Ok(told)
+    let described: Result<Vec<_>, Status> =
+        found.iter().rev().map(|record| routes.described(record, state)).collect();
+    let mut described = described?;
+    described.reverse();
+    Ok(described)
 }
 
 /// The weights that each model had after the last event.
@@ -259,9 +260,9 @@ impl Routes {
     }
 
     /// Converts the next event, and remembers the weights that it sets.
-    fn told(&mut self, record: &HistoryRecord, state: &State) -> Result<EventRecord, Status> {
+    fn described(&mut self, record: &HistoryRecord, state: &State) -> Result<EventRecord, Status> {
         let event = &record.event;
-        let json = serde_json::to_string(&shown_event(event))
+        let json = serde_json::to_string(&displayed_event(event))
             .map_err(|error| Status::internal(format!("an event cannot be written as JSON: {error}")))?;
         let name = model_of(event, state);
         let model = name.and_then(|name| state.models.get(name));

@@ -34,13 +34,13 @@ pub(super) async fn explain(
 ) -> Result<ExplanationWire, Status> {
     let running = node.running()?;
     let explanation = match request.decision.as_str() {
-        "" => of_key(running, &request, timeout).await?,
-        id => of_decision(running, id.parse().map_err(invalid)?, timeout).await?,
+        "" => for_key(running, &request, timeout).await?,
+        id => for_decision(running, id.parse().map_err(invalid)?, timeout).await?,
     };
     Ok(wire(&explanation))
 }
 
-async fn of_decision(
+async fn for_decision(
     running: &RunningNode,
     decision: Decision,
     timeout: Duration,
@@ -65,7 +65,7 @@ async fn of_decision(
     explain_decision(&model, &decision).map_err(|error| refusal(&error))
 }
 
-async fn of_key(
+async fn for_key(
     running: &RunningNode,
     request: &ExplainRequest,
     timeout: Duration,

@@ -34,7 +34,7 @@ const NEWEST_ROWS: usize = 10_000;
 /// Maximum number of versions to compare.
 const VERSIONS_MAX: usize = 2;
 
-pub(super) async fn of_decision(
+pub(super) async fn for_decision(
     node: Arc<Node>,
     request: DecisionFactorsRequest,
     caller: Caller,
@@ -68,13 +68,13 @@ pub(super) async fn of_decision(
         0 => background.factors.top,
         wanted => wanted.min(background.factors.top),
     };
-    let (asked, _) = asked_again(&rows, &state, model, version).await?;
+    let (requested, _) = rebuild_request(&rows, &state, model, version).await?;
     let factors =
-        explained(&node, model, version, background, asked, top as usize, seed_of(&decision)).await?;
+        explained(&node, model, version, background, requested, top as usize, seed_of(&decision)).await?;
     Ok(DecisionFactorsResponse { model: model.name.to_string(), version: label, factors: Some(factors) })
 }
 
-pub(super) async fn of_model(
+pub(super) async fn for_model(
     node: Arc<Node>,
     request: ModelFactorsRequest,
 ) -> Result<ModelFactorsResponse, Status> {
@@ -103,9 +103,9 @@ pub(super) async fn of_model(
     let rows = running.inference_log.rows(model.name.as_str(), sql).await?;
     let mut answer = ModelFactorsResponse::default();
     for (version, background) in compared {
-        let (asked, count) = asked_again(&rows, &state, model, &version).await?;
+        let (requested, count) = rebuild_request(&rows, &state, model, &version).await?;
         let AnswerFactors { background, without, rows } =
-            explained(&node, model, &version, background, asked, usize::MAX, 0).await?;
+            explained(&node, model, &version, background, requested, usize::MAX, 0).await?;
         let label = version.label.to_string();
         let means = means(&rows);
         answer.versions.push(OfVersion { label, background, rows: count, means, without });
@@ -161,7 +161,7 @@ async fn background_of(
 }
 
 /// Returns the logged request, with the number of its rows.
-async fn asked_again(
+async fn rebuild_request(
     rows: &LoggedCases,
     state: &State,
     model: &Model,

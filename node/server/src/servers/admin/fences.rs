@@ -72,7 +72,7 @@ async fn write_until_in_force(
     };
     let accepted = propose(node, caller, write).await?;
     let settled = settled(node, caller, &model, accepted.log_index).await?;
-    let Some((known, route)) = of_model(&settled, &model) else { return Ok(accepted) };
+    let Some((known, route)) = for_model(&settled, &model) else { return Ok(accepted) };
     if !accepted.changed {
         // An earlier entry already set this route, so its epoch is returned.
         return Ok(Accepted { log_index: LogIndex::new(route.epoch.get()), ..accepted });
@@ -101,13 +101,13 @@ async fn settled(
 ) -> Result<AppliedState, Status> {
     let mut applied = node.running()?.consensus.watch_applied();
     let is_settled = |applied: &AppliedState| {
-        applied.index >= from && of_model(applied, model).is_none_or(|(_, route)| route.is_settled())
+        applied.index >= from && for_model(applied, model).is_none_or(|(_, route)| route.is_settled())
     };
     let settled = async { applied.wait_for(is_settled).await.map(|applied| applied.clone()) };
     if let Ok(settled) = tokio::time::timeout(caller.timeout, settled).await {
         return settled.map_err(|_| Status::unavailable("this node is stopping; try another one"));
     }
-    let held_up = of_model(&applied.borrow(), model).map(|(_, route)| held_up(route)).unwrap_or_default();
+    let held_up = for_model(&applied.borrow(), model).map(|(_, route)| held_up(route)).unwrap_or_default();
     Err(Status::deadline_exceeded(format!(
         "the route of model '{model}' is written, and not in force on every node after {:?}{held_up}; \
          the switch continues in the background: `starling route show {model}` shows its status",
@@ -122,7 +122,7 @@ fn held_up(route: &Route) -> String {
     if nodes.is_empty() { String::new() } else { format!(": it waits for {}", nodes.join(", ")) }
 }
 
-fn of_model<'a>(applied: &'a AppliedState, name: &ModelName) -> Option<(&'a Model, &'a Route)> {
+fn for_model<'a>(applied: &'a AppliedState, name: &ModelName) -> Option<(&'a Model, &'a Route)> {
     let model = applied.state.models.get(name.as_str())?;
     Some((model, applied.state.routes.get(name.as_str())?))
 }

@@ -71,7 +71,7 @@ pub(super) async fn models(
     let models = selected(&applied.state, &request.model, &caller.models)?;
     // Only for a single model, because it asks all nodes.
     let named = applied.state.models.get(&request.model).map(|model| &**model);
-    let unfit = rollback::unfit_targets(running, &applied.state, named.as_slice()).await;
+    let incompatible = rollback::incompatible_targets(running, &applied.state, named.as_slice()).await;
     let targets =
         Vec::from_iter(models.iter().filter_map(|model| rollback::target_id(&applied.state, model)));
     let reports = rollback::reports_on(running, &targets, caller.timeout).await;
@@ -83,7 +83,7 @@ pub(super) async fn models(
     let models = models
         .into_iter()
         .map(|model| ModelWire {
-            rollback: rollback::describe(&outlook, model, &unfit),
+            rollback: rollback::describe(&outlook, model, &incompatible),
             name: model.name.to_string(),
             replicas: model.replicas,
             idle_ms: model.idle_millis,

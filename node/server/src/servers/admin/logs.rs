@@ -163,11 +163,11 @@ async fn open(
 ) -> Result<(Vec<LogsResponse>, Lines), Status> {
     let read = async {
         let running = node.running()?;
-        let told =
+        let described =
             move |line: Result<LogsResponse, Status>| line.unwrap_or_else(|status| problem(node_id, &status));
         let mut lines: Lines = match another(running, node_id.get()) {
-            None => Box::pin(own(node, request, true)?.map(told)),
-            Some(_) => Box::pin(client(running, node_id)?.logs(request).await?.into_inner().map(told)),
+            None => Box::pin(own(node, request, true)?.map(described)),
+            Some(_) => Box::pin(client(running, node_id)?.logs(request).await?.into_inner().map(described)),
         };
         let mut kept = Vec::new();
         while let Some(line) = lines.next().await {
@@ -233,11 +233,11 @@ mod tests {
         };
         let silent = problem(NodeId::new(3), &Status::unavailable("nothing is heard of it"));
         let lines = [line(1, 10, "a"), line(1, 30, "c"), line(2, 20, "b"), line(2, 40, "d"), silent];
-        let shown = |wanted| {
+        let formatted = |wanted| {
             let lines = newest(lines.to_vec(), wanted).into_iter();
             lines.map(|line| format!("{} {}{}", line.node_id, line.line, line.problem)).collect::<Vec<_>>()
         };
-        assert_eq!(shown(0), ["3 nothing is heard of it", "1 a", "2 b", "1 c", "2 d"]);
-        assert_eq!(shown(2), ["3 nothing is heard of it", "1 c", "2 d"]);
+        assert_eq!(formatted(0), ["3 nothing is heard of it", "1 a", "2 b", "1 c", "2 d"]);
+        assert_eq!(formatted(2), ["3 nothing is heard of it", "1 c", "2 d"]);
     }
 }

@@ -94,7 +94,7 @@ pub(super) async fn check_put(
                 require_lookups(&inputs, &state)?;
             }
             let Some(model) = state.models.get(name) else { return Ok(()) };
-            if let Some(reason) = inputs.unfit_default(&RequestSchema::from_state(&state, model, None)) {
+            if let Some(reason) = inputs.invalid_default(&RequestSchema::from_state(&state, model, None)) {
                 return Err(Status::invalid_argument(reason));
             }
             require_unsent(running, &state, key, &inputs, timeout).await
@@ -130,8 +130,10 @@ fn require_lookups(inputs: &Inputs, state: &State) -> Result<(), Status> {
         inputs.0.values().map(|binding| binding.lookup.as_str()).collect();
     for name in names {
         let Some(resource) = all_of::<Lookup>(state).find(|lookup| lookup.key.name.as_str() == name) else {
-            let meant = did_you_mean(name, all_of::<Lookup>(state).map(|lookup| lookup.key.name.as_str()));
-            let problem = format!("there is no lookup '{name}'; declare it with `kind: Lookup` first{meant}");
+            let suggestion =
+                did_you_mean(name, all_of::<Lookup>(state).map(|lookup| lookup.key.name.as_str()));
+            let problem =
+                format!("there is no lookup '{name}'; declare it with `kind: Lookup` first{suggestion}");
             return Err(Status::failed_precondition(problem));
         };
         if let Some(reason) =

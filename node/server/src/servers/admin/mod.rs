@@ -101,11 +101,17 @@ impl AdminService {
     }
 
     fn caller<T>(&self, request: &Request<T>) -> Result<Caller> {
-        let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
+        let requested = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let ours = self.node.settings.admin_timeout;
         let AuthContext { principal, models, role, code } = auth(request.extensions())?.clone();
-        Ok(Caller { principal, models, role, code, timeout: asked.map_or(ours, |asked| asked.min(ours)) })
+        Ok(Caller {
+            principal,
+            models,
+            role,
+            code,
+            timeout: requested.map_or(ours, |requested| requested.min(ours)),
+        })
     }
 
     /// Runs a call on the control runtime. The call is aborted at its deadline, or when the caller
@@ -397,7 +403,7 @@ impl AdminService {
     ) -> Result<DecisionFactorsResponse> {
         // The inference log is read, and the version is loaded.
         let timeout = self.node.settings.load_timeout;
-        self.on_control(timeout, factors::of_decision(self.node.clone(), request, caller)).await
+        self.on_control(timeout, factors::for_decision(self.node.clone(), request, caller)).await
     }
 
     async fn model_factors(
@@ -407,7 +413,7 @@ impl AdminService {
     ) -> Result<ModelFactorsResponse> {
         caller.models.check(&request.model)?;
         let timeout = self.node.settings.load_timeout;
-        self.on_control(timeout, factors::of_model(self.node.clone(), request)).await
+        self.on_control(timeout, factors::for_model(self.node.clone(), request)).await
     }
 
     async fn factor_background(
@@ -451,10 +457,10 @@ impl AdminService {
     }
 
     async fn query(&self, request: Request<QueryRequest>) -> Result<Response<ResponseStream<QueryResponse>>> {
-        let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
+        let requested = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let models = self.caller(&request)?.models;
-        query::stream(&self.node, request.into_inner(), models, asked).map(Response::new)
+        query::stream(&self.node, request.into_inner(), models, requested).map(Response::new)
     }
 
     async fn drift(&self, caller: Caller, request: DriftRequest) -> Result<DriftResponse> {
@@ -464,9 +470,9 @@ impl AdminService {
 
     async fn quality(&self, request: Request<QualityRequest>) -> Result<Response<QualityResponse>> {
         self.caller(&request)?.models.parse(&request.get_ref().model)?;
-        let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
+        let requested = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
-        let timeout = asked.map_or(quality::TIMEOUT_MAX, |asked| asked.min(quality::TIMEOUT_MAX));
+        let timeout = requested.map_or(quality::TIMEOUT_MAX, |requested| requested.min(quality::TIMEOUT_MAX));
         let node = self.node.clone();
         let request = request.into_inner();
         let measure = async move { quality::report(&node, request).await };

@@ -43,11 +43,11 @@ async fn from_holder(
         return here;
     }
     let Some(holder) = holder(running, request) else { return here };
-    let ask = |mut other: OtherNode| {
+    let query = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.model_sample(request).await }
     };
-    let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, ask).await?;
+    let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, query).await?;
     Ok(answers.pop().unwrap_or_default())
 }
 
@@ -63,11 +63,11 @@ pub(super) async fn categories(
         return here;
     }
     let Some(holder) = holder(running, &request) else { return here };
-    let ask = |mut other: OtherNode| {
+    let query = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.model_categories(request).await }
     };
-    let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, ask).await?;
+    let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, query).await?;
     answers.pop().ok_or_else(|| Status::unavailable("the node that has the version does not respond"))
 }
 
@@ -80,18 +80,18 @@ pub(super) fn own(
     running: &RunningNode,
     request: &ModelSampleRequest,
 ) -> Result<ModelSampleResponse, Status> {
-    of_loaded(running, request, |model, ordinal| running.inference.example_input(model, ordinal))
+    for_loaded(running, request, |model, ordinal| running.inference.example_input(model, ordinal))
 }
 
 pub(super) fn own_categories(
     running: &RunningNode,
     request: &ModelSampleRequest,
 ) -> Result<ModelCategoriesResponse, Status> {
-    of_loaded(running, request, |model, ordinal| running.inference.categories(model, ordinal))
+    for_loaded(running, request, |model, ordinal| running.inference.categories(model, ordinal))
 }
 
 /// Fails if this node does not have the version loaded.
-fn of_loaded<T>(
+fn for_loaded<T>(
     running: &RunningNode,
     request: &ModelSampleRequest,
     read: impl FnOnce(u64, Ordinal) -> Option<T>,

@@ -12,9 +12,9 @@ pub(super) fn open_page(node: &Node, request: &Request<OpenPageRequest>) -> Resu
     let own_id = running.consensus.node_id().get();
     let nodes = lists::all_nodes(running, &running.consensus.applied().state);
     let own = nodes.into_iter().find(|known| known.node_id == own_id);
-    let shown = request.extensions().get::<Peer>().zip(bearer(request.metadata().as_ref()));
+    let presented = request.extensions().get::<Peer>().zip(bearer(request.metadata().as_ref()));
     // A token of another system, such as a proxy in between, creates no session.
-    let session = shown.and_then(|(peer, token)| node.security.sign_in(peer, token).ok());
+    let session = presented.and_then(|(peer, token)| node.security.sign_in(peer, token).ok());
     Ok(OpenPageResponse {
         rest_address: own.map(|own| own.rest_address).unwrap_or_default(),
         code: session.map(|session| node.sign_in_codes.make(session)).unwrap_or_default(),

@@ -43,18 +43,18 @@ pub(super) async fn query_selected<T, F>(
     timeout: Duration,
     (node_id, all_nodes): (u64, bool),
     own: impl FnOnce() -> Result<T, Status>,
-    ask: impl Fn(OtherNode) -> F,
+    query: impl Fn(OtherNode) -> F,
 ) -> Result<(Vec<T>, Vec<SilentNode>), Status>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     if all_nodes {
-        return Ok(query_all(running, timeout, own()?, ask).await);
+        return Ok(query_all(running, timeout, own()?, query).await);
     }
     let answer = match another(running, node_id) {
         None => own()?,
         Some(node_id) => {
-            let answer = ask_one(running, node_id, timeout, &ask).await;
+            let answer = query_one(running, node_id, timeout, &query).await;
             answer.map_err(|status| {
                 Status::new(status.code(), format!("node {node_id}: {}", silent_node(node_id, &status).why))
             })?
@@ -69,23 +69,23 @@ pub(super) fn another(running: &RunningNode, node_id: u64) -> Option<NodeId> {
     (node_id != 0 && named != running.consensus.node_id()).then_some(named)
 }
 
-/// Returns the responses of all nodes. `own` is the response of this node, `ask` gets that of another one
+/// Returns the responses of all nodes. `own` is the response of this node, `query` gets that of another one
 /// within half of the caller's time.
 pub(super) async fn query_all<T, F>(
     running: &RunningNode,
     timeout: Duration,
     own: T,
-    ask: impl Fn(OtherNode) -> F,
+    query: impl Fn(OtherNode) -> F,
 ) -> (Vec<T>, Vec<SilentNode>)
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     let others = others(running);
-    let asked = others.iter().copied().map(|node_id| ask_one(running, node_id, timeout, &ask));
-    let asked = join_all(asked).await;
+    let calls = others.iter().copied().map(|node_id| query_one(running, node_id, timeout, &query));
+    let calls = join_all(calls).await;
     let mut answers = vec![own];
     let mut silent = Vec::new();
-    for (node_id, answer) in others.iter().zip(asked) {
+    for (node_id, answer) in others.iter().zip(calls) {
         match answer {
             Ok(answer) => answers.push(answer),
             Err(status) => silent.push(silent_node(*node_id, &status)),
@@ -94,17 +94,17 @@ where
     (answers, silent)
 }
 
-async fn ask_one<T, F>(
+async fn query_one<T, F>(
     running: &RunningNode,
     node_id: NodeId,
     timeout: Duration,
-    ask: &impl Fn(OtherNode) -> F,
+    query: &impl Fn(OtherNode) -> F,
 ) -> Result<T, Status>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     let timeout = NODE_TIMEOUT.min(timeout / 2);
-    match tokio::time::timeout(timeout, ask(client(running, node_id)?)).await {
+    match tokio::time::timeout(timeout, query(client(running, node_id)?)).await {
         Ok(answer) => answer.map(Response::into_inner),
         Err(_) => Err(Status::unavailable(format!("no answer within {timeout:?}"))),
     }

@@ -19,7 +19,7 @@ use starling_serving::placement::availability::PlacementView;
 use tonic::Status;
 
 use super::cluster::missing_voters;
-use super::pages::of_cluster;
+use super::pages::from_cluster;
 use super::rollback;
 use super::{Caller, lists, recent_changes};
 use crate::servers::Node;
@@ -32,7 +32,7 @@ pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for a linearizable read. After it, the node shows its local state.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after its start within which a node discovers all live members.
-const EVERYBODY_HEARD_WITHIN: Duration = Duration::from_secs(5);
+const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 
 pub(super) async fn overview(
     node: Arc<Node>,
@@ -100,8 +100,8 @@ async fn survey(
         findings = evaluate(reports.as_ref().map_or(&[], |reports| reports));
     }
     let known = reports.as_ref().ok().map(|reports| reports.as_slice());
-    let heard = known.unwrap_or_default();
-    findings.extend(lost_targets(running, &state, heard, (models, only)).await);
+    let received = known.unwrap_or_default();
+    findings.extend(lost_targets(running, &state, received, (models, only)).await);
     findings.extend(broken_links(running));
     if state.members.iter().count() == 1 {
         findings.extend(other_cluster(running).await);
@@ -111,7 +111,7 @@ async fn survey(
         let command = "starling cluster status".to_owned();
         findings.push(Problem::new("requestRate", ObjectRef::Traffic, reason, command));
     }
-    let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, heard));
+    let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, received));
     let totals = OverviewResponse { leader_unix_us, ..counted(&state, &live, known, (models, only)) };
     Ok(Survey { state, problems: findings, totals, has_quorum: true })
 }
@@ -162,17 +162,17 @@ async fn lost_targets(
     wanted: Wanted<'_>,
 ) -> Vec<Problem> {
     let models = wanted_models(state, wanted);
-    let unfit = rollback::unfit_targets(running, state, &models).await;
+    let incompatible = rollback::incompatible_targets(running, state, &models).await;
     let live = rollback::live_nodes(running);
     let view = running.inference.readiness_view();
     let outlook = PlacementView::new(state, &live, &view).with_reports(reports);
-    models.into_iter().filter_map(|model| rollback::finding(&outlook, model, &unfit)).collect()
+    models.into_iter().filter_map(|model| rollback::finding(&outlook, model, &incompatible)).collect()
 }
 
 /// Detects a second cluster, which results from wiping a first node or restoring a backup on several
 /// machines.
 async fn other_cluster(running: &RunningNode) -> Option<Problem> {
-    let other = of_cluster(running, ClusterNode::other_cluster).await.ok()??;
+    let other = from_cluster(running, ClusterNode::other_cluster).await.ok()??;
     let reason = format!(
         "this node is a cluster of one, but nodes of the cluster {other} call it; decide which cluster to keep, and start the nodes of the unwanted one with empty data directories and --join"
     );
@@ -216,7 +216,7 @@ pub(super) async fn signals(
 /// Waits until a node that has just started discovers the other members. Otherwise they would be reported as
 /// missing.
 async fn wait_for_members(running: &RunningNode, state: &State) {
-    let left = EVERYBODY_HEARD_WITHIN.saturating_sub(running.joined_at.elapsed());
+    let left = DISCOVERY_TIME.saturating_sub(running.joined_at.elapsed());
     let mut health = running.peers.health();
     let everybody =
         health.wait_for(|health| state.members.iter().all(|member| health.healthy.contains(&member.node_id)));
@@ -268,10 +268,10 @@ fn cut_off(way_out: &str) -> Problem {
 }
 
 /// Requests of the last minute to one node, for the selected models.
-pub(super) fn per_second(report: &NodeReport, is_meant: impl Fn(u64) -> bool) -> f64 {
+pub(super) fn per_second(report: &NodeReport, is_match: impl Fn(u64) -> bool) -> f64 {
     let Some(window) = report.windows.first() else { return 0.0 };
-    let meant = window.counts.iter().filter(|version| is_meant(version.model_id));
-    let requests: u64 = meant.map(|version| version.requests).sum();
+    let matching = window.counts.iter().filter(|version| is_match(version.model_id));
+    let requests: u64 = matching.map(|version| version.requests).sum();
     requests as f64 * 1_000.0 / window.seen_ms.max(1_000) as f64
 }
 
@@ -283,10 +283,10 @@ fn counted(
 ) -> OverviewResponse {
     let models: BTreeSet<u64> = wanted_models(state, (theirs, only)).iter().map(|model| model.id).collect();
     // Requests to models that were just deleted count only for callers who may see all models.
-    let is_meant = |model_id: u64| theirs.are_all() && only.is_none() || models.contains(&model_id);
+    let is_match = |model_id: u64| theirs.are_all() && only.is_none() || models.contains(&model_id);
     let of_live = |reports: &[NodeReport]| {
         let is_live = |report: &&NodeReport| live.contains(&NodeId::new(report.node_id));
-        reports.iter().filter(is_live).map(|report| per_second(report, is_meant)).sum()
+        reports.iter().filter(is_live).map(|report| per_second(report, is_match)).sum()
     };
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     OverviewResponse {

@@ -76,11 +76,11 @@ pub(super) fn lost_time_us(gap: &HistoryGap, records: &[HistoryRecord]) -> u64 {
 }
 
 pub(super) async fn reader(running: &RunningNode) -> Result<EventReader, Status> {
-    of_cluster(running, ClusterNode::events).await
+    from_cluster(running, ClusterNode::events).await
 }
 
 /// Does not keep the lock, which a stopping node needs.
-pub(super) async fn of_cluster<T>(running: &RunningNode, get: fn(&ClusterNode) -> T) -> Result<T, Status> {
+pub(super) async fn from_cluster<T>(running: &RunningNode, get: fn(&ClusterNode) -> T) -> Result<T, Status> {
     let cluster = running.cluster.read().await;
     cluster.as_ref().map(get).ok_or_else(|| Status::unavailable("this node is stopping; try another one"))
 }

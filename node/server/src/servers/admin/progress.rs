@@ -21,8 +21,8 @@ pub(super) async fn add(running: &RunningNode, job: u64, details: &mut [Resource
     }
     let reports = running.inference.reports().fetch_from_leader(LEADER_TIMEOUT.min(timeout / 2)).await;
     for progress in jobs::progress(reports.iter().flatten()) {
-        let is_meant = |detail: &&mut ResourceDetail| progress.uid == job && detail.about == progress.about;
-        let Some(detail) = details.iter_mut().find(is_meant) else { continue };
+        let is_match = |detail: &&mut ResourceDetail| progress.uid == job && detail.about == progress.about;
+        let Some(detail) = details.iter_mut().find(is_match) else { continue };
         let Ok(Value::Object(mut part)) = serde_json::from_str(&detail.json) else { continue };
         if part.contains_key("on") {
             part.insert("rows".to_owned(), json!(progress.rows));

@@ -86,7 +86,7 @@ mod tests {
             let refused = check(&kind, &settings, code, readable).err();
             let found = refused.as_ref().map(|status| (status.code(), status.message()));
             let is_expected = match (found, expected) {
-                (Some((code, said)), Some((wanted, words))) => code == wanted && said.contains(words),
+                (Some((code, message)), Some((wanted, words))) => code == wanted && message.contains(words),
                 (found, expected) => found.is_none() && expected.is_none(),
             };
             assert!(is_expected, "{settings:?} at {readable:?}: {found:?}");

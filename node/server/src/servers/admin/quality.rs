@@ -122,7 +122,7 @@ async fn measure(
 ) -> Result<QualityResponse, Status> {
     let running = node.running()?;
     let quality = quality_of(state, &request.model)?;
-    let Some(address) = quality.unreadable_address(&places(node)) else {
+    let Some(address) = quality.unreadable_address(&locations(node)) else {
         return Box::pin(measure_with(node, state, &quality, request, confidence)).await;
     };
     let request =
@@ -155,7 +155,7 @@ pub(super) async fn measure_here(
     let request = request.request.unwrap_or_default();
     let state = recent_state(node.running()?).await;
     let quality = quality_of(&state, &request.model)?;
-    match quality.unreadable_address(&places(node)) {
+    match quality.unreadable_address(&locations(node)) {
         Some(address) => Err(Status::permission_denied(not_allowed(&address))),
         None => Box::pin(measure_with(node, &state, &quality, request, confidence)).await,
     }
@@ -173,7 +173,7 @@ pub(super) async fn check(node: &Node, model: &str, document: &str, is_dry_run: 
         let names = state.models.get(model).map_or(Ok(()), |model| quality.check_names(&state, model));
         names.map_err(super::invalid)?;
     }
-    let Some(address) = quality.unreadable_address(&places(node)) else { return Ok(()) };
+    let Some(address) = quality.unreadable_address(&locations(node)) else { return Ok(()) };
     let reports = running.inference.reports().cached(overview::LEADER_TIMEOUT).await.unwrap_or_default();
     // A node that has not reported yet may be allowed to read it.
     let may_read = |id: u64| {
@@ -193,9 +193,9 @@ fn not_allowed(address: &str) -> String {
 }
 
 /// The storage locations and databases that jobs may read on this node.
-fn places(node: &Node) -> Vec<String> {
+fn locations(node: &Node) -> Vec<String> {
     let databases = node.settings.databases.keys().map(|name| format!("db://{name}"));
-    node.settings.job_places.iter().cloned().chain(databases).collect()
+    node.settings.job_locations.iter().cloned().chain(databases).collect()
 }
 
 /// Includes documents that were applied a moment ago. Without a quorum, the local state is used.
@@ -243,7 +243,7 @@ async fn measure_with(
         }),
         _ => None,
     };
-    let places = node.settings.job_places.clone();
+    let locations = node.settings.job_locations.clone();
     let databases = node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect();
     let inference = &node.running()?.inference;
     let known = |version: &Version| KnownVersion {
@@ -253,7 +253,8 @@ async fn measure_with(
     };
     let versions = model.versions.values().map(|version| known(version)).collect();
     let ranking = quality.ranking(state, model.name.as_str());
-    let measurement = Measurement { request, confidence, places, databases, comparison, versions, ranking };
+    let measurement =
+        Measurement { request, confidence, locations, databases, comparison, versions, ranking };
     quality.measure(&node.running()?.inference_log, measurement).await.map_err(status)
 }
 

@@ -64,10 +64,11 @@ fn job(name: &str, state: &State) -> Option<SeriesId> {
 /// Sums the counts of all nodes for an object.
 pub(super) fn rate(steps: &PlotSteps, nodes: &[(NodeId, Vec<Piece>)], thing: String, id: SeriesId) -> Line {
     let mut sums: Vec<Option<f64>> = vec![None; steps.count];
-    for (node_id, pieces) in nodes {
-        for piece in pieces {
-            if let Some((place, rate)) = steps.place(piece.start_s).zip(of_piece(piece, *node_id, id)) {
-                *sums[place].get_or_insert(0.0) += rate;
+    for (node_id, buckets) in nodes {
+        for bucket in buckets {
+            if let Some((index, rate)) = steps.index_of(bucket.start_s).zip(from_bucket(bucket, *node_id, id))
+            {
+                *sums[index].get_or_insert(0.0) += rate;
             }
         }
     }
@@ -76,18 +77,18 @@ pub(super) fn rate(steps: &PlotSteps, nodes: &[(NodeId, Vec<Piece>)], thing: Str
 }
 
 /// `None` if the node did not count it.
-fn of_piece(piece: &Piece, node_id: NodeId, id: SeriesId) -> Option<f64> {
+fn from_bucket(bucket: &Piece, node_id: NodeId, id: SeriesId) -> Option<f64> {
     match id {
-        SeriesId::Node(wanted) => (wanted == node_id).then(|| per_second(piece.requests, piece)),
+        SeriesId::Node(wanted) => (wanted == node_id).then(|| per_second(bucket.requests, bucket)),
         SeriesId::Stream(uid) => {
-            piece.streams.iter().find(|stream| stream.uid == uid).map(|stream| stream.per_second)
+            bucket.streams.iter().find(|stream| stream.uid == uid).map(|stream| stream.per_second)
         }
         SeriesId::Model(model_id) => {
-            let of_model = piece.versions.iter().filter(|version| version.model_id == model_id);
+            let of_model = bucket.versions.iter().filter(|version| version.model_id == model_id);
             let requests: Vec<u64> = of_model.map(|version| version.requests).collect();
             // If the list was truncated, it has only the busiest models, and the rate of any other is
             // unknown.
-            (!requests.is_empty() || !piece.is_cut).then(|| per_second(requests.iter().sum(), piece))
+            (!requests.is_empty() || !bucket.is_cut).then(|| per_second(requests.iter().sum(), bucket))
         }
     }
 }
@@ -102,7 +103,7 @@ mod tests {
 
     #[test]
     fn each_thing_has_the_sum_of_what_the_nodes_counted() {
-        let piece = |start_s, requests| Piece {
+        let bucket = |start_s, requests| Piece {
             start_s,
             seen_ms: 60_000,
             requests: 600,
@@ -113,8 +114,8 @@ mod tests {
         let idle = Piece { start_s: 720, seen_ms: 60_000, ..Piece::default() };
         let cut = Piece { is_cut: true, ..idle.clone() };
         let nodes =
-            [(NodeId::new(1), vec![piece(600, 60), idle]), (NodeId::new(2), vec![piece(600, 120), cut])];
-        let shown = |id| {
+            [(NodeId::new(1), vec![bucket(600, 60), idle]), (NodeId::new(2), vec![bucket(600, 120), cut])];
+        let formatted = |id| {
             let line = rate(&STEPS, &nodes, "x".to_owned(), id);
             format!("{} {} {:?}", line.about, line.signal, line.values)
         };
@@ -124,7 +125,7 @@ mod tests {
             (SeriesId::Node(NodeId::new(2)), "x requestRate [10.0, NaN, 0.0]"),
             (SeriesId::Stream(9), "x streamRate [8.0, NaN, NaN]"),
         ] {
-            assert_eq!(shown(id), expected);
+            assert_eq!(formatted(id), expected);
         }
     }
 

@@ -55,11 +55,11 @@ pub(super) async fn gather(
 ) -> Result<ClusterFieldCounts, Status> {
     let within_ms = (RECENT_FIELDS_WINDOW / speedup().get()).as_millis() as u64;
     let request = RecentFieldsRequest { model: model.to_owned(), within_ms };
-    let ask = |mut other: OtherNode| {
+    let query = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.recent_fields(request).await }
     };
-    let (answers, silent) = query_all(running, timeout, own(running, &request), ask).await;
+    let (answers, silent) = query_all(running, timeout, own(running, &request), query).await;
     let healthy = running.peers.health().borrow().healthy.clone();
     if let Some(node) = silent.iter().find(|node| healthy.iter().any(|id| id.get() == node.node_id)) {
         return Err(Status::unavailable(format!(

@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use super::other_nodes::client;
-use super::pages::of_cluster;
+use super::pages::from_cluster;
 use super::writes::{AdminWrite, answer, submit};
 use super::{Caller, request_id};
 use crate::servers::errors::{propose_status, read_status};
@@ -99,7 +99,7 @@ async fn carry_out(
     if_safe: bool,
 ) -> Result<WriteResponse, Status> {
     let running = node.running()?;
-    let copies = of_cluster(running, ClusterNode::last_copies).await?;
+    let copies = from_cluster(running, ClusterNode::last_copies).await?;
     let LastCopy { events, is_confirmed } = copies.wait_for_copies(member, caller.timeout / 2).await;
     if is_confirmed && !events.is_empty() {
         return Err(Status::failed_precondition(format!(
@@ -169,14 +169,14 @@ async fn hand_over(node: &Arc<Node>, member: NodeId, if_safe: bool) -> Option<Re
     if !is_reachable || running.consensus.applied().state.cluster.feature_level < HANDOVER_SINCE {
         return None;
     }
-    let prepared = ask(node, running, member, false).await?;
+    let prepared = send_request(node, running, member, false).await?;
     if prepared.is_err() && if_safe {
         return Some(prepared);
     }
-    Some(prepared.and(ask(node, running, member, true).await?))
+    Some(prepared.and(send_request(node, running, member, true).await?))
 }
 
-async fn ask(
+async fn send_request(
     node: &Arc<Node>,
     running: &RunningNode,
     member: NodeId,

@@ -26,11 +26,11 @@ pub(super) async fn list(
 ) -> Result<ListErrorsResponse, Status> {
     let running = node.running()?;
     let own = own(running, &request, &models)?;
-    let ask = |mut other: OtherNode| {
+    let query = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.list_errors(request).await }
     };
-    let (answers, silent) = query_all(running, timeout, own, ask).await;
+    let (answers, silent) = query_all(running, timeout, own, query).await;
     let errors = answers.into_iter().flat_map(|answer| answer.errors);
     let errors = errors.filter(|error| models.have(&error.model));
     let may_quote = security::check(role, Role::Deployer).is_ok();

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use starling_control::alerts::readings::EvaluationContext;
 use starling_control::alerts::{self, Alert, CurrentValues};
 use starling_control::catalog::{KINDS, find_kind, notices, summary_of};
-use starling_control::inference_log::drift_words::shown_document;
+use starling_control::inference_log::drift_words::displayed_document;
 use starling_control::jobs::Job;
 use starling_control::quality::Quality;
 use starling_control::ranking::Ranking;
@@ -97,7 +97,10 @@ impl AdminService {
             let visible = |ResourceDetail { about, json }| {
                 Some(ResourceDetail { json: view.detail(&about, &json)?, about })
             };
-            Ok(Resource { details: details.into_iter().filter_map(visible).collect(), ..shown(found, &view) })
+            Ok(Resource {
+                details: details.into_iter().filter_map(visible).collect(),
+                ..visible_resource(found, &view)
+            })
         })
         .await
     }
@@ -167,8 +170,8 @@ impl AdminService {
             let running = node.running()?;
             let applied = lists::state(running, false, timeout).await?;
             find(&applied.state, &key("Contact", &name)?)?;
-            let told = running.resources.dispatcher.test(&name).await;
-            let problem = told.err().map(|error| error.to_string()).unwrap_or_default();
+            let result = running.resources.dispatcher.test(&name).await;
+            let problem = result.err().map(|error| error.to_string()).unwrap_or_default();
             Ok(TestContactResponse { node_id: running.consensus.node_id().get(), problem })
         })
         .await
@@ -201,7 +204,11 @@ impl AdminService {
                 overview::with_context(running, &state, &live, &reports, &models, |mut context| {
                     alerts::test(&condition, &mut context)
                 });
-            let readings = readings.into_iter().map(|(about, says, holds)| Reading { about, says, holds });
+            let readings = readings.into_iter().map(|(about, description, holds)| Reading {
+                about,
+                says: description,
+                holds,
+            });
             let problem = alerts::cannot_fire(&condition, &state).unwrap_or_default();
             Ok(TestAlertResponse { readings: readings.collect(), problem })
         })
@@ -333,8 +340,11 @@ async fn would_cause(node: &Node, caller: &Caller, command: &Command) -> Result<
 fn kind(name: &str) -> Result<KindName> {
     let known = find_kind(name).ok_or_else(|| {
         let known: Vec<&str> = KINDS.iter().map(|kind| kind.plural).collect();
-        let meant = did_you_mean(name, known.iter().copied());
-        Status::invalid_argument(format!("there is no kind '{name}'; known are {}{meant}", known.join(", ")))
+        let suggestion = did_you_mean(name, known.iter().copied());
+        Status::invalid_argument(format!(
+            "there is no kind '{name}'; known are {}{suggestion}",
+            known.join(", ")
+        ))
     })?;
     known.key().map_err(invalid)
 }
@@ -376,12 +386,12 @@ fn one_page(
             let next = last.name.clone();
             return (resources, next);
         }
-        resources.push(shown(declared, &view));
+        resources.push(visible_resource(declared, &view));
     }
     (resources, String::new())
 }
 
-fn shown(declared: &Declared, view: &ResourceView<'_>) -> Resource {
+fn visible_resource(declared: &Declared, view: &ResourceView<'_>) -> Resource {
     let status = declared.status.as_ref().map(|status| view.status(status));
     let status = status.or_else(|| token_status(declared, Timestamp::now())).unwrap_or_default();
     Resource {
@@ -399,11 +409,11 @@ fn shown(declared: &Declared, view: &ResourceView<'_>) -> Resource {
 
 /// Leaves out a controller's internal details.
 fn details(declared: &Declared) -> Vec<ResourceDetail> {
-    let shown = |(about, detail): (&Arc<str>, &Detail)| ResourceDetail {
+    let visible = |(about, detail): (&Arc<str>, &Detail)| ResourceDetail {
         about: about.to_string(),
         json: detail.text.to_string(),
     };
-    declared.details.iter().filter(|(about, _)| !about.starts_with('.')).map(shown).collect()
+    declared.details.iter().filter(|(about, _)| !about.starts_with('.')).map(visible).collect()
 }
 
 async fn send_changes(
@@ -517,7 +527,7 @@ fn changes(
         };
         let json = match happened {
             _ if view.access == Access::Nothing => return None,
-            "put" => view.document(&shown_document(key, json)),
+            "put" => view.document(&displayed_document(key, json)),
             "detail" => view.detail(about, json)?,
             _ => view.status(json),
         };

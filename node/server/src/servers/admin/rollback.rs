@@ -20,12 +20,12 @@ use crate::servers::node::RunningNode;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A few stray requests must not block a rollback.
-const UNFIT_PERCENT_MAX: u64 = 1;
+const INVALID_PERCENT_MAX: u64 = 1;
 /// Maximum number of models whose recent requests one call fetches from all nodes.
-const MODELS_ASKED_MAX: usize = 16;
+const MODELS_REQUESTED_MAX: usize = 16;
 
-/// The result of [`unfit_callers`] for the rollback targets, by the id of the model.
-pub(super) type UnfitTargets = BTreeMap<u64, String>;
+/// The result of [`incompatible_callers`] for the rollback targets, by the id of the model.
+pub(super) type IncompatibleTargets = BTreeMap<u64, String>;
 
 /// The nodes whose versions count. A stopping node is about to lose its own.
 pub(super) fn live_nodes(running: &RunningNode) -> BTreeSet<NodeId> {
@@ -68,7 +68,7 @@ fn changes_for<'a>(state: &State, model: &'a Model, ordinal: Ordinal) -> Option<
 }
 
 /// Describes the recent requests that would fail after a return to this version. Missing counts refuse nothing.
-pub(super) async fn unfit_callers(
+pub(super) async fn incompatible_callers(
     running: &RunningNode,
     state: &State,
     model: &Model,
@@ -76,18 +76,22 @@ pub(super) async fn unfit_callers(
 ) -> Option<String> {
     let changes = changes_for(state, model, ordinal)?;
     let recent = recent_fields::gather(running, model.name.as_str(), COUNTS_TIMEOUT).await.ok()?;
-    changes.obstacle_above(UNFIT_PERCENT_MAX, &recent)
+    changes.obstacle_above(INVALID_PERCENT_MAX, &recent)
 }
 
-pub(super) async fn unfit_targets(running: &RunningNode, state: &State, models: &[&Model]) -> UnfitTargets {
+pub(super) async fn incompatible_targets(
+    running: &RunningNode,
+    state: &State,
+    models: &[&Model],
+) -> IncompatibleTargets {
     let mut checks = Vec::new();
     for &model in models {
-        if checks.len() < MODELS_ASKED_MAX
+        if checks.len() < MODELS_REQUESTED_MAX
             && let Some(target) = target_id(state, model)
             && changes_for(state, model, target.ordinal).is_some()
         {
             checks.push(async move {
-                Some((model.id, unfit_callers(running, state, model, target.ordinal).await?))
+                Some((model.id, incompatible_callers(running, state, model, target.ordinal).await?))
             });
         }
     }
@@ -95,11 +99,15 @@ pub(super) async fn unfit_targets(running: &RunningNode, state: &State, models: 
 }
 
 /// `None` if the model has no earlier version to return to.
-pub(super) fn describe(outlook: &PlacementView<'_>, model: &Model, unfit: &UnfitTargets) -> Option<Rollback> {
+pub(super) fn describe(
+    outlook: &PlacementView<'_>,
+    model: &Model,
+    incompatible: &IncompatibleTargets,
+) -> Option<Rollback> {
     let target = outlook.state.rollback_target(model)?;
     let label = model.versions.get(&target.ordinal)?.label.to_string();
     let freed = TrafficChange::to(outlook.state, model, target.ordinal).freed;
-    let availability = match unfit.get(&model.id) {
+    let availability = match incompatible.get(&model.id) {
         Some(counts) => Availability::Lost(format!(
             "{counts}; if you no longer need the version, deleting it ends this finding"
         )),
@@ -121,15 +129,19 @@ pub(super) fn describe(outlook: &PlacementView<'_>, model: &Model, unfit: &Unfit
 }
 
 /// The finding for a model whose rollback would be refused.
-pub(super) fn finding(outlook: &PlacementView<'_>, model: &Model, unfit: &UnfitTargets) -> Option<Problem> {
+pub(super) fn finding(
+    outlook: &PlacementView<'_>,
+    model: &Model,
+    incompatible: &IncompatibleTargets,
+) -> Option<Problem> {
     let Rollback { version, reason, .. } =
-        describe(outlook, model, unfit).filter(|it| it.availability == LOST)?;
+        describe(outlook, model, incompatible).filter(|it| it.availability == LOST)?;
     let name = &model.name;
-    let why = format!("a rollback to {version} would be refused: {reason}");
+    let cause = format!("a rollback to {version} would be refused: {reason}");
     Some(Problem::new(
         "rollbackUnavailable",
         ObjectRef::version(name.as_str(), &version),
-        why,
+        cause,
         format!("starling describe model {name}"),
     ))
 }

@@ -60,7 +60,7 @@ pub(super) async fn series(
     // The local state is sufficient, and is available without a quorum.
     let state = running.consensus.applied().state;
     let now_s = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
-    let or_else = |asked: u64, default| if asked == 0 { default } else { asked };
+    let or_else = |requested: u64, default| if requested == 0 { default } else { requested };
     let steps =
         PlotSteps::until(now_s, or_else(request.span_s, SPAN_S), or_else(request.points.into(), POINTS));
     let wanted = PiecesRequest {
@@ -82,8 +82,8 @@ pub(super) async fn series(
             let model_ids = things.iter().filter_map(model_id).collect();
             let wanted = PiecesRequest { rates: true, model_ids, ..wanted };
             let (nodes, missing) = reports.fetch_history(members.clone(), wanted, timeout).await;
-            let heard = members.into_iter().filter(|node_id| !missing.contains(node_id));
-            let nodes: Vec<(NodeId, Vec<Piece>)> = heard.zip(nodes).collect();
+            let reachable = members.into_iter().filter(|node_id| !missing.contains(node_id));
+            let nodes: Vec<(NodeId, Vec<Piece>)> = reachable.zip(nodes).collect();
             (things.into_iter().map(|(thing, id)| rates::rate(&steps, &nodes, thing, id)).collect(), missing)
         }
         Some(About::Model(name)) => {
@@ -95,7 +95,7 @@ pub(super) async fn series(
             let wanted = PiecesRequest { model_id: model.id, ..wanted };
             let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
             let label = |ordinal: Ordinal| Some(model.versions.get(&ordinal)?.label.to_string());
-            (of_model(&steps, &nodes, label), missing)
+            (for_model(&steps, &nodes, label), missing)
         }
         Some(About::NodeId(node_id)) => {
             let node_id = NodeId::new(node_id);
@@ -103,7 +103,7 @@ pub(super) async fn series(
                 return Err(propose_status(&Rejection::UnknownNode(node_id).into()));
             }
             let (nodes, missing) = reports.fetch_history(vec![node_id], wanted, timeout).await;
-            (of_node(&steps, &nodes), missing)
+            (from_node(&steps, &nodes), missing)
         }
         Some(About::Job(name)) => {
             let key = ResourceKey {
@@ -113,7 +113,7 @@ pub(super) async fn series(
             let job_uid = resources::find(&state, &key)?.uid.get();
             let wanted = PiecesRequest { job_uid, ..wanted };
             let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
-            (of_stream(&steps, &nodes), missing)
+            (for_stream(&steps, &nodes), missing)
         }
         None => return Err(nothing_named()),
     };
@@ -126,8 +126,8 @@ pub(super) async fn series(
 }
 
 impl Counted {
-    fn add(&mut self, piece: &Piece, recent: &WindowCounts) {
-        self.per_second += per_second(recent.requests, piece);
+    fn add(&mut self, bucket: &Piece, recent: &WindowCounts) {
+        self.per_second += per_second(recent.requests, bucket);
         self.recent.merge(recent);
     }
 
@@ -143,20 +143,24 @@ impl Counted {
     }
 }
 
-pub(super) fn per_second(requests: u64, piece: &Piece) -> f64 {
-    requests as f64 * 1e3 / piece.seen_ms.max(1_000) as f64
+pub(super) fn per_second(requests: u64, bucket: &Piece) -> f64 {
+    requests as f64 * 1e3 / bucket.seen_ms.max(1_000) as f64
 }
 
 /// Lines for all versions together, then for each of the busiest. Deleted ones have no label.
-fn of_model(steps: &PlotSteps, nodes: &[Vec<Piece>], label: impl Fn(Ordinal) -> Option<String>) -> Vec<Line> {
-    let mut whole: Vec<Option<Counted>> = vec![None; steps.count];
+fn for_model(
+    steps: &PlotSteps,
+    nodes: &[Vec<Piece>],
+    label: impl Fn(Ordinal) -> Option<String>,
+) -> Vec<Line> {
+    let mut overall: Vec<Option<Counted>> = vec![None; steps.count];
     let mut by_version: BTreeMap<Ordinal, Vec<Counted>> = BTreeMap::new();
-    for (place, piece) in placed(steps, nodes) {
-        let whole = whole[place].get_or_insert_default();
-        for (version, recent) in piece.versions.iter().map(counted) {
-            whole.add(piece, &recent);
+    for (index, bucket) in placed(steps, nodes) {
+        let overall = overall[index].get_or_insert_default();
+        for (version, recent) in bucket.versions.iter().map(counted) {
+            overall.add(bucket, &recent);
             let of_version = by_version.entry(version.ordinal);
-            of_version.or_insert_with(|| vec![Counted::default(); steps.count])[place].add(piece, &recent);
+            of_version.or_insert_with(|| vec![Counted::default(); steps.count])[index].add(bucket, &recent);
         }
     }
     let requests = |counted: &[Counted]| counted.iter().map(|step| step.recent.requests).sum::<u64>();
@@ -164,16 +168,16 @@ fn of_model(steps: &PlotSteps, nodes: &[Vec<Piece>], label: impl Fn(Ordinal) -> 
     busiest.sort_by_key(|(_, counted)| Reverse(requests(counted)));
     busiest.truncate(VERSIONS_MAX);
     busiest.sort_by_key(|(ordinal, _)| *ordinal);
-    let mut lines = of_requests("", whole.iter().map(Option::as_ref));
+    let mut lines = for_requests("", overall.iter().map(Option::as_ref));
     for (ordinal, counted) in &busiest {
         let Some(label) = label(*ordinal) else { continue };
-        let known = whole.iter().zip(counted).map(|(whole, counted)| whole.as_ref().map(|_| counted));
-        lines.extend(of_requests(&label, known));
+        let known = overall.iter().zip(counted).map(|(overall, counted)| overall.as_ref().map(|_| counted));
+        lines.extend(for_requests(&label, known));
     }
     lines
 }
 
-fn of_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a Counted>>) -> Vec<Line> {
+fn for_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a Counted>>) -> Vec<Line> {
     let steps: Vec<_> = steps.collect();
     let of_signal = |signal: Signal| {
         let values = steps.iter().map(|counted| counted.and_then(|counted| counted.value(signal)));
@@ -183,12 +187,12 @@ fn of_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a Counted
 }
 
 /// GPU series exist only for nodes with GPUs.
-fn of_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
-    let mut pieces: Vec<Option<&Piece>> = vec![None; steps.count];
-    placed(steps, nodes).for_each(|(place, piece)| pieces[place] = Some(piece));
+fn from_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
+    let mut buckets: Vec<Option<&Piece>> = vec![None; steps.count];
+    placed(steps, nodes).for_each(|(index, bucket)| buckets[index] = Some(bucket));
     let of_machine = |signal: Signal| {
-        let value = |piece: &Option<&Piece>| {
-            let machine = (*piece)?.machine?;
+        let value = |bucket: &Option<&Piece>| {
+            let machine = (*bucket)?.machine?;
             match signal {
                 Signal::Cpu => machine.cpu,
                 Signal::Memory => machine.memory,
@@ -197,20 +201,20 @@ fn of_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
                 _ => machine.gpu_memory,
             }
         };
-        line(signal.name(), signal.unit(), pieces.iter().map(value))
+        line(signal.name(), signal.unit(), buckets.iter().map(value))
     };
     let mut lines: Vec<Line> = OF_MACHINES.into_iter().map(of_machine).collect();
     lines.retain(|line| !line.signal.starts_with("gpu") || line.values.iter().any(|value| !value.is_nan()));
-    let rates = pieces.iter().map(|piece| piece.map(|piece| per_second(piece.requests, piece)));
+    let rates = buckets.iter().map(|bucket| bucket.map(|bucket| per_second(bucket.requests, bucket)));
     lines.push(line(Signal::RequestRate.name(), Unit::Rate, rates));
     lines
 }
 
-fn of_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
+fn for_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     let mut sums: Vec<Option<(f64, f64)>> = vec![None; steps.count];
-    for (place, piece) in placed(steps, nodes) {
-        for stream in &piece.streams {
-            let (per_second, lag) = sums[place].get_or_insert_default();
+    for (index, bucket) in placed(steps, nodes) {
+        for stream in &bucket.streams {
+            let (per_second, lag) = sums[index].get_or_insert_default();
             *per_second += stream.per_second;
             *lag += stream.lag;
         }
@@ -223,7 +227,7 @@ fn of_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
 
 /// All time buckets with the index of their step.
 fn placed<'a>(steps: &PlotSteps, nodes: &'a [Vec<Piece>]) -> impl Iterator<Item = (usize, &'a Piece)> {
-    nodes.iter().flatten().filter_map(move |piece| Some((steps.place(piece.start_s)?, piece)))
+    nodes.iter().flatten().filter_map(move |bucket| Some((steps.index_of(bucket.start_s)?, bucket)))
 }
 
 pub(super) fn line(signal: &str, unit: Unit, values: impl Iterator<Item = Option<f64>>) -> Line {
@@ -244,7 +248,7 @@ mod tests {
 
     const STEPS: PlotSteps = PlotSteps { start_s: 600, step_s: 60, count: 3 };
 
-    fn piece(start_s: u64, seen_ms: u64, versions: &[(u64, u64, u64)]) -> Piece {
+    fn bucket(start_s: u64, seen_ms: u64, versions: &[(u64, u64, u64)]) -> Piece {
         let version = |(ordinal, answered, errors): &(u64, u64, u64)| Version {
             model_id: 7,
             ordinal: *ordinal,
@@ -260,9 +264,9 @@ mod tests {
     /// Name, version and values of each line that has any; `-` where a value is absent.
     fn in_short(lines: &[Line]) -> Vec<String> {
         let has_values = |line: &&Line| line.values.iter().any(|value| !value.is_nan());
-        let shown = |value: &f64| if value.is_nan() { "-".to_owned() } else { format!("{value:.2}") };
+        let formatted = |value: &f64| if value.is_nan() { "-".to_owned() } else { format!("{value:.2}") };
         let line = |line: &Line| {
-            let values: Vec<String> = line.values.iter().map(shown).collect();
+            let values: Vec<String> = line.values.iter().map(formatted).collect();
             format!("{}({}) {}", line.signal, line.version, values.join(" "))
         };
         lines.iter().filter(has_values).map(line).collect()
@@ -271,14 +275,14 @@ mod tests {
     #[test]
     fn the_counts_of_all_nodes_are_added_and_a_step_that_nobody_reported_is_absent() {
         let nodes = [
-            vec![piece(600, 60_000, &[(1, 57, 3)]), piece(720, 60_000, &[])],
+            vec![bucket(600, 60_000, &[(1, 57, 3)]), bucket(720, 60_000, &[])],
             // This node started within the minute. The last time bucket is beyond the plot.
-            vec![piece(600, 30_000, &[(1, 30, 0), (2, 15, 15)]), piece(780, 60_000, &[(1, 9, 0)])],
+            vec![bucket(600, 30_000, &[(1, 30, 0), (2, 15, 15)]), bucket(780, 60_000, &[(1, 9, 0)])],
         ];
-        let whole = ["requestRate() 3.00 - 0.00", "errorRatio() 0.15 - -", "turnedAwayRatio() 0.00 - -"];
+        let overall = ["requestRate() 3.00 - 0.00", "errorRatio() 0.15 - -", "turnedAwayRatio() 0.00 - -"];
         let label = |ordinal: Ordinal| (ordinal.get() == 2).then(|| "v2".to_owned());
-        let lines = in_short(&of_model(&STEPS, &nodes, label));
-        assert_eq!(lines[..3], whole);
+        let lines = in_short(&for_model(&STEPS, &nodes, label));
+        assert_eq!(lines[..3], overall);
         let of_version =
             ["requestRate(v2) 1.00 - 0.00", "errorRatio(v2) 0.50 - -", "turnedAwayRatio(v2) 0.00 - -"];
         assert_eq!(lines[3..], of_version);
@@ -287,8 +291,8 @@ mod tests {
     #[test]
     fn a_node_has_no_line_of_gpus_that_it_does_not_have() {
         let machine = Some(Machine { cpu: Some(0.5), memory: Some(0.25), ..Machine::default() });
-        let nodes = [vec![Piece { machine, ..piece(660, 60_000, &[]) }]];
-        let lines = of_node(&STEPS, &nodes);
+        let nodes = [vec![Piece { machine, ..bucket(660, 60_000, &[]) }]];
+        let lines = from_node(&STEPS, &nodes);
         let signals: Vec<&str> = lines.iter().map(|line| line.signal.as_str()).collect();
         assert_eq!(signals, ["cpu", "memory", "diskFree", "requestRate"]);
         assert_eq!(in_short(&lines), ["cpu() - 0.50 -", "memory() - 0.25 -", "requestRate() - 2.00 -"]);
@@ -298,10 +302,10 @@ mod tests {
     fn a_stream_is_the_sum_of_its_parts() {
         let part = |start_s, per_second, lag| Piece {
             streams: vec![Stream { uid: 9, per_second, lag }],
-            ..piece(start_s, 60_000, &[])
+            ..bucket(start_s, 60_000, &[])
         };
         let nodes = [vec![part(600, 10.0, 1.0), part(660, 20.0, 0.0)], vec![part(600, 5.0, 2.0)]];
-        let lines = of_stream(&STEPS, &nodes);
+        let lines = for_stream(&STEPS, &nodes);
         assert_eq!(in_short(&lines), ["streamRate() 15.00 20.00 -", "streamLag() 3.00 0.00 -"]);
     }
 }

@@ -35,12 +35,12 @@ pub(super) async fn examples(
     let state = running.consensus.applied().state;
     let rollout = rollout_named(&state, &request.name);
     models.check(rollout.map_or(request.name.as_str(), |rollout| rollout.spec.model.as_str()))?;
-    let ask = |mut other: OtherNode| {
+    let query = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.shadow_examples(request).await }
     };
     let whose = (request.node_id, request.all_nodes);
-    let (answers, silent) = query_selected(running, timeout, whose, || own(running, &request), ask).await?;
+    let (answers, silent) = query_selected(running, timeout, whose, || own(running, &request), query).await?;
     let mut examples: Vec<_> = answers.into_iter().flat_map(|answer| answer.examples).collect();
     if request.all_nodes {
         examples.sort_by_key(|example| Reverse(example.compared_unix_us));

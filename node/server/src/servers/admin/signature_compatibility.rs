@@ -46,7 +46,7 @@ pub(super) async fn check(
             let route = state.routes.get(model.as_str());
             let live = route.and_then(|route| live(known, route));
             if !force && to.len() > 1 {
-                require_alike(&to, level)?;
+                require_compatible(&to, level)?;
                 // Until now, only the inputs that the versions share were compared.
                 if let Some((route, live)) = route.zip(live)
                     && state.cluster.feature_level >= NEW_INPUTS_SINCE
@@ -109,7 +109,7 @@ async fn require_ready_callers(
     // These versions could share traffic without any change to callers.
     let is_reordered = |version: &&Version| live.signature.reordered_matrix(&version.signature).is_some();
     // The first feature level accepts no change that callers would notice.
-    if require_alike(versions, FeatureLevel::default()).is_ok() && !versions.iter().any(is_reordered) {
+    if require_compatible(versions, FeatureLevel::default()).is_ok() && !versions.iter().any(is_reordered) {
         return Ok(());
     }
     let schema = RequestSchema::from_state(state, model, None);
@@ -228,7 +228,7 @@ fn weighted<'a>(model: &'a Model, weights: impl Iterator<Item = (&'a VersionRef,
 
 /// Refuses weights between versions that do not accept the same requests. A single version with the whole
 /// weight may differ from the previous one.
-fn require_alike(versions: &[&Version], level: FeatureLevel) -> Result<(), Status> {
+fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), Status> {
     let Some((heaviest, others)) = versions.split_first() else { return Ok(()) };
     let refused = |one: &Version, others: &[&Version]| {
         others.iter().find_map(|other| require_stand_in(one, other, level).err())
@@ -388,11 +388,11 @@ mod tests {
         ] {
             let [a, b, c] = shapes;
             let versions = [version("a", a), version("b", b), version("c", c)];
-            let checked = require_alike(&versions.iter().collect::<Vec<_>>(), FeatureLevel::default());
-            let said = checked.err().map(|status| status.message().to_owned()).unwrap_or_default();
+            let checked = require_compatible(&versions.iter().collect::<Vec<_>>(), FeatureLevel::default());
+            let message = checked.err().map(|status| status.message().to_owned()).unwrap_or_default();
             assert!(
-                said.starts_with(expected) && said.is_empty() == expected.is_empty(),
-                "{shapes:?}: {said}"
+                message.starts_with(expected) && message.is_empty() == expected.is_empty(),
+                "{shapes:?}: {message}"
             );
         }
     }

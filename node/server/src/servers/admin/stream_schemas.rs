@@ -164,7 +164,8 @@ pub(super) async fn check_here(
     let unknown = || Status::not_found("the job or a version is not known yet");
     let stream = routed_streams(&state).find(|stream| stream.name == request.job);
     let RoutedStream { job, topics, .. } = stream.ok_or_else(unknown)?;
-    let is_allowed = |address: &str| node.settings.job_places.iter().any(|place| covers(place, address));
+    let is_allowed =
+        |address: &str| node.settings.job_locations.iter().any(|location| covers(location, address));
     if !(is_allowed(&topics.0) && is_allowed(&topics.1)) {
         return Err(Status::failed_precondition("no live node has its brokers in job_places"));
     }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::Caller;
-use super::rollback::{live_nodes, reports_on, unfit_callers};
+use super::rollback::{incompatible_callers, live_nodes, reports_on};
 use super::writes::{AdminWrite, submit};
 use crate::servers::Node;
 use crate::servers::node::RunningNode;
@@ -25,7 +25,7 @@ use crate::servers::node::RunningNode;
 /// After the first node has a version, the others get this long, so that one node does not get all requests.
 pub(super) const STRAGGLERS_AWAITED: Duration = Duration::from_secs(10);
 /// The health of the nodes is read again after this time.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const OVERRIDE: &str = "`--allow-unavailable` moves the traffic anyway";
 
 /// Proposes a command once the versions that gain traffic by it can serve requests.
@@ -100,7 +100,7 @@ pub(super) async fn propose(
                 return Err(refusal(&model, awaited, &reason));
             }
             if open.iter().all(|ordinal| tried.contains(ordinal)) {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             wait_for_attempts(running, &model, &open, deadline).await;
             tried.extend(open);
@@ -140,7 +140,7 @@ async fn check_callers(
     for ordinal in change.gaining {
         let gets_weight =
             after.routes.get(model.name.as_str()).is_some_and(|route| coming_weight(route, ordinal) > 0);
-        if gets_weight && let Some(counts) = unfit_callers(running, state, &model, ordinal).await {
+        if gets_weight && let Some(counts) = incompatible_callers(running, state, &model, ordinal).await {
             return Err(refusal(&model, ordinal, &counts));
         }
     }
@@ -240,7 +240,7 @@ async fn wait_for_attempts(
         if is_settled {
             deadline = deadline.min(Instant::now() + STRAGGLERS_AWAITED);
         }
-        if let Ok(Err(_)) = tokio::time::timeout(LOOK_AGAIN, views.changed()).await {
+        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, views.changed()).await {
             return;
         }
     }

@@ -230,7 +230,7 @@ mod tests {
         let write = set_route(route("2", 1_000_000)).unwrap();
         let expected = Command::Route(RouteCommand::Set {
             model: "digits".parse().unwrap(),
-            weights: vec![(VersionRef::Ordinal(Ordinal::new(2)), PartsPerMillion::WHOLE)],
+            weights: vec![(VersionRef::Ordinal(Ordinal::new(2)), PartsPerMillion::ALL)],
             expected_epoch: None,
         });
         assert_eq!(

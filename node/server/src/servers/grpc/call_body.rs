@@ -38,7 +38,7 @@ pub(super) struct CallBody<B> {
     /// Number of bytes that the decoder holds.
     kept_bytes: usize,
     waiting: ReadTimer,
-    patience: Duration,
+    timeout: Duration,
     /// `None` for administration, which continues when there is no capacity for predictions.
     admission: Option<Arc<Admission>>,
 }
@@ -67,7 +67,7 @@ impl<B> CallBody<B> {
             held_back: None,
             kept_bytes: 0,
             waiting: ReadTimer::default(),
-            patience: node.settings.header_read_timeout,
+            timeout: node.settings.header_read_timeout,
             admission: running.map(|running| Arc::clone(running.inference.admission())),
         }
     }
@@ -89,7 +89,7 @@ impl<B> CallBody<B> {
         if self.messages.read(data) && self.takes_stream {
             // Complete messages belong to their handler, which counts them.
             self.waiting = ReadTimer::default();
-            self.kept_bytes = self.messages.begun_bytes;
+            self.kept_bytes = self.messages.started_bytes;
         }
     }
 }
@@ -126,10 +126,10 @@ where
             }
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        if this.takes_stream && this.messages.begun_bytes == 0 {
+        if this.takes_stream && this.messages.started_bytes == 0 {
             return Poll::Pending;
         }
-        let terms = ReadLimits { patience: this.patience, admission: this.admission.as_ref() };
+        let terms = ReadLimits { timeout: this.timeout, admission: this.admission.as_ref() };
         let given_up = ready!(this.waiting.poll(this.kept_bytes, terms, context));
         Poll::Ready(Some(Err(infer_status(&given_up.into()).into())))
     }
@@ -147,7 +147,7 @@ where
 #[derive(Debug, Default)]
 struct Messages {
     /// Bytes of the incomplete message; 0 if none has started.
-    begun_bytes: usize,
+    started_bytes: usize,
     prefix: [u8; PREFIX_BYTES],
     /// Length of the longest message so far, according to its prefix.
     longest_bytes: u64,
@@ -166,17 +166,17 @@ impl Messages {
     fn read(&mut self, mut data: &[u8]) -> bool {
         let mut is_complete = false;
         while !data.is_empty() {
-            let wanted = self.whole_bytes() - self.begun_bytes;
+            let wanted = self.complete_bytes() - self.started_bytes;
             let (taken, rest) = data.split_at(wanted.min(data.len()));
-            if self.begun_bytes < PREFIX_BYTES {
-                self.prefix[self.begun_bytes..][..taken.len()].copy_from_slice(taken);
+            if self.started_bytes < PREFIX_BYTES {
+                self.prefix[self.started_bytes..][..taken.len()].copy_from_slice(taken);
             }
-            self.begun_bytes += taken.len();
-            if self.begun_bytes >= PREFIX_BYTES {
-                let payload_bytes = (self.whole_bytes() - PREFIX_BYTES) as u64;
+            self.started_bytes += taken.len();
+            if self.started_bytes >= PREFIX_BYTES {
+                let payload_bytes = (self.complete_bytes() - PREFIX_BYTES) as u64;
                 self.longest_bytes = self.longest_bytes.max(payload_bytes);
-                if self.begun_bytes == self.whole_bytes() {
-                    self.begun_bytes = 0;
+                if self.started_bytes == self.complete_bytes() {
+                    self.started_bytes = 0;
                     self.good += u64::from(payload_bytes <= self.max_bytes);
                     is_complete = true;
                 }
@@ -187,8 +187,8 @@ impl Messages {
     }
 
     /// Length of the message that is being read, as far as it is known.
-    fn whole_bytes(&self) -> usize {
-        if self.begun_bytes < PREFIX_BYTES {
+    fn complete_bytes(&self) -> usize {
+        if self.started_bytes < PREFIX_BYTES {
             return PREFIX_BYTES;
         }
         let [_, length @ ..] = self.prefix;
@@ -217,10 +217,10 @@ mod tests {
         takes_stream: bool,
         timeout: Duration,
         admission: &Arc<Admission>,
-        pieces: &[&[u8]],
+        chunks: &[&[u8]],
     ) -> CallBody<impl HttpBody<Data = Bytes, Error = std::convert::Infallible> + Unpin + use<>> {
         let frames: Vec<_> =
-            pieces.iter().map(|piece| Ok(Frame::data(Bytes::copy_from_slice(piece)))).collect();
+            chunks.iter().map(|chunk| Ok(Frame::data(Bytes::copy_from_slice(chunk)))).collect();
         CallBody {
             body: StreamBody::new(futures::stream::iter(frames).chain(futures::stream::pending())),
             takes_stream,
@@ -229,7 +229,7 @@ mod tests {
             held_back: None,
             kept_bytes: 0,
             waiting: ReadTimer::default(),
-            patience: timeout,
+            timeout,
             admission: Some(Arc::clone(admission)),
         }
     }
@@ -240,7 +240,7 @@ mod tests {
         Arc::new(Admission::new(inside, 100, refused))
     }
 
-    fn has_room(admission: &Arc<Admission>, bytes: usize) -> bool {
+    fn has_capacity(admission: &Arc<Admission>, bytes: usize) -> bool {
         let raw_input_contents = vec![vec![0; bytes].into()];
         admission.enter(&ModelInferRequest { raw_input_contents, ..Default::default() }).is_ok()
     }
@@ -263,33 +263,33 @@ mod tests {
 
     #[tokio::test]
     async fn half_a_message_counts_until_it_is_whole_in_a_stream_and_until_the_end_of_other_calls() {
-        let whole = message(45);
+        let entire = message(45);
         for (takes_stream, left) in [(true, 100), (false, 50)] {
             let admission = admission();
-            let mut half = call(takes_stream, LONG, &admission, &[&whole[..3], &whole[3..40]]);
+            let mut half = call(takes_stream, LONG, &admission, &[&entire[..3], &entire[3..40]]);
             assert_eq!(read_all(&mut half), None);
-            assert!(has_room(&admission, 60) && !has_room(&admission, 61));
+            assert!(has_capacity(&admission, 60) && !has_capacity(&admission, 61));
             drop(half);
-            let mut complete = call(takes_stream, LONG, &admission, &[&whole[..40], &whole[40..]]);
+            let mut complete = call(takes_stream, LONG, &admission, &[&entire[..40], &entire[40..]]);
             assert_eq!(read_all(&mut complete), None);
-            assert!(has_room(&admission, left));
-            assert!(takes_stream || !has_room(&admission, left + 1));
+            assert!(has_capacity(&admission, left));
+            assert!(takes_stream || !has_capacity(&admission, left + 1));
         }
     }
 
     #[tokio::test]
     async fn who_sends_half_a_message_is_given_up_and_who_rests_between_two_is_not() {
         let timeout = Duration::from_millis(20);
-        let whole = message(20);
-        let stalled = |takes_stream, pieces: &[&[u8]]| {
-            let mut body = call(takes_stream, timeout, &admission(), pieces);
+        let complete = message(20);
+        let stalled = |takes_stream, chunks: &[&[u8]]| {
+            let mut body = call(takes_stream, timeout, &admission(), chunks);
             async move { while body.frame().await.expect("it does not end").is_ok() {} }
         };
-        stalled(true, &[&whole, &whole[..9]]).await;
-        stalled(true, &[&whole[..2]]).await;
-        stalled(false, &[&whole]).await;
+        stalled(true, &[&complete, &complete[..9]]).await;
+        stalled(true, &[&complete[..2]]).await;
+        stalled(false, &[&complete]).await;
         stalled(false, &[]).await;
-        for resting in [&[][..], &[&whole[..9], &whole[9..]], &[&whole, &whole]] {
+        for resting in [&[][..], &[&complete[..9], &complete[9..]], &[&complete, &complete]] {
             let rest = tokio::time::timeout(5 * timeout, stalled(true, resting)).await;
             assert!(rest.is_err(), "{resting:?}");
         }
@@ -307,16 +307,16 @@ mod tests {
     #[tokio::test]
     async fn a_message_that_says_it_is_too_long_is_refused_with_the_limit_before_it_has_come() {
         let long = message(101);
-        for pieces in [&[&long[..]][..], &[&long[..3], &long[3..6]], &[&message(100), &long[..5]]] {
-            let mut body = call(true, LONG, &admission(), pieces);
-            let told = loop {
+        for chunks in [&[&long[..]][..], &[&long[..3], &long[3..6]], &[&message(100), &long[..5]]] {
+            let mut body = call(true, LONG, &admission(), chunks);
+            let result = loop {
                 if let Err(error) = body.frame().await.expect("it does not end") {
                     break Status::from_error(error);
                 }
             };
-            assert_eq!(told.code(), tonic::Code::OutOfRange);
+            assert_eq!(result.code(), tonic::Code::OutOfRange);
             assert_eq!(
-                told.message(),
+                result.message(),
                 "a message of 101 bytes is larger than 100 bytes (config key `max_request_bytes`)"
             );
         }
@@ -334,8 +334,8 @@ mod tests {
     fn the_first_long_message_of_a_stream_is_held_back_once_so_that_it_is_read_elsewhere() {
         let threads = crate::servers::large_message_runtime(1).unwrap();
         let length = u32::try_from(MESSAGE_BYTES_MAX).unwrap() + 1;
-        let begun = [&[0][..], &length.to_be_bytes(), b"abc"].concat();
-        let mut body = call(true, LONG, &admission(), &[&message(3), &begun, b"def"]);
+        let partial = [&[0][..], &length.to_be_bytes(), b"abc"].concat();
+        let mut body = call(true, LONG, &admission(), &[&message(3), &partial, b"def"]);
         body.messages.max_bytes = u64::MAX;
         let long = LongStream::new(false, LargeMessageThreads(threads.handle().clone()));
         body.long = Some(long.clone());
@@ -346,7 +346,7 @@ mod tests {
         assert_eq!(next().as_deref(), Some(&message(3)[..]));
         assert_eq!(next(), None);
         assert!(!long.begin(), "its answers know");
-        assert_eq!([next(), next()].map(Option::unwrap), [&begun[..], b"def"]);
+        assert_eq!([next(), next()].map(Option::unwrap), [&partial[..], b"def"]);
     }
 
     #[test]
@@ -354,12 +354,12 @@ mod tests {
         let sent = [message(0), message(3), message(200), message(0)].concat();
         for size in [1, 4, 5, 7, sent.len()] {
             let mut messages = Messages::default();
-            let complete = sent.chunks(size).filter(|piece| messages.read(piece)).count();
-            assert_eq!(messages.begun_bytes, 0, "in pieces of {size}");
+            let complete = sent.chunks(size).filter(|chunk| messages.read(chunk)).count();
+            assert_eq!(messages.started_bytes, 0, "in pieces of {size}");
             assert!(size > 1 || complete == 4);
         }
         let mut messages = Messages::default();
         assert!(messages.read(&[&message(3)[..], &[0, 0]].concat()));
-        assert_eq!(messages.begun_bytes, 2);
+        assert_eq!(messages.started_bytes, 2);
     }
 }

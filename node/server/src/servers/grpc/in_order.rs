@@ -108,24 +108,24 @@ mod tests {
 
     #[tokio::test]
     async fn so_many_run_at_once_as_the_latest_answer_allows() {
-        let begun = Arc::new(AtomicUsize::new(0));
+        let started = Arc::new(AtomicUsize::new(0));
         let may_end = Arc::new(Semaphore::new(0));
         let answer = {
-            let begun = begun.clone();
+            let started = started.clone();
             let may_end = may_end.clone();
             move |_| {
-                begun.fetch_add(1, SeqCst);
+                started.fetch_add(1, SeqCst);
                 let may_end = may_end.clone();
                 async move { may_end.acquire().await.unwrap().forget() }
             }
         };
         let mut answers = Box::pin(in_order(numbers(100), answer, |()| 64));
         assert!(answers.next().now_or_never().is_none());
-        assert_eq!(begun.load(SeqCst), AT_ONCE_AT_FIRST);
+        assert_eq!(started.load(SeqCst), AT_ONCE_AT_FIRST);
         may_end.add_permits(1);
         answers.next().await.unwrap().unwrap();
         assert!(answers.next().now_or_never().is_none());
-        assert_eq!(begun.load(SeqCst), 1 + 64);
+        assert_eq!(started.load(SeqCst), 1 + 64);
     }
 
     #[tokio::test]
@@ -156,8 +156,8 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_cannot_be_read_is_told_after_the_answers_before_it() {
         let requests = futures::stream::iter([Ok(1), Err(Status::out_of_range("too long"))]);
-        let told: Vec<_> = in_order(requests, |number| async move { number }, |_| 64).collect().await;
-        assert_eq!(told[0].as_ref().unwrap(), &1);
-        assert_eq!(told[1].as_ref().unwrap_err().code(), tonic::Code::OutOfRange);
+        let results: Vec<_> = in_order(requests, |number| async move { number }, |_| 64).collect().await;
+        assert_eq!(results[0].as_ref().unwrap(), &1);
+        assert_eq!(results[1].as_ref().unwrap_err().code(), tonic::Code::OutOfRange);
     }
 }

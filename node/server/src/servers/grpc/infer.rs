@@ -125,23 +125,23 @@ async fn read_message<B>(
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
-    let mut pieces = BodyBuffer::default();
+    let mut chunks = BodyBuffer::default();
     let mut waiting = ReadTimer::default();
     loop {
-        let frame = match waiting.next_frame(body, pieces.len(), terms).await? {
+        let frame = match waiting.next_frame(body, chunks.len(), terms).await? {
             Some(Ok(frame)) => frame,
             None => break,
             // Tonic gets the same error when it continues to read, and reports it.
-            Some(Err(_)) => return Err(NoMessage::NotTaken(Fallback { read: pieces.into_bytes() })),
+            Some(Err(_)) => return Err(NoMessage::NotTaken(Fallback { read: chunks.into_bytes() })),
         };
         let Ok(data) = frame.into_data() else { continue };
-        pieces.push(data);
-        let is_too_long = |bytes| bytes > limit_bytes || pieces.len() > PREFIX_BYTES + bytes;
-        if announced_bytes(pieces.as_slice()).is_some_and(is_too_long) {
-            return Err(NoMessage::NotTaken(Fallback { read: pieces.into_bytes() }));
+        chunks.push(data);
+        let is_too_long = |bytes| bytes > limit_bytes || chunks.len() > PREFIX_BYTES + bytes;
+        if announced_bytes(chunks.as_slice()).is_some_and(is_too_long) {
+            return Err(NoMessage::NotTaken(Fallback { read: chunks.into_bytes() }));
         }
     }
-    let read = pieces.into_bytes();
+    let read = chunks.into_bytes();
     match decode(&read) {
         Some(message) => Ok(Box::new(message)),
         None => Err(NoMessage::NotTaken(Fallback { read })),
@@ -206,7 +206,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
     fn message() -> ModelInferRequest {
         ModelInferRequest {
@@ -221,14 +221,14 @@ mod tests {
         [&[flag][..], &length.to_be_bytes(), payload].concat()
     }
 
-    fn body(pieces: Vec<Vec<u8>>) -> impl HttpBody<Data = Bytes, Error = Infallible> + Unpin {
-        let frames = pieces.into_iter().map(|piece| Ok(Frame::data(Bytes::from(piece))));
+    fn body(chunks: Vec<Vec<u8>>) -> impl HttpBody<Data = Bytes, Error = Infallible> + Unpin {
+        let frames = chunks.into_iter().map(|chunk| Ok(Frame::data(Bytes::from(chunk))));
         StreamBody::new(tokio_stream::iter(frames.collect::<Vec<_>>()))
     }
 
-    async fn read(pieces: Vec<Vec<u8>>, limit_bytes: usize) -> Result<ModelInferRequest, Bytes> {
-        let mut body = body(pieces);
-        match read_message(&mut body, limit_bytes, PATIENCE.into()).await {
+    async fn read(chunks: Vec<Vec<u8>>, limit_bytes: usize) -> Result<ModelInferRequest, Bytes> {
+        let mut body = body(chunks);
+        match read_message(&mut body, limit_bytes, WAIT_TIMEOUT.into()).await {
             Ok(message) => Ok(*message),
             Err(NoMessage::NotTaken(Fallback { read })) => {
                 Err(Replayed { read, rest: body }.collect().await.unwrap().to_bytes())
@@ -239,7 +239,7 @@ mod tests {
 
     /// Returns the bytes that were read until it was clear that tonic has to read the message.
     async fn not_taken(body: &mut (impl HttpBody<Data = Bytes> + Unpin), limit_bytes: usize) -> Bytes {
-        match read_message(body, limit_bytes, PATIENCE.into()).await.unwrap_err() {
+        match read_message(body, limit_bytes, WAIT_TIMEOUT.into()).await.unwrap_err() {
             NoMessage::NotTaken(Fallback { read }) => read,
             NoMessage::GivenUp(given_up) => panic!("{given_up}"),
         }
@@ -247,36 +247,40 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_is_read_whole_or_in_pieces() {
-        let whole = framed(0, &message().encode_to_vec());
-        assert_eq!(read(vec![whole.clone()], 4096).await.unwrap(), message());
+        let complete = framed(0, &message().encode_to_vec());
+        assert_eq!(read(vec![complete.clone()], 4096).await.unwrap(), message());
         for size in [1, 3, 7, 100] {
-            let pieces = whole.chunks(size).map(<[u8]>::to_vec).collect();
-            assert_eq!(read(pieces, 4096).await.unwrap(), message(), "in pieces of {size}");
+            let chunks = complete.chunks(size).map(<[u8]>::to_vec).collect();
+            assert_eq!(read(chunks, 4096).await.unwrap(), message(), "in pieces of {size}");
         }
     }
 
     #[tokio::test]
     async fn what_is_not_one_plain_message_goes_on_with_every_byte() {
         let payload = message().encode_to_vec();
-        let whole = framed(0, &payload);
-        let two = [whole.clone(), whole.clone()].concat();
-        for bytes in
-            [framed(1, &payload), two, whole[..whole.len() - 1].to_vec(), framed(0, &[0xff; 9]), vec![0]]
-        {
-            let pieces = bytes.chunks(50).map(<[u8]>::to_vec).collect();
-            assert_eq!(read(pieces, 4096).await.unwrap_err(), bytes);
+        let complete = framed(0, &payload);
+        let two = [complete.clone(), complete.clone()].concat();
+        for bytes in [
+            framed(1, &payload),
+            two,
+            complete[..complete.len() - 1].to_vec(),
+            framed(0, &[0xff; 9]),
+            vec![0],
+        ] {
+            let chunks = bytes.chunks(50).map(<[u8]>::to_vec).collect();
+            assert_eq!(read(chunks, 4096).await.unwrap_err(), bytes);
         }
         assert_eq!(read(vec![], 4096).await.unwrap_err(), Bytes::new());
     }
 
     #[tokio::test]
     async fn a_message_over_the_limit_is_not_gathered() {
-        let whole = framed(0, &message().encode_to_vec());
-        let pieces: Vec<Vec<u8>> = whole.chunks(10).map(<[u8]>::to_vec).collect();
-        let mut body = body(pieces);
+        let complete = framed(0, &message().encode_to_vec());
+        let chunks: Vec<Vec<u8>> = complete.chunks(10).map(<[u8]>::to_vec).collect();
+        let mut body = body(chunks);
         let read = not_taken(&mut body, 100).await;
         assert_eq!(read.len(), 10);
-        assert_eq!(Replayed { read, rest: body }.collect().await.unwrap().to_bytes(), whole);
+        assert_eq!(Replayed { read, rest: body }.collect().await.unwrap().to_bytes(), complete);
     }
 
     #[tokio::test]

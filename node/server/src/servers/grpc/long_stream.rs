@@ -64,7 +64,7 @@ struct Answers {
 /// waits for a client without being counted.
 struct Moved {
     wanted: Arc<Notify>,
-    is_asked: bool,
+    is_requested: bool,
     frames: Receiver<Result<Frame<Bytes>, axum::Error>>,
     _running: AbortOnDropHandle<()>,
 }
@@ -73,26 +73,26 @@ impl Moved {
     fn to(large_messages: &LargeMessageThreads, mut body: Body) -> Self {
         let (sender, frames) = mpsc::channel(1);
         let wanted = Arc::new(Notify::new());
-        let asked = Arc::clone(&wanted);
+        let requested = Arc::clone(&wanted);
         let running = large_messages.spawn(async move {
             loop {
-                asked.notified().await;
+                requested.notified().await;
                 let Some(frame) = body.frame().await else { return };
                 if sender.send(frame).await.is_err() {
                     return;
                 }
             }
         });
-        Self { wanted, is_asked: false, frames, _running: running }
+        Self { wanted, is_requested: false, frames, _running: running }
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        if !self.is_asked {
+        if !self.is_requested {
             self.wanted.notify_one();
-            self.is_asked = true;
+            self.is_requested = true;
         }
         let frame = ready!(self.frames.poll_recv(context));
-        self.is_asked = false;
+        self.is_requested = false;
         Poll::Ready(frame)
     }
 }
@@ -174,9 +174,9 @@ mod tests {
         let mut moved =
             Moved::to(&LargeMessageThreads(threads.handle().clone()), Body::new(StreamBody::new(frames)));
         let here = Builder::new_current_thread().build().unwrap();
-        for asked in 1..=20 {
+        for requested in 1..=20 {
             here.block_on(std::future::poll_fn(|context| moved.poll(context))).unwrap().unwrap();
-            assert_eq!(made.load(Relaxed), asked);
+            assert_eq!(made.load(Relaxed), requested);
         }
     }
 

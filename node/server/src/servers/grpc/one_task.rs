@@ -83,8 +83,9 @@ mod tests {
             }
             number
         };
-        let told: Vec<_> = Outcomes::new((0..100).collect(), 8, answer).map(Result::unwrap).collect().await;
-        assert_eq!(told.concat(), (0..100).collect::<Vec<_>>());
+        let results: Vec<_> =
+            Outcomes::new((0..100).collect(), 8, answer).map(Result::unwrap).collect().await;
+        assert_eq!(results.concat(), (0..100).collect::<Vec<_>>());
         assert!(Outcomes::new(Vec::new(), 8, answer).next().await.is_none());
     }
 
@@ -134,7 +135,7 @@ mod tests {
     #[tokio::test]
     async fn a_panic_is_an_error_and_not_the_end() {
         let answer = |number: usize| async move { assert!(number != 2, "as asked for") };
-        let told: Vec<_> = Outcomes::new(vec![1, 2, 3], 1, answer).collect().await;
-        assert_eq!(told.last().unwrap().as_ref().unwrap_err().code(), tonic::Code::Internal);
+        let results: Vec<_> = Outcomes::new(vec![1, 2, 3], 1, answer).collect().await;
+        assert_eq!(results.last().unwrap().as_ref().unwrap_err().code(), tonic::Code::Internal);
     }
 }

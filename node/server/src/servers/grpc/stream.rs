@@ -45,7 +45,7 @@ pub(super) struct StreamCaller {
     inference: Inference,
     security: Security,
     /// Whether the first message has arrived. It was admitted together with the stream.
-    has_begun: AtomicBool,
+    has_started: AtomicBool,
     /// Metadata of the stream, which applies to each of its requests.
     headers: HeaderMap,
     auth: AuthContext,
@@ -121,7 +121,7 @@ impl StreamCaller {
         Ok(Self {
             inference: node.running()?.inference.clone(),
             security: node.security.clone(),
-            has_begun: AtomicBool::new(false),
+            has_started: AtomicBool::new(false),
             headers,
             auth: auth(extensions)?.clone(),
             peer: extensions.get::<Peer>().cloned(),
@@ -144,7 +144,7 @@ impl StreamCaller {
     pub(super) async fn answer(&self, request: ModelInferRequest) -> StreamResponse {
         let _running = self.unsent().map(|unsent| unsent.run());
         let id = bounded(request.id.clone());
-        if self.has_begun.swap(true, Relaxed)
+        if self.has_started.swap(true, Relaxed)
             && let Err(refusal) = self.security.admit_again(&self.headers)
         {
             return self.refused(id, refusal.into());

@@ -29,7 +29,7 @@ pub(super) async fn negotiate(headers: &HeaderMap, mut answer: Response<Bytes>) 
         if answer.body().len() as u64 >= COMPRESSED_BYTES_MIN {
             answer.headers_mut().append(header::VARY, HeaderValue::from(header::ACCEPT_ENCODING));
         }
-        return answer.map(ResponseBody::Whole);
+        return answer.map(ResponseBody::Complete);
     };
     let mut request = Request::new(());
     request.headers_mut().insert(header::ACCEPT_ENCODING, accepted.clone());

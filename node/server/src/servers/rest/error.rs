@@ -119,7 +119,7 @@ impl From<BodyError> for RestError {
         let status = match error {
             BodyError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             BodyError::Encoding(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            BodyError::GivenUp(ReadAbort::NoRoom(error)) => return error.into(),
+            BodyError::GivenUp(ReadAbort::NoCapacity(error)) => return error.into(),
             BodyError::GivenUp(ReadAbort::Stalled { .. }) => StatusCode::REQUEST_TIMEOUT,
             BodyError::Broken(_) => StatusCode::BAD_REQUEST,
         };

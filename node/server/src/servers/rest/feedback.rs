@@ -60,20 +60,20 @@ pub(super) async fn record(
     };
     limits::check_head(&headers, BODY_MAX)?;
     let body = limits::read(body, BODY_MAX, ReadLimits::new(&node, &node.running()?.inference)).await?;
-    let sent = if has_lines(&headers) { Sent::Many(of_lines(&body)?) } else { of_document(&body)? };
+    let sent = if has_lines(&headers) { Sent::Many(from_lines(&body)?) } else { from_document(&body)? };
     let timeout = node.settings.admin_timeout;
     match sent {
         Sent::One(item) => {
             let answers = feedback::record(&node, &auth.models, vec![*item], wait_counted, timeout).await?;
             let answer = answers.first().ok_or_else(|| RestError::bad_request("there is no feedback"))?;
-            Ok(json_response(status_of(answer.verdict), &shown(answer)))
+            Ok(json_response(status_of(answer.verdict), &render(answer)))
         }
         Sent::Many(mut items) => {
             let mut results = Vec::with_capacity(items.len());
             while !items.is_empty() {
                 let rest = items.split_off(items.len().min(ITEMS_MAX));
                 let answers = feedback::record(&node, &auth.models, items, wait_counted, timeout).await?;
-                results.extend(answers.iter().map(|answer| shown(answer).to_string()));
+                results.extend(answers.iter().map(|answer| render(answer).to_string()));
                 items = rest;
             }
             let body = format!(r#"{{"results":[{}]}}"#, results.join(","));
@@ -88,7 +88,7 @@ fn has_lines(headers: &HeaderMap) -> bool {
     LINES.iter().any(|lines| kind.eq_ignore_ascii_case(lines))
 }
 
-fn of_lines(body: &[u8]) -> Result<Vec<Result<ParsedFeedback, Receipt>>, RestError> {
+fn from_lines(body: &[u8]) -> Result<Vec<Result<ParsedFeedback, Receipt>>, RestError> {
     let text = std::str::from_utf8(body)
         .map_err(|error| RestError::bad_request(format!("the body is not UTF-8: {error}")))?;
     let lines = text.lines().filter(|line| !line.trim().is_empty());
@@ -101,7 +101,7 @@ fn check_count(items: usize) -> Result<(), RestError> {
     if items > REST_ITEMS_MAX { Err(RestError::bad_request(too_many)) } else { Ok(()) }
 }
 
-fn of_document(body: &[u8]) -> Result<Sent, RestError> {
+fn from_document(body: &[u8]) -> Result<Sent, RestError> {
     // Each item is read from its own text, so that an id keeps all its digits.
     let document = Json::parse(body)
         .map_err(|error| RestError::bad_request(format!("the body is not JSON: {error}")))?;
@@ -123,12 +123,12 @@ fn parsed(item: Result<FeedbackItem, RequestError>) -> Result<ParsedFeedback, Re
         .and_then(ParsedFeedback::from_wire)
 }
 
-fn shown(answer: &Receipt) -> Value {
-    let mut shown = json!({ "verdict": answer.verdict.name(), "counted": answer.counted });
+fn render(answer: &Receipt) -> Value {
+    let mut formatted = json!({ "verdict": answer.verdict.name(), "counted": answer.counted });
     if !answer.reason.is_empty() {
-        shown["reason"] = Value::from(answer.reason.as_str());
+        formatted["reason"] = Value::from(answer.reason.as_str());
     }
-    shown
+    formatted
 }
 
 fn status_of(verdict: Disposition) -> StatusCode {
@@ -150,14 +150,14 @@ mod tests {
 
     #[test]
     fn bodies_are_an_object_an_array_or_lines() {
-        assert!(matches!(of_document(b"{\"decision\": \"A\", \"value\": 1}"), Ok(Sent::One(_))));
-        let Ok(Sent::Many(items)) = of_document(b"[{\"decision\": \"A\", \"value\": 1}, 7]") else {
+        assert!(matches!(from_document(b"{\"decision\": \"A\", \"value\": 1}"), Ok(Sent::One(_))));
+        let Ok(Sent::Many(items)) = from_document(b"[{\"decision\": \"A\", \"value\": 1}, 7]") else {
             panic!("an array is many");
         };
         assert_eq!(items.len(), 2);
         assert!(items.iter().all(Result::is_err));
-        assert_eq!(of_lines(b"{}\n\n nonsense \n").unwrap().len(), 2);
-        let refused = of_document(b"7").err().unwrap();
+        assert_eq!(from_lines(b"{}\n\n nonsense \n").unwrap().len(), 2);
+        let refused = from_document(b"7").err().unwrap();
         assert!(refused.text().contains("must be an object"), "{}", refused.text());
         let kind =
             |kind: &str| has_lines(&HeaderMap::from_iter([(header::CONTENT_TYPE, kind.parse().unwrap())]));

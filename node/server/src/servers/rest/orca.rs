@@ -43,14 +43,14 @@ mod tests {
     #[test]
     fn the_load_is_said_in_the_format_that_is_asked_for_and_only_then() {
         assert_eq!(LoadFormat::new(&HeaderMap::new()), None);
-        for (asked, expected) in [
+        for (requested, expected) in [
             ("text", "TEXT named_metrics.requests_in_flight=3"),
             ("json", r#"JSON {"named_metrics":{"requests_in_flight":3}}"#),
         ] {
-            let asked = HeaderMap::from_iter([(FORMAT, HeaderValue::from_static(asked))]);
-            let mut said = HeaderMap::new();
-            LoadFormat::new(&asked).unwrap().write(3, &mut said);
-            assert_eq!(said.get(METRICS).unwrap(), expected);
+            let requested = HeaderMap::from_iter([(FORMAT, HeaderValue::from_static(requested))]);
+            let mut headers = HeaderMap::new();
+            LoadFormat::new(&requested).unwrap().write(3, &mut headers);
+            assert_eq!(headers.get(METRICS).unwrap(), expected);
         }
     }
 }

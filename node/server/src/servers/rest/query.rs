@@ -23,7 +23,7 @@ const BODY_MAX: BodyLimit = BodyLimit::Fixed(1024 * 1024);
 /// Body of a query.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Asked {
+struct QueryBody {
     sql: String,
     #[serde(default = "json")]
     format: AnswerFormat,
@@ -42,16 +42,16 @@ pub(super) async fn answer(
 ) -> Result<Response, RestError> {
     limits::check_head(&headers, BODY_MAX)?;
     let body = limits::read(body, BODY_MAX, node.settings.header_read_timeout).await?;
-    let asked: Asked = serde_json::from_slice(&body).map_err(|error| {
+    let query: QueryBody = serde_json::from_slice(&body).map_err(|error| {
         RestError::bad_request(format!("the body must be such as {{\"sql\": \"SELECT …\"}}: {error}"))
     })?;
-    let kind = match asked.format {
+    let kind = match query.format {
         AnswerFormat::Table => "text/plain; charset=utf-8",
         AnswerFormat::Json => "application/json",
         AnswerFormat::Csv => "text/csv; charset=utf-8",
         AnswerFormat::Parquet => "application/vnd.apache.parquet",
     };
-    let timeout = asked.timeout_seconds.map(Duration::from_secs);
+    let timeout = query.timeout_seconds.map(Duration::from_secs);
     let control = node.control.clone();
     let node = Arc::clone(&node);
     // The query ends when its caller disconnects.
@@ -59,7 +59,7 @@ pub(super) async fn answer(
         inference_log::query(
             node.running()?,
             &auth.models,
-            QueryRequest { sql: asked.sql, format: asked.format.into(), keep_nan: false },
+            QueryRequest { sql: query.sql, format: query.format.into(), keep_nan: false },
             timeout,
         )
         .await

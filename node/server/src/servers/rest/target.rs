@@ -68,9 +68,10 @@ mod tests {
     use super::*;
     use crate::servers::endpoints::{REST_INFER, REST_INFER_VERSION};
 
-    async fn of_router(path: &str) -> String {
-        let say = async |target: ModelPath| format!("{target:?}");
-        let mut router = Router::new().route(REST_INFER, post(say)).route(REST_INFER_VERSION, post(say));
+    async fn from_router(path: &str) -> String {
+        let describe = async |target: ModelPath| format!("{target:?}");
+        let mut router =
+            Router::new().route(REST_INFER, post(describe)).route(REST_INFER_VERSION, post(describe));
         let Ok(answer) = router.call(Request::post(path).body(Body::empty()).unwrap()).await;
         String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap()
     }
@@ -87,7 +88,7 @@ mod tests {
         ] {
             let target = ModelPath::from_prediction(path).unwrap();
             assert_eq!((target.model.as_str(), target.version.as_str()), (model, version), "{path}");
-            assert_eq!(of_router(path).await, format!("{target:?}"), "{path}");
+            assert_eq!(from_router(path).await, format!("{target:?}"), "{path}");
         }
     }
 

@@ -123,7 +123,7 @@ mod tests {
         let seconds = Histogram::with_opts(options).unwrap();
         registry.register(Box::new(requests.clone())).unwrap();
         registry.register(Box::new(seconds.clone())).unwrap();
-        let gather = || totals(&registry.gather(), ExportPeriod { began: 1, ended: 20 });
+        let gather = || totals(&registry.gather(), ExportPeriod { started: 1, ended: 20 });
 
         requests.inc_by(5.0);
         seconds.observe(0.5);

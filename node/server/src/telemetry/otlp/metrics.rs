@@ -17,7 +17,7 @@ use super::attributes::{scope, text};
 /// The period that values cover, in nanoseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ExportPeriod {
-    pub(super) began: u64,
+    pub(super) started: u64,
     pub(super) ended: u64,
 }
 
@@ -64,7 +64,7 @@ fn numbers<'a>(
 ) -> Vec<NumberDataPoint> {
     let point = |(metric, value): (&proto::Metric, f64)| NumberDataPoint {
         attributes: attributes(metric),
-        start_time_unix_nano: period.began,
+        start_time_unix_nano: period.started,
         time_unix_nano: period.ended,
         value: Some(Value::AsDouble(value)),
         ..NumberDataPoint::default()
@@ -87,7 +87,7 @@ fn histogram(metric: &proto::Metric, period: ExportPeriod) -> HistogramDataPoint
     bucket_counts.push(count.saturating_sub(counted));
     HistogramDataPoint {
         attributes: attributes(metric),
-        start_time_unix_nano: period.began,
+        start_time_unix_nano: period.started,
         time_unix_nano: period.ended,
         count,
         sum: Some(histogram.get_sample_sum()),
@@ -154,7 +154,7 @@ mod tests {
                 }
             }
         ]"#;
-        let period = ExportPeriod { began: 1_797_840_000_000_000_000, ended: 1_797_840_060_000_000_000 };
+        let period = ExportPeriod { started: 1_797_840_000_000_000_000, ended: 1_797_840_060_000_000_000 };
         let expected: Vec<Metric> = serde_json::from_str(recorded).unwrap();
         assert_eq!(totals(&registry.gather(), period), expected);
     }
@@ -165,7 +165,7 @@ mod tests {
         let share = Gauge::new("share", "share").unwrap();
         registry.register(Box::new(share.clone())).unwrap();
         share.set(f64::NAN);
-        let metrics = totals(&registry.gather(), ExportPeriod { began: 1, ended: 2 });
+        let metrics = totals(&registry.gather(), ExportPeriod { started: 1, ended: 2 });
         assert!(matches!(&metrics[0].data, Some(Data::Gauge(gauge)) if gauge.data_points.is_empty()));
     }
 }

@@ -57,7 +57,7 @@ pub struct Exporter {
     spans: Option<mpsc::Receiver<Span>>,
     lines: Option<mpsc::Receiver<LogRecord>>,
     /// Start of the process in nanoseconds since the Unix epoch.
-    began: u64,
+    started: u64,
     pub tasks: ExportTasks,
 }
 
@@ -86,7 +86,7 @@ impl Exporter {
             .unzip();
         let started = Clock::read().unix_nanos;
         let tasks = ExportTasks::default();
-        (Self { settings, tracer, spans, lines: waiting, began: started, tasks }, lines, invalid)
+        (Self { settings, tracer, spans, lines: waiting, started, tasks }, lines, invalid)
     }
 
     /// `None` if no traces are exported.
@@ -96,7 +96,7 @@ impl Exporter {
 
     /// Exports until [`ExportTasks::finish`] is called. `instance` is the address of this node's metrics.
     pub fn start(self, node: &Arc<Node>, instance: &str) {
-        let Self { settings, spans, lines, began: started, tasks, .. } = self;
+        let Self { settings, spans, lines, started, tasks, .. } = self;
         let resource = attributes::resource(instance, &settings.resource);
         if let Some((target, spans)) = settings.traces.zip(spans) {
             let resource = resource.clone();
@@ -126,7 +126,7 @@ impl Exporter {
             let totals = Totals {
                 node: Arc::clone(node),
                 resource,
-                began: started,
+                started,
                 interval: settings.metric_interval,
                 is_delta: settings.is_delta,
             };
@@ -192,8 +192,8 @@ async fn next_batch<T>(
         queue.recv_many(&mut batch, batching.size).await;
         let _ = tokio::time::timeout(batching.delay, async {
             while batch.len() < batching.size {
-                let room = batching.size - batch.len();
-                if queue.recv_many(&mut batch, room).await == 0 {
+                let remaining = batching.size - batch.len();
+                if queue.recv_many(&mut batch, remaining).await == 0 {
                     break;
                 }
             }
@@ -216,7 +216,7 @@ async fn next_batch<T>(
 struct Totals {
     node: Arc<Node>,
     resource: Resource,
-    began: u64,
+    started: u64,
     interval: Duration,
     is_delta: bool,
 }
@@ -224,7 +224,7 @@ struct Totals {
 impl Totals {
     async fn export(self, mut delivery: OtlpSender, end: CancellationToken) {
         let mut exported = ExportedTotals::default();
-        let mut exported_at = self.began;
+        let mut exported_at = self.started;
         while !end.is_cancelled() {
             tokio::select! {
                 () = tokio::time::sleep(self.interval) => {}
@@ -234,7 +234,7 @@ impl Totals {
             let now = Clock::read().unix_nanos;
             servers::observe(&self.node);
             let families = self.node.metrics.registry.gather();
-            let totals = metrics::totals(&families, ExportPeriod { began: self.began, ended: now });
+            let totals = metrics::totals(&families, ExportPeriod { started: self.started, ended: now });
             let mut arrived = ExportedTotals::default();
             let mut is_complete = true;
             for mut part in split_metrics(totals) {

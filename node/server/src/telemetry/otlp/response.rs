@@ -185,17 +185,20 @@ fn wrong_path(target: &ExportTarget) -> String {
 
 /// The responses for all three signals have the same fields.
 fn partial_success_in_protobuf(body: &[u8]) -> Option<PartialSuccess> {
-    let said = ExportTraceServiceResponse::decode(body).ok()?.partial_success?;
-    partial_success(u64::try_from(said.rejected_spans).unwrap_or(0), &said.error_message)
+    let reported = ExportTraceServiceResponse::decode(body).ok()?.partial_success?;
+    partial_success(u64::try_from(reported.rejected_spans).unwrap_or(0), &reported.error_message)
 }
 
 fn partial_success_in_json(body: &[u8]) -> Option<PartialSuccess> {
     let answer: Value = serde_json::from_slice(body).ok()?;
-    let said = answer.get("partialSuccess")?.as_object()?;
-    let count = said.iter().find(|(name, _)| name.starts_with("rejected")).map(|(_, count)| count);
+    let reported = answer.get("partialSuccess")?.as_object()?;
+    let count = reported.iter().find(|(name, _)| name.starts_with("rejected")).map(|(_, count)| count);
     // JSON has 64-bit numbers as strings.
     let count = count.and_then(|count| count.as_u64().or_else(|| count.as_str()?.parse().ok()));
-    partial_success(count.unwrap_or(0), said.get("errorMessage").and_then(Value::as_str).unwrap_or_default())
+    partial_success(
+        count.unwrap_or(0),
+        reported.get("errorMessage").and_then(Value::as_str).unwrap_or_default(),
+    )
 }
 
 fn partial_success(items: u64, reason: &str) -> Option<PartialSuccess> {
@@ -228,7 +231,7 @@ mod tests {
             body,
             message,
             retry_after,
-            is_whole: true,
+            is_complete: true,
             content_type: String::new(),
             is_rate_limit: false,
             location: None,

@@ -298,9 +298,10 @@ impl OtelVariables {
                 // Baggage is not passed on to feature stores.
                 "baggage" | "none" => None,
                 other => {
-                    let shown = if matches!(other, "xray" | "ottrace") { other } else { "an unknown format" };
+                    let formatted =
+                        if matches!(other, "xray" | "ottrace") { other } else { "an unknown format" };
                     self.warn(format!(
-                        "OTEL_PROPAGATORS names {shown}, which is not supported; use tracecontext, b3, b3multi or jaeger"
+                        "OTEL_PROPAGATORS names {formatted}, which is not supported; use tracecontext, b3, b3multi or jaeger"
                     ));
                     continue;
                 }

@@ -145,7 +145,7 @@ fn as_loss(ideal: Ideal, Estimate { value, low, high }: Estimate) -> Estimate {
     }
 }
 
-fn why_unknown<'a>(group: &'a QualityGroup, metric: &str) -> Option<&'a str> {
+fn unknown_reason<'a>(group: &'a QualityGroup, metric: &str) -> Option<&'a str> {
     let known = group.metrics.iter().find(|known| known.name == metric)?;
     Some(known.unknown.as_str()).filter(|reason| !reason.is_empty())
 }
@@ -167,7 +167,7 @@ fn cell(group: &QualityGroup, metric: &str) -> Markup {
                 (number(metric, value)) " "
                 span.interval { (number(metric, low)) " to " (number(metric, high)) }
             }
-            None => { span.soft title=[why_unknown(group, metric)] { "unknown" } }
+            None => { span.soft title=[unknown_reason(group, metric)] { "unknown" } }
         }
     }
 }
@@ -178,9 +178,9 @@ fn show(
     found: &CallProgress<QualityPanel>,
     view: &PageContext,
 ) -> Markup {
-    let shown = range.clone().unwrap_or_else(|_| Range::usual(LAST_DEFAULT, view));
-    let periods = report::period_flags(shown.until, shown.every, &shown.zone);
-    let shows = format!("starling quality {model} --last {} {periods}", flag_value(shown.last));
+    let formatted = range.clone().unwrap_or_else(|_| Range::usual(LAST_DEFAULT, view));
+    let periods = report::period_flags(formatted.until, formatted.every, &formatted.zone);
+    let shows = format!("starling quality {model} --last {} {periods}", flag_value(formatted.last));
     let advice = |status: &Status| {
         html! {
             @match status.code() {
@@ -195,7 +195,7 @@ fn show(
     };
     html! {
         (report::lead(model, "Model quality", Some(&shows), view))
-        (report::range_picker(shown.last, shown.every, view))
+        (report::range_picker(formatted.last, formatted.every, view))
         @match range {
             Err(problem) => { p.notice.after.long { "The time range cannot be used: " (problem) "." } }
             Ok(range) => (found.show(view, advice, |found| results(found, range.every, view))),
@@ -319,7 +319,7 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
             }
         }
         @for (name, title) in metrics {
-            @if let Some((group, reason)) = versions.iter().find_map(|group| Some((group, why_unknown(group, name)?))) {
+            @if let Some((group, reason)) = versions.iter().find_map(|group| Some((group, unknown_reason(group, name)?))) {
                 p.more.soft.long { (title) " of " (group.version) " is unknown: " (reason) }
             }
         }

@@ -20,9 +20,9 @@ async fn a_full_queue_refuses_at_once_with_advice() {
     let waiting = [spawn_infer(&version, slow(1)), spawn_infer(&version, slow(2))];
     until_waiting(&version, 3, 2).await;
 
-    let asked_at = Instant::now();
+    let requested_at = Instant::now();
     let refusal = version.infer(slow(3), None).await.unwrap_err();
-    assert!(asked_at.elapsed() < Duration::from_millis(100), "{:?}", asked_at.elapsed());
+    assert!(requested_at.elapsed() < Duration::from_millis(100), "{:?}", requested_at.elapsed());
     let InferError::Overloaded { reason, text, retry_after } = refusal else { panic!("{refusal:?}") };
     assert_eq!(reason, Overload::QueueFull);
     assert_eq!(text, "the queue of model 'slow_loop' is full (2 requests wait); try again later");
@@ -42,8 +42,8 @@ async fn a_deadline_that_passes_in_the_queue_is_answered_then_and_not_run() {
     let running = spawn_infer(&version, slow(HALF_A_SECOND));
     until_waiting(&version, 1, 0).await;
 
-    let asked_at = Instant::now();
-    let error = version.infer(slow(1), Some(asked_at + Duration::from_millis(30))).await.unwrap_err();
+    let requested_at = Instant::now();
+    let error = version.infer(slow(1), Some(requested_at + Duration::from_millis(30))).await.unwrap_err();
     assert!(matches!(error, InferError::DeadlineExceeded(_)), "{error:?}");
     assert!(!running.is_finished(), "it was answered before its turn came");
 

@@ -58,7 +58,7 @@ async fn an_idle_instance_begins_once_all_that_have_arrived_on_a_core_are_in_lin
         eventually("the instance waits for work", || version.version.queue.idle_instances() == 1).await;
         let of = Arc::clone(&version);
         let rows = on_a_core(async move {
-            let asked = (0..5).map(|n| {
+            let calls = (0..5).map(|n| {
                 let of = Arc::clone(&of);
                 let read = ReadRequest::begin();
                 tokio::spawn(async move {
@@ -66,7 +66,7 @@ async fn an_idle_instance_begins_once_all_that_have_arrived_on_a_core_are_in_lin
                     of.infer(row(&[n as f32; 4]), None).await.unwrap().batch_rows
                 })
             });
-            join_all(asked.collect::<Vec<_>>()).await
+            join_all(calls.collect::<Vec<_>>()).await
         });
         let rows: Vec<usize> = rows.await.into_iter().map(Result::unwrap).collect();
         assert_eq!(rows, [5; 5]);
@@ -150,8 +150,8 @@ async fn models_that_mix_rows_and_those_told_so_run_one_by_one() {
     assert_eq!(values(answers[1].as_ref().unwrap()), [2.0; 4]);
 
     let settings = VersionSettings { batching_disabled: true, ..gathering(4) };
-    let told = load(&host, "identity_fp32", settings).await;
-    for answer in infer_all(&told, vec![row(&[1.0; 4]), row(&[2.0; 4])]).await {
+    let configured = load(&host, "identity_fp32", settings).await;
+    for answer in infer_all(&configured, vec![row(&[1.0; 4]), row(&[2.0; 4])]).await {
         assert_eq!(answer.unwrap().batch_rows, 1);
     }
 }

@@ -5,14 +5,16 @@ use starling_domain::models::InstanceMode;
 
 use super::*;
 use crate::context::{RunContext, RunFacts};
-use crate::versions::testing::{PATIENCE, fp32_bytes, host, host_for_a_core, load};
+use crate::versions::testing::{WAIT_TIMEOUT, fp32_bytes, host, host_for_a_core, load};
 
 fn one_at_a_time() -> VersionSettings {
     VersionSettings { instances: 1, batching_disabled: true, ..VersionSettings::default() }
 }
 
 async fn copy(version: &LoadedVersion, request: ModelInferRequest) -> Result<ModelInferResponse, InferError> {
-    version.infer_copy(request, &RunContext::new(&RunFacts::default(), Some(Instant::now() + PATIENCE))).await
+    version
+        .infer_copy(request, &RunContext::new(&RunFacts::default(), Some(Instant::now() + WAIT_TIMEOUT)))
+        .await
 }
 
 #[tokio::test]
@@ -41,12 +43,12 @@ async fn a_copy_is_refused_where_a_request_waits_and_a_request_goes_before_it() 
         async move { (copy(&version, slow(3)).await, version.statistics().execution_count) }
     });
     eventually("the copy waits", || version.version.queue.len() == 1).await;
-    let asked = spawn_infer(&version, slow(2));
+    let call = spawn_infer(&version, slow(2));
     eventually("a request waits", || version.version.queue.live_len() == 1).await;
     let refused = copy(&version, slow(1)).await;
     assert!(matches!(refused, Err(InferError::Overloaded { .. })), "{refused:?}");
     running.abort();
-    asked.await.unwrap().unwrap();
+    call.await.unwrap().unwrap();
     let (answer, runs) = copied.await.unwrap();
     assert_eq!(fp32_values(&answer.unwrap().raw_output_contents[0])[0] as i64, 3);
     assert_eq!(runs, version.statistics().execution_count, "the request ran before the copy");
@@ -94,7 +96,9 @@ async fn copies_for_a_version_on_the_cores_run_on_the_thread_of_the_copier() {
     for (n, answer) in answers.into_iter().enumerate() {
         assert_eq!(fp32_values(&answer.unwrap().raw_output_contents[0])[0], n as f32);
     }
-    assert!(version.version.lanes.as_ref().is_some_and(|lanes| !lanes.is_closed()));
+    assert!(
+        version.version.local_instances.as_ref().is_some_and(|local_instances| !local_instances.is_closed())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use starling_domain::models::InstanceMode;
 use starling_engine::explanations::{Attribution, Explainer, FactorOptions, Scale};
 
 use super::*;
-use crate::versions::testing::{PATIENCE, host, host_for_a_core, load};
+use crate::versions::testing::{WAIT_TIMEOUT, host, host_for_a_core, load};
 
 /// Explains requests to `slow_loop` against one that makes 20 trips.
 async fn explainer(version: &LoadedVersion) -> Arc<Explainer> {
@@ -15,7 +15,7 @@ async fn explainer(version: &LoadedVersion) -> Arc<Explainer> {
 
 async fn explain(version: &LoadedVersion, trips: i64) -> Result<Vec<Attribution>, InferError> {
     let explainer = explainer(version).await;
-    version.explain(explainer, &slow(trips), 0, Instant::now() + PATIENCE).await
+    version.explain(explainer, &slow(trips), 0, Instant::now() + WAIT_TIMEOUT).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +43,7 @@ async fn requests_run_before_what_explains_an_answer() {
     until_waiting(&version, 1, 0).await;
     let waiting = spawn_infer(&version, slow(2));
     until_waiting(&version, 2, 1).await;
-    let explained = version.explain(explainer, &slow(30), 0, Instant::now() + PATIENCE).await;
+    let explained = version.explain(explainer, &slow(30), 0, Instant::now() + WAIT_TIMEOUT).await;
     assert_eq!(version.statistics().execution_count, 2, "both requests ran before");
     assert!((explained.unwrap()[0].values[0].value - 10.0).abs() < 1e-3);
     for request in [running, waiting] {

@@ -5,7 +5,7 @@ use futures::future::join_all;
 use starling_domain::models::InstanceMode;
 
 use super::*;
-use crate::versions::testing::{PATIENCE, fp32_bytes, host, inspect, key, load, model_file, runtime};
+use crate::versions::testing::{WAIT_TIMEOUT, fp32_bytes, host, inspect, key, load, model_file, runtime};
 use crate::versions::worker::PANICKING_ID;
 
 const A_FIFTH_OF_A_SECOND: i64 = 50_000;
@@ -84,12 +84,12 @@ async fn a_run_beyond_its_time_is_ended_and_the_instance_replaced() {
     let host = host().await;
     let settings = VersionSettings { max_run_time_millis: 100, ..VersionSettings::default() };
     let version = load(&host, "slow_loop", settings).await;
-    let asked_at = Instant::now();
+    let requested_at = Instant::now();
     let hanging = spawn_infer(&version, slow(i64::MAX));
     until_waiting(&version, 1, 0).await;
     let behind = spawn_infer(&version, slow(1));
     let error = hanging.await.unwrap().unwrap_err();
-    assert!(asked_at.elapsed() < Duration::from_secs(5), "{:?}", asked_at.elapsed());
+    assert!(requested_at.elapsed() < Duration::from_secs(5), "{:?}", requested_at.elapsed());
     assert_eq!(
         error.to_string(),
         "the run of model 'slow_loop' took longer than its max_run_time of 100ms and was ended"
@@ -135,7 +135,7 @@ async fn a_request_without_end_fails_nobody_who_shared_its_run() {
     let together = [7, i64::MAX, 8].map(|trips| spawn_infer(&version, slow(trips)));
     until_waiting(&version, 4, 3).await;
     first.abort();
-    let [before, without_end, behind] = together.map(|asked| async { asked.await.unwrap() });
+    let [before, without_end, behind] = together.map(|call| async { call.await.unwrap() });
     assert_eq!(trips_made(&before.await.unwrap()), 7);
     assert_eq!(trips_made(&behind.await.unwrap()), 8);
     assert_eq!(
@@ -166,7 +166,7 @@ async fn a_version_whose_instances_cannot_come_back_says_so_and_can_be_loaded_ag
             }
         }
     };
-    let error = tokio::time::timeout(PATIENCE, given_up).await.unwrap();
+    let error = tokio::time::timeout(WAIT_TIMEOUT, given_up).await.unwrap();
     assert!(matches!(error, InferError::Unavailable(_)), "{error:?}");
     assert!(error.to_string().starts_with("version 1 of model 'matmul' cannot be kept running: "), "{error}");
     assert!(version.failure().is_some());

@@ -4,7 +4,7 @@ use super::*;
 use crate::routing::routing_table::VersionId;
 use crate::versions::health_monitor;
 use crate::versions::local_versions::LocalVersions;
-use crate::versions::testing::{PATIENCE, host, load};
+use crate::versions::testing::{WAIT_TIMEOUT, host, load};
 use crate::versions::worker::PANICKING_ID;
 
 fn short_runs() -> VersionSettings {
@@ -41,9 +41,9 @@ async fn a_probe_behind_runs_that_hang_ends_and_fails() {
     let version = load(&host, "slow_loop", short_runs()).await;
     let hanging: Vec<_> = (0..20).map(|_| spawn_infer(&version, slow(i64::MAX))).collect();
     eventually("they are there", || version.in_flight() >= 10).await;
-    let asked_at = Instant::now();
-    let outcome = tokio::time::timeout(PATIENCE, version.probe()).await.expect("a probe ends");
-    assert!(outcome.is_err(), "{outcome:?} after {:?}", asked_at.elapsed());
+    let requested_at = Instant::now();
+    let outcome = tokio::time::timeout(WAIT_TIMEOUT, version.probe()).await.expect("a probe ends");
+    assert!(outcome.is_err(), "{outcome:?} after {:?}", requested_at.elapsed());
     hanging.into_iter().for_each(|request| request.abort());
 }
 
@@ -86,7 +86,7 @@ async fn the_monitor_finds_an_idle_version_that_does_not_work_and_one_that_works
     assert!(local.is_healthy(id));
     let hanging: Vec<_> = (0..4).map(|_| spawn_infer(&version, slow(i64::MAX))).collect();
     // All of these requests hang for longer than a request may take.
-    tokio::time::timeout(PATIENCE, changes.changed()).await.unwrap().unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, changes.changed()).await.unwrap().unwrap();
     assert!(!local.is_healthy(id), "{:?}", version.problem());
     for request in hanging {
         request.await.unwrap().unwrap_err();

@@ -9,7 +9,7 @@ use super::*;
 use crate::context::{RunContext, RunFacts};
 use crate::timed_response::TimedResponse;
 use crate::versions::testing::{
-    PATIENCE, fp32_bytes, host, host_for_a_core, host_for_cores, inspect, int64_values, key, load,
+    WAIT_TIMEOUT, fp32_bytes, host, host_for_a_core, host_for_cores, inspect, int64_values, key, load,
     model_file, on_a_core, on_core,
 };
 use crate::versions::worker::PANICKING_ID;
@@ -27,11 +27,11 @@ fn values(answer: &TimedResponse) -> Vec<f32> {
 }
 
 fn sessions_on_cores(version: &LoadedVersion) -> usize {
-    version.version.lanes.as_ref().map_or(0, |lanes| lanes.sessions())
+    version.version.local_instances.as_ref().map_or(0, |local_instances| local_instances.sessions())
 }
 
 fn is_dedicated_now(version: &LoadedVersion) -> bool {
-    version.version.lanes.as_ref().is_none_or(|lanes| lanes.is_closed())
+    version.version.local_instances.as_ref().is_none_or(|local_instances| local_instances.is_closed())
 }
 
 /// Sends all requests at once, from one core.
@@ -101,7 +101,7 @@ async fn many_threads_that_all_say_they_are_the_same_core_lose_nothing() {
             }
         })
     });
-    tokio::time::timeout(PATIENCE, join_all(threads)).await.expect("nobody is stranded");
+    tokio::time::timeout(WAIT_TIMEOUT, join_all(threads)).await.expect("nobody is stranded");
     assert_eq!(version.statistics().inference_count, 1_600);
 }
 
@@ -119,7 +119,7 @@ async fn a_caller_who_goes_strands_nobody_and_is_not_run() {
         drop(requests.remove(0));
         join_all(requests).await
     });
-    let answers = tokio::time::timeout(PATIENCE, answers).await.expect("the others go on");
+    let answers = tokio::time::timeout(WAIT_TIMEOUT, answers).await.expect("the others go on");
     let first: Vec<f32> = answers.into_iter().map(|answer| values(&answer.unwrap())[0]).collect();
     assert_eq!(first, [1.0, 2.0, 3.0]);
     assert_eq!(version.statistics().inference_count, 3);
@@ -212,7 +212,7 @@ async fn a_run_without_end_leaves_its_core_and_is_ended_by_a_dedicated_instance(
     let settings = VersionSettings { max_run_time_millis: 3_000, ..VersionSettings::default() };
     let version = load(&host, "slow_loop", settings).await;
     assert_eq!(sessions_on_cores(&version), 2);
-    let ask = |core| {
+    let query = |core| {
         let version = Arc::clone(&version);
         tokio::spawn(on_core(core, async move {
             let mut hanging = std::pin::pin!(version.infer(slow(i64::MAX), None));
@@ -229,8 +229,8 @@ async fn a_run_without_end_leaves_its_core_and_is_ended_by_a_dedicated_instance(
             }
         }))
     };
-    for asked in [ask(0), ask(1)] {
-        let (outcome, longest_standstill) = asked.await.unwrap();
+    for call in [query(0), query(1)] {
+        let (outcome, longest_standstill) = call.await.unwrap();
         assert_eq!(
             outcome.unwrap_err().to_string(),
             "the run of model 'slow_loop' took longer than its max_run_time of 3s and was ended"
@@ -298,7 +298,7 @@ async fn unloading_answers_what_the_cores_have_accepted() {
         join_all((0..3).map(|n| of_core.infer(slow(30_000 + n), None))).await
     }));
     eventually("they are in", || version.in_flight() == 3).await;
-    tokio::time::timeout(PATIENCE, host.unload(&key("slow_loop"))).await.expect("it drains");
+    tokio::time::timeout(WAIT_TIMEOUT, host.unload(&key("slow_loop"))).await.expect("it drains");
     for (n, answer) in accepted.await.unwrap().into_iter().enumerate() {
         assert_eq!(trips_made(&answer.unwrap()), 30_000 + n as i64);
     }
@@ -326,9 +326,9 @@ async fn the_parts_of_the_statistics_cover_the_time_from_arrival_to_the_encoder(
         let settings = VersionSettings { mode, ..VersionSettings::default() };
         let version = load(&host, "matmul", settings).await;
         let of_core = Arc::clone(&version);
-        let (mut shares, whole_nanos) = on_a_core(async move {
+        let (mut shares, total_nanos) = on_a_core(async move {
             let mut shares = Vec::with_capacity(REQUESTS);
-            let mut whole_nanos = 0;
+            let mut total_nanos = 0;
             for _ in 0..REQUESTS {
                 let counted_before = nanos_of_parts(&of_core);
                 let facts = RunFacts::default();
@@ -339,15 +339,15 @@ async fn the_parts_of_the_statistics_cover_the_time_from_arrival_to_the_encoder(
                 let took = run.arrived.elapsed();
                 let counted = nanos_of_parts(&of_core) - counted_before;
                 shares.push(counted as f64 / took.as_nanos() as f64);
-                whole_nanos += took.as_nanos() as u64;
+                total_nanos += took.as_nanos() as u64;
             }
-            (shares, whole_nanos)
+            (shares, total_nanos)
         })
         .await;
         let success = version.statistics().inference_stats.unwrap().success.unwrap();
         assert_eq!(success.count, REQUESTS as u64);
         // The total is measured separately from its parts.
-        assert!((nanos_of_parts(&version)..=whole_nanos).contains(&success.ns), "{success:?}");
+        assert!((nanos_of_parts(&version)..=total_nanos).contains(&success.ns), "{success:?}");
         assert!(shares.iter().all(|share| *share <= 1.0), "{mode:?}: more was counted than passed");
         shares.sort_by(f64::total_cmp);
         let median = shares[REQUESTS / 2];

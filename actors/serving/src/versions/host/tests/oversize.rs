@@ -3,7 +3,7 @@
 use starling_domain::models::{InstanceMode, Oversize};
 
 use super::*;
-use crate::versions::testing::{PATIENCE, fp32_bytes, host, int64_values, key, load};
+use crate::versions::testing::{WAIT_TIMEOUT, fp32_bytes, host, int64_values, key, load};
 
 fn four_rows_a_run() -> VersionSettings {
     VersionSettings { max_batch: 4, ..VersionSettings::default() }
@@ -91,7 +91,7 @@ async fn a_request_that_runs_in_parts_is_answered_although_its_version_is_unload
         let version = load(&host, "matmul", settings).await;
         let running = spawn_infer(&version, rows(3_000));
         eventually("some of its parts to run", || version.statistics().execution_count > 10).await;
-        let unloaded = tokio::time::timeout(PATIENCE, host.unload(&key("matmul"))).await;
+        let unloaded = tokio::time::timeout(WAIT_TIMEOUT, host.unload(&key("matmul"))).await;
         assert!(unloaded.is_ok() && running.is_finished(), "{mode:?}: its parts wait for nobody");
         assert_eq!(running.await.unwrap().unwrap().response.outputs[0].shape, [3_000, 8]);
     }

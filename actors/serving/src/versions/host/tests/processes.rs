@@ -5,7 +5,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::faults::restarts;
 use super::shapes::with_input;
 use super::*;
-use crate::versions::testing::{PATIENCE, int64_values, key, python_model, runtime_with_python};
+use crate::versions::testing::{WAIT_TIMEOUT, int64_values, key, python_model, runtime_with_python};
 
 /// Answers with the number of its process. The first process that sees a negative number dies, and each that
 /// sees 0. A run with 7 lasts until `MARK` exists, which is a path.
@@ -40,7 +40,7 @@ async fn load_python(host: &VersionHost, code: &str) -> (tempfile::TempDir, Arc<
 
 async fn answer(version: &LoadedVersion, number: i64) -> Result<i64, InferError> {
     let request = raw_request("input", "INT64", &[1], int64_bytes(&[number]));
-    let answer = version.infer(request, Some(Instant::now() + PATIENCE)).await?;
+    let answer = version.infer(request, Some(Instant::now() + WAIT_TIMEOUT)).await?;
     Ok(int64_values(&answer.response.raw_output_contents[0])[0])
 }
 
@@ -77,13 +77,13 @@ async fn of_requests_that_ran_together_only_the_one_that_ends_processes_fails() 
     let mark = folder.path().join("mark");
     let host = VersionHost::start(runtime_with_python(), &prometheus::Registry::new()).await.unwrap();
     let (_model, version) = load_python(&host, &DIES_ONCE.replace("MARK", &format!("{mark:?}"))).await;
-    let ask = |number: i64| {
+    let query = |number: i64| {
         let version = Arc::clone(&version);
         tokio::spawn(async move { answer(&version, number).await })
     };
-    let first = ask(7);
+    let first = query(7);
     until_waiting(&version, 1, 0).await;
-    let together = [1, 0, 2].map(ask);
+    let together = [1, 0, 2].map(query);
     until_waiting(&version, 4, 3).await;
     std::fs::write(&mark, "").unwrap();
     assert!(first.await.unwrap().is_ok());
@@ -102,8 +102,8 @@ async fn a_version_that_was_stored_as_batchable_is_not_batched_without_a_declara
     let answers = futures::future::join_all(numbers.map(|number| process_of(&version, number))).await;
     assert_eq!((version.max_batch(), &answers[..]), (1, &numbers[..]));
     // The rows of one request stay in one call.
-    let whole = version.infer(raw_request("input", "INT64", &[3], int64_bytes(&[3, 1, 2])), None).await;
-    assert_eq!(int64_values(&whole.unwrap().response.raw_output_contents[0]), [1, 2, 3]);
+    let complete = version.infer(raw_request("input", "INT64", &[3], int64_bytes(&[3, 1, 2])), None).await;
+    assert_eq!(int64_values(&complete.unwrap().response.raw_output_contents[0]), [1, 2, 3]);
 }
 
 #[tokio::test]
@@ -121,16 +121,16 @@ def predict(inputs):
 "#;
     let host = VersionHost::start(runtime_with_python(), &prometheus::Registry::new()).await.unwrap();
     let (_model, version) = load_python(&host, RANKS).await;
-    let ask = |queries: &[i64], documents: &[i64]| {
+    let query = |queries: &[i64], documents: &[i64]| {
         let request = raw_request("query", "INT64", &[queries.len() as i64], int64_bytes(queries));
         let shape = [documents.len() as i64];
         version.infer(with_input(request, "documents", "INT64", &shape, int64_bytes(documents)), None)
     };
-    let answer = ask(&[2], &[1, 2, 3]).await.unwrap();
+    let answer = query(&[2], &[1, 2, 3]).await.unwrap();
     assert_eq!(int64_values(&answer.response.raw_output_contents[0]), [2, 4, 6]);
-    let mistake = ask(&[2, 2], &[1, 2, 3]).await.unwrap_err();
+    let mistake = query(&[2, 2], &[1, 2, 3]).await.unwrap_err();
     let lengths = "axis 0 is 3 in 'documents' and 2 in 'query'";
     assert!(matches!(&mistake, InferError::InvalidArgument(text) if text.contains(lengths)), "{mistake:?}");
-    let bug = ask(&[2], &[1, 2, 13]).await.unwrap_err();
+    let bug = query(&[2], &[1, 2, 13]).await.unwrap_err();
     assert!(matches!(bug, InferError::Internal(_)), "{bug:?}");
 }

@@ -98,10 +98,10 @@ async fn a_request_that_replaces_a_default_never_shares_its_run() {
     let x = |value: f32| raw_request("x", "FP32", &[1, 2], fp32_bytes(&[value; 2]));
     let factor = |value: f32| with_input(x(1.0), "factor", "FP32", &[1], fp32_bytes(&[value]));
     let requests = [x(1.0), factor(10.0), factor(20.0), x(2.0)];
-    let asked: Vec<_> = requests.into_iter().map(|request| spawn_infer(&version, request)).collect();
+    let call: Vec<_> = requests.into_iter().map(|request| spawn_infer(&version, request)).collect();
     let mut answers = Vec::new();
-    for asked in asked {
-        let answer = asked.await.unwrap().unwrap();
+    for call in call {
+        let answer = call.await.unwrap().unwrap();
         answers.push(fp32_values(&answer.response.raw_output_contents[0])[0]);
     }
     assert_eq!(answers, [3.0, 10.0, 20.0, 6.0]);
@@ -113,18 +113,18 @@ async fn models_of_a_fixed_batch_and_ragged_shapes_are_never_run_together() {
         let version = gathering(model).await;
         let elements = (shape[0] * shape[1]) as usize;
         let request = || raw_request("x", "FP32", &shape, fp32_bytes(&vec![1.0; elements]));
-        let asked: Vec<_> = (0..4).map(|_| spawn_infer(&version, request())).collect();
-        for asked in asked {
-            assert_eq!(asked.await.unwrap().unwrap().batch_rows, 1, "{model}");
+        let call: Vec<_> = (0..4).map(|_| spawn_infer(&version, request())).collect();
+        for call in call {
+            assert_eq!(call.await.unwrap().unwrap().batch_rows, 1, "{model}");
         }
     }
     // The widths differ, but the numbers of rows do not. Only requests of the same width share a run.
     let version = gathering("identity_any_width").await;
     let request =
         |width: i64| raw_request("x", "FP32", &[1, width], fp32_bytes(&vec![width as f32; width as usize]));
-    let asked: Vec<_> = [1, 2, 1, 3].map(|width| (width, spawn_infer(&version, request(width)))).into();
-    for (width, asked) in asked {
-        let answer = asked.await.unwrap().unwrap();
+    let call: Vec<_> = [1, 2, 1, 3].map(|width| (width, spawn_infer(&version, request(width)))).into();
+    for (width, call) in call {
+        let answer = call.await.unwrap().unwrap();
         assert_eq!(answer.response.outputs[0].shape, [1, width]);
         assert_eq!(fp32_values(&answer.response.raw_output_contents[0]), vec![width as f32; width as usize]);
         assert!(answer.batch_rows <= 2);
@@ -152,17 +152,17 @@ async fn a_sequence_of_equal_tensors_is_stacked_and_another_is_refused() {
 async fn inputs_whose_lengths_disagree_are_named_and_the_runtimes_source_is_not() {
     let host = host().await;
     let version = load(&host, "sum_of_two", VersionSettings::default()).await;
-    let ask = |tokens: i64, mask: i64| {
+    let query = |tokens: i64, mask: i64| {
         let numbers = |length: i64| fp32_bytes(&vec![1.0; length as usize]);
         let ids = raw_request("ids", "FP32", &[1, tokens], numbers(tokens));
         version.infer(with_input(ids, "mask", "FP32", &[1, mask], numbers(mask)), None)
     };
-    let InferError::InvalidArgument(text) = ask(3, 4).await.unwrap_err() else { panic!("whose fault?") };
+    let InferError::InvalidArgument(text) = query(3, 4).await.unwrap_err() else { panic!("whose fault?") };
     assert_eq!(
         text,
         "model 'sum_of_two' cannot be run with this request: axis 'tokens' must be equally long wherever it occurs, and is 3 in input 'ids' and 4 in input 'mask': Attempting to broadcast an axis by a dimension other than 1. 3 by 4 (operator Add)"
     );
-    let answer = ask(3, 1).await.unwrap().response;
+    let answer = query(3, 1).await.unwrap().response;
     assert_eq!(fp32_values(&answer.raw_output_contents[0]), [2.0; 3], "what the model takes is no mistake");
 }
 

@@ -130,10 +130,10 @@ impl Record {
         }
         let mut decoder = self.decoder(values.len())?;
         for value in values {
-            let is_whole = !value.is_empty()
+            let is_complete = !value.is_empty()
                 && decoder.decode(&FRAME).map_err(message_of)? == FRAME.len()
                 && decoder.decode(value).map_err(message_of)? == value.len();
-            if !is_whole {
+            if !is_complete {
                 return Err(mismatch());
             }
         }
@@ -158,16 +158,16 @@ impl Codec for Avro {
     fn decode(&mut self, values: &[&[u8]]) -> Vec<DecodeResult> {
         let mut rows: Vec<DecodeResult> = values.iter().map(|value| self.split(value)).collect();
         for (index, record) in &self.records {
-            let of_record = rows.iter().enumerate().filter_map(|(place, row)| match row {
-                Ok(Some(row)) if row.record == *index => Some((place, row.inputs.as_slice())),
+            let of_record = rows.iter().enumerate().filter_map(|(position, row)| match row {
+                Ok(Some(row)) if row.record == *index => Some((position, row.inputs.as_slice())),
                 _ => None,
             });
-            let (places, encoded): (Vec<usize>, Vec<&[u8]>) = of_record.unzip();
-            if places.is_empty() {
+            let (indexes, encoded): (Vec<usize>, Vec<&[u8]>) = of_record.unzip();
+            if indexes.is_empty() {
                 continue;
             }
-            for (place, json) in places.into_iter().zip(record.each_as_json(&encoded)) {
-                match (json, &mut rows[place]) {
+            for (position, json) in indexes.into_iter().zip(record.each_as_json(&encoded)) {
+                match (json, &mut rows[position]) {
                     (Ok(json), Ok(Some(row))) => row.inputs = json,
                     (Ok(_), _) => {}
                     (Err(reason), row) => *row = Err(reason),

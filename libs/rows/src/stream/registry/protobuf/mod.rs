@@ -263,23 +263,23 @@ impl Codec for Protobuf {
         outputs: &OutputFields,
         variant: SchemaVariant<'_>,
     ) -> Result<(NewSchema, Encoder), String> {
-        let unfit = |reason: String| format!("the outputs do not fit into Protobuf: {reason}");
+        let incompatible = |reason: String| format!("the outputs do not fit into Protobuf: {reason}");
         let row = &self.records.get(record).ok_or("the type of the row is unknown")?.descriptor;
         let keeps = |name: &str| self.selection.keeps(name);
         let output_type = schema::output_type(row, &identifier(variant.topic), keeps, outputs);
         let schema::OutputType { file, name, outputs: names } =
-            output_type.ok_or_else(|| unfit("an output has lists within lists".to_owned()))?;
+            output_type.ok_or_else(|| incompatible("an output has lists within lists".to_owned()))?;
         let mut pool = row.parent_pool().clone();
-        pool.add_file_descriptor_proto(file.clone()).map_err(|error| unfit(error.to_string()))?;
+        pool.add_file_descriptor_proto(file.clone()).map_err(|error| incompatible(error.to_string()))?;
         let descriptor =
-            pool.get_message_by_name(&name).ok_or_else(|| unfit("its type is missing".to_owned()))?;
+            pool.get_message_by_name(&name).ok_or_else(|| incompatible("its type is missing".to_owned()))?;
         let is_imported = |reference: &&Reference| file.dependency.contains(&reference.name);
         let references = self.references.iter().filter(is_imported).cloned().collect();
         let text = STANDARD.encode(file.encode_to_vec());
 
         let indexes: Vec<usize> =
             descriptor.path().iter().skip(1).step_by(2).map(|index| *index as usize).collect();
-        let indexes = frame::of_type(&indexes);
+        let indexes = frame::for_type(&indexes);
         let fields: Vec<(String, FieldType)> = names.into_iter().zip(outputs.values().copied()).collect();
         let encode = move |row: &DecodedRow, values: &[Value]| {
             let mut message = DynamicMessage::new(descriptor.clone());

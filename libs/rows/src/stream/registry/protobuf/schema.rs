@@ -120,8 +120,8 @@ fn drop_empty_oneofs(message: &mut DescriptorProto) {
     let kept = used.iter().filter_map(|index| message.oneof_decl.get(*index as usize).cloned());
     message.oneof_decl = kept.collect();
     for field in &mut message.field {
-        let place = field.oneof_index.and_then(|index| used.binary_search(&index).ok());
-        field.oneof_index = place.map(|place| place as i32);
+        let position = field.oneof_index.and_then(|index| used.binary_search(&index).ok());
+        field.oneof_index = position.map(|position| position as i32);
     }
 }
 

@@ -72,7 +72,7 @@ fn with_versions(
     let stable = match known_run(state, &name, again) {
         Some(known) => Some(known.stable()),
         None => state.routes.get(spec.model.as_str()).and_then(|route| match route.weights.as_slice() {
-            [(only, PartsPerMillion::WHOLE)] => Some(*only),
+            [(only, PartsPerMillion::ALL)] => Some(*only),
             _ => None,
         }),
     };

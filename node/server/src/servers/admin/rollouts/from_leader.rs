@@ -18,7 +18,7 @@ use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::node::RunningNode;
 
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -67,7 +67,7 @@ impl PeerRolloutService {
 
 /// Returns the leader's report of a rollout, or the reason why there is none.
 pub(super) async fn report(running: &RunningNode, name: &str, timeout: Duration) -> Result<Rollout, String> {
-    let asked = until(timeout, || async {
+    let call = until(timeout, || async {
         let leader = leader(running)?;
         if leader == running.consensus.node_id() {
             return own_report(running, name);
@@ -77,7 +77,7 @@ pub(super) async fn report(running: &RunningNode, name: &str, timeout: Duration)
             running.peers.channel(leader).map_err(|error| Status::unavailable(error.to_string()))?;
         PeerRolloutsClient::new(channel).report_rollout(request).await.map(Response::into_inner)
     });
-    asked.await.map_err(|status| {
+    call.await.map_err(|status| {
         format!("the leader did not report the rollout's status within {timeout:?}: {}", status.message())
     })
 }
@@ -107,21 +107,21 @@ fn leader(running: &RunningNode) -> Result<starling_domain::NodeId, Status> {
 /// Retries the request, also across an election, until there is a response or the time is up.
 async fn until<T, F: Future<Output = Result<T, Status>>>(
     timeout: Duration,
-    ask: impl Fn() -> F,
+    query: impl Fn() -> F,
 ) -> Result<T, Status> {
     let deadline = Instant::now() + timeout;
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let refused = match tokio::time::timeout(remaining.min(CALL_LIMIT), ask()).await {
+        let refused = match tokio::time::timeout(remaining.min(CALL_LIMIT), query()).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(status)) => status,
             Err(_) => Status::unavailable("no response in time"),
         };
         let passing = matches!(refused.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded);
-        if !passing || Instant::now() + ASK_AGAIN >= deadline {
+        if !passing || Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(refused);
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -25,8 +25,8 @@ pub(super) async fn history(
     let seen = running.rollouts.gate_store();
     let copied = if request.stale { Ok(()) } else { seen.copy(rollout.started_at.get()).await };
     let labels = VersionLabels::from_state(&state, rollout);
-    let series = |GateSeries { asked, version, points }: GateSeries| {
-        let (gate, guardrail) = match &asked {
+    let series = |GateSeries { requirement, version, points }: GateSeries| {
+        let (gate, guardrail) = match &requirement {
             GateRequirement::Gate(gate) => (Some(gate_to_wire(gate)), None),
             GateRequirement::Guardrail(guardrail) => (None, Some(guardrail_to_wire(guardrail))),
         };

@@ -46,7 +46,7 @@ impl Window {
 }
 
 /// Converts the requested window to log time, in whole slices.
-pub(super) async fn of_window(
+pub(super) async fn for_window(
     node: &Node,
     caller: &Caller,
     request: &DropRolloutLearningRequest,

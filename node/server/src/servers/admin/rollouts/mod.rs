@@ -171,7 +171,7 @@ impl AdminService {
         let node = self.node.clone();
         self.on_control(caller.timeout, async move {
             let Window { from, to, forgotten_unix_us } =
-                log_times::of_window(&node, &caller, &request).await?;
+                log_times::for_window(&node, &caller, &request).await?;
             let name = request.name.parse().map_err(invalid)?;
             let command = Command::Rollout(RolloutCommand::DropLearning { name, from, to });
             let write = AdminWrite::new(&request.request_id, command)?;

@@ -65,7 +65,7 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
     }
     let unsound = |problem| Status::invalid_argument(format!("rollout '{name}': {problem}"));
     check_soundness(spec).map_err(unsound)?;
-    match gate_that_is_never_asked(spec) {
+    match unused_gate(spec) {
         None => Ok(()),
         Some(index) => {
             let reason = "mirrored requests have a lower priority, so their latencies are not representative, and \
@@ -161,7 +161,7 @@ fn versions(spec: &RolloutSpec<VersionRef>) -> Vec<(String, &VersionRef)> {
     versions
 }
 
-fn gate_that_is_never_asked(spec: &RolloutSpec<VersionRef>) -> Option<usize> {
+fn unused_gate(spec: &RolloutSpec<VersionRef>) -> Option<usize> {
     let is_shadow = matches!(spec.strategy, Strategy::Shadow { .. });
     let is_of_latency = |test: &GateTest| matches!(test, GateTest::LatencyRatio { .. });
     spec.gates.iter().position(|gate| is_shadow && is_of_latency(&gate.test))

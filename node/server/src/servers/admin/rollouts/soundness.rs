@@ -89,7 +89,7 @@ mod tests {
             floor: PartsPerMillion::default(),
             half_life: None,
             publish_every: Millis::from_secs(1),
-            enrolment: PartsPerMillion::WHOLE,
+            enrolment: PartsPerMillion::ALL,
             stop: None,
         });
         RolloutSpec::new("digits".parse().unwrap(), Ordinal::new(1), strategy)
@@ -119,11 +119,11 @@ mod tests {
             (RewardKind::Unbounded, 20_000_000, None),
         ];
         for (kind, value, refused) in rows {
-            let said =
+            let message =
                 check_soundness(&bandit(kind, &[("no", 0), ("click", value)])).map_err(|e| e.to_string());
             let expected =
                 refused.map(|reason| format!("spec.strategy.bandit.reward.labels.click: {reason}"));
-            assert_eq!(said.err(), expected, "{kind:?} {value}");
+            assert_eq!(message.err(), expected, "{kind:?} {value}");
         }
     }
 

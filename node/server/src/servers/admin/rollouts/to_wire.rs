@@ -169,7 +169,7 @@ fn copies(copies: CopiesReport) -> wire::RolloutCopies {
 
 fn gate(labels: VersionLabels<'_>, report: &GateReport) -> wire::RolloutGateReport {
     let GateNumbers { value, lower, upper, samples, samples_needed } = report.numbers;
-    let (gate, guardrail) = match &report.asked {
+    let (gate, guardrail) = match &report.requirement {
         GateRequirement::Gate(gate) => (Some(gate_to_wire(gate)), None),
         GateRequirement::Guardrail(guardrail) => (None, Some(guardrail_to_wire(guardrail))),
     };
@@ -183,7 +183,7 @@ fn gate(labels: VersionLabels<'_>, report: &GateReport) -> wire::RolloutGateRepo
         upper,
         samples,
         samples_needed,
-        says: report.says.clone(),
+        says: report.description.clone(),
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn stream(
             let state = running.consensus.applied().state;
             let known = state.rollouts.get(&request.name);
             models.check(known.map_or("", |rollout| rollout.spec.model.as_str()))?;
-            let (shown, over) = match (reported, known) {
+            let (visible, over) = match (reported, known) {
                 (Ok(report), _) => {
                     let over = report.finished_unix_us > 0;
                     (report, over)
@@ -44,7 +44,7 @@ pub(super) fn stream(
                 }
                 (Err(_), None) => return Err(unknown(&request.name)),
             };
-            if sender.send(Ok(shown)).await.is_err() || over {
+            if sender.send(Ok(visible)).await.is_err() || over {
                 return Ok(());
             }
             tokio::time::sleep(every).await;

@@ -24,11 +24,11 @@ use crate::servers::{AdminService, AuthContext, Node, least_role};
 /// Timeout for fetching the sample from another node.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn of_server() -> Result<Response, RestError> {
+pub(super) async fn for_server() -> Result<Response, RestError> {
     Ok(json_response(StatusCode::OK, server::document()?))
 }
 
-pub(super) async fn of_model(
+pub(super) async fn for_model(
     State(node): State<Arc<Node>>,
     Extension(auth): Extension<AuthContext>,
     target: ModelPath,

@@ -175,7 +175,7 @@ fn prediction_schema(schema: &RequestSchema) -> Value {
 fn value_schema(element: Value, shape: &[i64]) -> Value {
     let of_row = match shape {
         [-1 | 1, of_row @ ..] => of_row,
-        whole => whole,
+        complete => complete,
     };
     of_row.iter().rev().fold(element, |items, length| match length {
         0.. => json!({ "type": "array", "items": items, "minItems": length, "maxItems": length }),

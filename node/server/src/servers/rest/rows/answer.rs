@@ -161,7 +161,7 @@ impl RowsAnswer {
     ) -> Result<Vec<Field<'a>>, String> {
         let mut fields = Vec::with_capacity(answer.outputs.len());
         for (at, (output, raw)) in answer.outputs.iter().zip(&answer.raw_output_contents).enumerate() {
-            let raw = marked.iter().find(|(place, _)| *place == at).map_or(raw, |(_, marked)| marked);
+            let raw = marked.iter().find(|(index, _)| *index == at).map_or(raw, |(_, marked)| marked);
             if self.kept.iter().all(|field| field.name != output.name) {
                 let is_json = shape.is_some_and(|shape| shape.json_outputs.contains(&output.name))
                     && output.datatype == DataType::Bytes.name()
@@ -214,7 +214,7 @@ impl RowsAnswer {
         json: &mut String,
     ) -> Result<(), String> {
         match (layout, fields) {
-            (Layout::Values, [first, ..]) => first.write_whole(json),
+            (Layout::Values, [first, ..]) => first.write_complete(json),
             (Layout::Value, [first, ..]) => first.write_row(0, self.rows, json),
             (Layout::Records, fields) => self.write_records(fields, &Notes::default(), json),
             (Layout::Record, fields) => self.write_record(fields, 0, &Notes::default(), json),
@@ -222,7 +222,7 @@ impl RowsAnswer {
                 json.push('{');
                 for field in fields {
                     push_key(field.name, json);
-                    field.write_whole(json)?;
+                    field.write_complete(json)?;
                 }
                 json.push('}');
                 Ok(())
@@ -303,7 +303,7 @@ impl Field<'_> {
         }
     }
 
-    fn write_whole(&mut self, json: &mut String) -> Result<(), String> {
+    fn write_complete(&mut self, json: &mut String) -> Result<(), String> {
         match &mut self.values {
             Values::Tensor(tensor) => tensor.write(0, json),
             Values::Texts(texts) => write_list(texts.len(), json, |row, json| {

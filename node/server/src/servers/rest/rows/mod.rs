@@ -87,7 +87,7 @@ where
     let read = match upload {
         Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
         None => if schema.has_service {
-            json_rows::read_for_service(&body, beside_body(head), &schema, dialect)
+            json_rows::read_for_service(&body, without_body(head), &schema, dialect)
         } else {
             json_rows::read(&body, &schema, dialect)
         }
@@ -133,7 +133,7 @@ fn split(
     (request, RowsAnswer { form, dialect, rows, kept, as_sent, envelope, contracts })
 }
 
-fn beside_body(head: &Parts) -> RawBody {
+fn without_body(head: &Parts) -> RawBody {
     let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
     let [content_type, query] = [content_type, head.uri.query()].map(|it| it.unwrap_or_default().to_owned());
     RawBody { content_type, query, ..RawBody::default() }

@@ -23,7 +23,7 @@ use starling_tensors::json_writer::{push_quoted, write_json};
 use starling_tensors::python_json::without_value;
 
 use super::texts_json::Texts;
-use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
+use super::{RestCaller, add_texts, describe, metadata, refuse_unsupported};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
@@ -122,8 +122,8 @@ fn request(
             return Err(RestError::bad_request(format!(
                 "model '{}' gives no embeddings, which are one vector for each text: its inputs are {}, its outputs {}",
                 metadata.name,
-                in_words(&metadata.inputs),
-                in_words(&metadata.outputs)
+                describe(&metadata.inputs),
+                describe(&metadata.outputs)
             )));
         }
     };

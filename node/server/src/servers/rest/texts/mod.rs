@@ -106,7 +106,7 @@ fn refuse_unsupported<const N: usize>(fields: [(&str, bool, &str); N]) -> Result
 }
 
 /// Names and shapes of tensors, for errors.
-fn in_words(tensors: &[TensorMetadata]) -> String {
+fn describe(tensors: &[TensorMetadata]) -> String {
     let one = |tensor: &TensorMetadata| format!("'{}' {} {:?}", tensor.name, tensor.datatype, tensor.shape);
     tensors.iter().map(one).collect::<Vec<_>>().join(", ")
 }

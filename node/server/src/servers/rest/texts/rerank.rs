@@ -15,7 +15,7 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMeta
 use starling_tensors::python_json::without_value;
 
 use super::texts_json::Texts;
-use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
+use super::{RestCaller, add_texts, describe, metadata, refuse_unsupported};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
@@ -128,8 +128,8 @@ fn request(
         return Err(RestError::bad_request(format!(
             "model '{}' ranks no documents, for which it needs the inputs 'query' and 'text' and one 'score' for each pair: its inputs are {}, its outputs {}",
             metadata.name,
-            in_words(&metadata.inputs),
-            in_words(&metadata.outputs)
+            describe(&metadata.inputs),
+            describe(&metadata.outputs)
         )));
     };
     let output =

@@ -8,7 +8,7 @@ use std::time::Duration;
 use starling_engine::InferError;
 use starling_engine::session::ModelSession;
 
-use super::lane::LocalInstance;
+use super::local_instance::LocalInstance;
 use super::served_version::ServedVersion;
 use crate::scheduling::local::core;
 use crate::scheduling::queue::{Arrival, QueueRules};
@@ -29,7 +29,7 @@ const COPY_RUN_TIME_MAX: Duration = Duration::from_millis(if cfg!(test) { 100 } 
 pub(crate) struct LocalInstances {
     /// One local instance for each core, and perhaps one more for the copier. The copier's thread yields to
     /// the cores, so its times do not reflect the speed of the version.
-    lanes: Vec<LocalInstance>,
+    instances: Vec<LocalInstance>,
     cores: usize,
     /// Dedicated instances run all requests from now on.
     closed: AtomicBool,
@@ -74,9 +74,9 @@ impl LocalInstances {
         cores: usize,
         may_be_slow: bool,
     ) -> ort::Result<Self> {
-        let lane = |session| LocalInstance::new(rules.clone(), session);
+        let instance = |session| LocalInstance::new(rules.clone(), session);
         Ok(Self {
-            lanes: sessions.into_iter().map(lane).collect::<ort::Result<_>>()?,
+            instances: sessions.into_iter().map(instance).collect::<ort::Result<_>>()?,
             cores,
             closed: AtomicBool::new(false),
             slow_runs: SlowRuns::new(may_be_slow),
@@ -92,7 +92,7 @@ impl LocalInstances {
             return None;
         }
         let index = core::current()?;
-        Some((self.lanes.get(index)?, (index < self.cores).then_some(&self.slow_runs)))
+        Some((self.instances.get(index)?, (index < self.cores).then_some(&self.slow_runs)))
     }
 
     /// Runs a checked request on this core. Uses the ordinary queue if this is not possible or would take too
@@ -104,9 +104,9 @@ impl LocalInstances {
     ) -> Result<TimedResponse, InferError> {
         let is_usual = self.slow_runs.accepted || version.usual_size.has(&arrival.request);
         match self.here() {
-            Some((lane, slow_runs)) if is_usual => {
+            Some((instance, slow_runs)) if is_usual => {
                 self.watch_signal.request();
-                lane.answer(version, slow_runs, arrival).await
+                instance.answer(version, slow_runs, arrival).await
             }
             _ => version.queue.answer(arrival).await,
         }
@@ -136,9 +136,9 @@ impl LocalInstances {
             return Vec::new();
         }
         let without_session =
-            |lane: &LocalInstance| lane.session.try_lock().is_some_and(|place| place.is_none());
+            |instance: &LocalInstance| instance.session.try_lock().is_some_and(|slot| slot.is_none());
         let broken: Vec<usize> =
-            (0..self.cores).filter(|index| without_session(&self.lanes[*index])).collect();
+            (0..self.cores).filter(|index| without_session(&self.instances[*index])).collect();
         let ever_broken = self.broken_sessions.fetch_add(broken.len() as u32, SeqCst) + broken.len() as u32;
         if ever_broken > BROKEN_SESSIONS_MAX {
             self.close(version, "its sessions break again and again");
@@ -150,25 +150,26 @@ impl LocalInstances {
     /// Runs even if the local instances are closed, because several cores may have been in such a run.
     fn end_long_runs(&self, version: &ServedVersion) {
         let max_run_time = version.plan.max_run_time();
-        let is_over = |lane: &LocalInstance, limit| lane.slot.running_for().is_some_and(|time| time > limit);
-        let (cores, copier) = self.lanes.split_at(self.cores.min(self.lanes.len()));
+        let is_over =
+            |instance: &LocalInstance, limit| instance.slot.running_for().is_some_and(|time| time > limit);
+        let (cores, copier) = self.instances.split_at(self.cores.min(self.instances.len()));
         // The copier's thread yields to others, so any of its runs may take long. Dedicated instances do not
         // yield: they run these copies again, and all later ones, and can measure them.
-        for lane in copier {
-            if is_over(lane, max_run_time.min(COPY_RUN_TIME_MAX)) {
-                version.queue.adopt(lane.slot.close());
+        for instance in copier {
+            if is_over(instance, max_run_time.min(COPY_RUN_TIME_MAX)) {
+                version.queue.adopt(instance.slot.close());
             }
         }
-        for lane in cores {
-            lane.slot.end_abandoned_run();
+        for instance in cores {
+            instance.slot.end_abandoned_run();
             if self.slow_runs.accepted {
-                if is_over(lane, max_run_time) {
-                    version.queue.adopt(version.after_ended_run(lane.slot.close()));
+                if is_over(instance, max_run_time) {
+                    version.queue.adopt(version.after_ended_run(instance.slot.close()));
                     self.close(version, "a run had to be ended");
                 }
-            } else if lane.is_stalled() {
+            } else if instance.is_stalled() {
                 // All requests on this core wait. A dedicated instance blocks no others.
-                version.queue.adopt(lane.slot.close());
+                version.queue.adopt(instance.slot.close());
                 self.close(version, "a run blocked its core for too long and is restarted");
             }
         }
@@ -179,8 +180,8 @@ impl LocalInstances {
         if self.closed.load(SeqCst) {
             return;
         }
-        if let Some(lane) = self.lanes.get(index) {
-            *lane.session.lock() = Some(session);
+        if let Some(instance) = self.instances.get(index) {
+            *instance.session.lock() = Some(session);
         }
     }
 
@@ -196,29 +197,29 @@ impl LocalInstances {
             reason,
             "a version is no longer run on the cores that receive its requests, but by its dedicated instance"
         );
-        for lane in &self.lanes {
-            if let Some(mut place) = lane.session.try_lock() {
-                *place = None;
+        for instance in &self.instances {
+            if let Some(mut slot) = instance.session.try_lock() {
+                *slot = None;
             }
         }
     }
 
     /// Refuses new requests.
     pub(crate) fn drain(&self) {
-        for lane in &self.lanes {
-            lane.queue.drain();
+        for instance in &self.instances {
+            instance.queue.drain();
         }
     }
 
     /// Whether any local instance has a request inside.
     pub(crate) fn are_busy(&self) -> bool {
-        self.lanes.iter().any(LocalInstance::is_busy)
+        self.instances.iter().any(LocalInstance::is_busy)
     }
 
     /// Answers all waiting and all later requests with the reason.
     pub(crate) fn fail(&self, reason: &str) {
-        for lane in &self.lanes {
-            lane.queue.fail(reason);
+        for instance in &self.instances {
+            instance.queue.fail(reason);
         }
     }
 
@@ -229,8 +230,8 @@ impl LocalInstances {
     #[cfg(test)]
     pub(crate) fn sessions(&self) -> usize {
         let has_session =
-            |lane: &&LocalInstance| lane.session.try_lock().is_some_and(|place| place.is_some());
-        self.lanes.iter().take(self.cores).filter(has_session).count()
+            |instance: &&LocalInstance| instance.session.try_lock().is_some_and(|slot| slot.is_some());
+        self.instances.iter().take(self.cores).filter(has_session).count()
     }
 }
 

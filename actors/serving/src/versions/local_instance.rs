@@ -14,7 +14,7 @@ use starling_engine::InferError;
 use starling_engine::runtime::panic_text;
 use starling_engine::session::ModelSession;
 
-use super::lanes::SlowRuns;
+use super::local_instances::SlowRuns;
 use super::served_version::ServedVersion;
 use super::worker::{BatchOutcome, BatchWorker};
 use crate::scheduling::local::LongRuns;
@@ -83,8 +83,8 @@ impl LocalInstance {
     }
 
     fn run_next(&self, version: &ServedVersion, slow_runs: Option<&SlowRuns>) -> Turn {
-        let Some(mut place) = self.session.try_lock() else { return Turn::Over };
-        let Some(session) = place.as_mut() else { return Turn::Over };
+        let Some(mut slot) = self.session.try_lock() else { return Turn::Over };
+        let Some(session) = slot.as_mut() else { return Turn::Over };
         let Some(jobs) = self.queue.try_take(version.batch_limits()) else { return Turn::Over };
         let started = Instant::now();
         let mut worker = BatchWorker { version, slot: &self.slot, session };
@@ -98,16 +98,16 @@ impl LocalInstance {
                 Turn::Ran
             }
             Ok(BatchOutcome::Closed) => {
-                *place = None;
+                *slot = None;
                 Turn::Over
             }
-            Ok(BatchOutcome::NotBegun(jobs)) => {
-                *place = None;
+            Ok(BatchOutcome::NotStarted(jobs)) => {
+                *slot = None;
                 version.queue.adopt(jobs);
                 Turn::Over
             }
             Err(panic) => {
-                *place = None;
+                *slot = None;
                 let reason = panic_text(panic.as_ref());
                 tracing::warn!(
                     model = version.model(),
