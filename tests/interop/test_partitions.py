@@ -12,12 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
+import boto3
 import deltalake
 import pandas as pd
 import pyarrow as pa
 from partition_layouts import REGIONS, filled, layouts
 from sampling import ALL_CASES
-from stores import driver
+from stores import Moto, driver
 from sum_model import sum_of
 
 from node import Node, eventually
@@ -221,6 +222,21 @@ class Destinations(unittest.TestCase):
             (before := lake / f"b{number}/data/dt=1").mkdir(parents=True)
             pd.DataFrame({"a": [1.0]}).to_parquet(before / "0.parquet")
         self.assertIn("Iceberg table", score(f"{lake}/b*/data/*/*.parquet", "-").stderr)
+
+    def test_an_iceberg_table_is_recognised_in_a_bucket(self):
+        moto = Moto()
+        self.addCleanup(moto.stop)
+        self.enterContext(mock.patch.dict(os.environ, moto.environment))
+        bucket = boto3.resource("s3").create_bucket(Bucket="lake")
+        bucket.put_object(Key="berg/data/dt=1/0.parquet", Body=pd.DataFrame({"a": [1.0]}).to_parquet())
+        for number, operation in (9, "append"), (10, "overwrite"):
+            snapshots = [{"snapshot-id": number, "summary": {"operation": operation}}]
+            metadata = {"current-snapshot-id": number, "snapshots": snapshots}
+            bucket.put_object(Key=f"berg/metadata/v{number}.metadata.json", Body=json.dumps(metadata))
+            for source in ("data/", "data/dt=1/"):
+                done = score(f"s3://lake/berg/{source}", "-")
+                self.assertEqual(done.returncode == 0, operation == "append", done.stderr)
+                self.assertEqual("Iceberg table" in done.stderr, operation == "overwrite", done.stderr)
 
     def test_a_partition_column_that_only_some_files_hold_comes_from_the_folders(self):
         for ending in ("parquet", "csv"):

@@ -31,7 +31,10 @@ class Drawn(KindTest):
             with self.subTest(seed=seed, model=model):
                 # Neighbours behind a projection stay in Python if their training rows have ties.
                 may_tie = "project" in model.named_steps and hasattr(model[-1], "n_neighbors")
-                self.assert_equals_library(model, table, must_compile=not may_tie, compares_python=False)
+                reason = "rounding decides between rows at the same distance"
+                self.assert_equals_library(
+                    model, table, must_compile=not may_tie, compares_python=False, python_reason=reason
+                )
 
     def test_vectorizers(self):
         for seed in SEEDS:

@@ -234,4 +234,13 @@ mod tests {
         let rows = by_row(Format::Json, json!({ "p": [1, 2], "status": "ok" }), Some(2));
         assert_eq!(rows, Ok(vec![json!({ "p": 1, "status": "ok" }), json!({ "p": 2, "status": "ok" })]));
     }
+
+    #[test]
+    fn the_outputs_of_tensorflow_serving_are_read_as_columns() {
+        let rows_of = |outputs| by_row(Format::KserveV1, json!({ "outputs": outputs }), Some(2));
+        assert_eq!(rows_of(json!([[0.1, 0.9], [0.8, 0.2]])), Ok(vec![json!([0.1, 0.9]), json!([0.8, 0.2])]));
+        let named = rows_of(json!({ "p": [0.9, 0.2], "label": [1, 0] }));
+        assert_eq!(named, Ok(vec![json!({ "p": 0.9, "label": 1 }), json!({ "p": 0.2, "label": 0 })]));
+        assert!(rows_of(json!([0.9])).is_err());
+    }
 }
