@@ -199,7 +199,7 @@ mod tests {
                 third_is_new,
                 [5.0, 5.0, 90.0],
             ),
-            // The probabilities of being the best are 3.1, 76.2 and 20.6 %: see docs/reference/rollouts.md.
+            // The chances of being the best are 3.1, 76.2 and 20.6 %: see design/internals/statistics.md.
             ("as likely as it is the best", BanditPolicy::Thompson, 50_000, known, [5.0, 74.8, 20.2]),
             ("half to the best, half to the next", top_two, 10_000, known, [6.9, 49.3, 43.8]),
         ];

@@ -1,4 +1,4 @@
-//! Checks the worked examples for gates and the sample ratio in docs/reference/rollouts.md.
+//! Checks the worked examples for gates and the sample ratio in design/internals/statistics.md.
 
 use starling_statistics::confidence::{
     BernoulliSequence, RunningPValue, largest_value_bounds_from, quantile_ranks,
