@@ -5,6 +5,7 @@ So does the first example of each guide; see guides.py.
 The examples that download a model are in tests/outside/test_manual_embeddings.py.
 """
 
+import re
 import subprocess
 import unittest
 
@@ -21,6 +22,15 @@ from node import BINARY, ROOT
 class ReadmeTest(PageTest):
     def test_the_example_predicts(self):
         self.follow("README.md")
+
+    def test_the_short_examples_are_those_of_tested_guides(self):
+        examples = re.findall(r"```sh\n(starling .*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+        guides = ["release/release", "monitor/drift", "deploy/batch-inference"]
+        for example, guide in zip(examples, guides, strict=True):
+            self.assertIn(guide, GUIDES_RUN)
+            first_block = (ROOT / f"docs/guides/{guide}.md").read_text().split("```console")[1].split("```")[0]
+            for line in example.splitlines():
+                self.assertIn(line.removeprefix("# "), first_block)
 
     def test_the_help_and_the_packages_describe_starling_in_its_words(self):
         line = (ROOT / "README.md").read_text().splitlines()[2].removesuffix(".")
