@@ -9,13 +9,17 @@ The first example is every code block from the first one of the page up to the n
 - traffic.py does not pause between requests.
 
 Each example starts from step 1 of the tutorial, on a node of its own.
+
+The recipes are complete Python scripts, which `run_recipe` runs.
 """
 
 import atexit
 import json
+import os
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 import textwrap
 from dataclasses import dataclass, field
@@ -31,7 +35,7 @@ from sklearn.ensemble import RandomForestRegressor
 from sklearn.pipeline import make_pipeline
 from xgboost import XGBRegressor
 
-from node import HANG_SECONDS, ROOT, eventually
+from node import BINARY, HANG_SECONDS, ROOT, Node, eventually
 
 GUIDES = ROOT / "docs/guides"
 BLOCK = re.compile(r"^( *)```(\w+)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
@@ -44,6 +48,31 @@ _SHARED = tempfile.TemporaryDirectory(prefix="starling-guides-")
 atexit.register(_SHARED.cleanup)
 # The example's folder after `python train.py`, which takes longer than most examples.
 TRAINED = Path(_SHARED.name) / "trained"
+# For each heading of recipes.md, the code that runs after its block and compares `predictions` with the library's.
+RECIPE_CHECKS = {
+    "scikit-learn": (
+        "check(predictions.label, model.predict(X))\n"
+        "check(predictions.filter(like='probabilities_').values, model.predict_proba(X))"
+    ),
+    "XGBoost and LightGBM": "check(predictions, [model.predict(X) for model in models.values()])",
+    "Your own code": "check(predictions.ratio, decide(X).ratio); check(predictions.approve, decide(X).approve)",
+}
+# These need the packages of tests/outside, where test_networks.py runs them.
+OUTSIDE_RECIPE_CHECKS = {
+    "PyTorch": "check(predictions.output, net(X).tolist())",
+    "Keras": "check(predictions.output, model.predict(X))",
+    "Hugging Face": (
+        "from sentence_transformers import SentenceTransformer\n"
+        "check(predictions.embedding, SentenceTransformer('sentence-transformers/all-MiniLM-L6-v2').encode(texts))"
+    ),
+    "MLflow": "check(predictions.output, mlflow.pyfunc.load_model('diabetes-model').predict(X))",
+}
+CHECK_FUNCTION = """
+import numpy
+def check(found, expected):
+    found, expected = numpy.array(list(found), float), numpy.array(expected, float)
+    numpy.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-5, strict=True)
+"""
 
 
 @dataclass
@@ -90,6 +119,35 @@ def first_example(guide: str) -> list[Block]:
         names = FILE_NAME[found[2]].findall(prose.strip().split("\n\n")[-1]) if found[2] in FILE_NAME else []
         blocks.append(Block(found[2], textwrap.dedent(found[3]), names[-1] if names else None))
     return blocks
+
+
+def read_recipes() -> list[tuple[str, list[str]]]:
+    """Returns the heading and the code blocks of each section."""
+    sections = (GUIDES / "deploy/recipes.md").read_text().split("\n## ")[1:]
+    return [(section.partition("\n")[0], [block[3] for block in BLOCK.finditer(section)]) for section in sections]
+
+
+def run_recipe(heading: str, check: str, node: Node, packages: str | None = None) -> None:
+    """Runs a recipe in a process and a folder of its own. `packages` is a folder that precedes `PYTHONPATH`."""
+    [recipe] = dict(read_recipes())[heading]
+    paths = filter(None, [packages, str(ROOT / "clients/python"), *os.environ["PYTHONPATH"].split(os.pathsep)])
+    with tempfile.TemporaryDirectory(prefix="starling-recipe-") as folder:
+        Path(folder, "recipe.py").write_text(recipe + CHECK_FUNCTION + check)
+        environment = os.environ | {
+            "PATH": f"{BINARY.parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": os.pathsep.join(map(os.path.abspath, paths)),
+            "STARLING_SERVER": node.grpc,
+            "XDG_CONFIG_HOME": folder,
+            "MLFLOW_DISABLE_TELEMETRY": "true",
+            # The threads of a booster wait for each other on a busy machine.
+            "OMP_NUM_THREADS": "1",
+        }
+        command = [sys.executable, "recipe.py"]
+        result = subprocess.run(
+            command, cwd=folder, env=environment, capture_output=True, text=True, timeout=3 * HANG_SECONDS, check=False
+        )
+    if result.returncode != 0:
+        raise AssertionError(f"the recipe {heading!r} failed:\n{result.stderr}")
 
 
 def write_model(path: Path, inputs: tuple[str, ...]) -> None:

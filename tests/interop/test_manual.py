@@ -5,18 +5,21 @@ So does the first example of each guide; see guides.py.
 The examples that download a model are in tests/outside/test_manual_embeddings.py.
 """
 
+import os
 import re
 import subprocess
 import unittest
+from unittest import mock
 
 import pandas
-from guides import GUIDES, Example, GuideTest
+import warm_python
+from guides import GUIDES, OUTSIDE_RECIPE_CHECKS, RECIPE_CHECKS, Example, GuideTest, read_recipes, run_recipe
 from manual import PageTest, first_missing_line
 from sampling import ALL_CASES
 from scoring_service import ScoringService
 from stores import Kafka
 
-from node import BINARY, ROOT
+from node import BINARY, ROOT, Node
 
 
 class ReadmeTest(PageTest):
@@ -125,10 +128,11 @@ GUIDES_NOT_RUN = {
     "deploy/images": "shows a model.py without commands, which needs Pillow and a photo",
     "deploy/kafka": "needs Kafka and its command-line tools",
     "deploy/mlflow": "needs an MLflow server",
-    "deploy/networks": "needs PyTorch; tests/outside/test_networks.py runs its recipes",
+    "deploy/networks": "needs PyTorch; tests/outside/test_networks.py runs its examples",
     "deploy/pgvector": "needs PostgreSQL and the Hugging Face Hub; tests/outside/test_pgvector.py follows it",
     "deploy/plain-json": "PlainJsonGuideTest follows the whole page",
     "deploy/python-client": "shows Python without commands; test_client.py makes its calls",
+    "deploy/recipes": "RecipesTest and tests/outside/test_networks.py run every block",
     "monitor/notifications": "needs Slack",
     "monitor/quality": "needs a table of outcomes in S3",
     "operate/containers-and-systemd": "needs Docker",
@@ -154,6 +158,21 @@ for name in GUIDES_RUN.keys() - (() if ALL_CASES else SLOW_GUIDES):
         "test_" + name.replace("/", "_").replace("-", "_"),
         lambda self, guide=name: self.run_first_example(guide, GUIDES_RUN[guide]),
     )
+
+
+class RecipesTest(unittest.TestCase):
+    def test_every_section_has_one_block_and_a_check(self):
+        found = [(heading, len(blocks)) for heading, blocks in read_recipes()]
+        self.assertCountEqual(found, [(heading, 1) for heading in RECIPE_CHECKS | OUTSIDE_RECIPE_CHECKS])
+
+    def test_they_give_the_predictions_of_their_libraries(self):
+        self.enterContext(warm_python.as_default("pandas", "sklearn.pipeline", "xgboost", "lightgbm"))
+        self.enterContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
+        node = Node()
+        self.addCleanup(node.stop)
+        for heading, check in RECIPE_CHECKS.items():
+            with self.subTest(heading):
+                run_recipe(heading, check, node)
 
 
 class TutorialTest(PageTest):

@@ -20,6 +20,7 @@ import pandas as pd
 import polars as pl
 import torch
 import warm_python
+from guides import OUTSIDE_RECIPE_CHECKS, run_recipe
 from sklearn.compose import make_column_transformer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
@@ -395,11 +396,17 @@ class Converted(NetworkTest):
             self.assert_refused("pip install onnxscript", self.push, mlp(), matrix(5))
 
 
+class Recipes(unittest.TestCase):
+    def test_they_give_the_predictions_of_their_libraries(self):
+        for heading, check in OUTSIDE_RECIPE_CHECKS.items():
+            with self.subTest(heading):
+                run_recipe(heading, check, node, os.environ["KERAS_PACKAGES"] if heading == "Keras" else None)
+
+
 class Guide(NetworkTest):
-    def test_its_recipes_work(self):
+    def test_its_examples_work(self):
         self.enterContext(contextlib.chdir(folder))
-        self.enterContext(mock.patch.dict(os.environ, STARLING_SERVER=node.grpc, MLFLOW_DISABLE_TELEMETRY="true"))
-        os.environ["PATH"] = f"{Path(BINARY).parent}:{os.environ['PATH']}"
+        self.enterContext(mock.patch.dict(os.environ, MLFLOW_DISABLE_TELEMETRY="true"))
         mlflow = importlib.import_module("mlflow")
         net = mlp().eval()
         rows = matrix(30).numpy()
@@ -407,11 +414,11 @@ class Guide(NetworkTest):
         torch.export.save(exported(), "net.pt2")
         mlflow.pytorch.save_model(net, "logged", input_example=rows, pip_requirements=[])
         variables = {"torch": torch, "mlflow": mlflow, "net": net, "ranker": embeddings(), "model_uri": "logged"}
-        variables |= {"X_train": rows, "X_new": rows, "ids_train": ids_and_numbers(30)["ids"]}
+        variables |= {"cluster": cluster, "X_train": rows, "ids_train": ids_and_numbers(30)["ids"]}
         variables["scaler"] = StandardScaler().fit(rows)
         page = (ROOT / "docs/guides/deploy/networks.md").read_text()
         exec("".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), variables)  # noqa: S102
-        for name in "risk", "from-weights", "from-mlflow":
+        for name in "from-weights", "from-mlflow":
             self.name = name
             self.assert_equals_library(net, matrix(7))
 
