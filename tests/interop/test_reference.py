@@ -28,7 +28,7 @@ def metrics_in_source():
                 names.update(re.findall(r'"((?:starling|nv)_[a-z0-9_]+)"', source))
     # Triton's counters are written as text, from a table of their suffixes.
     triton = (ROOT / "node/server/src/servers/metrics/triton_names.rs").read_text().split("\nmod tests {")[0]
-    names.update(f"nv_inference_{suffix}" for suffix in re.findall(r'\("([a-z_]+)", "[A-Z]', triton))
+    names.update(f"nv_inference_{suffix}" for suffix in re.findall(r'\(\s*"([a-z_]+)",\s+"[A-Z]', triton))
     return names
 
 
