@@ -153,7 +153,9 @@ class NativeTest(python_matrix.WarmNode):
         for name in (native, python):
             self.node.run("model", "delete", name)
 
-    def assert_equals_library(self, model, table, must_compile=True, compares_python=True, may_warn=(), python_reason=""):
+    def assert_equals_library(
+        self, model, table, must_compile=True, compares_python=True, may_warn=(), python_reason=""
+    ):
         """Both engines must answer and refuse as the library does for the original table, also with odd values. The
         sample has the table's types. `may_warn` has parts of expected warnings. Returns whether the model was compiled."""
         folder = self.saved(model)

@@ -281,7 +281,9 @@ class Destinations(unittest.TestCase):
             self.assertEqual(done.stdout.split(), ["dt,score", f"{DAYS[0]},7.0"], done.stderr)
         self.assertIn("no file matches", score(f"{root}/dt={DAYS[2]}/", "-").stderr)
         flags = ("--write", "replace", "--keep", "id,a", "--map", "a=a")
-        self.assertIn("would overwrite the input file", score(f"{root}/dt={DAYS[0]}/", f"{root}/dt={DAYS[0]}/", *flags).stderr)
+        self.assertIn(
+            "would overwrite the input file", score(f"{root}/dt={DAYS[0]}/", f"{root}/dt={DAYS[0]}/", *flags).stderr
+        )
         self.assertEqual(score(f"{root}/dt={DAYS[0]}/", f"{root}/dt={DAYS[2]}/", *flags).returncode, 0)
 
     def test_a_plain_folder_keeps_a_column_whose_values_differ_from_its_name(self):

@@ -122,7 +122,9 @@ class Rollback(unittest.TestCase):
             self.push(label, BALLAST)
             self.node.run("route", "set", "m", f"{label}=100")
         self.push("v1", BALLAST, model="other")
-        eventually("v1 has given way", lambda: "v1 is loadable only as a replacement for the live version" in self.target())
+        eventually(
+            "v1 has given way", lambda: "v1 is loadable only as a replacement for the live version" in self.target()
+        )
 
         with self.no_request_fails():
             self.assert_refused("route set m large=100", "the traffic stays as it is", "memory")
@@ -137,7 +139,9 @@ class Rollback(unittest.TestCase):
         self.push("v2", BALLAST)
         self.node.run("route", "set", "m", "v2=100")
         self.push("v1", BALLAST, model="other")
-        eventually("v1 has given way", lambda: "v1 is loadable only as a replacement for the live version" in self.target())
+        eventually(
+            "v1 has given way", lambda: "v1 is loadable only as a replacement for the live version" in self.target()
+        )
         broken.touch()
         self.assert_refused("route set m v1=100", "the earlier traffic split is restored", "AssertionError (model.py")
         self.assertEqual(self.answer(), "v2")
