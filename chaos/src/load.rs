@@ -95,9 +95,9 @@ pub struct LoadStats {
     pub failed: BTreeMap<MissKind, Misses>,
     /// Attempts that were followed by another one.
     pub retried: BTreeMap<MissKind, Misses>,
-    /// By phase and version label.
+    /// Keyed by phase and version label.
     pub served: BTreeMap<(String, String), VersionCounts>,
-    /// By phase and home node.
+    /// Keyed by phase and home node.
     pub client_latency: BTreeMap<(String, usize), ClientLatency>,
     /// Phases in the order in which they ended, with their durations.
     pub lasted: Vec<(String, Duration)>,

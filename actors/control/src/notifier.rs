@@ -47,7 +47,7 @@ struct Pending {
 }
 
 impl Pending {
-    /// In the order of the log.
+    /// Returns the unsent notifications in log order.
     fn unsent(&self) -> Vec<UnsentNotification> {
         let mut unsent = self.outbox.unsent();
         unsent.extend(self.deferred.iter().map(|deferred| deferred.id));

@@ -11,7 +11,7 @@ use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
 pub const PASS_THROUGH_SINCE: FeatureLevel = FeatureLevel::new(14);
-/// Most pass-through fields of a model. Each is a column of the inference log.
+/// Maximum number of pass-through fields of a model. Each is a column of the inference log.
 const FIELDS_MAX: usize = 64;
 
 /// The pass-through fields of a model. The resource has the name of its model.

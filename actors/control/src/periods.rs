@@ -10,7 +10,7 @@ pub use starling_statistics::quality::Period;
 
 use crate::duration;
 
-/// Most periods of a report on drift, each of which takes two queries.
+/// Maximum number of periods of a report on drift, each of which takes two queries.
 const DRIFT_PERIODS_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

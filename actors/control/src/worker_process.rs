@@ -1,5 +1,5 @@
-//! Runs a worker process of this same binary. The process gets one request and reports its
-//! progress. If it dies, the node goes on.
+//! Runs a worker process of this same binary. The process gets one request and reports its progress. If it
+//! dies, the node continues.
 
 use std::path::Path;
 use std::process::Stdio;

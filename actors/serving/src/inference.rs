@@ -421,7 +421,7 @@ fn queue_times(local: &Arc<LocalVersions>) -> QueueTimes {
     Box::new(move || local.all().into_iter().map(of_version).collect())
 }
 
-/// Keeps the routing table up to date with the log, and ends the series of unused versions, for ever.
+/// Keeps the routing table up to date with the log, and ends the series of unused versions, forever.
 async fn follow_log(consensus: Consensus, routing: Arc<RoutingFeed>, metrics: Arc<RequestMetrics>) {
     let mut applied = consensus.watch_applied();
     let sweep = || metrics.retain(&routing.table(), std::time::Instant::now());

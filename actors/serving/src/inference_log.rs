@@ -170,10 +170,10 @@ pub trait CaptureSink: Send + Sync {
 }
 
 pub struct InferenceLogger {
-    /// By the id of the model.
+    /// Keyed by model id.
     rules: ArcSwap<HashMap<u64, Arc<CaptureRules>>>,
     sink: OnceLock<Arc<dyn CaptureSink>>,
-    /// By their group.
+    /// Entries that wait for their stream transaction to commit, keyed by group.
     held: DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
     group_turns: Arc<Semaphore>,
 }

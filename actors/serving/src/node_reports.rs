@@ -135,7 +135,7 @@ impl NodeReports {
         self.sections.lock().push(Box::new(fill));
     }
 
-    /// Sends a report at every interval, for ever. A lost report is not repeated, because the next one
+    /// Sends a report at every interval, forever. A lost report is not repeated, because the next one
     /// contains all counts.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut rounds = tokio::time::interval(self.interval);
@@ -224,7 +224,7 @@ impl NodeReports {
         true
     }
 
-    /// Notes that the leader has taken the report that was `made` at this time.
+    /// Records that the leader has taken the report that was `made` at this time.
     fn confirm(&self, leader: Listener, made: Instant, units: &[Exposures], delivered: &Delivered) {
         *self.confirmed.lock() = made;
         self.traffic.requests.exposures.confirm(leader, units);

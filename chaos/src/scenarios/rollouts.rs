@@ -36,7 +36,7 @@ struct Play {
     manifest: &'static str,
     /// Expected result.
     ending: &'static str,
-    /// Version that must have the route afterwards.
+    /// Version that must get all traffic afterwards.
     left: &'static str,
     /// Whether the route is set back to the previous version afterwards.
     undone: bool,

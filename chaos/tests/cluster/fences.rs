@@ -38,7 +38,7 @@ spec:
   interval: 200ms
 ";
 
-/// Starts three nodes with two versions of each model. The first version has the route.
+/// Starts three nodes with two versions of each model. The first version gets all traffic.
 async fn with_two_versions(config: ClusterConfig, models: &[&str]) -> Result<TestCluster> {
     let site = site()?;
     let mut cluster = TestCluster::start(&site, config, 3).await?;

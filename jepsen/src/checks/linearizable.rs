@@ -135,7 +135,7 @@ fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Vio
     Ok(states)
 }
 
-/// Notes that the result of an operation shows a state.
+/// Records that the result of an operation shows a state.
 fn note<'a, 'b>(
     states: &'b mut BTreeMap<u64, State<'a>>,
     epoch: u64,

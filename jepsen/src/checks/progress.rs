@@ -57,7 +57,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     CheckResult::new(TITLE, judged > 0, summary, violations)
 }
 
-/// Whether the cluster must go on working during this fault.
+/// Whether the cluster must keep working during this fault.
 pub fn leaves_a_majority(history: &RunHistory, fault: &FaultEvent) -> bool {
     let voting =
         fault.members.iter().filter(|node| fault.is_working(**node) && !fault.non_voting.contains(node));

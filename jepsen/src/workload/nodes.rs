@@ -27,7 +27,7 @@ pub(super) struct TargetNode {
 }
 
 impl TargetNode {
-    /// Whether the clients of this node should go on.
+    /// Whether the clients of this node should continue.
     pub(super) fn is_active(&self) -> bool {
         !self.is_retired.load(Ordering::Relaxed)
     }

@@ -20,7 +20,7 @@ use crate::event::{HistoryEvent, ModelRole, PredictionEvent, RewardEvent, Served
 const PREDICTION_LIMIT: Duration = Duration::from_secs(10);
 /// The pause between two requests of a client is random, up to this time.
 const PAUSE_MAX: Duration = Duration::from_millis(1_200);
-/// The same for models that stay loaded on every node, where little can go wrong.
+/// The longest pause for models that stay loaded on every node, where little can go wrong.
 const CALM_PAUSE_MAX: Duration = Duration::from_secs(4);
 const REWARD_PAUSE: Duration = Duration::from_secs(2);
 

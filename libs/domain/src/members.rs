@@ -96,7 +96,7 @@ pub enum MemberCommand {
     Remove {
         node_id: NodeId,
     },
-    /// Notes that a member logs nothing more and has handed over its inference log. `None` clears the mark.
+    /// Records that a member logs nothing more and has handed over its inference log. `None` clears the mark.
     SetHandedOver {
         node_id: NodeId,
         stamp: Option<CopyStamp>,

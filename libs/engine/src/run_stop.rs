@@ -56,7 +56,7 @@ impl RunStop {
         self.runtime.terminate().and_then(|()| self.freeing_runtime.terminate())
     }
 
-    /// Ends the current run because no caller waits for it, if the session can go on afterwards. Returns
+    /// Ends the current run because no caller waits for it, if the session can continue afterwards. Returns
     /// whether [`Self::allow_again`] must be called before the next run.
     pub fn end_abandoned(&self) -> bool {
         // To load a model into another process takes longer than most runs.

@@ -25,7 +25,7 @@ pub struct SessionOptions {
     /// cores from the servers.
     pub spinning: bool,
     pub device: Device,
-    /// Most memory for the data of a model's own process; `None` for no limit.
+    /// Memory limit for the data of a model's own process; `None` for no limit.
     pub max_memory_bytes: Option<u64>,
 }
 

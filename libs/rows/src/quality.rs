@@ -78,7 +78,8 @@ pub struct ScoreCollector {
     outputs: MeasuredOutputs,
     output_names: Vec<String>,
     class_names: ClassNames,
-    /// The classes of the score, if they are known beforehand. Those of a picked element end with its own.
+    /// The classes of the score, if they are known beforehand. For a picked element, its own class comes
+    /// last.
     score_classes: Vec<String>,
     /// Different labels, at most [`LABELS_MAX`].
     labels: IndexSet<String>,

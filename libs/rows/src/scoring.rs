@@ -71,7 +71,8 @@ pub async fn score(
     let scorer = Arc::new(scorer);
     let columns = source.columns_kept(&scorer.mapping.kept)?;
     let mut rows = scorer.read(source).await?;
-    // Reading, scoring and writing each go on while the others are busy. The tasks end when this is dropped.
+    // Reading, scoring and writing each continue while the others are busy. The tasks end when this is
+    // dropped.
     let mut tasks = JoinSet::new();
     let (sender, batches) = mpsc::channel(BATCHES_AHEAD);
     tasks.spawn(async move {

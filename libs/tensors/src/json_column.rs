@@ -57,7 +57,7 @@ pub struct JsonColumn<'s> {
     pub has_bytes: bool,
     /// The first row with a null that the input's type cannot hold, counted from 1; 0 if there is none.
     pub first_null_row: usize,
-    /// The same for a fraction among integers.
+    /// Like `first_null_row`, but for the first fraction in an integer input.
     pub first_fraction_row: usize,
 }
 

@@ -5,7 +5,8 @@
 const EACH: u64 = 0x0101_0101_0101_0101;
 const WORDS: [&[u8]; 6] = [b"null", b"true", b"false", b"NaN", b"Infinity", b"-Infinity"];
 
-/// Sets the top bit of the first byte that is below `limit`, which must not exceed 128. Later bytes mean nothing.
+/// Sets the top bit of the first byte that is below `limit`, which must not exceed 128. The result is unspecified
+/// for later bytes.
 #[inline(always)]
 fn below(bytes: u64, limit: u8) -> u64 {
     bytes.wrapping_sub(EACH * u64::from(limit)) & !bytes & (EACH << 7)
@@ -16,7 +17,8 @@ fn equal(bytes: u64, byte: u8) -> u64 {
     below(bytes ^ (EACH * u64::from(byte)), 1)
 }
 
-/// The position of the first byte from `at` whose top bit `marks` sets. It must mark zeros, which follow the text.
+/// Returns the position of the first byte from `at` for which `marks` sets the top bit. The text is padded with
+/// zeros, so `marks` must mark a zero byte for the search to end.
 #[inline(always)]
 fn first_marked(json: &[u8], mut at: usize, marks: impl Fn(u64) -> u64) -> usize {
     loop {
@@ -90,7 +92,7 @@ fn number_end(json: &[u8], at: usize) -> Option<usize> {
 /// The end of the number or word at `at`, which must be inside the text. `None` if it is malformed.
 #[inline(always)]
 pub(crate) fn checked_scalar_end(json: &[u8], at: usize) -> Option<usize> {
-    // The processor goes on from this end while it checks the number.
+    // Finding the end separately lets the CPU start on the next token while it still validates the number.
     let end = scalar_end(json, at);
     (number_end(json, at).is_some_and(|own| own >= end) || WORDS.contains(&&json[at..end])).then_some(end)
 }

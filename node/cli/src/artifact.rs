@@ -37,7 +37,7 @@ pub struct LocalArtifact {
     pub origin: Option<Origin>,
     /// Whether the options name its columns, which a node of an earlier release would ignore.
     pub names_columns: bool,
-    /// The same for the option `outputs`.
+    /// Whether the option `outputs` is set, which a node of an earlier release would ignore.
     pub maps_outputs: bool,
     pub declares_inputs: bool,
     pub names_classes: bool,

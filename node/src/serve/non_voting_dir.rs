@@ -93,8 +93,8 @@ pub(super) fn mark_joined(data_dir: &Path) {
     note(data_dir, false);
 }
 
-/// Notes that the cluster has removed the node, so that the next start deletes its data. Returns false if the
-/// mark cannot be written.
+/// Records that the cluster has removed the node, so that the next start deletes its data. Returns false if
+/// the mark cannot be written.
 pub(super) fn mark_removed(data_dir: &Path) -> bool {
     note(data_dir, true)
 }

@@ -422,7 +422,7 @@ impl Announcer {
         }
     }
 
-    /// Refuses the start if the file cannot be written, since the program that reads it would wait for ever.
+    /// Refuses the start if the file cannot be written, since the program that reads it would wait forever.
     fn check_writable(&self) -> Result<(), StartupError> {
         let Some(file) = &self.file else { return Ok(()) };
         let folder = match file.parent() {

@@ -1,5 +1,4 @@
-//! The style sheet, script and logo of the web UI. Their names contain a hash, so browsers keep them for
-//! ever.
+//! The style sheet, script and logo of the web UI. Their names contain a hash, so browsers keep them forever.
 
 use std::sync::LazyLock;
 

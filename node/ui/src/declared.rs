@@ -6,7 +6,8 @@ use serde_json::Value;
 use super::parts::command;
 use super::view::PageContext;
 
-/// Shows a document as YAML, or as JSON if the URL selects it. `plural` is the kind in commands.
+/// Shows a document as YAML, or as JSON if the URL selects it. `plural` is the resource kind as
+/// `starling get` takes it.
 pub(super) fn section(plural: &str, name: &str, document: &str, view: &PageContext) -> Markup {
     let form = if view.parameter("as") == "json" { "json" } else { "yaml" };
     html! {
@@ -27,7 +28,7 @@ pub(super) fn section(plural: &str, name: &str, document: &str, view: &PageConte
     }
 }
 
-/// Formats the document for display. Other documents hold no secrets, but those of tokens have their hashes.
+/// Formats the document for display, and hides a token's hash. No other kind of document holds a secret.
 pub(super) fn text(document: &str, is_json: bool) -> String {
     let mut document: Value = serde_json::from_str(document).unwrap_or_default();
     if let Some(hash) = document.pointer_mut("/spec/sha256") {

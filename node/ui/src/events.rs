@@ -14,7 +14,7 @@ use super::parts::command;
 use super::view::PageContext;
 use super::{layout, subject};
 
-/// Number of events on a page. Those of one entry of the log stay together.
+/// Number of events on a page. The events of one log entry stay together.
 const EVENTS: usize = 50;
 /// Maximum number of characters of an event's JSON that are shown.
 const CHARACTERS_MAX: usize = 2_000;

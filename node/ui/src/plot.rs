@@ -33,7 +33,7 @@ pub(crate) struct Plot<'a> {
     pub(crate) lines: &'a [PlotLine<'a>],
     /// Follows each number, such as `%` or ` ms`.
     pub(crate) unit: &'a str,
-    /// Whether the axis begins at 0. That of a ratio or a difference does not.
+    /// Whether the axis begins at 0. The axis of a ratio or a difference does not.
     pub(crate) is_from_zero: bool,
     /// A limit with its label, such as `alert above 1%`.
     pub(crate) limit: Option<(f64, &'a str)>,

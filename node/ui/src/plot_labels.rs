@@ -26,7 +26,7 @@ pub(super) struct LabelBox {
 #[derive(Debug, PartialEq)]
 pub(super) struct PlacedLabel {
     pub(super) text: String,
-    /// Of the line, in percent.
+    /// Horizontal position of the label's line, in percent.
     pub(super) x: f64,
     pub(super) baseline: f64,
     pub(super) is_left_of_line: bool,

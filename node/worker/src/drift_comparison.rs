@@ -29,7 +29,7 @@ use crate::drift_report::{BINS_MAX, DriftReport, kind_of, summarize};
 
 /// Maximum number of rows that are compared for each period. If there are more, a random sample is drawn.
 const ROWS_MAX: u64 = 50_000;
-/// The same for files, each of which is decoded.
+/// Maximum number of rows that are compared for file inputs. It is lower because each file is decoded.
 const FILE_ROWS_MAX: u64 = 500;
 /// Fewer rows allow no conclusion.
 pub const ROWS_MIN: u64 = 50;

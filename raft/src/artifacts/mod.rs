@@ -399,8 +399,8 @@ impl ArtifactStore {
             .map_err(|error| io_error(self.inner.local_store.folder(), error))
     }
 
-    /// Notes which versions exist. Must be called with every state that this node has applied after it caught
-    /// up with its own log. An earlier state may lack versions that are needed.
+    /// Records which versions exist. Must be called with every state that this node has applied after it
+    /// caught up with its own log. An earlier state may lack versions that are needed.
     pub fn follow(&self, models: &Models) {
         self.inner.local_store.update_refs(models);
     }

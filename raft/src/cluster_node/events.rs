@@ -12,7 +12,8 @@ use crate::log::checkpoints::{Checkpoints, PastState};
 use crate::log::history::{Gaps, HistoryError, HistoryPage, HistoryRecord, OlderEvents, with_new_views};
 use starling_domain::{EventClass, LogIndex, WallTime};
 
-/// A read that reaches an open gap waits for up to `patience` until the gap is filled or lost. Cheap to clone.
+/// A read that reaches an open gap waits for up to its `timeout` until the gap is filled or lost. Cheap to
+/// clone.
 #[derive(Clone)]
 pub struct EventReader {
     pub(super) consensus: Consensus,
@@ -61,7 +62,7 @@ impl EventReader {
         .await
     }
 
-    /// Rebuilds the state at an applied index. If the caller gives up, the replay goes on and leaves its
+    /// Rebuilds the state at an applied index. If the caller gives up, the replay continues and leaves its
     /// checkpoints, so the next call gets further. `permit` is dropped only then.
     pub async fn state_at(
         &self,

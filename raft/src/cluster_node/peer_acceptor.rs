@@ -24,7 +24,7 @@ type Http2 = mpsc::Sender<std::io::Result<PeerStream>>;
 
 /// First byte of a TLS connection.
 const TLS_MARK: u8 = 0x16;
-/// Most connections that may wait for their first byte. Further ones are closed at once.
+/// Maximum number of connections that may wait for their first byte. Further ones are closed at once.
 const SILENT_MAX: usize = 1024;
 /// A connection that sends nothing for this long is closed.
 const SILENCE_MAX: Duration = Duration::from_secs(5);

@@ -17,9 +17,9 @@ use crate::peers::peer_gate::{OwnIdentity, PeerGate};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAMS_PER_CONNECTION_MAX: u32 = 8_192;
-/// Most frames on one connection for streams that have ended, such as after a refusal.
+/// Maximum number of frames on one connection for streams that have ended, such as after a refusal.
 const STRAY_FRAMES_MAX: usize = 16 * 1024;
-/// Most accepted connections that may wait for the server.
+/// Maximum number of accepted connections that may wait for the server.
 const CONNECTIONS_WAITING_MAX: usize = 16;
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;

@@ -20,7 +20,7 @@ use super::network;
 use super::raft_types::EnvelopeBytes;
 use crate::consensus::{Core, ProposeError};
 
-/// Most proposals of this node that are under way at once. Further proposals wait.
+/// Maximum number of proposals of this node that are under way at once. Further proposals wait.
 pub const PROPOSALS_IN_FLIGHT_MAX: usize = 4_096;
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);

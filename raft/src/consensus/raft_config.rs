@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-/// Most entries in one append to a follower.
+/// Maximum number of entries in one append to a follower.
 const ENTRIES_PER_APPEND_MAX: u64 = 512;
-/// Most queued entries that become one write to the log store.
+/// Maximum number of queued entries that become one write to the log store.
 const ENTRIES_PER_LOG_WRITE_MAX: u64 = 4_096;
 /// Purging is cheaper in runs than entry by entry.
 const ENTRIES_PER_PURGE_MIN: u64 = 64;
@@ -72,7 +72,7 @@ pub fn openraft_config(timing: &RaftTiming) -> Result<Arc<Config>, openraft::Con
         purge_batch_size: ENTRIES_PER_PURGE_MIN.min(timing.log_entries_kept.max(1)),
         max_payload_entries: ENTRIES_PER_APPEND_MAX,
         max_append_entries: Some(ENTRIES_PER_LOG_WRITE_MAX),
-        // A log that has shrunk has lost acknowledged entries. Its node must not go on.
+        // A log that has shrunk has lost acknowledged entries. Its node must not continue.
         allow_log_reversion: Some(false),
         // A restarted leader would start an election at once, without the pre-vote that protects its successor.
         enable_leader_restore: Some(false),

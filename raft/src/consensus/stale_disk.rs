@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use super::wire::{LogId, Vote};
 use starling_domain::NodeId;
 
-/// A node that is still a voter after this time ends, because the other voters are too few to go on without
-/// it.
+/// A node that is still a voter after this time ends, because the other voters are too few to continue
+/// without it.
 const VOTE_LOST_WITHIN: Duration = Duration::from_secs(20);
 
 /// The last entry that each node has acknowledged to this node as leader. Cheap to clone.

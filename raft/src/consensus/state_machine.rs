@@ -23,7 +23,8 @@ use crate::log::snapshots::{Snapshot, SnapshotDir};
 use starling_domain::codec::envelope::CommandEnvelope;
 use starling_domain::{ClusterCommand, Command, LogIndex, LogTime, State, codec};
 
-/// Most entries that are applied before the new state is published and the proposers are answered.
+/// Maximum number of entries that are applied before the new state is published and the proposers are
+/// answered.
 const ENTRIES_PER_BATCH_MAX: usize = 256;
 /// Number of checkpoints whose digests are kept.
 const DIGESTS_KEPT: usize = 64;
@@ -243,7 +244,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes one snapshot from a copy of the state, while the state machine goes on.
+/// Writes one snapshot from a copy of the state, while the state machine continues.
 pub struct SnapshotBuilder {
     history: SharedHistory,
     snapshots: SnapshotDir,

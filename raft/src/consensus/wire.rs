@@ -132,7 +132,8 @@ pub fn append_response_to_wire(response: &AppendResult<TypeConfig>) -> peer::App
     peer::AppendEntriesResponse { result: Some(result) }
 }
 
-/// `previous` is the id before the request's entries. `last_sent` is that of its last entry, or else `previous`.
+/// `previous` is the id before the request's entries. `last_sent` is the id of its last entry, or else
+/// `previous`.
 pub fn append_response_from_wire(
     response: peer::AppendEntriesResponse,
     previous: Option<LogId>,

@@ -63,7 +63,7 @@ impl Entry<'_> {
 }
 
 impl Admission {
-    /// Notes the identities in a packet of this node, and frees those that have been gone for a while.
+    /// Records the identities in a packet of this node, and frees those that have been gone for a while.
     pub(super) fn sent(&mut self, packet: &[u8], now: Instant) {
         let Some((entries, _)) = has_digest(packet).then(|| digest(packet)).flatten() else { return };
         for entry in entries {

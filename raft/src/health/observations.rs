@@ -34,7 +34,7 @@ impl Observations {
         Self { tolerance, members: BTreeMap::new(), commits: VecDeque::new() }
     }
 
-    /// Notes the response to a health check. A node of an older release answers without a report.
+    /// Records the response to a health check. A node of an older release answers without a report.
     pub(super) fn answered(&mut self, node: NodeId, report: Option<HealthReport>) {
         let now = Instant::now();
         let since = self.members.get(&node).map_or(now, |watched| watched.since);
@@ -92,7 +92,7 @@ impl Observations {
         observed
     }
 
-    /// Notes the commit index, and returns the one of `tolerance` ago.
+    /// Records the commit index, and returns the one of `tolerance` ago.
     fn due_index(&mut self, now: Instant, committed: u64) -> u64 {
         if self.commits.back().is_none_or(|(_, last)| *last != committed) {
             self.commits.push_back((now, committed));

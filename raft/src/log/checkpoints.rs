@@ -17,7 +17,7 @@ use starling_domain::{EventClass, LogIndex, State};
 
 /// Number of audit events between two checkpoints. Replaying them takes a fraction of a second.
 const INTERVAL_EVENTS: usize = 100_000;
-/// Most events that are in memory at once.
+/// Maximum number of events that are in memory at once.
 const PAGE_EVENTS: usize = 12_500;
 /// In the folder of snapshots, so that whatever deletes those deletes these too.
 const FOLDER: &str = "checkpoints";

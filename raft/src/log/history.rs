@@ -7,8 +7,8 @@
 //! applied, and so appended, again from the Raft log. Therefore [`History::seal`] or [`History::sync`] must
 //! have returned before a snapshot lets Raft purge the log.
 //!
-//! A node that installs a snapshot lacks the events before it, and notes that as a [`HistoryGap`]. No segment spans
-//! missing events, and no read passes a gap silently.
+//! A node that installs a snapshot lacks the events before it, and records that as a [`HistoryGap`]. No segment
+//! spans missing events, and no read passes a gap silently.
 //!
 //! All functions are synchronous. After a failed write or sync the history accepts no more events: the
 //! process must end and recover from what is on disk.
@@ -436,7 +436,8 @@ impl History {
         self.gaps.subscribe()
     }
 
-    /// Notes durably that the entries at these indexes will not be applied here, because a snapshot replaces them.
+    /// Records durably that the entries at these indexes will not be applied here, because a snapshot replaces
+    /// them.
     pub fn skip(&mut self, indexes: &Range<u64>) -> io::Result<()> {
         self.seal()?;
         self.add_gaps(&CLASSES.into_iter().map(|class| HistoryGap::open(class, indexes.clone())).collect())
@@ -447,7 +448,7 @@ impl History {
         self.set_gaps(self.gaps().iter().chain(added.iter()).cloned().collect())
     }
 
-    /// Notes that all events in these ranges are here, or have expired.
+    /// Records that all events in these ranges are here, or have expired.
     pub fn close_gaps(&mut self, filled: &Gaps) -> io::Result<()> {
         self.set_gaps(self.gaps().without(filled))
     }

@@ -28,7 +28,8 @@ use starling_domain::{EventClass, LogIndex, NodeId};
 const CHUNK_BYTES: usize = 1 << 20;
 /// A sender that sends nothing for this long counts as gone.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most segments in one listing. The classes take turns after each, so the newest events of both come first.
+/// Maximum number of segments in one listing. The classes take turns after each, so the newest events of both
+/// come first.
 const LISTED_MAX: usize = 64;
 
 #[derive(Debug, thiserror::Error)]

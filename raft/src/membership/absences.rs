@@ -19,7 +19,8 @@ const FILE: &str = "absent-members.json";
 /// Counts since the last write may be lost when this node is killed.
 const WRITE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most time that one check may add. A node that was suspended could not observe the others in the meantime.
+/// Maximum time that one check may add. A node that was suspended could not observe the others in the
+/// meantime.
 const STEP_MAX: Duration = Duration::from_secs(60);
 
 /// Seconds for which each node has been unresponsive. Reachable members are left out.
@@ -51,7 +52,7 @@ impl Absences {
         self.looked_at = now;
     }
 
-    /// Notes which members are reachable now.
+    /// Records which members are reachable now.
     pub(super) fn update(
         &mut self,
         now: Instant,

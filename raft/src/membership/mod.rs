@@ -90,7 +90,7 @@ pub fn removal(state: &State, node_id: NodeId, rows: LoggedRows) -> Command {
 
 #[derive(Debug, Clone)]
 pub struct AutopilotConfig {
-    /// Most nodes that may vote: 3, 5 or 7.
+    /// Maximum number of nodes that may vote: 3, 5 or 7.
     pub voters_max: usize,
     /// A voter that is unhealthy for this long loses its vote.
     pub dead_after: Duration,

@@ -39,7 +39,7 @@ pub struct MembershipView {
     pub stopping: BTreeSet<NodeId>,
     /// Members that have been unresponsive for so long that they will not return.
     pub gone: BTreeSet<NodeId>,
-    /// Most nodes that may vote.
+    /// Maximum number of nodes that may vote.
     pub voters_max: usize,
     /// A voter that is unhealthy for this long loses its vote.
     pub dead_after: Duration,

@@ -45,8 +45,9 @@ struct Keys {
 pub struct NoKeys(String);
 
 impl PeerTls {
-    /// The first secret certifies, and all secrets are trusted. Unless `is_required` is set, nodes without
-    /// encryption are accepted too, for the time in which a cluster introduces the secret.
+    /// The first secret signs this node's certificate, and certificates from all secrets are trusted. Unless
+    /// `is_required` is set, nodes without encryption are accepted too, so that a running cluster can
+    /// introduce a secret.
     pub fn new(secrets: &[ClusterSecret], is_required: bool) -> Result<Self, NoKeys> {
         let keys = RwLock::new(keys(secrets)?);
         Ok(Self(Some(Arc::new(Inner { is_required, keys }))))

@@ -13,7 +13,7 @@ use crate::trace::{FileId, Op};
 const SECTOR_BYTES: usize = 512;
 /// Number of random tears of the last write at one point, in addition to its beginnings.
 const RANDOM_TEARS: usize = 3;
-/// Most changes that are dropped one at a time at one point.
+/// Maximum number of changes that are dropped one at a time at one point.
 const SINGLE_LOSSES_MAX: usize = 12;
 /// Number of random sets of changes that are dropped at one point.
 const RANDOM_LOSSES: usize = 3;

@@ -19,7 +19,7 @@ use crate::resources::all_of;
 use crate::scaling::advice::Advisor;
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Unit};
 
-/// Most subjects that the finding of an alert lists.
+/// Maximum number of subjects that the finding of an alert lists.
 const SUBJECTS_MAX: usize = 1_000;
 
 /// Returns the conditions in the order in which they are shown.

@@ -11,7 +11,7 @@ use prometheus::{GaugeVec, Opts, Registry};
 
 use super::Signal;
 
-/// Most series of one metric.
+/// Maximum number of series of one metric.
 const SERIES_MAX: usize = 20_000;
 /// A node whose last round is older than this no longer leads, and exports nothing.
 const HOLDS_FOR: Duration = Duration::from_secs(15);

@@ -44,7 +44,8 @@ use crate::resources::{FieldError, Kind, Secret, Subject};
 use crate::sources::{ModelSource, has_credentials, without_secrets};
 use crate::suggestions::did_you_mean;
 
-/// Most contacts of an automation. Its rollouts notify the same contacts, and have the same limit.
+/// Maximum number of contacts of an automation. Its rollouts notify the same contacts, and have the same
+/// limit.
 const CONTACTS_MAX: usize = 8;
 const SECRETS_MAX: usize = 20;
 const SOURCE_CHARACTERS_MAX: usize = 500;

@@ -122,7 +122,8 @@ impl AutomationState {
     }
 }
 
-/// Notes the present automation in a last run that an earlier release has made, so that only later changes count.
+/// Records the present automation in a last run that an earlier release has made, so that only later changes
+/// count.
 pub(super) fn adopt_last_run(one: &AutomationState) -> Option<DetailUpdate> {
     let last = one.runs.last().filter(|last| last.is_over() && last.run.spec.is_empty())?;
     let run = AutomationRun { spec: one.spec.clone(), notification: None, ..last.run.clone() };
@@ -366,7 +367,7 @@ fn is_known(one: &AutomationState, run: &RunRecord, reason: &str) -> bool {
     })
 }
 
-/// Notes that a step has failed. The run ends if another try would not help, or after the last one.
+/// Records that a step has failed. The run ends if another try would not help, or after the last one.
 pub(super) fn record_failure(
     one: &AutomationState,
     run: &RunRecord,

@@ -92,7 +92,8 @@ pub(super) fn on_resolved(
     })
 }
 
-/// Notes which version has the content of the source. The run ends if the one before has dealt with that version.
+/// Records which version has the content of the source. The run ends if the one before has dealt with that
+/// version.
 pub(super) fn on_pushed(
     one: &AutomationState,
     open: &RunRecord,
@@ -138,7 +139,7 @@ fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: 
     )
 }
 
-/// Notes a failed poll. After the contacts were notified, only a new reason is written to the log.
+/// Records a failed poll. After the contacts were notified, only a new reason is written to the log.
 pub(super) fn on_failure(one: &AutomationState, reason: &str, now: StepTime) -> Option<DetailUpdate> {
     let known = PollFailure::new(&one.resource).unwrap_or_default();
     let reason = shortened(reason, REASON_CHARACTERS_MAX);
@@ -164,7 +165,7 @@ pub(super) fn on_failure(one: &AutomationState, reason: &str, now: StepTime) -> 
     Some(update_failure(one, &failure))
 }
 
-/// Notes that a source can be polled again.
+/// Records that a source can be polled again.
 pub(super) fn on_recovery(one: &AutomationState) -> Option<DetailUpdate> {
     let known = PollFailure::new(&one.resource)?;
     let notice = (known.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);

@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(1);
 /// A node's report of its missing secrets is used for this long.
 const REPORTED_WITHIN: Duration = Duration::from_secs(30);
-/// Most contacts with missing secrets in one report.
+/// Maximum number of contacts with missing secrets in one report.
 const MISSING_MAX: usize = 100;
 
 pub struct NotificationDispatcher {

@@ -12,7 +12,7 @@ use starling_timing::Backoff;
 use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::message::{Message, SubjectState};
 
-/// Most notifications that wait for one receiver, and for all of them.
+/// Maximum number of notifications that wait for one receiver, and for all of them.
 const WAITING_FOR_ONE_MAX: usize = 100;
 const WAITING_MAX: usize = 1_000;
 /// Time for which a failed notification is tried again. A receiver may be down over night.
@@ -116,7 +116,7 @@ impl Outbox {
     pub fn add(&mut self, notification: Notification, now: Instant) -> bool {
         let known = self.by_receiver.get(&notification.to);
         let ahead = known.map_or(0, |queue| queue.notifications.len());
-        // An end is accepted even if the queue is full. Otherwise the alert would seem to fire for ever.
+        // An end is accepted even if the queue is full. Otherwise the alert would seem to fire forever.
         let is_end = notification.message.condition == SubjectState::Over;
         if !is_end && (ahead >= WAITING_FOR_ONE_MAX || self.waiting >= WAITING_MAX) {
             return false;

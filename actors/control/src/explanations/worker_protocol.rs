@@ -32,7 +32,7 @@ pub struct ExplainTask {
     /// The folder with the files [`REQUEST`], [`BACKGROUND`] and [`FACTORS`]. [`explain`] sets it.
     pub folder: PathBuf,
     pub options: FactorOptions,
-    /// Most factors of each row.
+    /// Maximum number of factors of each row.
     pub top: usize,
     /// Seed of the decision.
     pub seed: u64,

@@ -1,4 +1,4 @@
-//! The known state of one node's decisions: which of them have their reward, and when they were made.
+//! Tracks one node's decisions (predictions): which of them have received a reward, and when they were made.
 
 use starling_domain::decision::DecisionNumber;
 
@@ -6,16 +6,16 @@ use super::credit_records::{StoredAccount, decision_number};
 use super::decision_times::DecisionTimes;
 use super::reward_index::RewardIndex;
 
-/// Folder of the bitmaps for this node's own decisions. Those of other nodes have folders with longer names.
+/// Folder of the bitmaps for this node's own decisions. The folders for other nodes have longer names.
 pub(super) const REWARDED: &str = "rewarded";
 
 pub(super) struct RewardAccount {
     pub(super) rewarded: RewardIndex,
     /// Times of the decisions that are counted by arm.
     pub(super) times: DecisionTimes,
-    /// No later decision has been credited.
+    /// Upper bound of the decisions that have been credited with a reward.
     pub(super) newest: DecisionNumber,
-    /// The value of `newest` when the last delta was closed.
+    /// The value of `newest` when the last delta (a batch of rewards for the Raft log) was closed.
     pub(super) reported: DecisionNumber,
 }
 

@@ -14,7 +14,7 @@ pub struct Ages {
 }
 
 impl Ages {
-    /// Notes that the decisions up to `newest` had been made by `now`.
+    /// Records that the decisions up to `newest` had been made by `now`.
     pub fn mark(&mut self, newest: DecisionNumber, now: LogTime) {
         let is_due =
             |(last, at): &(DecisionNumber, LogTime)| newest > *last && now >= at.plus_micros(HOUR_MICROS);

@@ -94,7 +94,7 @@ impl Boots {
         (self.marked_since..self.current).contains(&decision.boot)
     }
 
-    /// Notes that this boot has made `decided` decisions by now. Returns true if the new state should be
+    /// Records that this boot has made `decided` decisions by now. Returns true if the new state should be
     /// written to disk.
     pub fn mark(&mut self, now: LogTime, decided: u64) -> bool {
         let every = (self.horizon / MARKS_PER_HORIZON).as_micros() as u64;

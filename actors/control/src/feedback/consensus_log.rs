@@ -22,8 +22,8 @@ use super::state_ledger::StateLedger;
 
 /// Longest time for which a view is reused. Rewards need a time resolution of one second at most.
 const VIEW_AGE_MAX_US: u64 = 100_000;
-/// Most events in one page of the history; large events make it shorter. Pages are long because each one has
-/// to search for its beginning.
+/// Maximum number of events in one page of the history; large events make it shorter. Pages are long because
+/// each one has to search for its beginning.
 const EVENTS_PER_PAGE: usize = 20_000;
 /// Longest wait for deltas that this node is still fetching. The caller then tries again later.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ impl ReplicatedLog for ConsensusLog {
         match newest.as_ref().filter(is_new) {
             Some(view) => view.clone(),
             None => {
-                // Log time goes on even if nothing is written, and rewards belong to the present time.
+                // Log time continues even if nothing is written, and rewards belong to the present time.
                 let mut state = State::clone(&applied.state);
                 state.cluster.log_time = now;
                 let ledger = Arc::new(StateLedger::new(Arc::new(state)));

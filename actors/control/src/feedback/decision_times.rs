@@ -5,8 +5,8 @@ use starling_domain::LogTime;
 use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::credits::CountedUntil;
 
-/// Most marks that are kept. Beyond this, every second mark of the older half is dropped, except the last of
-/// each boot.
+/// Maximum number of marks that are kept. Beyond this, every second mark of the older half is dropped, except
+/// the last of each boot.
 const MARKS_MAX: usize = 4_096;
 
 /// Marks of one node, the oldest first.

@@ -12,7 +12,7 @@ use super::credited::CreditedDecisions;
 use super::item::Feedback;
 use super::reward_index::RewardKey;
 
-/// Most cells in one delta. This keeps an entry of the log at about a megabyte.
+/// Maximum number of cells in one delta. This keeps an entry of the log at about a megabyte.
 pub const CELLS_MAX: usize = SUMS_PER_DELTA_MAX;
 
 /// Rewards with the same cell are summed up together.
@@ -85,7 +85,7 @@ impl Delta {
         self.named += 1;
     }
 
-    /// Notes when the decisions of a node were counted.
+    /// Records when the decisions of a node were counted.
     pub fn mark(&mut self, home: NodeId, mark: CountedUntil) {
         self.credited_of(home).times.push(mark);
     }

@@ -46,7 +46,7 @@ impl<D: FileStore> RewardJournal<D> {
         self.checkpoint_if_due()
     }
 
-    /// Notes that some credits for a node's decisions may be missing for good.
+    /// Records that some credits for a node's decisions may be missing for good.
     pub fn mark_gap(&mut self, node: NodeId) -> Result<(), SegmentError> {
         self.write(Content::Received(FollowedCredits {
             home: node.get(),
@@ -55,7 +55,7 @@ impl<D: FileStore> RewardJournal<D> {
         }))
     }
 
-    /// Notes that all credits before this log entry were read, for every node that any were read of.
+    /// Records that all credits before this log entry were read, for every node that any were read of.
     pub fn mark_read(&mut self, until: LogIndex) -> Result<(), SegmentError> {
         self.write(Content::ReceivedUntil(until.get()))
     }

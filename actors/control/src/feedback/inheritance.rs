@@ -53,8 +53,8 @@ impl InheritedAccount {
         }
     }
 
-    /// Notes that credits may have been missed. Known credits stay; the next delta tells how far the unknown
-    /// ones go.
+    /// Records that credits may have been missed. Known credits stay; the next delta tells how far the
+    /// unknown ones go.
     pub(super) fn mark_gap(&mut self) {
         self.account.newest = DecisionNumber::NONE;
     }
@@ -72,7 +72,7 @@ impl InheritedAccount {
         Ok(())
     }
 
-    /// Notes that all credits read so far had been given by `at`.
+    /// Records that all credits read so far had been given by `at`.
     pub(super) fn mark(&mut self, at: LogTime) {
         self.ages.mark(self.account.newest, at);
     }

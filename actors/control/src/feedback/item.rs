@@ -5,7 +5,7 @@ use starling_domain::decision::Decision;
 
 /// Longest label or unit.
 pub const WORD_BYTES_MAX: usize = 256;
-/// Most items in one request.
+/// Maximum number of items in one request.
 pub const ITEMS_MAX: usize = 10_000;
 
 /// Feedback about one decision.

@@ -13,7 +13,7 @@ use super::wire::{from_wire, reward_from_wire};
 pub const LABELS_SINCE: FeatureLevel = FeatureLevel::new(14);
 /// The node in the id of a prediction that a batch job has made. No real node has this id.
 pub const BATCH_NODE: NodeId = NodeId::new(0);
-/// `forget` sends thousands of request ids in one message.
+/// The `forget` command sends thousands of request ids in one message.
 pub const REQUEST_ID_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq)]

@@ -27,7 +27,7 @@ pub trait ArmLookup: Send + Sync {
     /// rollout. `since` is the time of the last count.
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm>;
 
-    /// The cell in which an A/B test with `missing` counts these requests.
+    /// The cell in which an A/B test with the `missing` option counts these requests.
     fn cell_of_draw(&self, _: &DrawCell) -> Option<DeltaCell> {
         None
     }
@@ -62,10 +62,10 @@ pub struct Credit {
     pub metric: u8,
     /// Whether units are distinguished.
     pub clustered: bool,
-    /// Set in an A/B test with `missing`: from then on the request counts as one without a reward. Its unit is then that
-    /// of its draw.
+    /// Set in an A/B test with the `missing` option: after this time the request counts as unrewarded. In such a test,
+    /// the request's unit is the one from its random assignment.
     pub closes_at: Option<LogTime>,
-    /// The rollout has `missing`, so the reward counts only together with its request.
+    /// The rollout has the `missing` option, so the reward counts only together with its request.
     pub needs_request: bool,
     pub rule: Arc<RewardRule>,
 }

@@ -14,10 +14,10 @@ use super::disk::FileStore;
 
 /// Number of bits in the index of a chunk. A chunk of 2²⁰ decisions takes 128 KiB at worst.
 const CHUNK_BITS: u32 = 20;
-/// Most chunks that stay in memory after a checkpoint.
+/// Maximum number of chunks that stay in memory after a checkpoint.
 const CHUNKS_KEPT: usize = 256;
-/// Most chunks of one node, enough for 17 billion decisions. The limit is needed for removed nodes: nobody
-/// knows how many decisions they have made, so anybody can invent one.
+/// Maximum number of chunks of one node, enough for 17 billion decisions. The limit is needed for removed
+/// nodes: nobody knows how many decisions they have made, so anybody can invent one.
 const CHUNKS_MAX: usize = 1 << 14;
 
 /// Identifies a reward. A decision has one for each metric.

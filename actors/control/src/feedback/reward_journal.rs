@@ -43,7 +43,7 @@ const BOOTS: &str = "boots";
 const ROLLS_PER_HORIZON: u32 = 8;
 /// One record is written as a whole or not at all, and usually has all counts with their mark.
 const CELLS_PER_RECORD_MAX: usize = super::deltas::CELLS_MAX / 2;
-/// Most closed deltas that may wait for the log. Beyond this, feedback is refused.
+/// Maximum number of closed deltas that may wait for the log. Beyond this, feedback is refused.
 pub const DELTAS_WAITING_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,7 +174,8 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Records that the log has this node's deltas up to `number`. A home whose files are lost, or are an older state,
-    /// goes on from there, and true is returned. It cannot determine which decisions of earlier starts have a reward.
+    /// continues from there, and true is returned. It cannot determine which decisions of earlier starts have a
+    /// reward.
     pub fn resume_after(&mut self, number: u64) -> Result<bool, SegmentError> {
         let is_behind = self.unused_at_start.take().is_some_and(|unused| unused <= number);
         if is_behind {
@@ -235,7 +236,7 @@ impl<D: FileStore> RewardJournal<D> {
         Ok(self.journal_state.sealed.front())
     }
 
-    /// Notes that the log has confirmed all deltas up to this one.
+    /// Records that the log has confirmed all deltas up to this one.
     pub fn committed(&mut self, number: u64) -> Result<(), SegmentError> {
         if self.journal_state.sealed.front().is_some_and(|first| first.number <= number) {
             // The next sync makes this durable. After an earlier crash the delta is proposed again.
@@ -260,10 +261,10 @@ impl<D: FileStore> RewardJournal<D> {
         !self.has_lost_position && !self.is_full()
     }
 
-    /// Notes the number of predictions of each counted arm since the start, and the requests that A/B tests have
-    /// assigned since the last call, out of `decided` decisions. The difference to the rewards is the number of
-    /// decisions without one. Called every few seconds; after a crash, later requests and their rewards do not
-    /// count.
+    /// Records the number of predictions of each counted arm since the start, and the requests that A/B tests
+    /// have assigned since the last call, out of `decided` decisions. The difference to the rewards is the
+    /// number of decisions without one. Called every few seconds; after a crash, later requests and their
+    /// rewards do not count.
     pub fn count_requests(
         &mut self,
         arms: Vec<(CountedArm, u64)>,

@@ -29,10 +29,10 @@ use super::replicated::ReplicatedLog;
 use super::reward_journal::{JournalContext, JournalLimits, PendingReceipt, RewardJournal};
 use super::segments::{Position, SegmentError};
 
-/// Most items that may wait for the thread. Beyond this, feedback is refused.
+/// Maximum number of items that may wait for the thread. Beyond this, feedback is refused.
 const ITEMS_WAITING_MAX: usize = 100_000;
 const ORDERS_WAITING_MAX: usize = 4_096;
-/// Most items that are written with one flush.
+/// Maximum number of items that are written with one flush.
 const ITEMS_PER_FLUSH_MAX: usize = 50_000;
 /// Time between two calls of [`RewardJournal::maintain`].
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ pub struct NodeCounts {
     pub decided: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Responses to requests that were routed by weight, by version and route revision.
     pub answered: Arc<dyn Fn() -> Traffic + Send + Sync>,
-    /// Requests of A/B tests with `missing`, since the last call.
+    /// Takes the request counts since the last call, for A/B tests that have a default reward (`missing`).
     pub take_draws: Arc<dyn Fn() -> BTreeMap<DrawCell, u64> + Send + Sync>,
     pub has_served: HasServed,
 }
@@ -168,7 +168,7 @@ impl RewardStore {
         self.send_request(|reply| StoreRequest::First { home, items_max, reply }).await
     }
 
-    /// Notes that the home has received everything before `until`.
+    /// Records that the home has received everything before `until`.
     pub(super) async fn delivered(&self, home: NodeId, until: Position) -> Result<(), FeedbackError> {
         self.send(StoreRequest::Delivered { home, until }).await
     }

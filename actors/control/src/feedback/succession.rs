@@ -22,7 +22,7 @@ use super::store::RewardStore;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between readings of the other nodes' credits.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
-/// Most credits that are passed to the store at once, because its thread has other work as well.
+/// Maximum number of credits that are passed to the store at once, because its thread has other work as well.
 const CREDITS_AT_ONCE: usize = 64;
 
 /// Reason why the credits could not be read.

@@ -46,7 +46,8 @@ pub(super) fn feedback(sequence: u64) -> Feedback {
 #[derive(Debug, Clone, Default)]
 pub(super) struct OneRollout {
     pub(super) instead: Option<NoCredit>,
-    /// The rollout has `missing`, so rewards belong to the second in which their decision was made.
+    /// The rollout has the `missing` option, so rewards belong to the second in which their decision was
+    /// made.
     pub(super) by_decision: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Trusts a server whose certificate is one of those that the user has named. `openssl req -x509` marks its certificates
-//! as authorities, and the usual check refuses those as a server's own.
+//! Trusts a server whose certificate the user has listed. `openssl req -x509` marks its certificates as certificate
+//! authorities, and the standard verifier refuses such a certificate as a server certificate.
 
 use std::sync::Arc;
 
@@ -25,7 +25,8 @@ impl ServerCertVerifier for WithSelfSigned {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.usual.verify_server_cert(own, intermediates, name, ocsp_response, now) {
-            // The dates are checked before this error arises, and the name after it. rustls does not export its type.
+            // The verifier checks the validity dates before it raises this error, but not the server name, so that is
+            // checked here. rustls does not export the error's type, so its text is matched.
             Err(Error::InvalidCertificate(CertificateError::Other(cause)))
                 if format!("{cause:?}").contains("CaUsedAsEndEntity")
                     && self.named.iter().any(|named| named[..] == own[..]) =>

@@ -20,7 +20,7 @@ use crate::resources::controller::{propose, set_statuses, status_update};
 
 /// Number of randomly sampled background rows. More make explanations slower, and hardly change them.
 const ROWS: usize = 50;
-/// Fewest rows of a background.
+/// Minimum number of rows of background data.
 const ROWS_MIN: u64 = 20;
 /// Longest pause between two tries, as a multiple of the interval in which the inference log is written.
 const PAUSE_MAX: u32 = 60;

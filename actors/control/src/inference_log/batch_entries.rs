@@ -45,7 +45,7 @@ pub struct BatchLogSettings {
     pub period: Option<String>,
     /// The node that scores.
     pub node: u64,
-    /// The prediction id of the partition's first row. Those of later rows count up from it.
+    /// The prediction id of the partition's first row. The ids of later rows count up from it.
     pub first_decision: String,
     /// The `spec` of the model's `Capture`.
     pub capture: serde_json::Value,

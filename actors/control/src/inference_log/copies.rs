@@ -130,7 +130,7 @@ impl InferenceLogInner {
             fetch_tables(&self.peers, (node, node), &copy, choice, existing, &kept).await?
         };
         if let Some(listed) = TableStamps::from_listing(&listing) {
-            // Otherwise the names of deleted models would stay for ever.
+            // Otherwise the names of deleted models would stay forever.
             stamps.retain(|table| copy.join(table).exists());
             stamps.merge(&listed.part(choice));
             self.stamp_copy(node, &stamps)?;

@@ -22,7 +22,7 @@ pub const DRIFT_REFERENCES_SINCE: FeatureLevel = FeatureLevel::new(14);
 pub const MEASUREMENTS_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// For categories that are stored as digests, and for mean vectors.
 pub const DIGESTS_SINCE: FeatureLevel = FeatureLevel::new(18);
-/// The reason why an input that `capture` drops or hashes is not compared.
+/// The reason why an input that the inference log drops or hashes is not compared.
 pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
 /// The reason for a column that the user has left out. Stored references have this text, so it must not change.
 pub const IS_IGNORED: &str = "--ignore names it";
@@ -234,7 +234,8 @@ impl DriftReference {
             .collect()
     }
 
-    /// Leaves out the inputs that `capture` drops or hashes now. It may have changed since the reference was made.
+    /// Leaves out the inputs that the inference log drops or hashes now. Its settings may have changed since the
+    /// reference was made.
     pub fn without_redacted(mut self, state: &State, version: &Version) -> Self {
         for input in redacted_inputs(state, &self.model, version) {
             self.columns.retain(|name, _| name != input && split_element(name).0 != input);

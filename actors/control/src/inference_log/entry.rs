@@ -127,7 +127,7 @@ pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor
     let Captured { request, rules, decision, version, rollout, .. } = captured;
     let sent = request.parameters.iter().map(|(name, value)| (name.as_str(), value)).filter(|(name, _)| {
         parameters::is_logged(name)
-            // It is logged where it may be the reason for a missing input.
+            // The `MAPPED` parameter is logged only where it may be the reason for a missing input.
             && (*name != MAPPED || rules.hides_values())
             && !written_parameters::is_redundant(&request.parameters, name)
     });
@@ -255,8 +255,8 @@ impl Redactor<'_> {
         values
     }
 
-    /// Leaves out the tensors that are dropped or have no form. `is_accepted` also keeps those of other types than
-    /// declared, because some models accept them, such as fractions for integers.
+    /// Leaves out the tensors that are dropped or have no form. `is_accepted` also keeps tensors whose type
+    /// differs from the declared one, because some models accept them, such as fractions for integers.
     pub(super) fn all<'a>(
         &self,
         tensors: impl IntoIterator<Item = (&'a str, MessageTensor<'a>)>,

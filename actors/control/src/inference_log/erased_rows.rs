@@ -7,9 +7,9 @@ use starling_serving::erasure::{ErasedRow, Erasure, LabelSpan};
 use super::worker_protocol::{MatchedDecisions, MatchedRequest};
 use crate::feedback::label::REQUEST_ID_BYTES_MAX;
 
-/// Most rows in one erasure, which is one message and one condition.
+/// Maximum number of rows in one erasure, which is one message and one condition.
 const ROWS_AT_ONCE: usize = 10_000;
-/// Most alternatives in one condition, apart from lists of values.
+/// Maximum number of alternatives in one condition, apart from lists of values.
 const ALTERNATIVES_MAX: usize = 128;
 
 /// Conditions that find all answered requests that share an id with one of these requests.

@@ -21,7 +21,7 @@ use super::{erased_rows, peers};
 
 /// Subfolder of the inference log with the erasures that other nodes still have to carry out.
 const PENDING_FOLDER: &str = "owed";
-/// Most repetitions of an erasure because of copies that were made during it.
+/// Maximum number of repetitions of an erasure because of copies that were made during it.
 const ROUNDS_MAX: usize = 2;
 
 /// An erasure for a node that cannot be reached. It is stored, because once the predictions are deleted, nothing else

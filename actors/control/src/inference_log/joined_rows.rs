@@ -20,7 +20,7 @@ pub(super) const JOINED_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Keeps an entry far below the largest record of the journal.
 const JOINED_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns the entries with the number of predictions in each. Those of one model stay in their order.
+/// Returns the entries with the number of predictions in each. The entries of one model stay in their order.
 pub(super) fn entries(
     all: Vec<CaptureEntry>,
     hasher: &Hasher,

@@ -29,7 +29,7 @@ use super::resolved_rules::RulesCache;
 use starling_serving::inference_log::{CaptureEntry, CaptureSink};
 use starling_serving::register_metrics::RegisterMetrics;
 
-/// Most bytes of requests and responses that may wait in the queue.
+/// Maximum number of bytes of requests and responses that may wait in the queue.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
 /// After the first entry, the thread waits this long for more.
 const GATHER: Duration = Duration::from_millis(10);
@@ -37,7 +37,7 @@ const GATHER: Duration = Duration::from_millis(10);
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 /// A file of this size is finished, and the next one begins.
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// Most bytes that may wait on disk while the tables cannot be written.
+/// Maximum number of bytes that may wait on disk while the tables cannot be written.
 const JOURNAL_BYTES_MAX: u64 = 8 << 30;
 const OF_LATE: Duration = Duration::from_mins(5);
 /// Suffix of the file that is being written.

@@ -75,7 +75,7 @@ impl FeedbackEntries {
 
 /// The models that the caller may send feedback about.
 struct Models<'a> {
-    /// By the id of the model.
+    /// Keyed by model id.
     names: std::collections::HashMap<u64, &'a str>,
     /// Whether the caller's token is limited to some models.
     is_limited: bool,

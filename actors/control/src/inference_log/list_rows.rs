@@ -14,7 +14,7 @@ use starling_tensors::ranks::ItemId;
 use super::entry::Redactor;
 use super::resolved_rules::depth;
 
-/// Most bytes that the copies of a request's own tensors may have together.
+/// Maximum number of bytes that the copies of a request's own tensors may have together.
 pub(super) const REPEATED_BYTES_MAX: usize = 16 << 20;
 
 /// Adds the ranks, and the ids of the returned items. Only the best rank of an id gets its key, so that a click labels
@@ -40,7 +40,7 @@ pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, field: &str,
     logged.omissions.extend(list.ids.contains(&ItemId::Rounded).then(|| omission(field, Reason::RoundedId)));
 }
 
-/// Gives every tensor one row for each candidate. Those of the whole request are repeated.
+/// Gives every tensor one row for each candidate. Tensors that apply to the entire request are repeated.
 pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &RoutedVersion) {
     let signature = &version.version.signature;
     let rows = list.order.len() as u64;

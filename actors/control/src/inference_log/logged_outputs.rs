@@ -13,7 +13,7 @@ use super::cases::redacted_names;
 pub struct LoggedOutputs {
     /// By version and output. Versions without named classes are left out.
     classes: BTreeMap<String, BTreeMap<String, Vec<String>>>,
-    /// The names that `capture` drops or hashes.
+    /// The field names that the inference log drops or hashes.
     pub redacted: Vec<String>,
 }
 

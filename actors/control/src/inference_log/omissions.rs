@@ -18,7 +18,7 @@ const DISPLAYED_MAX: usize = 64;
 
 pub(super) struct Omissions {
     counts: IntCounterVec,
-    /// By model and field.
+    /// Keyed by model and field.
     recent: Mutex<BTreeMap<(String, String), (Reason, Instant)>>,
 }
 

@@ -33,7 +33,7 @@ use crate::peer_health::while_healthy;
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
 const COPIES_LISTED_WITHIN: Duration = Duration::from_secs(10);
 const FORGOTTEN_WITHIN: Duration = Duration::from_mins(5);
-/// Most decisions in one message.
+/// Maximum number of decisions in one message.
 const DECISIONS_AT_ONCE: usize = 10_000;
 const OLDER_RELEASE: &str = "it runs an older release; upgrade it";
 

@@ -219,7 +219,7 @@ impl InferenceLogInner {
         join_all(nodes.into_iter().map(notify)).await.into_iter().flatten().collect()
     }
 
-    /// The other side of [`Self::notify`].
+    /// Handles the call that another node makes in [`Self::notify_nodes`].
     pub(super) fn note_change(&self, node: NodeId, change: CopyStamp) -> io::Result<NoteChangeResponse> {
         let known = self.change_in(&self.mark_file_of(node), node);
         if known < Some(change) {

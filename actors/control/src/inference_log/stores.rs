@@ -11,11 +11,12 @@ use super::erased_rows::{self, MICROS, any_of, is_one_of};
 use super::node_log::{InferenceLogError, InferenceLogInner};
 use super::worker_protocol::{ExpiredRows, REWARDS, SHADOWS, labels_table};
 
-/// In the order of erasure. The predictions come last, because only they tell what belongs to the matching rows.
+/// The stores that an erasure covers, in the order of erasure. The predictions come last, because they are
+/// needed to find the data that belongs to the matching rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Store {
-    /// With the lists that they have returned.
+    /// Recent decisions, including the lists that they have returned.
     RecentDecisions,
     ShadowExamples,
     RequestErrors,
@@ -33,7 +34,7 @@ pub enum Store {
 pub type ErasedCounts = BTreeMap<Store, u64>;
 
 /// For each logged model, the time before which its data has expired, in microseconds since 1970. `None` if it is kept
-/// for ever.
+/// forever.
 pub(super) type Cutoffs = BTreeMap<String, Option<i64>>;
 
 impl Store {
@@ -191,7 +192,8 @@ fn all_before(before: i64) -> ExpiredRows {
     ExpiredRows { condition: format!("{MICROS} < {before}"), before }
 }
 
-/// The expired rows of a table that all models share. Those of models that are no longer logged stay, as their predictions do.
+/// The expired rows of a table that all models share. Rows of models that are no longer logged stay, as their
+/// predictions do.
 fn by_model(cutoffs: &Cutoffs) -> Option<ExpiredRows> {
     let mut by_cutoff: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for (model, before) in cutoffs {

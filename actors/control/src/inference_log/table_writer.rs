@@ -10,7 +10,8 @@ use starling_engine::thread_priority::Priority;
 use super::node_log::{InferenceLogError, InferenceLogInner, work};
 use super::worker_protocol::LogWork;
 
-/// Most journal files for one process. If a process fails, only its own journal files are repeated.
+/// Maximum number of journal files for one process. If a process fails, only its own journal files are
+/// repeated.
 const SEGMENTS_AT_ONCE: usize = 16;
 /// A journal file is quarantined if the process fails this often with that journal file alone.
 const TRIES_MAX: u32 = 3;

@@ -23,7 +23,7 @@ use super::copy_stamps::TableStamps;
 use super::table_choice::{TableChoice, is_of_model, table_of};
 use crate::peer_health::while_healthy;
 
-/// Enough for the names of some hundred thousand files.
+/// Enough for the names of a few hundred thousand files.
 pub(super) const LIST_BYTES_MAX: usize = 32 << 20;
 /// Time for another node to list its files. It writes its journal to its tables first.
 const LISTED_WITHIN: Duration = Duration::from_secs(30);
@@ -65,7 +65,8 @@ impl From<String> for CopyError {
 /// How the files that a folder already has relate to the tables that are fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Existing<'a> {
-    /// They are an earlier state of these tables, unless the node has started since, and perhaps from another disk.
+    /// The files are an earlier state of these tables, unless the node has started since, and perhaps from another
+    /// disk.
     Earlier(&'a TableStamps),
     /// Retention and erasure may have changed them separately, so equal names in the Delta log prove nothing.
     Diverged,

@@ -1,5 +1,5 @@
 //! Deletes expired rows and merges small files, in this node's tables and in the copies that no query keeps current.
-//! Writes, queries and `forget` go on meanwhile.
+//! Writes, queries and `forget` continue meanwhile.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -31,7 +31,7 @@ pub enum LogWork {
     Tidy {
         /// Folder with a table for each model.
         place: String,
-        /// The tables, each with its expired rows; `None` if its rows are kept for ever.
+        /// The tables, each with its expired rows; `None` if its rows are kept forever.
         tables: Vec<(String, Option<ExpiredRows>)>,
         outcomes: OutcomeRetention,
     },

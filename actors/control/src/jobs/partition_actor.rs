@@ -82,7 +82,7 @@ impl PartitionState {
         Ok(())
     }
 
-    /// Returns an error if this attempt cannot go on.
+    /// Returns an error if this attempt cannot continue.
     fn worker_finished(&mut self, result: Result<TaskOutput, WorkError>) -> Result<(), WorkError> {
         match (result, self.batch.take()) {
             (Ok(TaskOutput::Scored { rows, bad_rows, unknown_categories }), _) => {

@@ -7,9 +7,9 @@ use jiff::{SignedDuration, Timestamp};
 use super::run::{Run, format_time};
 use super::{Job, Write, cron};
 
-/// Most missing periods of a job that the log keeps.
+/// Maximum number of missing periods of a job that the log keeps.
 const MISSING_MAX: usize = 100;
-/// Most scheduled times that are searched for skipped periods. More than the hours of a year.
+/// Maximum number of scheduled times that are searched for skipped periods. More than the hours of a year.
 const SEARCHED_MAX: usize = 10_000;
 /// Placeholders with the form of their period, the finest first.
 const FORMS: [(&str, &str); 6] = [

@@ -13,7 +13,7 @@ pub use super::logged_attempts::LoggedAttempt;
 pub use super::plan::PlanRef;
 use super::protocol::{StartedStream, StreamReport};
 
-/// Most parts of one run. Each of them takes up space in the log.
+/// Maximum number of parts of one run. Each of them takes up space in the log.
 pub const PARTITIONS_MAX: u64 = 1_000;
 /// Number of ended runs that the log keeps for each job, besides those with a caller's id.
 pub const RUNS_KEPT: usize = 10;

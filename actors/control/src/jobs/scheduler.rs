@@ -27,7 +27,7 @@ const STREAM_TRIES_MAX: u32 = 3;
 const NAMED_RUNS_KEPT: usize = 200;
 /// A longer `to` is not kept in the run, whose size is limited.
 const TO_BYTES_MAX: usize = 400;
-/// Most runs of one job that have not ended.
+/// Maximum number of runs of one job that have not ended.
 const RUNS_WAITING_MAX: usize = 2;
 /// The same limit for jobs whose runs read different files, because their addresses contain the time.
 pub(super) const RUNS_OF_TIMES_MAX: usize = 100;
@@ -354,7 +354,7 @@ pub(super) fn has_only_bad_rows(stored: &StoredRun) -> bool {
 fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) -> Vec<DetailUpdate> {
     let ParsedJob { resource, job: Some(job), runs, .. } = parsed else { return Vec::new() };
     let Some(stored) = active_run(runs) else {
-        // A stream that was ended by hand stays ended. A stream that has failed goes on after its document
+        // A stream that was ended by hand stays ended. A stream that has failed continues after its document
         // was changed.
         let goes_on = runs.last().is_none_or(|last| {
             let is_mended =

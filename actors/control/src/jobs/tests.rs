@@ -502,7 +502,7 @@ fn a_clock_that_was_a_year_ahead_holds_no_schedule_up() {
             log.take(vec![cancel_run(&log.job, &known, "it is not what this is about")]);
         }
     }
-    // Sinks rely on the order of ids, so the ids go on from the largest one.
+    // Sinks rely on the order of ids, so the ids continue from the largest one.
     let expected = [
         ("20271221T020000Z", "2027-12-21T02:00:00Z"),
         ("20271221T020001Z", "2026-12-21T03:00:00Z"),

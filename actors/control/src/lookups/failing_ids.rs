@@ -6,7 +6,7 @@ use futures::future::join_all;
 use serde_json::Value;
 use starling_serving::lookups::StoredRow;
 
-/// Most calls after the first.
+/// Maximum number of calls after the first.
 const CALLS_MAX: usize = 32;
 const RAISES: &str = "the store answers other ids, and fails for this one";
 

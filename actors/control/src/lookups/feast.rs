@@ -22,7 +22,7 @@ use super::store::{for_core, row_of};
 use crate::http::{Client, ClientOptions, Credentials, ErrorKind, Request, Retry};
 use crate::resources::connection::{Tls, read_secret};
 
-/// Most calls of one core at a time. Further requests wait, within their deadline.
+/// Maximum number of calls of one core at a time. Further requests wait, within their deadline.
 const CALLS_MAX: usize = 64;
 /// The check keeps a connection open, because the server closes idle ones after five seconds.
 const CHECK_EVERY: Duration = Duration::from_secs(3);

@@ -26,7 +26,7 @@ use super::spec::DEADLINE_MAX;
 use crate::duration::ManifestDuration;
 
 const ID_BYTES_MAX: usize = 512;
-/// Most fields whose defaults are counted.
+/// Maximum number of fields whose defaults are counted.
 const STREAKS_MAX: usize = 1_000;
 pub(super) const NOT_FOUND: &str = "the store has nothing for this id";
 

@@ -23,7 +23,7 @@ const COLUMNS: [&str; 10] = [
     "node",
     "answered_by",
 ];
-/// Most names that a message lists.
+/// Maximum number of names that a message lists.
 const LISTED_MAX: usize = 12;
 
 /// The paths in errors are those of a Model manifest, such as `quality.after`.

@@ -34,7 +34,7 @@ use crate::resources::connection::{Address, read_secret};
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Shortest time between two replies of a failing service in the node's log.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Most calls at a time for the rows of one request, which leaves capacity to other requests.
+/// Maximum number of calls at a time for the rows of one request, which leaves capacity to other requests.
 const ROWS_AT_ONCE_MAX: usize = 8;
 /// A failed call waits at most this long for the health check that shows whether the service is at fault.
 const VERDICT_WAIT_MAX: Duration = Duration::from_secs(2);

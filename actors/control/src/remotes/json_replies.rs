@@ -17,7 +17,8 @@ use super::spec::Format;
 
 const PREDICTIONS: &str = "predictions";
 const FIELDS_MAX: usize = 1_024;
-/// Most bytes of the values outside the columns of a response, after they are repeated for each row.
+/// Maximum number of bytes of the values outside the columns of a response, after they are repeated for each
+/// row.
 const REPEATED_BYTES_MAX: usize = 16 << 20;
 
 /// Returns a value for each row of one rebuilt call.

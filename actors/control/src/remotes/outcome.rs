@@ -107,7 +107,7 @@ fn reply(rejection: &HttpRejection, format: Format, error: &RunError) -> Option<
     })
 }
 
-/// The same for a status of gRPC.
+/// Converts a gRPC status to an outcome.
 pub(super) fn from_status(code: Code, message: String) -> Outcome {
     let reason = || format!("the service has answered with the status {code:?}").into();
     Outcome::Decided(match code {

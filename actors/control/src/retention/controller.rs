@@ -28,7 +28,7 @@ use crate::resources::document::spec_of;
 /// A round deletes for this long at most, and leaves the rest to the next one.
 const DELETING_MAX: Duration = Duration::from_secs(3);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most versions that a status names.
+/// Maximum number of versions that a status names.
 const NAMED_MAX: usize = 12;
 
 pub(crate) struct RetentionController {

@@ -41,7 +41,7 @@ use starling_serving::placement::readiness::ReadinessBoard;
 use starling_serving::traffic::stage_traffic::{CopyCounts, Traffic};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most commands that are proposed at the same time.
+/// Maximum number of commands that are proposed at the same time.
 const PROPOSALS_MAX: usize = 16;
 /// Longest pause between two passes, as a safety net and to notice missing nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -16,11 +16,12 @@ use super::rounds::PlannedRollout;
 
 /// Points that are kept of each gate and version.
 const POINTS_MAX: usize = 500;
-/// Most gates with a history, each counted once for each version that it evaluates.
+/// Maximum number of gates with a history, each counted once for each version that it evaluates.
 const GATES_MAX: usize = 512;
 /// A gate that has had no new point for this long may be evicted for a new one.
 const QUIET_US: u64 = 10 * 60 * 1_000_000;
-/// Most rollouts whose last evaluation is kept: the finished ones in the state, and as many active ones.
+/// Maximum number of rollouts whose last evaluation is kept: the finished ones in the state, and as many
+/// active ones.
 const LAST_LOOKS_MAX: usize = 2 * FINISHED_KEPT_MAX;
 /// Used instead of a gate's index for the difference between an arm of an A/B test and the control.
 const DIFFERENCE: u32 = u32::MAX;
@@ -31,7 +32,7 @@ type Key = (u64, u32, u64);
 #[derive(Debug, Default)]
 pub(super) struct GateHistory {
     points: BTreeMap<Key, Vec<GatePoint>>,
-    /// By the log index that started the rollout.
+    /// Keyed by the log index that started the rollout.
     last_looks: BTreeMap<u64, LastLook>,
     /// Added to the clock of this node while it is behind the points of earlier leaders.
     behind_us: u64,

@@ -123,7 +123,7 @@ impl GateHistoryStore {
         Ok(())
     }
 
-    /// Copies and writes while there are rollouts, for ever. The result of a rollout that finishes is copied and
+    /// Copies and writes while there are rollouts, forever. The result of a rollout that finishes is copied and
     /// written at once.
     pub(super) async fn run(self: Arc<Self>) {
         let mut applied = self.consensus.watch_applied();

@@ -23,7 +23,7 @@ use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::Traffic;
 use starling_serving::traffic::{Ledger, TrafficCell};
 
-/// Most rollouts that have series of their own, in order of model.
+/// Maximum number of rollouts that have series of their own, in order of model.
 pub const ROLLOUTS_MAX: usize = 1_000;
 
 const OF_ARM: [&str; 4] = ["model", "version", "rollout", "arm"];

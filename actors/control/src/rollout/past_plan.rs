@@ -10,7 +10,7 @@ use starling_domain::{Event, EventClass, LogIndex, RolloutEvent, RolloutName};
 use starling_raft::cluster_node::EventReader;
 use starling_raft::log::history::{HistoryError, HistoryGap, HistoryPage};
 
-/// Most events that are read at once.
+/// Maximum number of events that are read at once.
 const PAGE: usize = 4_096;
 /// Number of log entries that are searched first, going back from the event. Most runs began not long before.
 /// Each further stretch is [`TIMES_LONGER`] times as long as the previous one.

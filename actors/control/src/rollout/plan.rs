@@ -62,7 +62,7 @@ pub type LostVersions = BTreeMap<Ordinal, Option<String>>;
 pub type AbsentVersions = BTreeMap<Ordinal, Availability>;
 
 /// The state that an evaluation leaves for the next one. It is not replicated: a new leader begins without
-/// it, and needs one more evaluation before it goes on.
+/// it, and needs one more evaluation before it continues.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PlanMemory {
     /// The run and the stage that the memory belongs to.
@@ -86,7 +86,7 @@ pub struct RolloutPlan {
     pub arms: ArmsAnalysis,
     /// A description of the next step.
     pub next: NextStep,
-    /// Set if the rollout is running but cannot go on without a user.
+    /// Set if the rollout is running but cannot continue without a user.
     pub needs_person: Option<ManualAction>,
     /// The memory for the next evaluation.
     pub memory: PlanMemory,

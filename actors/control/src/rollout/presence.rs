@@ -40,7 +40,7 @@ struct Missed {
 }
 
 impl MissingVersions {
-    /// Notes which versions are missing, unless that was done a moment ago. As long as a live node has not
+    /// Records which versions are missing, unless that was done a moment ago. As long as a live node has not
     /// reported anything, no version counts as missing.
     pub fn update(&mut self, state: &State, view: &ReadinessView, live: &BTreeSet<NodeId>, at: Instant) {
         if self.noted.is_some_and(|noted| at.saturating_duration_since(noted) < NOTED_EVERY) {

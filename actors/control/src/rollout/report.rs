@@ -56,7 +56,7 @@ pub struct VersionReport {
     pub probability_best: Option<f64>,
     /// Results of the shadow requests; `None` if the version gets none.
     pub copies: Option<CopiesReport>,
-    /// A gate has taken the version out. It gets no traffic, and the others go on.
+    /// A gate has taken the version out. It gets no traffic, and the others continue.
     pub quarantined: bool,
     /// Set for the arms of an A/B test other than the control, once they can be compared with it.
     pub difference: Option<ArmDifference>,

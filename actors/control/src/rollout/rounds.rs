@@ -86,7 +86,7 @@ impl RoundInput<'_> {
     fn outages(&self, rollout: &Rollout, model: &Model) -> Vec<String> {
         let mut outages = self.failing_stores(rollout, model);
         let Drops { through_index, are_continuing } = self.traffic.drops;
-        // A/B tests and bandits have only one stage, so they would never go on.
+        // A/B tests and bandits have only one stage, so they would never continue.
         let lacks_counts = match rollout.spec.strategy {
             Strategy::AbTest(_) | Strategy::Bandit(_) => are_continuing,
             _ => stage_epochs(rollout).0 <= through_index,

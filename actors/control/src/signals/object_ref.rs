@@ -21,7 +21,7 @@ pub enum ObjectRef {
         model: Arc<str>,
         label: Arc<str>,
     },
-    /// `segment` is such as `country=FR`. Its value comes from requests.
+    /// `segment` looks like `country=FR`. Its value comes from requests.
     Segment {
         model: Arc<str>,
         label: Arc<str>,

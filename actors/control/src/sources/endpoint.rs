@@ -22,7 +22,7 @@ pub(super) struct SourceServer {
     pub client: Client,
     /// Has no user and no password.
     pub base: Url,
-    /// They go only to the origin that they were made for, even if `base` is changed.
+    /// The credentials are sent only to the origin that they were made for, even if `base` is changed.
     pub credentials: Option<Credentials>,
     pub header: Option<(HeaderName, HeaderValue)>,
     pub retry: Retry,

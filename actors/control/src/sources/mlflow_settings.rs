@@ -46,9 +46,9 @@ pub(super) const UNSUPPORTED: &[&str] = &[
 ];
 
 pub(super) struct Servers {
-    /// Has the runs, and serves the files.
+    /// The server that stores the runs and serves their files.
     pub tracking: SourceServer,
-    /// Has the registered models. It is usually the same server.
+    /// The server that stores the registered models. It is usually the tracking server.
     pub registry: SourceServer,
     /// Empty for the default workspace.
     pub workspace: String,

@@ -29,7 +29,7 @@ pub use poller::Poller;
 use starling_engine::bundle;
 use web::WebFile;
 
-/// Most files of a model.
+/// Maximum number of files of a model.
 const FILES_MAX: usize = 10_000;
 /// Longest time for all files of a model. A server that sends nothing is given up much earlier.
 const FETCH_TIMEOUT: Duration = Duration::from_hours(12);

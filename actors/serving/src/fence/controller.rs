@@ -17,7 +17,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a proposal that was not accepted, and longest pause in any case.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches the log for ever, and proposes steps while this node is the leader. If a leader dies in between,
+/// Watches the log forever, and proposes steps while this node is the leader. If a leader dies in between,
 /// its successor finds the same steps again, and first waits for the leases that it does not know of.
 pub async fn run(consensus: Consensus, book: Arc<LeaseReports>) {
     let mut status = consensus.watch_status();

@@ -163,8 +163,8 @@ impl FenceInput<'_> {
     }
 }
 
-/// Whether a node follows the fence's rule once it is partitioned. With `Freeze` it goes on as before, which
-/// a node does even if it has not learned of the fence. For the other rules it must have learned of the
+/// Whether a node follows the fence's rule once it is partitioned. With `Freeze` it continues as before,
+/// which a node does even if it has not learned of the fence. For the other rules it must have learned of the
 /// fence, so it must have been a member when every member had.
 fn surely_knows(node: NodeId, fence: &Fence) -> bool {
     let joined_at = LogIndex::new(node.get().saturating_sub(NODE_ID_OFFSET));

@@ -104,7 +104,7 @@ impl LeaseManager {
         self.lease.subscribe()
     }
 
-    /// Renews the lease for ever while there are fences.
+    /// Renews the lease forever while there are fences.
     pub async fn run(self: Arc<Self>) {
         let mut applied = self.parts.routing.watch_applied_index();
         let mut view = self.parts.board.watch_view();

@@ -104,7 +104,7 @@ struct Filling<'a> {
 pub(crate) struct Fetched<'a> {
     filling: Filling<'a>,
     tasks: Vec<Task<'a>>,
-    /// For each task.
+    /// The fetched rows for each entry of `tasks`.
     rows: Vec<Vec<StoredRow>>,
     took: Duration,
 }

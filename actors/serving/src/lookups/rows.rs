@@ -17,7 +17,7 @@ pub(crate) struct RowGroup {
     /// Indexes among the rows of that version.
     pub(crate) indexes: Vec<usize>,
     pub(crate) request: RequestRows,
-    /// For each row. Empty without lookups.
+    /// The defaults that each row got. Empty without lookups.
     defaults: Vec<RowDefaults>,
 }
 

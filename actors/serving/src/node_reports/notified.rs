@@ -86,7 +86,7 @@ impl NotifiedMark {
         self.advance(NotifyProgress { through: answer.webhooks_told_through, unsent: unsent.collect() });
     }
 
-    /// Writes each change to disk, for ever. Notifications that were not written before a crash are sent
+    /// Writes each change to disk, forever. Notifications that were not written before a crash are sent
     /// again.
     pub async fn persist(self: Arc<Self>) {
         let mut changes = self.progress.subscribe();

@@ -1,6 +1,6 @@
-//! Decides whether this node is ready, which means that it can serve what the other nodes can. If no node has
-//! a version, all nodes stay ready, and only the model is reported as not ready. A starting node also waits for the
-//! versions that are placed on it, so that a rolling restart does not go on to stop their last holder.
+//! Decides whether this node is ready, which means that it can serve what the other nodes can. If no node has a
+//! version, all nodes stay ready, and only the model is reported as not ready. A starting node also waits for the
+//! versions that are placed on it, so that a rolling restart does not continue to stop their last holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -48,7 +48,8 @@ use crate::versions::local_versions::LocalVersions;
 
 /// Maximum number of versions that are fetched and loaded at the same time.
 const LOADS_AT_ONCE: usize = 2;
-/// The same for versions that requests are waiting for, so that they do not queue behind two slow loads.
+/// The limit on concurrent loads for versions that requests are waiting for, so that these do not queue
+/// behind two slow loads.
 const REQUESTED_LOADS_AT_ONCE: usize = 4;
 /// Maximum number of versions with an idle time that are kept only because they were loaded recently. Pushing
 /// thousands of models therefore does not fill the memory.

@@ -1,7 +1,7 @@
 //! On the leader, records in the log whether a version is ready. It is ready when every healthy node on which it
-//! is placed has loaded it, and failed when the runtime has refused it on all of them. If some nodes have
-//! loaded it and the others refuse it or take too long, it is ready as well; those others forward requests, and
-//! go on trying. Before that, it stores the classes that the nodes report.
+//! is placed has loaded it, and failed when the runtime has refused it on all of them. If some nodes have loaded
+//! it and the others refuse it or take too long, it is ready as well; those others forward requests, and keep
+//! trying. Before that, it stores the classes that the nodes report.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -87,7 +87,7 @@ struct Pending {
 
 #[derive(Debug, Clone, Copy)]
 struct Progress {
-    /// Most nodes that had loaded or refused the version at one time.
+    /// Highest number of nodes that had loaded or refused the version at one time.
     finished: usize,
     /// Time when that number last grew, or when the version was first seen.
     at: Instant,

@@ -40,7 +40,7 @@ impl Timers {
     }
 }
 
-/// Sleeps until a time, or for ever.
+/// Sleeps until a time, or forever.
 pub(super) async fn sleep_until(due: Option<Instant>) {
     match due {
         Some(due) => tokio::time::sleep_until(due).await,

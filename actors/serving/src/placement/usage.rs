@@ -58,14 +58,14 @@ impl Drop for UsageGuard<'_> {
 }
 
 impl VersionUsage {
-    /// Notes a request. Costs nothing if the model has no idle time.
+    /// Records a request. Costs nothing if the model has no idle time.
     pub fn record(&self, version: &RoutedVersion) {
         if version.has_idle_time {
             self.last_request(version).touch();
         }
     }
 
-    /// Notes a request that waits until the version is loaded, which makes loading it urgent.
+    /// Records a request that waits until the version is loaded, which makes loading it urgent.
     pub fn wait_for(&self, version: &RoutedVersion) -> UsageGuard<'_> {
         let last = self.last_request(version);
         let version = (version.key.model.clone(), version.id);

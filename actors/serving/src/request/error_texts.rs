@@ -28,7 +28,7 @@ const LOGGED_PER_SECOND_MAX: u32 = 5;
 #[derive(Debug, Default)]
 pub(crate) struct ErrorTexts {
     by_version: Mutex<HashMap<VersionId, Vec<ErrorText>>>,
-    /// By the id of the model.
+    /// Keyed by model id.
     paces: Mutex<HashMap<u64, Pace>>,
 }
 

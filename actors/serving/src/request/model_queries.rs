@@ -93,7 +93,7 @@ impl Inference {
         Traffic::from(&self.inner.reports.traffic.own_ledger())
     }
 
-    /// Requests of A/B tests with `missing` since the last call.
+    /// Takes the request counts since the last call, for A/B tests that have a default reward (`missing`).
     pub fn take_draws(&self) -> std::collections::BTreeMap<DrawCell, u64> {
         self.inner.reports.traffic.requests.draws.take()
     }
@@ -322,7 +322,7 @@ impl Inference {
 enum Loading {
     Done,
     UnderWay,
-    /// With the reason.
+    /// Holds the reason for the failure.
     Failed(String),
 }
 

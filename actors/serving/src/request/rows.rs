@@ -28,7 +28,7 @@ use crate::versions::request_timer::RequestTimer;
 const RUNS_AT_ONCE: usize = 4;
 /// Maximum number of rows of one call that are served alone at the same time.
 const ALONE_AT_ONCE: usize = 64;
-/// Limits on the rows of one version and one call that are timed for a gate on latency.
+/// Limits on how many rows are timed individually for a latency gate, and for how long, per version and call.
 const TIMED_ROWS_MAX: usize = 16;
 const TIMED_FOR_MAX: Duration = Duration::from_millis(25);
 
@@ -41,11 +41,11 @@ pub enum RowsOutcome {
 /// Rows that one version has answered in one run.
 pub struct AnsweredRows {
     pub rows: Vec<usize>,
-    /// Has the parameters that the rows share.
+    /// The combined response, with the parameters that all rows share.
     pub response: ModelInferResponse,
-    /// For each row, or empty if the response is quiet.
+    /// The prediction id of each row. Empty if the response is quiet (has no `starling_` parameters).
     pub decisions: Vec<String>,
-    /// For each row, or empty if none got a default.
+    /// For each row, the names of the features that got a default. Empty if no row got one.
     pub defaults: Vec<String>,
 }
 
@@ -171,7 +171,7 @@ impl<'a> Call<'a> {
             }
             _ => None,
         };
-        // For each row that has no outcome yet, whether its lookup is counted.
+        // For each row: `None` once it has an outcome, otherwise whether its lookup has already been counted.
         let mut left = vec![Some(false); rows.len()];
         if let (Some(prepared), Some(mut permit)) = (prepared, permit) {
             let groups = match &fetched {
@@ -274,7 +274,7 @@ impl Batch<'_> {
             let outcome = async move {
                 (index, open.record(latency, Ok(own_answer.as_deref().unwrap_or(answer))).await)
             };
-            // Only these wait for the disk, and they share its syncs.
+            // Only rows whose logging is required wait for the disk. They wait together, to share its syncs.
             if rules.is_some_and(|rules| rules.is_required) {
                 audited.push(outcome);
             } else {

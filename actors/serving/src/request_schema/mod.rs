@@ -92,7 +92,7 @@ pub struct RequestSchema {
     /// The inputs of the main version in its order, those of the other versions, and the fields that are not
     /// inputs. A matrix with named columns is listed as its columns.
     pub fields: Vec<RequestField>,
-    /// Matrices that may be sent in place of their columns. Those of versions with traffic come first.
+    /// Matrices that may be sent in place of their columns. The matrices of versions with traffic come first.
     pub matrices: Vec<NamedMatrix>,
     /// The main version: the one with the most traffic, or the one that a request names.
     pub ordinal: Ordinal,
@@ -115,8 +115,8 @@ pub struct RequestSchema {
     by_name: HashMap<String, usize>,
     /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
     similar: NameIndex,
-    /// The same for the inputs of the main version and the declared fields, which take precedence when names are
-    /// matched.
+    /// Like `similar`, but only for the inputs of the main version and the declared fields, which take
+    /// precedence when names are matched.
     of_main: NameIndex,
     /// Whether that precedence makes some field's name match another field.
     has_rival_spellings: bool,

@@ -34,7 +34,7 @@ impl CatchingUp {
         matches!(tokio::time::timeout(timeout, ended).await, Ok(Ok(_)))
     }
 
-    /// Asks the leader for the end of the log, and waits until the table has reached it. Then idles for ever.
+    /// Asks the leader for the end of the log, and waits until the table has reached it. Then idles forever.
     /// The commit index that this node itself knows is as old as the last heartbeat before it stopped.
     pub async fn run(self: Arc<Self>, consensus: Consensus, routing: Arc<RoutingFeed>) {
         while let Err(reason) = catch_up(&consensus, &routing).await {

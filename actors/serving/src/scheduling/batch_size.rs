@@ -4,7 +4,8 @@ use std::time::Duration;
 
 /// Largest size that is measured.
 pub(crate) const ROWS_MAX: usize = 64;
-/// The same for the native engine, which scores blocks of this many rows in the time of one.
+/// Largest size that is measured for the native engine, which scores blocks of this many rows in the time of
+/// one.
 pub(crate) const NATIVE_ROWS_MAX: usize = 128;
 /// Up to this time, a run delays other requests only slightly. Rows share such runs even if that makes them
 /// little cheaper: the times are measured at load with the weights in the caches. Under load the weights are

@@ -45,7 +45,8 @@ impl<T: QueuedCopy> Inbox<T> {
         }
     }
 
-    /// Whether there is capacity for one more copy. Checked first, so that no copy is made in vain.
+    /// Whether there is capacity for one more copy. Checked first, so that no copy is made only to be
+    /// dropped.
     pub(super) fn has_capacity(&self) -> Result<(), DropReason> {
         if self.copies.load(Relaxed) >= self.max_copies {
             return Err(DropReason::QueueFull);

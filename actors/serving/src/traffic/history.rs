@@ -99,7 +99,7 @@ impl TrafficHistory {
         }
     }
 
-    /// Notes the state of the machine and of streams. The last of a minute counts.
+    /// Records the state of the machine and of streams. The last of a minute counts.
     fn record(&mut self, report: &NodeReport) {
         self.open.machine = report.machine;
         let progress = report.work.iter().flat_map(|work| &work.progress);

@@ -14,7 +14,7 @@ use crate::deferred_counts::{DeferredCounts, GroupDropped};
 use crate::fault::Fault;
 use crate::routing::router::Routed;
 
-/// Maximum number of requests that may be held back before they are counted.
+/// Maximum number of requests whose counting may be deferred until their stream transaction commits.
 const HELD_MAX: u64 = 100_000;
 
 #[derive(Debug, Default)]
@@ -24,9 +24,9 @@ pub struct RequestCounts {
     /// Requests that named their version, matched a rule or took no part in the rollout. They are not
     /// representative of the versions that the rollout compares.
     pub directed: TrafficRecorder,
-    /// Units of A/B tests.
+    /// Counts the units (such as users) that each arm of an A/B test has served.
     pub exposures: ExposureRecorder,
-    /// Requests of A/B tests with `missing`.
+    /// Request counts for A/B tests that have a default reward (the `missing` option).
     pub draws: DrawCounts,
     held: DeferredCounts<Ended, HELD_MAX>,
 }
@@ -53,12 +53,13 @@ impl RequestCounts {
             return self.directed.record_with(key, ending, lookups, false);
         };
         self.drawn.record_with(key, ending, lookups, routed.is_crowded);
-        // A failed request counts too, because it gets no click.
+        // A failed request counts too, as a request that earned no reward.
         if routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_draws) {
             self.draws.record(&routed.decision);
         }
         let counts_units = routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_units);
-        // An arm that lost the users without its features would look better than it is.
+        // Requests with missing features count too. An arm that dropped those users would look better than it
+        // is.
         if counts_units
             && (matches!(ending, RequestOutcome::Answered(_)) || lookups == LookupOutcome::Lacking)
         {
@@ -88,10 +89,10 @@ pub(crate) struct CountGuard<'a> {
     routed: &'a Routed,
     started: Instant,
     deadline: Option<Instant>,
-    /// The group with which the request is counted; `None` to count it at once.
+    /// The stream transaction's group with which the request is counted; `None` to count it immediately.
     group: Option<&'a str>,
     lookups: LookupOutcome,
-    /// With the name of its gRPC code.
+    /// The request's outcome and the name of its gRPC code, once it has ended.
     ending: Option<(RequestOutcome, &'static str)>,
     is_discarded: bool,
 }

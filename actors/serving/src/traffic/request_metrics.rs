@@ -129,7 +129,7 @@ impl RequestMetrics {
         })
     }
 
-    /// Counts a routed request. `code` is that of its response.
+    /// Counts a routed request. `code` is the status code of its response.
     pub fn ended(&self, version: &RoutedVersion, ending: RequestOutcome, code: &'static str) {
         match ending {
             RequestOutcome::Answered(latency) => self.answered(version, latency),

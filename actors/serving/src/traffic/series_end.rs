@@ -23,7 +23,8 @@ impl LastChange {
         Self { count: 0, at }
     }
 
-    /// Notes the present count. Returns true if it has not changed for a while, and the route does not name the version.
+    /// Records the present count. Returns true if it has not changed for a while, and the route does not name the
+    /// version.
     pub(crate) fn has_ended(
         &mut self,
         count: u64,

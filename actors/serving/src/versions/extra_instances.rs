@@ -42,7 +42,7 @@ impl InstanceUse {
     }
 }
 
-/// The instances that a version has besides those of its settings.
+/// The instances that a version has in addition to the configured ones.
 #[derive(Debug, Default)]
 pub(crate) struct ExtraInstances {
     /// The number that are running or loading.

@@ -10,7 +10,7 @@ use starling_engine::tensor::input_rules::InputRules;
 use super::served_version::ServedVersion;
 use crate::context::{RunContext, RunFacts};
 
-/// Sends the samples of a version through its queue. `correction` is that of its session.
+/// Sends the samples of a version through its queue. `correction` comes from the version's session.
 pub(crate) async fn reproduce(
     version: &Arc<ServedVersion>,
     correction: Option<&str>,

@@ -47,7 +47,7 @@ impl InFlightAges {
         self.counts[entered.0].fetch_sub(1, Relaxed);
     }
 
-    /// Notes that a request was answered.
+    /// Records that a request was answered.
     pub(crate) fn succeed(&self, now: Instant) {
         let nanos = nanos(now.saturating_duration_since(self.started));
         self.last_success.store(nanos.saturating_add(1), Relaxed);

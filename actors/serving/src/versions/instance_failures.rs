@@ -49,8 +49,8 @@ struct InstanceFailures {
 }
 
 impl InstanceFailures {
-    /// Notes that an instance has ended. `last_answer` is the time of the version's latest response. Returns
-    /// true if the device must be given up.
+    /// Records that an instance has ended. `last_answer` is the time of the version's latest response.
+    /// Returns true if the device must be given up.
     fn record(&mut self, now: Instant, last_answer: Option<Instant>) -> bool {
         if let (Some(previous), Some(answer)) = (self.at.back(), last_answer)
             && answer > *previous

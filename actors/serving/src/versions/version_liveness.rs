@@ -74,8 +74,8 @@ impl VersionLiveness {
         }
     }
 
-    /// Notes that a request that fits into one run was answered at this moment. If no made-up request works,
-    /// probes use this one from now on.
+    /// Records that a request that fits into one run was answered at this moment. If no made-up request
+    /// works, probes use this one from now on.
     pub(crate) fn has_answered(&self, request: &Arc<CheckedRequest>, now: Instant) {
         self.ages.succeed(now);
         if self.lacks_sample.load(Relaxed) && self.sends_probes && is_small(request) {
@@ -96,7 +96,7 @@ impl VersionLiveness {
         true
     }
 
-    /// Notes that a request has failed or an instance has ended. The version is watched until it is probed.
+    /// Records that a request has failed or an instance has ended. The version is watched until it is probed.
     pub(crate) fn mark_suspect(&self) {
         if !self.is_suspect() {
             self.is_in_doubt.store(true, SeqCst);

@@ -138,7 +138,7 @@ impl<V> Extended for RolloutSpec<V> {
     }
 }
 
-/// `None` if no guardrail has `missing`.
+/// `None` if no guardrail has a default reward (the `missing` option).
 fn missing_of_guardrails<V>(spec: &RolloutSpec<V>) -> Option<Vec<Option<MissingReward>>> {
     let all = Vec::from_iter(spec.guardrails().iter().map(|guardrail| guardrail.reward.missing));
     all.iter().any(Option::is_some).then_some(all)

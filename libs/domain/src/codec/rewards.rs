@@ -25,7 +25,7 @@ pub(super) fn store_rewards(
     }
 }
 
-/// Reads the data after the fields `before`.
+/// Reads the data that [`store_rewards`] wrote. The caller has already read the leading fields.
 pub(super) fn restore_rewards<More: Decode<()> + Default>(
     found: &mut PartReader<'_>,
 ) -> Result<(Vec<RewardSum>, Vec<Credits>, More), CodecError> {

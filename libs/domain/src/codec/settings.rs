@@ -74,7 +74,7 @@ pub(super) fn store_version(
     }
 }
 
-/// Reads the data after the fields `before`.
+/// Reads the data that [`store_version`] wrote. The caller has already read the leading fields.
 pub(super) fn restore_version(
     found: &mut PartReader<'_>,
 ) -> Result<(Signature, VersionSettings), CodecError> {

@@ -203,7 +203,7 @@ impl Models {
         self.update_version(name, ordinal, |version| version.signature.matrix = Some(matrix));
     }
 
-    /// Notes where a version came from, for snapshots and folding.
+    /// Records where a version came from, for snapshots and folding.
     pub(crate) fn set_origin(&mut self, name: &ModelName, ordinal: Ordinal, origin: Origin) {
         self.update_version(name, ordinal, |version| version.origin = Some(Arc::new(origin)));
     }

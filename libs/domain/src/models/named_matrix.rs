@@ -16,7 +16,7 @@ pub const NAMED_COLUMNS_SINCE: FeatureLevel = FeatureLevel::new(14);
 pub struct NamedMatrix {
     /// The matrix as an input, with the shape `[rows, columns]`.
     pub input: TensorSpec,
-    /// In the order of the matrix. None has the name of the matrix.
+    /// The column names in matrix order. No column has the same name as the matrix.
     pub columns: Vec<String>,
     /// True if the model takes the matrix, but the signature lists its columns, because the version was pushed with
     /// `--columns`. Otherwise the signature lists the form that the model takes.

@@ -133,7 +133,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
     }
 }
 
-/// Notes how the versions of a finished rollout have lost their traffic.
+/// Records how the versions of a finished rollout have lost their traffic.
 fn note_ending(state: &mut State, context: &EntryContext, name: &RolloutName, ending: RolloutOutcome) {
     let Some(rollout) = state.rollouts.get(name.as_str()).cloned() else { return };
     routes::declared::weights_changed(state, &rollout.spec.model, ending == RolloutOutcome::Promoted);

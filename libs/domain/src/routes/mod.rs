@@ -115,7 +115,7 @@ pub enum RouteCommand {
         /// If set, the command is refused unless the route is at this epoch.
         expected_epoch: Option<Epoch>,
     },
-    /// Notes the weights of a manifest, and changes no traffic.
+    /// Records the weights of a manifest, and changes no traffic.
     Declare {
         model: ModelName,
         weights: Vec<(VersionRef, PartsPerMillion)>,

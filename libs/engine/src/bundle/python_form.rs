@@ -11,7 +11,7 @@ use super::zip_names::zip_names;
 use super::{BundleError, CODE, IgnoreRules, MODEL, compiled_file_at, files_in, files_with_extension};
 use crate::remote::REMOTE_FILE;
 
-/// Most bytes of `model.py` that are searched for its function.
+/// Maximum number of bytes of `model.py` that are searched for its function.
 const CODE_BYTES_MAX: u64 = 1 << 20;
 const COMPRESSIONS: [&str; 5] = ["gz", "bz2", "xz", "lzma", "lz4"];
 

@@ -31,7 +31,7 @@ pub(crate) fn preload_once(runtime_folder: &Path) -> &'static CudaLibraries {
 }
 
 impl CudaLibraries {
-    /// `runtime_folder` is such as `site-packages/onnxruntime/capi`.
+    /// `runtime_folder` is a path such as `site-packages/onnxruntime/capi`.
     fn preload(runtime_folder: &Path) -> Self {
         let build_info = std::fs::read_to_string(runtime_folder.join(BUILD_INFO)).unwrap_or_default();
         let (Some(major), Some(packages)) = (cuda_major(&build_info), runtime_folder.ancestors().nth(2))

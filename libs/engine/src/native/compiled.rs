@@ -30,7 +30,7 @@ use crate::time_limit::with_time_limit;
 
 const CHECK_TIME_MAX: Duration = Duration::from_secs(30);
 const OWN_CODE_CHECK_TIME_MAX: Duration = Duration::from_secs(100);
-/// After its essential rows, the check of custom code goes on with further ones for this long.
+/// After its essential rows, the check of custom code continues with further ones for this long.
 const FURTHER_ROWS_TIME: Duration = Duration::from_secs(10);
 /// At most one in this many test rows may differ because of rounding; see [`NearScores`].
 const ROWS_PER_EXCUSE: usize = 100;
@@ -40,7 +40,7 @@ const ABSENT_INPUTS_MAX: usize = 32;
 /// The engine that a Python model gets.
 pub(crate) enum Opened {
     Native(TreeSession),
-    /// With the reason why it was not compiled; `None` for a model that is code.
+    /// Holds the reason why the model was not compiled; `None` for a model that is code.
     Python(Box<PythonSession>, Option<String>),
 }
 

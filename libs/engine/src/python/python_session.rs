@@ -292,8 +292,8 @@ impl PythonSession {
         Ok(RunOutput { columns, extras, relayed: None, started, ended })
     }
 
-    /// Logs a traceback, or adds it to the error for the node. That of a shared run is dropped, because its requests
-    /// run again one by one.
+    /// Logs a traceback, or adds it to the error for the node. The traceback of a shared run is dropped, because its
+    /// requests run again one by one.
     fn with_traceback(&mut self, error: RunError, traceback: Option<String>) -> RunError {
         let Some((traceback, id)) = traceback.zip(self.only_request.as_deref()) else { return error };
         if self.exceptions.is_of_node() {

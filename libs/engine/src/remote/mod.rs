@@ -142,7 +142,7 @@ pub struct RemoteCall<'a> {
 
 #[derive(Debug, Clone)]
 pub struct RemoteInput {
-    /// Has the actual shape in this call.
+    /// The tensor's spec, with its actual shape in this call.
     pub spec: TensorSpec,
     /// Whether the values are FP64 in place of their own type, to hold missing values, fractions or more
     /// digits.

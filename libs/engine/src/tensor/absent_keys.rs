@@ -15,7 +15,7 @@ use crate::{InferError, message_tensors};
 /// Maximum number of values that are added for the inputs that a request lacks.
 const ADDED_MAX: usize = 1 << 23;
 
-/// By the name of the input.
+/// Keyed by input name.
 pub type Substitutes = BTreeMap<String, Substitute>;
 
 /// Malformed inputs, and inputs without a substitute that no row has, are left for the check to report.

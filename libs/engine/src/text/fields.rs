@@ -11,7 +11,7 @@ use crate::bundle::{
     ADAPTER_CONFIG, CONFIG, MODULES, PIPELINE_CONFIG, SETFIT_FILES, TOKENIZER_CONFIG, TRANSFORMER_CONFIG,
 };
 
-/// Most fields that a message names, and most characters that it shows of a value.
+/// Maximum number of fields that a message names, and of characters that it shows of a value.
 const FIELDS_DISPLAYED_MAX: usize = 10;
 const VALUE_CHARS_DISPLAYED_MAX: usize = 160;
 

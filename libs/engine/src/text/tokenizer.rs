@@ -15,7 +15,7 @@ use crate::bundle::TRANSFORMER_CONFIG;
 
 /// Maximum number of tokens of a text if no file sets a limit.
 const TOKENS_MAX_DEFAULT: usize = 512;
-/// Fewest tokens that leave room for a word between the special tokens.
+/// Smallest token limit that leaves space for a word between the special tokens.
 const TOKENS_MAX_LEAST: usize = 8;
 /// No model reads this many tokens. Files use larger numbers to say that there is no limit.
 const NO_LIMIT: f64 = 1e6;

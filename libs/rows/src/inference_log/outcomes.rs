@@ -156,7 +156,7 @@ impl RetainedLog {
     async fn look_up(&self, ids: &mut HashMap<Id, Found>, on_progress: fn()) -> Result<(), RowsError> {
         for table in &self.tables {
             let mut tries = 1..TRIES_MAX;
-            // `forget`, or the update of a copy, may delete a file meanwhile.
+            // An erasure (`forget`), or the update of a copy, may delete a file meanwhile.
             while let Err(error) = self.look_up_in(table, ids, on_progress).await {
                 tries.next().ok_or(error)?;
             }

@@ -237,8 +237,8 @@ impl InferenceLogTable {
         self.folder.remove(unnamed.map(|file| file.path.clone()).collect()).await
     }
 
-    /// Removes expired rows, and merges small files. Call this only on a node whose clock is trusted. Appends and queries
-    /// go on meanwhile. A file that another writer changes is left for the next call.
+    /// Removes expired rows, and merges small files. Call this only on a node whose clock is trusted. Appends and
+    /// queries continue meanwhile. A file that another writer changes is left for the next call.
     pub async fn compact(&self, expired: Option<&Expired>) -> Result<(), RowsError> {
         if let Some(Expired { condition, before }) = expired {
             for file in self.named_files().await?.into_iter().filter(|file| begins_before(file, *before)) {

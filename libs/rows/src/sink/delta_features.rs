@@ -24,7 +24,7 @@ impl<'a> WritableSnapshot<'a> {
 
 fn without_accepted(protocol: &Protocol) -> Option<Protocol> {
     let mut protocol = serde_json::to_value(protocol).ok()?;
-    // These versions add nothing else.
+    // Writer versions 3 and 4 add only accepted features to version 2.
     if matches!(protocol["minWriterVersion"].as_i64(), Some(3 | 4)) {
         protocol["minWriterVersion"] = 2.into();
     }

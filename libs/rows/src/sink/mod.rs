@@ -145,7 +145,7 @@ impl Sink {
     }
 }
 
-/// Notes that the reader of standard output is gone. Some encoders return errors only as text, which hides
+/// Records that the reader of standard output is gone. Some encoders return errors only as text, which hides
 /// the cause.
 struct Stdout {
     reader_is_gone: Arc<AtomicBool>,

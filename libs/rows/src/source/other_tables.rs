@@ -79,7 +79,7 @@ async fn uncommitted_by_spark<'a>(folder: &str, files: &'a [InputFile]) -> Optio
 /// `None` if the newest metadata cannot be read.
 async fn only_appends(root: &str) -> Option<bool> {
     let folder = Folder::existing(&format!("{root}/{}", TableKind::Iceberg.folder())).ok()??;
-    // The names are such as `v3.metadata.json` and `00003-UUID.metadata.json`.
+    // The names look like `v3.metadata.json` and `00003-UUID.metadata.json`.
     let version = |name: &String| name.trim_start_matches('v').split(['-', '.']).next()?.parse::<u64>().ok();
     let names = folder.answers().await.ok()?.into_iter().filter(|name| name.contains(".metadata.json"));
     let metadata: Value =

@@ -165,7 +165,7 @@ impl<'a> Setup<'a> {
         self.started_in.lock().as_deref() == Some(group)
     }
 
-    /// Notes that the group has offsets.
+    /// Records that the group has offsets.
     pub(super) fn note_started(&self, group: &str) {
         if !self.has_started(group) {
             *self.started_in.lock() = Some(group.to_owned());

@@ -12,7 +12,7 @@ const LISTED_MAX: usize = 8;
 
 #[derive(Default)]
 pub(super) struct OffsetResets {
-    /// By topic and partition.
+    /// Keyed by topic and partition.
     out_of_range: Mutex<BTreeMap<(String, i32), Reset>>,
     /// The time at which a group was found without its offsets, and its name.
     gone: Mutex<Option<(Instant, String)>>,

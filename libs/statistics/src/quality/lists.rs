@@ -68,7 +68,7 @@ impl ListScores {
     }
 }
 
-/// The mean of each metric over the requests. Those of one unit must be adjacent.
+/// The mean of each metric over the requests. The requests of one unit must be adjacent.
 #[must_use]
 pub fn metrics(lists: &[ListScores], units: &Units) -> MetricValues {
     each_metric(|metric| {

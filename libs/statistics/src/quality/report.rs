@@ -21,7 +21,8 @@ pub struct QualityReport {
     pub comparison: Option<PairedComparison>,
     /// The name of each custom metric.
     pub custom_names: BTreeMap<Metric, String>,
-    /// Predictions in the time range that do not count yet, because they are younger than `after`.
+    /// Predictions in the time range that do not count yet, because they are younger than the label window
+    /// (`after`).
     pub pending_rows: u64,
     /// For each version, its predictions in a range of the same length that ends now, whether they have labels or not.
     pub recent: BTreeMap<String, RecentRows>,
@@ -92,7 +93,7 @@ pub struct Group {
     pub period: Option<Period>,
     /// `None` for all rows.
     pub segment: Option<Segment>,
-    /// Successful predictions that are older than `after`.
+    /// Successful predictions that are older than the label window (`after`).
     pub rows: u64,
     /// The number of `rows` that have a label of their own. Coverage is `labelled_rows / rows`.
     pub labelled_rows: u64,
@@ -187,7 +188,7 @@ pub struct ClassCoverage {
 pub struct PairedComparison {
     pub baseline: ComparedVersion,
     pub candidate: ComparedVersion,
-    /// Successful predictions of any version that are older than `after`.
+    /// Successful predictions of any version that are older than the label window (`after`).
     pub rows: u64,
     /// The number of `rows` that have a label of their own.
     pub labelled_rows: u64,

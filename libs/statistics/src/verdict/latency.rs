@@ -4,7 +4,7 @@
 //! Both quantiles are enclosed by ranks ([`quantile_ranks`](crate::confidence::quantile_ranks)), with half of
 //! the level for each. The ratio is between the quotients of the ends. With few requests, the upper rank
 //! exceeds their number. Then the largest value is used as the bound as soon as pⁿ permits it. So a candidate
-//! that is ten times slower fails after some hundred requests.
+//! that is ten times slower fails after a few hundred requests.
 //!
 //! Proving that a ratio of 99th percentiles is below 1.2 can take hundreds of thousands of requests. Use
 //! [`Plausible`](super::RequiredEvidence::Plausible) in this case.

@@ -11,7 +11,7 @@ pub(super) fn classes_of(pairs: usize) -> Option<usize> {
     (2..=CLASSES_MAX).find(|classes| classes * (classes - 1) / 2 == pairs)
 }
 
-/// In the order of the scores.
+/// Returns all pairs of classes, in the order of their scores.
 pub(super) fn pairs(classes: usize) -> impl Iterator<Item = (usize, usize)> {
     (0..classes).flat_map(move |first| (first + 1..classes).map(move |second| (first, second)))
 }

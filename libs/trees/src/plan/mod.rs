@@ -126,7 +126,7 @@ impl Plan {
         self.added.last().map_or(self.columns, |added| added.columns.end)
     }
 
-    /// In the order in which they run.
+    /// Returns the members in the order in which they run.
     fn all_members(&self) -> impl Iterator<Item = &Member> {
         let of_predictions = self.added.iter().flat_map(|added| match &added.computation {
             Computation::Prediction(prediction) => &prediction.model.members[..],
@@ -203,7 +203,8 @@ impl Plan {
         self.model.members[0].features.blocks.iter().map(|block| block.column).collect()
     }
 
-    /// The features that the first member of such a plan makes of one row. Those of a refused value are NaN.
+    /// The features that the first member of such a plan makes of one row. The features of a refused value
+    /// are NaN.
     pub fn features_of(&self, row: &[Value<'_>]) -> Vec<f64> {
         let slots: Vec<_> = self.lookups.iter().map(|lookup| lookup.slot(row[lookup.column]).ok()).collect();
         let number = |block: &Block| block.for_value(row[block.column], |lookup| slots[lookup]);

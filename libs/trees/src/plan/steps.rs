@@ -46,7 +46,7 @@ pub(super) enum Step {
     /// These three turn a score for each pair of classes into a number for each class.
     Votes,
     OneVersusRest,
-    /// With the slope and the offset of a sigmoid for each pair.
+    /// Holds the slope and the offset of a sigmoid for each pair.
     Couple(Vec<[Number; 2]>),
 }
 

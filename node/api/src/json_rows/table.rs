@@ -25,7 +25,7 @@ use crate::RequestError;
 const LISTED_MAX: usize = 20;
 /// Maximum number of values that the rows of a request may leave out. `{}` can omit thousands.
 const GAPS_MAX: usize = 1 << 22;
-/// Most rows for which memory is reserved before they are read.
+/// Maximum number of rows for which memory is reserved before they are read.
 const RESERVED_ROWS_MAX: usize = 1_024;
 
 pub(super) struct JsonTable<'s, 'j> {

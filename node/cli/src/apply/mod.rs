@@ -297,7 +297,7 @@ async fn show_steps(server: &str, steps: &[Step], plans: &[PlannedModel]) -> Res
     Ok(())
 }
 
-/// Has the node check all changed documents before the first is written.
+/// Asks the node to check all changed documents before the first is written.
 async fn check_steps(server: &str, steps: &[Step]) -> Result<(), CliError> {
     for step in steps {
         match step {
@@ -336,7 +336,7 @@ fn release_of<'a>(
 }
 
 /// Gives a dry run the warning that the node would give for the traffic split. Versions that are not pushed yet have
-/// no signature, and must have that of the others to share their traffic.
+/// no signature, and must have the signature of the other versions to share their traffic.
 fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan: &ApplyPlan) {
     let known = current.map_or(&[][..], |model| &model.versions);
     let version = |name: &String| {

@@ -4,7 +4,7 @@ use starling_api::client::connection::Channel;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{SignalValue, SignalsRequest};
 
-/// Returns a line for each signal whose value is known. `kind` and `name` are such as `version` and
+/// Returns a line for each signal whose value is known. `kind` and `name` are, for example, `version` and
 /// `digits v1`.
 pub(super) async fn lines(client: &mut AdminClient<Channel>, kind: &str, name: &str) -> Vec<String> {
     match client.signals(SignalsRequest { about: format!("{kind}/{name}") }).await {

@@ -325,7 +325,7 @@ fn display_name(table: &str) -> String {
 
 /// Rules for which values a reference stores by name.
 struct NamingRules<'a> {
-    /// With the categories that the model knows.
+    /// The model's inputs, including the categories that it knows.
     inputs: &'a [ColumnSpec],
     categorical: &'a [String],
     /// Whether all nodes can read digests and mean vectors.

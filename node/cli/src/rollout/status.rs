@@ -114,7 +114,7 @@ fn answer_limit(waits: bool, left: Duration) -> Duration {
 async fn fetch_status(server: &str, args: &RolloutStatusArgs, limit: Duration) -> Result<Rollout, CliError> {
     let request = GetRolloutRequest { name: args.name.clone(), stale: args.stale };
     let answer = async { Ok(rollouts(server).await?.get_rollout(request).await?.into_inner()) };
-    // Without this limit, a node that hangs would block the command for ever.
+    // Without this limit, a node that hangs would block the command forever.
     tokio::time::timeout(limit, answer).await.unwrap_or_else(|_| {
         let late = format!("{server} did not respond within {limit:?}");
         Err(tonic::Status::deadline_exceeded(late).into())

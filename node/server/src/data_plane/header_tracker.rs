@@ -42,7 +42,7 @@ impl HeaderTracker {
         ResponseGuard(self)
     }
 
-    /// Notes that the bytes read so far do not begin a head.
+    /// Records that the bytes read so far do not begin a head.
     pub(super) fn note_request_end(&self) {
         self.reads_at_rest.store(self.reads.load(Relaxed), Relaxed);
     }

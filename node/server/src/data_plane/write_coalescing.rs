@@ -161,7 +161,7 @@ impl Drop for CoalescedStream {
     fn drop(&mut self) {
         let mut unsent = self.outbox.unsent.lock();
         if !unsent.bytes.is_empty() {
-            // A connection that is shut down in order has no unsent bytes here.
+            // A connection that is shut down cleanly has no unsent bytes here.
             let _ = self.stream.try_write(&unsent.bytes);
             unsent.bytes = Vec::new();
         }

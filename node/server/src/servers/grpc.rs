@@ -63,7 +63,8 @@ pub(super) const EXTENSIONS: &[&str] = &[
     "statistics",
 ];
 
-/// Prepares a call for its service. Its body is watched, and the bytes that were already read are put back.
+/// Prepares a gRPC call for its service: puts back the bytes that were already read, and applies the read
+/// timeouts to its body.
 pub(super) fn routed(
     request: http::Request<RequestBody>,
     Fallback { read }: Fallback,
@@ -414,7 +415,7 @@ impl NamedModel {
     }
 }
 
-/// Returns the caller. The entry has identified it for every request.
+/// Returns the caller, which the port's entry point (`entry.rs`) identifies for every request.
 #[allow(clippy::result_large_err, reason = "tonic's handlers answer with a Status by value")]
 pub(super) fn auth(extensions: &http::Extensions) -> Result<&AuthContext, Status> {
     extensions.get().ok_or_else(|| Status::unauthenticated("the caller was not identified"))

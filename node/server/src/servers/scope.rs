@@ -85,7 +85,7 @@ pub(super) struct ResourceView<'a> {
 /// Decides the access to the details of a resource's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Details {
-    /// They have the access of the resource.
+    /// The details have the same access rules as the resource.
     Inherited,
     /// Each detail of an alert has the access of the object that it describes.
     PerObject,

@@ -34,7 +34,7 @@ thread_local! {
     static MODEL_OF_LINE: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Notes the model of each event, before any layer writes its line.
+/// Records the model of each event, before any layer writes its line.
 pub(super) struct ModelOfLine;
 
 impl<S: Subscriber> Layer<S> for ModelOfLine {

@@ -32,7 +32,7 @@ const PUSHED: &str = "VersionRegistered";
 pub(crate) struct ModelHistory {
     /// Weights that were in force, the newest first.
     pub(super) changes: Vec<RouteChange>,
-    /// By ordinal.
+    /// Keyed by version ordinal.
     pub(super) pushes: BTreeMap<u64, PushEvent>,
     /// Whether the oldest event so far lies between the start and the end of a rollout.
     pub(super) is_within_rollout: bool,

@@ -49,7 +49,7 @@ pub struct ClusterScorer {
     confirmed: HashSet<String>,
     /// Ordinals of the other versions that have answered in this group.
     unconfirmed: Mutex<HashSet<String>>,
-    /// By the ordinal of a version.
+    /// Keyed by version ordinal.
     ranks: HashMap<String, Arc<OutputRanks>>,
     /// Requests of one group are counted together, once their responses are written.
     group: String,

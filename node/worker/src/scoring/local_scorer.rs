@@ -132,7 +132,8 @@ impl LocalScorer {
         Arc::new(WithParameters::new(self, declared, Box::new(run)))
     }
 
-    /// Refuses a replay if one of the names that `capture` drops or hashes may be a parameter of the model.
+    /// Refuses a replay if one of the names that the inference log drops or hashes may be a parameter of the
+    /// model.
     pub fn require_logged_parameters(&self, hidden: &[String]) -> Result<(), String> {
         let rules = self.model.input_rules();
         let signature = self.signature();

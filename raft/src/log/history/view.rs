@@ -95,7 +95,7 @@ pub struct HistoryPage {
 pub struct OlderEvents {
     /// The newest first.
     pub records: Vec<HistoryRecord>,
-    /// The search goes on before this index; `None` if this was the beginning of the history.
+    /// The search continues before this index; `None` if this was the beginning of the history.
     pub before: Option<LogIndex>,
     /// The lost gaps that the search has passed.
     pub lost: Gaps,

@@ -28,7 +28,7 @@ use crate::consensus::raft_types::TypeConfig;
 /// Largest batch that is written to the disk at once, keys and values together. A larger group is split into
 /// several batches with one sync.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Most operations that are written as one group.
+/// Maximum number of operations that are written as one group.
 const GROUP_OPERATIONS_MAX: usize = 4096;
 /// Number of keys after which a purge or truncation begins a new batch.
 pub(super) const REMOVALS_PER_BATCH_MAX: usize = 1000;

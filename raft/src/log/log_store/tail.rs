@@ -142,7 +142,7 @@ impl Tail {
         true
     }
 
-    /// Notes that the entries below `end` are on disk, unless the log was truncated since `epoch`.
+    /// Records that the entries below `end` are on disk, unless the log was truncated since `epoch`.
     pub(super) fn mark_written(&mut self, end: u64, epoch: u64) {
         if epoch == self.epoch {
             self.written_end = self.written_end.max(end);

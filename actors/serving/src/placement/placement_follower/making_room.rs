@@ -1,4 +1,4 @@
-//! Keeps the loads of the follower within the node's memory budget.
+//! Keeps the versions that the placement follower loads within the node's memory budget.
 
 use starling_domain::{ModelName, Version};
 
@@ -33,7 +33,8 @@ fn is_leaving(input: &PlacementInput<'_>, (id, entry): (&VersionId, &Entry)) -> 
         && model.is_some_and(|model| !input.nodes.get(model, id.ordinal).contains(&input.this_node))
 }
 
-/// Whether a version may evict others. Otherwise versions in use would displace each other for ever.
+/// Whether a version may evict others. If every version could, versions in use would evict each other
+/// forever.
 fn is_needed_now(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> bool {
     ranked(input, name, id).is_none_or(|(rank, _)| !rank.gives_way())
         || input.view.is_awaited(id) && input.view.holders(id).is_empty()
@@ -88,7 +89,7 @@ impl PlacementFollower {
         }
         let fits_now = work.memory.total().saturating_add(needed) <= budget.bytes;
         if !fits_now && !is_needed_now(input, &order.key.model, order.id) {
-            // The files of the running loads are about to be freed.
+            // Running loads will soon free the memory that their model files take.
             return if work.loads_running > 0 { Admission::Wait } else { Admission::LeaveOut };
         }
         // A version that fits now may still take memory that a queued version with a higher priority needs.
@@ -187,7 +188,7 @@ impl PlacementFollower {
             .collect()
     }
 
-    /// `None` if the version has no memory.
+    /// Classifies a version by whether its memory can be freed. `None` if it uses no memory.
     fn hold(&self, input: &PlacementInput<'_>, id: VersionId, entry: &Entry) -> Option<Hold> {
         let loaded_at = match &entry.phase {
             Phase::Queued(_) | Phase::Failed { .. } | Phase::Displaced => return None,
@@ -223,7 +224,8 @@ impl PlacementFollower {
     ) {
         let Some((name, mut model)) = work.models.remove_entry(name) else { return };
         if let Some(entry) = model.entries.get_mut(&id) {
-            // A request notes its use before it looks for the version, but only if the model has an idle time.
+            // A request records its use before it looks for the version, but only if the model has an idle
+            // time.
             let has_idle_time =
                 input.state.models.get(name.as_str()).is_some_and(|model| model.idle_millis > 0);
             let last_request = if has_idle_time { self.usage.last_used(id) } else { None };

@@ -46,7 +46,7 @@ pub(crate) fn has_other_requests() -> bool {
     REQUESTS.get() != 1
 }
 
-/// Most turns in a row in which a core goes on reading.
+/// Maximum number of consecutive event loop turns in which a core keeps reading.
 const READING_TURNS_MAX: usize = 4;
 
 /// Lets the requests that this core has read join the queue. Goes on for as long as more arrive, within a

@@ -55,7 +55,7 @@ fn push_class(queue: &RequestQueue, id: &str, class: u32) -> Result<Answered, In
     push_arrival(queue, arrival(id, QueuePolicy { class, timeout: None }, None))
 }
 
-/// Queues a request whose caller waits for ever.
+/// Queues a request whose caller waits forever.
 fn push_arrival(queue: &RequestQueue, arrival: Arrival) -> Result<Answered, InferError> {
     let (reply, answered) = oneshot::channel();
     queue.push(&arrival, reply)?;

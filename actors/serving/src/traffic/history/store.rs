@@ -33,7 +33,7 @@ impl TrafficStore {
         self.history.lock().add(now_s(), passed, came);
     }
 
-    /// Notes the state of the machine and of streams.
+    /// Records the state of the machine and of streams.
     pub(crate) fn record(&self, report: &NodeReport) {
         self.history.lock().record(report);
     }

@@ -80,8 +80,8 @@ impl PreparedTrees {
         let (mut trees, features) = match (read_booster(path), runtime.plan_file()) {
             (Some(booster), _) => from_booster(booster, signature, background)?,
             (None, Some(file)) => {
-                // Explanations of a Python model add up to the prediction itself. Those of a compiled file do not have
-                // to.
+                // Explanations of a Python model add up to the prediction itself. Explanations of a compiled file do
+                // not have to.
                 let is_file = matches!(ModelKind::new(path), Ok(ModelKind::Trees));
                 from_plan(file, background, output)
                     .filter(|(trees, _)| is_file || trees.link == Link::Identity)?

@@ -235,7 +235,7 @@ impl<'a> Attributes<'a> {
         self.get(name).map(|attribute| attribute.strings.as_slice()).unwrap_or_default()
     }
 
-    /// Numbers of an attribute. Those of double precision are in a tensor, for which the older operators have
+    /// Numbers of an attribute. Double-precision numbers are in a tensor, for which the older operators have
     /// another attribute.
     fn numbers(self, name: &str) -> Option<Vec<f64>> {
         let attribute = self.get(name).or_else(|| self.get(&format!("{name}_as_tensor")))?;

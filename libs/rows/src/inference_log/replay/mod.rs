@@ -47,8 +47,8 @@ pub struct ReplayedModel {
     /// Inputs that requests have had from a time on. In those requests NULL is a missing value, and in others an input
     /// that was not sent.
     pub sent_inputs: Vec<(String, i64)>,
-    /// The names that `capture` drops. A row without such an input may have had it, so it gets no default and
-    /// no missing value.
+    /// The field names that the inference log drops. A row without such an input may have had it, so it gets
+    /// no default and no missing value.
     pub dropped: Vec<String>,
 }
 

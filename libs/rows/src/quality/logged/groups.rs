@@ -98,7 +98,7 @@ pub(super) fn add_to(
             ..Group::default()
         };
         version.measure(key, reader, &metrics, &mut group);
-        // With `missing`, one class is expected to have no labels.
+        // With a default label (the `missing` option), one class is expected to have no labels.
         if let (NONE, NONE, Some(Ok(reading)), None) = (period, field, &version.reading, &query.missing) {
             group.coverage_by_class = coverage_by_class(&joined, version.number, reading);
         }

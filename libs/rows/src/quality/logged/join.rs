@@ -111,7 +111,7 @@ impl VersionRows {
 /// Numbers of predictions that have no label of their own, by the cause.
 #[derive(Debug, Default)]
 pub(super) struct Unlabelled {
-    /// The prediction is younger than `after`.
+    /// The prediction is younger than the label window (`after`).
     pub pending: u64,
     pub without_key: u64,
     pub other_time: u64,

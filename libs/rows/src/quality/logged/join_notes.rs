@@ -91,8 +91,8 @@ pub(super) fn build(
     notes
 }
 
-/// One note for each version whose outputs decide which predictions get a label. With `missing` that is
-/// expected.
+/// One note for each version whose outputs decide which predictions get a label. With a default label (the
+/// `missing` option), that is expected.
 pub(super) fn uneven_coverage(joined: &JoinedRows) -> Vec<String> {
     let mut by_class = BTreeMap::<(u16, u16), JoinCounts>::new();
     for (key, count) in &joined.counts {

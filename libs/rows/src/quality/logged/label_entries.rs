@@ -10,7 +10,7 @@ use super::keys::FastMap;
 use super::label_times::{LabelTime, MINUTE_US};
 
 pub(super) const DAY_US: i64 = 86_400_000_000;
-/// The value of labels that contradict each other.
+/// Marks labels that have the same key and time but different values.
 const CONFLICT: u32 = u32::MAX;
 
 #[derive(Debug, Default)]
@@ -21,11 +21,12 @@ pub(super) struct Entry {
     day_minutes: u16,
     /// Index into the values.
     value: u32,
-    /// The labels of the key from this one up to the present one have the same value.
+    /// Index, among the key's labels, at which the run of equal values that includes this label starts.
     same_since: u32,
-    /// If this is the first label after a prediction: 1 more than the end of the labels that follow it in time.
+    /// Set in the first label after a prediction: the exclusive end index of the labels in that prediction's
+    /// window, plus 1. The largest such value is kept; 0 means unset.
     reach: AtomicU32,
-    /// Only in the first label of a key: a prediction has the key.
+    /// Whether some prediction has this key. Set only in the key's first label.
     is_predicted: AtomicBool,
 }
 
@@ -41,7 +42,7 @@ pub(super) enum LabelMatch {
     Label {
         /// Index into the values.
         value: u32,
-        /// Another `pick` could give another label.
+        /// The matching labels differ, so the result depends on the `pick` setting.
         is_ambiguous: bool,
     },
     Nothing,

@@ -78,7 +78,7 @@ pub struct QualityMeasurement<'a> {
     /// The files of the inference log.
     pub log: LogFiles,
     pub hash: HashFunction,
-    /// Whether `capture` drops or hashes the field with this name.
+    /// Whether the inference log drops or hashes the field with this name.
     pub is_redacted: &'a (dyn Fn(&str) -> bool + Sync),
     pub names: OutputNames,
     /// Reads a prediction id; `None` if no traffic split has chosen its version.

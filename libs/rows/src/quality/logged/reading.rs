@@ -522,7 +522,7 @@ impl<'a> QueryReader<'a> {
         classifier.of_label[usize::from(self.label_of_value[row.label as usize])]
     }
 
-    /// The labels of all `rows` must fit. A row without a prediction gets one that means nothing.
+    /// The labels of all `rows` must fit. A row without a prediction gets a placeholder.
     pub(super) fn sample<'row>(
         &self,
         reading: &VersionReader,

@@ -92,7 +92,7 @@ impl TextColumns {
             let mut indexes: HashMap<String, usize> =
                 columns.iter().enumerate().map(|(index, column)| (column.name.clone(), index)).collect();
             for mut column in found.columns {
-                // A file that shows no decimal mark has that of the other files.
+                // A file that shows no decimal mark uses the mark of the other files.
                 if found.marks.is_empty() && agreed_mark(&marks).is_some() {
                     column.traits.unclear_value = None;
                 }

@@ -370,7 +370,8 @@ impl Case {
         let has_value_as_name = is_single
             && matches!(style.header, Header::Counted | Header::Years)
             && (columns[0].is_integer() || columns[0].is_ambiguous());
-        // A column that shows no decimal mark has that of the other columns, or the one that goes with the delimiter.
+        // A column that shows no decimal mark uses the mark of the other columns, or the one that goes with the
+        // delimiter.
         let proven = self.proven_marks();
         let breaks_convention =
             columns.iter().filter(|column| column.is_ambiguous()).any(|column| match proven[..] {

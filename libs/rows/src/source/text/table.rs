@@ -120,7 +120,7 @@ enum ColumnSource {
     Written(usize),
     /// Replaces `Written` for a column that gets another type in the output: the cells as they are.
     Cells(usize),
-    /// The same for a numeric type: the cells with decimal points.
+    /// Like `Cells`, but for a numeric type: the cells with decimal points.
     NumberCells(usize),
     Fed(usize),
     FedText(usize),

@@ -20,7 +20,7 @@ pub(super) struct DecodedRow {
     pub record: usize,
     /// The fields that feed the model, as a JSON object.
     pub inputs: Vec<u8>,
-    /// Names of the kept fields.
+    /// Names of the kept fields, which are copied from the input message to the output.
     pub kept_names: Rc<[String]>,
     /// The kept fields as they were encoded, in a form that only the codec knows.
     pub kept: Vec<Vec<u8>>,
@@ -39,7 +39,8 @@ pub(super) struct SchemaVariant<'a> {
     pub topic: &'a str,
     /// Whether the name includes that of the input record, so that each kind of record gets its own subject.
     pub is_named_after_record: bool,
-    /// The subject's latest schema, if it has refused the exact one. Constraints are dropped to be compatible.
+    /// The subject's latest schema, if the registry has refused the exact output schema. Constraints are then
+    /// dropped to be compatible with the latest one.
     pub relaxed_for: Option<&'a Schema>,
 }
 
@@ -86,7 +87,7 @@ pub(super) fn codec_for(
     catch_unwind(AssertUnwindSafe(parse)).unwrap_or_else(|_| Err("its parser has failed".to_owned()))
 }
 
-/// Bytes as a request has them. A model would treat plain Base64 as a string.
+/// Encodes bytes as in a JSON request. A model would treat plain Base64 as a string.
 pub(super) fn bytes_as_json(bytes: &[u8]) -> Value {
     serde_json::json!({ "b64": STANDARD.encode(bytes) })
 }

@@ -55,9 +55,11 @@ pub(super) type FieldRank = (String, usize);
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct OutputField {
     pub scalar: ScalarType,
-    /// Follows from the signature and the declared kept fields, so it is the same for all messages.
+    /// The name and rank according to the signature and the declared kept fields. They are the same for all
+    /// messages.
     pub declared: FieldRank,
-    /// Follows from this message alone, as in plain JSON. Earlier releases registered their schemas by it.
+    /// The name and rank according to this message alone, as in plain JSON. Earlier releases used these to
+    /// register their schemas.
     pub observed: FieldRank,
 }
 

@@ -37,7 +37,7 @@ fn messages() -> Vec<(Vec<u8>, Value)> {
 /// Decides whether a schema may follow the latest one of its subject.
 type Rule = fn(&Value, &Value) -> bool;
 
-/// Has the recorded schemas, and gives new ones ids from 100 on.
+/// A registry that starts with the recorded schemas, and gives new ones ids from 100 on.
 #[derive(Clone, Default)]
 struct MemoryRegistry {
     /// Subjects and requests.

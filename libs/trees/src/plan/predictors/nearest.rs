@@ -1,4 +1,4 @@
-//! Finds the nearest rows. The order of the search decides between rows at the same distance, so it is scikit-learn's.
+//! Finds the nearest rows. The search order breaks ties in distance, so it is the same as in scikit-learn.
 
 use serde::Deserialize;
 
@@ -50,7 +50,7 @@ impl Candidates {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StoredKdTree {
-    /// In the order of the leaves.
+    /// The training rows, ordered by leaf.
     rows: Section,
     /// The index of each row in the training data.
     places: Section,

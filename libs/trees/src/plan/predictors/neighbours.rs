@@ -54,7 +54,7 @@ enum Search {
     KdTree(KdTree),
 }
 
-/// In the order of the training data.
+/// The target of each training row, in the order of the training data.
 #[derive(Debug)]
 enum Targets {
     Classes(Vec<u32>),

@@ -69,8 +69,8 @@ pub(super) fn another(running: &RunningNode, node_id: u64) -> Option<NodeId> {
     (node_id != 0 && named != running.consensus.node_id()).then_some(named)
 }
 
-/// Returns the responses of all nodes. `own` is the response of this node, `query` gets that of another one
-/// within half of the caller's time.
+/// Returns the responses of all nodes. `own` is the response of this node. `query` gets another node's
+/// response within half of the caller's time.
 pub(super) async fn query_all<T, F>(
     running: &RunningNode,
     timeout: Duration,

@@ -129,7 +129,8 @@ pub(super) async fn push(
     Ok(PushVersionResponse { notice: notices.into_iter().flatten().collect::<Vec<_>>().join("; "), ..pushed })
 }
 
-/// Notes where a version came from. Returns a notice if that fails, because the version is registered anyway.
+/// Records where a version came from. Returns a notice if that fails, because the version is registered
+/// anyway.
 async fn keep_origin(
     running: &RunningNode,
     caller: &Caller,

@@ -19,11 +19,11 @@ use tokio_util::sync::CancellationToken;
 use super::response::{self, ExportFailure, PREFIX_BYTES, PartialSuccess};
 use super::settings::{ExportTarget, OtlpProtocol};
 
-/// Tries for one message. With the pauses between them they take some fifteen seconds.
+/// Maximum number of attempts to send one message. With the pauses, they take about fifteen seconds.
 const ATTEMPTS_MAX: u32 = 5;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// Longest pause if the Collector names one.
+/// Upper limit for a retry delay that the Collector requests.
 const NAMED_PAUSE_MAX: Duration = Duration::from_secs(300);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Minimum interval between log lines about failed exports.

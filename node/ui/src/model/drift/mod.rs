@@ -101,7 +101,7 @@ impl<'a> Question<'a> {
         }
     }
 
-    /// The command that prints the same.
+    /// The CLI command that prints the same report.
     fn command(&self) -> String {
         let against = if self.uses_reference {
             format!("--version {}", self.version)
