@@ -176,11 +176,11 @@ impl Notifier {
     async fn read_new_events(&self, pending: &mut Pending, history_due: Instant) -> std::io::Result<()> {
         loop {
             let applied = self.consensus.applied();
-            let messages = self.reports.notified.get().through;
-            if messages >= applied.index.get() {
+            let processed_through = self.reports.notified.get().through;
+            if processed_through >= applied.index.get() {
                 return Ok(());
             }
-            let (page, skipped_to) = self.read(messages + 1, history_due).await?;
+            let (page, skipped_to) = self.read(processed_through + 1, history_due).await?;
             for notification in from_records(&page, &applied.state, &self.events).await? {
                 self.add(&mut pending.outbox, notification);
             }
@@ -241,15 +241,16 @@ impl Notifier {
         (notification, answer)
     }
 
+    /// Records the result of one delivery attempt.
     fn note(&self, pending: &mut Pending, notification: &Notification, answer: &Result<(), DeliveryError>) {
         let outcome = pending.outbox.ended(&notification.to, answer, Instant::now());
-        let (word, will_be_tried_again) = match outcome {
+        let (outcome_label, will_be_tried_again) = match outcome {
             SendOutcome::Delivered => ("delivered", false),
             SendOutcome::Retried => ("retried", true),
             SendOutcome::GivenUp => ("given_up", false),
             SendOutcome::Obsolete => ("obsolete", false),
         };
-        self.count(word, answer.as_ref().err().map_or("", DeliveryError::reason));
+        self.count(outcome_label, answer.as_ref().err().map_or("", DeliveryError::reason));
         if let Err(error) = answer {
             let webhook = receiver(&notification.to);
             tracing::warn!(webhook, id = notification.id.index, will_be_tried_again, %error, "a notification was not delivered");

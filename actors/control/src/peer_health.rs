@@ -1,5 +1,6 @@
-//! Applies the cluster's health to calls between nodes: which node can be called, how long to wait for it, and
-//! which node takes over the data of another one.
+//! Applies the cluster's health to calls between nodes: which node can be called, how long to wait for it, and which
+//! node takes over the data of another one. That node is the custodian. An ordinary member is one that was not started
+//! as non-voting.
 
 use std::future::Future;
 use std::time::Duration;
@@ -65,9 +66,9 @@ pub fn staying(state: &State, health: &ClusterHealth, from: NodeId, leaving: Nod
     members.into_iter().map(|member| member.node_id).collect()
 }
 
-/// Spreads the data of nodes over the others.
-fn rank(custodian: NodeId, of: NodeId) -> u64 {
-    xxhash_rust::xxh3::xxh3_64_with_seed(&custodian.get().to_le_bytes(), of.get())
+/// A rendezvous hash, which spreads the data of different nodes over different custodians.
+fn rank(custodian: NodeId, source: NodeId) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(&custodian.get().to_le_bytes(), source.get())
 }
 
 fn choose(ordinary: impl Iterator<Item = NodeId>, health: &ClusterHealth, from: NodeId) -> Option<NodeId> {

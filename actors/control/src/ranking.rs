@@ -13,7 +13,7 @@ use crate::pass_through::PassThrough;
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
-/// The positions of the returned rows also travel in a header.
+/// Upper limit of the `top` field, because the positions of the returned rows are also sent in a header.
 const TOP_MAX: u32 = 1_000;
 
 /// How the rows of a request are ranked. The resource has the name of its model.

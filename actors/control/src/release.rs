@@ -16,6 +16,7 @@ pub struct Situation<'a> {
     pub is_live: bool,
     /// An earlier rollout of the version has ended in a way that a user must overrule.
     pub was_refused: bool,
+    /// A user has requested a new rollout even if an earlier one was refused.
     pub again: bool,
     /// Another rollout that has the model's route, or the name that is needed.
     pub in_the_way: Option<&'a str>,
@@ -23,14 +24,17 @@ pub struct Situation<'a> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReleaseStep<'a> {
+    /// Follow the version's own rollout.
     Follow,
+    /// The version already has all traffic.
     Nothing,
     Refuse,
     WaitFor(&'a str),
     Start,
 }
 
-/// The rollout comes first, because its last stage gives the version all traffic and can still take it back.
+/// An existing rollout takes precedence over `is_live`, because its last stage gives the version all traffic and can
+/// still roll back.
 pub fn next_step(situation: Situation<'_>) -> ReleaseStep<'_> {
     match situation {
         Situation { has_own_rollout: true, .. } => ReleaseStep::Follow,

@@ -1,5 +1,6 @@
-//! Conditions that are checked without any declared alert. `starling status` shows them at once, and no
-//! contact is notified.
+//! Conditions that are checked without any declared alert. `starling status` shows them at once, and no contact is
+//! notified. A finding is a problem that `starling status` lists. A signal is a metric that alerts can watch. A fact is
+//! a signal that is either true or false.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -46,17 +47,21 @@ fn built_in() -> Vec<AlertCondition> {
 pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     let mut findings = declared(context);
     for condition in built_in() {
-        let seen = ConditionReadings::through(&condition, context);
+        let readings = ConditionReadings::through(&condition, context);
         let first = findings.len();
-        for index in seen.indexes(&condition) {
-            if seen.verdict(&condition, index).0 == Some(true) {
+        for index in readings.indexes(&condition) {
+            if readings.verdict(&condition, index).0 == Some(true) {
                 let signal = condition.signal;
-                let reading = &seen.first.all[index];
+                let reading = &readings.first.all[index];
                 // Scripts read this field, so it keeps the former name. Users see the current one.
                 let name = signal.former_name().unwrap_or_else(|| signal.name());
                 let command = command_for(signal, &reading.subject);
-                let mut problem =
-                    Problem::new(name, reading.subject.clone(), seen.describe(&condition, index), command);
+                let mut problem = Problem::new(
+                    name,
+                    reading.subject.clone(),
+                    readings.describe(&condition, index),
+                    command,
+                );
                 problem.finding.since_unix_us = reading.since.and_then(unix_micros);
                 add_numbers(&mut problem.finding, &condition, reading.value);
                 findings.push(problem.with_severity(severity(context.state, signal, reading.name())));
@@ -97,7 +102,7 @@ fn add_scaling_advice(rejections: &mut [Problem], context: &EvaluationContext<'_
     }
 }
 
-/// Nothing is broken in a running rollout that waits for approval or has a winner.
+/// A running rollout that waits for approval or has a winner is not a fault, so its severity is only `Info`.
 fn severity(state: &State, signal: Signal, name: &str) -> Severity {
     let is_running =
         || state.rollouts.get(name).is_some_and(|rollout| rollout.phase == RolloutPhase::Running);
@@ -146,25 +151,33 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     let state = context.state;
     let is_wanted = context.is_wanted;
     let finding = |alert: &std::sync::Arc<starling_domain::Resource>| {
-        let of_detail =
+        let parse_episode =
             |(about, detail): (&std::sync::Arc<str>, _)| Some((about.to_string(), Episode::read(detail)?));
         let details =
             alert.details.iter().filter(|(about, _)| about.parse().is_ok_and(|subject| is_wanted(&subject)));
-        let episodes: Vec<(String, Episode)> = details.filter_map(of_detail).collect();
+        let episodes: Vec<(String, Episode)> = details.filter_map(parse_episode).collect();
         let is_pending = |episode: &Episode| episode.state == AlertState::Pending;
         let fires = episodes.iter().any(|(_, episode)| !is_pending(episode));
         let visible: Vec<&(String, Episode)> =
             episodes.iter().filter(|(_, episode)| is_pending(episode) != fires).collect();
-        let (thing, first) = visible.first()?;
+        let (first_subject, first) = visible.first()?;
         let about: Vec<&str> = visible.iter().map(|(about, _)| about.as_str()).collect();
-        let word = if fires { "firing" } else { "pending" };
+        let state_name = if fires { "firing" } else { "pending" };
         let current = CurrentValues::new(alert, context);
-        let now = current.as_ref().map_or_else(|| first.why.clone(), |now| now.describe(thing, &first.why));
-        let now = if about.len() > 1 { format!("{thing}: {now}") } else { now };
+        let description = current
+            .as_ref()
+            .map_or_else(|| first.why.clone(), |description| description.describe(first_subject, &first.why));
+        let description =
+            if about.len() > 1 { format!("{first_subject}: {description}") } else { description };
         let resolving = if first.state == AlertState::Clearing { "; resolving" } else { "" };
-        let reason = format!("{word} since {} for {}: {now}{resolving}", first.since, short_list(&about));
+        let reason = format!(
+            "{state_name} since {} for {}: {description}{resolving}",
+            first.since,
+            short_list(&about)
+        );
         let command = format!("starling describe alert {}", alert.key.name);
-        let Problem { subject, finding } = Problem::new("alert", thing.parse().ok()?, reason, command);
+        let Problem { subject, finding } =
+            Problem::new("alert", first_subject.parse().ok()?, reason, command);
         let mut finding = Finding {
             about: format!("alert {}", alert.key.name),
             since_unix_us: visible
@@ -175,11 +188,11 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
             runbook: first.runbook.clone().unwrap_or_default(),
             is_pending: !fires,
             subjects: about.iter().take(SUBJECTS_MAX).map(|it| (*it).to_owned()).collect(),
-            reason: if about.len() == 1 { format!("{now}{resolving}") } else { String::new() },
+            reason: if about.len() == 1 { format!("{description}{resolving}") } else { String::new() },
             ..finding
         };
         if let Some(current) = current {
-            add_numbers(&mut finding, &current.condition, current.value(thing));
+            add_numbers(&mut finding, &current.condition, current.value(first_subject));
         }
         Some(Problem { subject, finding })
     };

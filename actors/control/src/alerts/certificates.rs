@@ -1,4 +1,4 @@
-//! Measures when the certificates of nodes expire, before requests are refused.
+//! Reports when the TLS certificates of nodes expire, so that an alert can fire before requests fail.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,12 @@ pub(super) fn certificates_left<'a>(
     state: &State,
     reports: impl Iterator<Item = &'a NodeReport>,
 ) -> Vec<Reading> {
-    let left = |report: &NodeReport| Some((report.node_id, report.certificate.as_ref()?.seconds_left?));
-    let left: BTreeMap<u64, i64> = reports.filter_map(left).collect();
-    let reading =
-        |node_id: NodeId| Reading::time_left(ObjectRef::Node(node_id), left.get(&node_id.get()).copied());
+    let seconds_left =
+        |report: &NodeReport| Some((report.node_id, report.certificate.as_ref()?.seconds_left?));
+    let seconds_left: BTreeMap<u64, i64> = reports.filter_map(seconds_left).collect();
+    let reading = |node_id: NodeId| {
+        Reading::time_left(ObjectRef::Node(node_id), seconds_left.get(&node_id.get()).copied())
+    };
     state.members.iter().map(|member| reading(member.node_id)).collect()
 }
 

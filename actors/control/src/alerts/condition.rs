@@ -1,4 +1,6 @@
 //! The condition of an alert: [`When`] as users write it, [`AlertCondition`] as it is evaluated.
+//! A signal is a metric that alerts can watch. A fact is a signal that is either true or false. A subject is the object
+//! that is measured, such as a model or a node.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -19,6 +21,7 @@ const LOW_FOR_MIN: Duration = Duration::from_mins(1);
 /// Default time for which an alert must stay clear before it resolves, so that a flickering signal is
 /// reported once.
 const CLEAR_FOR: Duration = Duration::from_mins(1);
+/// Upper limit of the `for` field: the time for which a condition must be met before the alert fires.
 const HELD_FOR_MAX: Duration = Duration::from_hours(30 * 24);
 /// Limits of `over` for the signals of model quality.
 const QUALITY_WINDOWS: RangeInclusive<Duration> = Duration::from_mins(1)..=Duration::from_hours(365 * 24);
@@ -247,11 +250,11 @@ impl When {
             (None, Some(slo)) => (slo.signal, slo.read()?),
             _ => return Err(invalid("", "needs either signal or slo".to_owned())),
         };
-        let known = signal.per();
-        let per = self.per.unwrap_or(known[0]);
-        if !known.contains(&per) {
-            let known: Vec<&str> = known.iter().map(|per| per.name()).collect();
-            return Err(invalid(".per", format!("of {} is {}", signal.name(), known.join(", "))));
+        let allowed = signal.per();
+        let per = self.per.unwrap_or(allowed[0]);
+        if !allowed.contains(&per) {
+            let allowed: Vec<&str> = allowed.iter().map(|per| per.name()).collect();
+            return Err(invalid(".per", format!("of {} is {}", signal.name(), allowed.join(", "))));
         }
         let has_count = signal.is_of_requests()
             || signal.is_of_labels()
@@ -314,14 +317,14 @@ impl When {
             Some(ManifestDuration(over)) => over,
         };
         let is_latency = matches!(signal, Signal::LatencyP50 | Signal::LatencyP99);
-        let known = WINDOWS.iter().filter(|window| !is_latency || **window <= LATENCY_WINDOW_MAX);
-        if !known.clone().any(|window| *window == over) {
-            let known: Vec<String> = known.map(|window| describe_window(*window)).collect();
+        let allowed = WINDOWS.iter().filter(|window| !is_latency || **window <= LATENCY_WINDOW_MAX);
+        if !allowed.clone().any(|window| *window == over) {
+            let allowed: Vec<String> = allowed.map(|window| describe_window(*window)).collect();
             let problem = format!(
                 "is {}; {} is counted over {}",
                 describe_window(over),
                 signal.name(),
-                known.join(", ")
+                allowed.join(", ")
             );
             return Err(FieldError::new("spec.when.over", problem));
         }
@@ -397,11 +400,11 @@ impl Slo {
             Burn::Fast => vec![(0.02, hours(1), minutes_5), (0.05, hours(6), minutes_30)],
             Burn::Slow => vec![(0.1, hours(72), hours(6))],
         };
-        let rate = |(part, long, short): (f64, Duration, Duration)| {
-            let times = part * window.as_secs_f64() / long.as_secs_f64();
+        let rate = |(budget_share, long, short): (f64, Duration, Duration)| {
+            let burn_factor = budget_share * window.as_secs_f64() / long.as_secs_f64();
             // With a low objective, the limit could exceed 1. The cap lets the alert fire if all requests
             // fail.
-            BurnRate { long, short, ratio: (times * (1.0 - objective)).min(0.999) }
+            BurnRate { long, short, ratio: (burn_factor * (1.0 - objective)).min(0.999) }
         };
         Ok(ConditionTest::Burn { rates: rates.into_iter().map(rate).collect() })
     }

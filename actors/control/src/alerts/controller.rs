@@ -1,5 +1,6 @@
-//! Evaluates all alerts every few seconds on the leader, from the reports of all nodes and the episodes in
-//! the log.
+//! Evaluates all alerts every few seconds on the leader, from the reports of all nodes and the episodes in the Raft
+//! log. An episode is the stored state of an alert for one subject, such as a model. A contact is a notification
+//! channel.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock};
@@ -37,6 +38,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORTS_MISSED_MAX: u32 = 5;
 /// Interval of reminders. An Alertmanager ends an alert that is not repeated within five minutes.
 const REPEAT_EVERY: Duration = Duration::from_mins(1);
+/// Maximum number of reminders that are sent concurrently.
 const REPEATED_AT_ONCE: usize = 8;
 
 /// Runs on every node, and evaluates alerts only while the node leads.
@@ -90,9 +92,9 @@ impl AlertController {
                 continue;
             }
             let now = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
-            let standing = self.parts.standing(&consensus.applied().state, WallTime::from_unix_micros(now));
+            let reminders = self.parts.standing(&consensus.applied().state, WallTime::from_unix_micros(now));
             let dispatcher = &self.dispatcher;
-            let reminded = standing.into_iter().map(|(name, message)| async move {
+            let reminded = reminders.into_iter().map(|(name, message)| async move {
                 if let Err(error) = dispatcher.remind(&name, &message).await {
                     tracing::warn!(contact = name, %error, "the reminder of firing alerts was not delivered");
                 }
@@ -116,8 +118,8 @@ impl Controller for AlertController {
     }
 }
 
-/// New episodes get commands of their own. If the log has no capacity for them, the end of others is still
-/// written.
+/// New episodes get separate commands, so that updates of existing episodes are written even if the replicated state
+/// has no capacity for new ones.
 fn set_episodes(details: Vec<DetailUpdate>) -> Vec<ResourceCommand> {
     let (new, known): (Vec<_>, Vec<_>) =
         details.into_iter().partition(|update| update.after == LogIndex::default());
@@ -125,17 +127,20 @@ fn set_episodes(details: Vec<DetailUpdate>) -> Vec<ResourceCommand> {
 }
 
 impl Parts {
+    /// Evaluates all alerts once, and returns the changes for the Raft log.
     fn look(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
         let health = self.peers.health().borrow().clone();
         let live = health.in_contact();
         let watched = self.watched(state);
-        self.reports.traffic.want_windows(watched.iter().flat_map(|one| one.policy.condition.windows()));
+        self.reports
+            .traffic
+            .want_windows(watched.iter().flat_map(|parsed| parsed.policy.condition.windows()));
         let Some(reports) = self.reports.latest_with_windows(self.report_timeout) else { return Vec::new() };
         let is_reachable = |node_id: &NodeId| {
             reports.iter().any(|report| report.node_id == node_id.get() && !report.windows.is_empty())
         };
-        let is_new = self.leads_for() < SETTLES_WITHIN;
-        if is_new && !live.iter().all(is_reachable) {
+        let is_new_leader = self.leads_for() < SETTLES_WITHIN;
+        if is_new_leader && !live.iter().all(is_reachable) {
             return Vec::new();
         }
         let view = self.board.view();
@@ -147,12 +152,13 @@ impl Parts {
         let contacts = unreachable::contacts(state);
         // An alert whose first episode is about to be written must not become `ok` for one round.
         let changing: BTreeSet<LogIndex> = details.iter().map(|update| update.uid).collect();
-        let is_settled =
-            |one: &&ParsedAlert| !one.resource.details.is_empty() || !changing.contains(&one.resource.uid);
+        let is_settled = |parsed: &&ParsedAlert| {
+            !parsed.resource.details.is_empty() || !changing.contains(&parsed.resource.uid)
+        };
         let statuses = watched
             .iter()
             .filter(is_settled)
-            .filter_map(|one| status::update(one, &mut context, &contacts, (now.wall, is_new)));
+            .filter_map(|parsed| status::update(parsed, &mut context, &contacts, (now.wall, is_new_leader)));
         let ended = all_of::<Alert>(state).filter(|alert| alert.is_terminating && alert.details.is_empty());
         let mut commands = set_episodes(details);
         commands.extend(set_statuses(&Vec::from_iter(statuses)).chain(ended.map(|alert| finalize(alert))));
@@ -216,14 +222,14 @@ impl Parts {
 }
 
 fn label_sets(watched: &[ParsedAlert]) -> Vec<[String; 4]> {
-    let of_alert = |one: &ParsedAlert| {
-        let name = one.resource.key.name.to_string();
+    let of_alert = |parsed: &ParsedAlert| {
+        let name = parsed.resource.key.name.to_string();
         let of_detail = move |(about, detail): (&Arc<str>, _)| {
             let episode = Episode::read(detail)?;
             let state = if episode.state == AlertState::Pending { "pending" } else { "firing" };
             Some([name.clone(), about.to_string(), episode.severity.name().to_owned(), state.to_owned()])
         };
-        one.resource.details.iter().filter_map(of_detail).collect::<Vec<_>>()
+        parsed.resource.details.iter().filter_map(of_detail).collect::<Vec<_>>()
     };
     watched.iter().flat_map(of_alert).collect()
 }

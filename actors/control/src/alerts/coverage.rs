@@ -1,4 +1,5 @@
 //! Finds alerts that can never fire as they are configured, and silences that silence nothing. Pure.
+//! The `only` field of both is a name pattern that selects subjects, such as models or nodes.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,5 @@
-//! An episode is the stored state of an alert for one subject, until the alert resolves. Pure, so that a new
-//! leader continues where the previous one stopped.
+//! The state machine of alerts. An episode is the stored state of an alert for one subject, until the alert resolves.
+//! This module keeps no state of its own, so a new leader continues where the previous one stopped.
 
 use std::time::Duration;
 
@@ -46,6 +46,7 @@ pub enum AlertState {
     Firing,
     /// The condition no longer holds, but not yet for long enough.
     Clearing,
+    /// The alert is resolved.
     Over,
 }
 
@@ -61,14 +62,16 @@ pub enum AlertNotice {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AlertTiming {
+    /// How long the condition must be met before the alert fires.
     pub held_for: Duration,
+    /// How long the alert must be clear before it resolves.
     pub clear_for: Duration,
     pub repeat: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Evaluation {
-    /// `None` if nothing can be concluded.
+    /// Whether the condition is met; `None` if that is unknown.
     pub holds: Option<bool>,
     pub is_clear: bool,
     pub is_silenced: bool,
@@ -99,43 +102,47 @@ impl Episode {
     }
 }
 
-/// `before` holds the stage, the time since the episode reached it, and the time since the contacts were last
-/// notified.
+/// Returns the next transition of an episode. `before` holds its state, the time since it reached that state, and the
+/// time since the contacts were last notified.
 pub(super) fn next(
     before: Option<(AlertState, Duration, Option<Duration>)>,
-    look: Evaluation,
+    evaluation: Evaluation,
     times: AlertTiming,
 ) -> Transition {
-    let notified_at = before.and_then(|(.., notified_at)| notified_at);
+    let since_notified = before.and_then(|(.., since_notified)| since_notified);
     // The message to send if the alert fires now.
-    let fires = match notified_at {
-        _ if look.is_silenced => None,
+    let firing_notice = match since_notified {
+        _ if evaluation.is_silenced => None,
         None => Some(AlertNotice::Fires),
         Some(passed) => (passed >= times.repeat).then_some(AlertNotice::StillFires),
     };
-    let is_over = Transition::Become(AlertState::Over, notified_at.map(|_| AlertNotice::IsOver));
+    let resolve = Transition::Become(AlertState::Over, since_notified.map(|_| AlertNotice::IsOver));
     match before {
-        None | Some((AlertState::Over, ..)) => match look.holds {
-            Some(true) if times.held_for.is_zero() => Transition::Become(AlertState::Firing, fires),
+        None | Some((AlertState::Over, ..)) => match evaluation.holds {
+            Some(true) if times.held_for.is_zero() => Transition::Become(AlertState::Firing, firing_notice),
             Some(true) => Transition::Become(AlertState::Pending, None),
             _ => Transition::Stay,
         },
-        Some((AlertState::Pending, passed, _)) => match look.holds {
-            Some(true) if passed >= times.held_for => Transition::Become(AlertState::Firing, fires),
+        Some((AlertState::Pending, passed, _)) => match evaluation.holds {
+            Some(true) if passed >= times.held_for => Transition::Become(AlertState::Firing, firing_notice),
             Some(false) => Transition::Forget,
             _ => Transition::Stay,
         },
         Some((AlertState::Firing | AlertState::Clearing, ..))
-            if look.is_clear && times.clear_for.is_zero() =>
+            if evaluation.is_clear && times.clear_for.is_zero() =>
         {
-            is_over
+            resolve
         }
-        Some((AlertState::Firing, ..)) if look.is_clear => Transition::Become(AlertState::Clearing, None),
-        Some((AlertState::Firing, ..)) if fires.is_some() => Transition::Become(AlertState::Firing, fires),
+        Some((AlertState::Firing, ..)) if evaluation.is_clear => {
+            Transition::Become(AlertState::Clearing, None)
+        }
+        Some((AlertState::Firing, ..)) if firing_notice.is_some() => {
+            Transition::Become(AlertState::Firing, firing_notice)
+        }
         Some((AlertState::Firing, ..)) => Transition::Stay,
-        Some((AlertState::Clearing, passed, _)) => match (look.is_clear, look.holds) {
-            (true, _) if passed >= times.clear_for => is_over,
-            (false, Some(_)) => Transition::Become(AlertState::Firing, fires),
+        Some((AlertState::Clearing, passed, _)) => match (evaluation.is_clear, evaluation.holds) {
+            (true, _) if passed >= times.clear_for => resolve,
+            (false, Some(_)) => Transition::Become(AlertState::Firing, firing_notice),
             _ => Transition::Stay,
         },
     }

@@ -1,4 +1,6 @@
-//! Evaluates all alerts and returns the changes for the log. Pure.
+//! Evaluates all alerts and returns the changed episodes for the Raft log. Does no I/O. An episode is the stored state
+//! of an alert for one subject, such as a model. A reading is the current value of a metric for one subject, and
+//! `about` is the subject's name, such as `model digits`.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -49,11 +51,11 @@ pub(super) fn evaluate(
     now: EvaluationTime,
 ) -> Vec<DetailUpdate> {
     let mut updates = Vec::new();
-    for one in watched {
-        if one.resource.is_terminating {
-            updates.extend(one.resource.details.iter().map(|(about, detail)| one.end(about, detail)));
+    for alert in watched {
+        if alert.resource.is_terminating {
+            updates.extend(alert.resource.details.iter().map(|(about, detail)| alert.end(about, detail)));
         } else {
-            one.judge(silences, context, now, &mut updates);
+            alert.judge(silences, context, now, &mut updates);
         }
     }
     notify_resolution_once(watched, &mut updates);
@@ -64,6 +66,7 @@ struct AlertEvaluation<'a> {
     of: &'a ParsedAlert,
     about: Arc<str>,
     episode: Episode,
+    /// Whether this update deletes the episode.
     is_last: bool,
 }
 
@@ -87,27 +90,28 @@ impl ParsedAlert {
     ) {
         let condition = &self.policy.condition;
         let details = &self.resource.details;
-        let seen = ConditionReadings::through(condition, context);
-        for index in seen.indexes(condition) {
-            let reading = &seen.first.all[index];
+        let readings = ConditionReadings::through(condition, context);
+        for index in readings.indexes(condition) {
+            let reading = &readings.first.all[index];
             let known = details.get(&*reading.about);
-            let (holds, is_clear) = seen.verdict(condition, index);
+            let (holds, is_clear) = readings.verdict(condition, index);
             if known.is_none() && holds != Some(true) {
                 continue;
             }
             let is_silenced = self.is_silenced(silences, &reading.about, now);
-            let look = Evaluation { holds, is_clear, is_silenced };
-            let reason = || seen.describe(condition, index);
-            updates.extend(self.updates(&reading.about, known, look, now, reason));
+            let evaluation = Evaluation { holds, is_clear, is_silenced };
+            let reason = || readings.describe(condition, index);
+            updates.extend(self.updates(&reading.about, known, evaluation, now, reason));
         }
         // A condition no longer holds for a subject that is gone, or for a fact that is no longer reported.
         for (about, detail) in details {
-            if seen.first.all.binary_search_by(|reading| (*reading.about).cmp(about)).is_err()
+            if readings.first.all.binary_search_by(|reading| (*reading.about).cmp(about)).is_err()
                 || !condition.applies_to(name_of(about))
             {
                 let is_silenced = self.is_silenced(silences, about, now);
-                let look = Evaluation { holds: Some(false), is_clear: true, is_silenced };
-                updates.extend(self.updates(about, Some(detail), look, now, || NO_LONGER_MET.to_owned()));
+                let evaluation = Evaluation { holds: Some(false), is_clear: true, is_silenced };
+                updates
+                    .extend(self.updates(about, Some(detail), evaluation, now, || NO_LONGER_MET.to_owned()));
             }
         }
     }
@@ -123,7 +127,7 @@ impl ParsedAlert {
         &self,
         about: &str,
         known: Option<&Detail>,
-        look: Evaluation,
+        evaluation: Evaluation,
         now: EvaluationTime,
         reason: impl Fn() -> String,
     ) -> Option<AlertEvaluation<'_>> {
@@ -153,14 +157,14 @@ impl ParsedAlert {
             repeat: alert.repeats_after(),
         };
         let fires = episode.as_ref().filter(|episode| {
-            episode.state == AlertState::Firing && look.holds == Some(true) && !look.is_silenced
+            episode.state == AlertState::Firing && evaluation.holds == Some(true) && !evaluation.is_silenced
         });
         let is_new = |name: &String| fires.is_some_and(|episode| !episode.notify.contains(name));
-        let names_others = notified_at.is_some() && alert.notify.iter().any(is_new);
-        let (state, notice, is_last) = match next(before, look, times) {
+        let has_new_contacts = notified_at.is_some() && alert.notify.iter().any(is_new);
+        let (state, notice, is_last) = match next(before, evaluation, times) {
             // The old contacts are notified that the alert is resolved. The next round notifies the new ones
             // that it fires.
-            Transition::Stay if names_others => (AlertState::Firing, Some(AlertNotice::IsOver), false),
+            Transition::Stay if has_new_contacts => (AlertState::Firing, Some(AlertNotice::IsOver), false),
             Transition::Stay => return None,
             Transition::Forget => (AlertState::Over, None, true),
             Transition::Become(state, notice) => (state, notice, state == AlertState::Over),
@@ -235,7 +239,7 @@ fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [AlertEvaluatio
     let mut open: HashMap<(u64, Vec<String>), i64> = HashMap::new();
     for (detail, episode) in watched
         .iter()
-        .flat_map(|one| one.resource.details.values())
+        .flat_map(|alert| alert.resource.details.values())
         .filter_map(|detail| Some((detail, Episode::read(detail)?)))
     {
         if let Some(notified_at) = episode.notified_at(detail.index) {
@@ -260,6 +264,7 @@ fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [AlertEvaluatio
 /// Readings for one condition. All of them list the same subjects in the same order.
 pub(super) struct ConditionReadings {
     pub first: Rc<Readings>,
+    /// The readings over the long and the short window of each burn rate.
     burns: Vec<(Rc<Readings>, Rc<Readings>)>,
 }
 
@@ -282,12 +287,13 @@ impl AlertCondition {
 
 impl ConditionReadings {
     pub(super) fn through(condition: &AlertCondition, context: &mut EvaluationContext<'_>) -> Self {
-        let mut look =
+        let mut read_window =
             |over| context.readings_of(condition.signal, condition.custom_metric, condition.per, over);
         match &condition.test {
-            ConditionTest::Bound { over, .. } => Self { first: look(*over), burns: Vec::new() },
+            ConditionTest::Bound { over, .. } => Self { first: read_window(*over), burns: Vec::new() },
             ConditionTest::Burn { rates } => {
-                let burns: Vec<_> = rates.iter().map(|rate| (look(rate.long), look(rate.short))).collect();
+                let burns: Vec<_> =
+                    rates.iter().map(|rate| (read_window(rate.long), read_window(rate.short))).collect();
                 let first = burns.first().map(|(long, _)| Rc::clone(long)).unwrap_or_default();
                 Self { first, burns }
             }

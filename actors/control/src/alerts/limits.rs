@@ -1,4 +1,4 @@
-//! Finds the limits of the replicated state that ordinary use is about to reach. Pure.
+//! Warns in `starling status` when the cluster nears a size limit, such as the maximum number of models.
 
 use starling_domain::State;
 use starling_domain::members::MEMBERS_MAX;
@@ -9,6 +9,7 @@ use starling_raft::gossip::RUNNING_NODES_DESIGNED_FOR;
 use super::Problem;
 use crate::signals::ObjectRef;
 
+/// A limit is reported once this percentage of it is used.
 const NEAR_PERCENT: usize = 80;
 
 struct Limit {
@@ -32,7 +33,7 @@ impl Limit {
 /// `running` is the number of members that are not down.
 pub(super) fn findings(state: &State, running: usize) -> Vec<Problem> {
     let resources = &state.resources;
-    let of_cluster = [
+    let cluster_limits = [
         (
             Limit {
                 used: state.models.iter().count(),
@@ -88,16 +89,16 @@ pub(super) fn findings(state: &State, running: usize) -> Vec<Problem> {
             "starling get jobs",
         ),
     ];
-    let of_models = state.models.iter().filter_map(|model| {
+    let model_findings = state.models.iter().filter_map(|model| {
         let advice = "more are refused, so set `keepVersions` in its manifest, or delete old ones";
         let limit =
             Limit { used: model.versions.len(), max: VERSIONS_PER_MODEL_MAX, what: "versions", advice };
         limit.finding(ObjectRef::model(model.name.as_str()), &format!("starling get versions {}", model.name))
     });
-    of_cluster
+    cluster_limits
         .iter()
         .filter_map(|(limit, command)| limit.finding(ObjectRef::Cluster, command))
-        .chain(of_models)
+        .chain(model_findings)
         .collect()
 }
 

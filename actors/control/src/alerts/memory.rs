@@ -1,4 +1,5 @@
 //! Findings about models that do not fit into the memory of their nodes.
+//! A finding is a problem that `starling status` lists.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +13,14 @@ use super::readings::EvaluationContext;
 use crate::signals::ObjectRef;
 
 const SIGNAL: &str = "memoryShort";
-/// Fewer reloads in a minute are the ordinary turnover of idle models.
+/// Minimum number of reloads in a minute that is reported. Fewer are normal when idle models are unloaded.
 const RELOADS_MIN: u32 = 5;
 
 /// One finding for each model with versions that do not fit on their nodes, and for each node that lacks memory.
 pub(super) fn findings(context: &EvaluationContext<'_>) -> Vec<Problem> {
     let assignments = Assignments::new(context.state, &candidates(context.state, context.cluster().live));
     let by_model: BTreeMap<_, _> = assignments.shortages().iter().map(|it| (&it.model, it)).collect();
-    let of_models = by_model.into_iter().map(|(model, shortage)| {
+    let model_findings = by_model.into_iter().map(|(model, shortage)| {
         Problem::new(
             SIGNAL,
             ObjectRef::model(model.as_str()),
@@ -27,7 +28,7 @@ pub(super) fn findings(context: &EvaluationContext<'_>) -> Vec<Problem> {
             format!("starling describe model {model}"),
         )
     });
-    let of_nodes = context.live_reports().filter_map(|report| {
+    let node_findings = context.live_reports().filter_map(|report| {
         let reason = pressure(&report.machine?)?;
         Some(Problem::new(
             SIGNAL,
@@ -36,7 +37,7 @@ pub(super) fn findings(context: &EvaluationContext<'_>) -> Vec<Problem> {
             "starling get versions".to_owned(),
         ))
     });
-    of_models.chain(of_nodes).collect()
+    model_findings.chain(node_findings).collect()
 }
 
 fn pressure(machine: &Machine) -> Option<String> {

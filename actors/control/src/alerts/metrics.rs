@@ -1,5 +1,5 @@
-//! Exports signals and alerts of the whole cluster to Prometheus, under the names that alerts use. Only the
-//! leader exports them, so that nothing is counted twice.
+//! Exports signals and alerts of the whole cluster to Prometheus, under the names that alerts use. Only the leader
+//! exports them, so that nothing is counted twice. A signal is a metric that alerts can watch.
 
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use super::Signal;
 
 /// Maximum number of series of one metric.
 const SERIES_MAX: usize = 20_000;
-/// A node whose last round is older than this no longer leads, and exports nothing.
+/// If a node's last evaluation of alerts is older than this, the node is no longer the leader and exports nothing.
 const HOLDS_FOR: Duration = Duration::from_secs(15);
 const SIGNAL: (&str, &str) = (
     "starling_signal",

@@ -1,4 +1,6 @@
 //! `kind: Alert` and `kind: Silence`: conditions to watch, and the contacts that are notified when one holds.
+//! A contact is a notification channel. A signal is a metric that alerts can watch. An episode is the stored state of
+//! an alert for one subject, such as a model.
 
 mod built_in;
 mod certificates;
@@ -85,7 +87,8 @@ impl Alert {
     }
 }
 
-/// The model that the `only` of an alert or a silence names. A pattern names none, unless it has a segment's value.
+/// Returns the model that the `only` field of an alert or a silence names. A wildcard pattern names no model, unless it
+/// contains a segment value such as `country=DE`.
 fn model_in(only: &str) -> Option<&str> {
     let of_model = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
     let name = of_model.unwrap_or(only).split(' ').next()?;
@@ -175,11 +178,11 @@ pub fn test(
     context: &mut readings::EvaluationContext<'_>,
 ) -> Vec<(String, String, Option<bool>)> {
     let seen = evaluator::ConditionReadings::through(condition, context);
-    let one = |offset: usize| {
+    let evaluate_subject = |offset: usize| {
         let about = seen.first.all[offset].about.to_string();
         (about, seen.describe(condition, offset), seen.verdict(condition, offset).0)
     };
-    seen.indexes(condition).into_iter().map(one).collect()
+    seen.indexes(condition).into_iter().map(evaluate_subject).collect()
 }
 
 /// Returns the names of the alerts that fire for a version, or for a segment of it.
@@ -213,12 +216,12 @@ fn is_about(pattern: &str, name: &str) -> bool {
 /// Whether the pattern matches the name. `*` stands for any text.
 pub fn matches_pattern(pattern: &str, name: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
-    let Some(mut left) = name.strip_prefix(first) else { return false };
+    let Some(mut remaining) = name.strip_prefix(first) else { return false };
     let mut parts: Vec<&str> = rest.split('*').collect();
     let last = parts.pop().unwrap_or_default();
     for part in parts {
-        let Some(offset) = left.find(part) else { return false };
-        left = &left[offset + part.len()..];
+        let Some(offset) = remaining.find(part) else { return false };
+        remaining = &remaining[offset + part.len()..];
     }
-    left.ends_with(last)
+    remaining.ends_with(last)
 }

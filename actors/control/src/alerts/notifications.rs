@@ -1,5 +1,6 @@
-//! Builds the messages about alerts. Changes in one log entry share a message if they go to the same contacts
-//! and were first reported together. Pure.
+//! Builds the messages about alerts. Changes in one log entry share a message if they go to the same contacts and were
+//! first reported together. Pure. A contact is a notification channel. An episode is the stored state of an alert for
+//! one subject, such as a model.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +36,7 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
     let Event::Resource(ResourceEvent::ResourceDetailsSet { details }) = &record.event else {
         return Vec::new();
     };
-    let mut together: BTreeMap<GroupKey, Vec<SubjectAlert<'_>>> = BTreeMap::new();
+    let mut groups: BTreeMap<GroupKey, Vec<SubjectAlert<'_>>> = BTreeMap::new();
     for DetailUpdate { key, about, text, .. } in
         details.iter().filter(|update| update.key.kind.as_str() == Alert::NAME)
     {
@@ -45,13 +46,13 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
             continue;
         };
         let group = (notice, notified_at, episode.notify.clone());
-        together.entry(group).or_default().push(SubjectAlert { alert: key.name.to_string(), about, episode });
+        groups.entry(group).or_default().push(SubjectAlert { alert: key.name.to_string(), about, episode });
     }
     let to_all = |((notice, notified_at, notify), alerts): (GroupKey, Vec<SubjectAlert<'_>>)| {
         let message = message(notice, notified_at, &notify, &alerts, record.log_index, record.wall_time);
         notify.into_iter().map(move |name| (format!("{CONTACT}{name}"), message.clone())).collect::<Vec<_>>()
     };
-    together.into_iter().flat_map(to_all).collect()
+    groups.into_iter().flat_map(to_all).collect()
 }
 
 /// Returns the contacts that one entry of an alert's history notified, and the thread of their message.
@@ -116,17 +117,20 @@ fn message(
     index: LogIndex,
     at: WallTime,
 ) -> Message {
-    let mut names: Vec<&str> = alerts.iter().map(|one| one.alert.as_str()).collect();
+    let mut names: Vec<&str> = alerts.iter().map(|entry| entry.alert.as_str()).collect();
     names.dedup();
-    let about: Vec<&str> = alerts.iter().map(|one| one.about).collect();
+    let about: Vec<&str> = alerts.iter().map(|entry| entry.about).collect();
     let (what, happened, condition) = match notice {
         AlertNotice::Fires => ("", "fires", SubjectState::Problem),
         AlertNotice::StillFires => (" is still firing", "stillFires", SubjectState::StillProblem),
         AlertNotice::IsOver => (" is resolved", "isOver", SubjectState::Over),
     };
     let title = format!("Alert {}{what}: {}", short_list(&names), short_list(&about));
-    let mut reasons: Vec<String> =
-        alerts.iter().take(REASONS_MAX).map(|one| format!("{}: {}", one.about, one.episode.why)).collect();
+    let mut reasons: Vec<String> = alerts
+        .iter()
+        .take(REASONS_MAX)
+        .map(|entry| format!("{}: {}", entry.about, entry.episode.why))
+        .collect();
     if let [only] = alerts {
         reasons = vec![only.episode.why.clone()];
     }
@@ -134,8 +138,8 @@ fn message(
         reasons.push(format!("and {} more", alerts.len() - REASONS_MAX));
     }
     let reason = reasons.join("\n");
-    let severity = alerts.iter().map(|one| one.episode.severity).max().unwrap_or_default();
-    let runbook = alerts.iter().find_map(|one| one.episode.runbook.clone());
+    let severity = alerts.iter().map(|entry| entry.episode.severity).max().unwrap_or_default();
+    let runbook = alerts.iter().find_map(|entry| entry.episode.runbook.clone());
     let mut labels =
         BTreeMap::from([("alert", short_list(&names)), ("severity", severity.name().to_owned())]);
     if let [about] = about[..] {

@@ -6,7 +6,7 @@ use starling_proto::peer::NodeReport;
 use super::Problem;
 use crate::signals::ObjectRef;
 
-/// A drop of counts is shown for this long.
+/// How long the warning about dropped request counts stays visible.
 const VISIBLE_FOR_MS: u64 = 600_000;
 
 pub(super) fn findings(report: &NodeReport) -> Vec<Problem> {

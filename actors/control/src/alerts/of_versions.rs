@@ -1,4 +1,5 @@
-//! Findings about the way in which nodes run a version.
+//! Finds problems of running versions for `starling status`: fallback packages, too few instances, and fields that the
+//! inference log omits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +10,20 @@ use super::Problem;
 use crate::contacts::message::Severity;
 use crate::signals::ObjectRef;
 
-/// Half of the minute that nodes report on.
+/// A version is reported if it was short of instances for this long, which is half of the minute that a report covers.
 const LACKED_MILLIS_MIN: u64 = 30_000;
 
 pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
-    let mut fallen = BTreeMap::<_, Vec<String>>::new();
-    let mut lacking = BTreeMap::new();
+    let mut fallback_nodes = BTreeMap::<_, Vec<String>>::new();
+    let mut short_of_instances = BTreeMap::new();
     for report in reports {
         for version in report.fallbacks.iter().filter_map(|it| named(state, it.model_id, it.ordinal)) {
-            fallen.entry(version).or_default().push(report.node_id.to_string());
+            fallback_nodes.entry(version).or_default().push(report.node_id.to_string());
         }
         let versions = report.load.iter().flat_map(|load| &load.versions);
         let short = versions.filter(|version| version.lacked_instances_ms >= LACKED_MILLIS_MIN);
-        lacking.extend(short.filter_map(|version| named(state, version.model_id, version.ordinal)));
+        short_of_instances
+            .extend(short.filter_map(|version| named(state, version.model_id, version.ordinal)));
     }
     let finding = |signal, model: &ModelName, reason| {
         Problem::new(
@@ -31,14 +33,14 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
             format!("starling describe model {model}"),
         )
     };
-    let of_fallbacks = fallen.into_iter().map(|((model, label), nodes)| {
+    let of_fallbacks = fallback_nodes.into_iter().map(|((model, label), nodes)| {
         let nodes = nodes.join(" and node ");
         let reason = format!(
             "version {label} runs with other packages than its files ask for on node {nodes}, so its predictions may differ; the log there has the reason"
         );
         finding("environmentFallback", model, reason)
     });
-    let of_instances = lacking.into_iter().map(|(model, label)| {
+    let of_instances = short_of_instances.into_iter().map(|(model, label)| {
         let reason = format!(
             "requests to version {label} keep queueing while cores are idle; push it with a higher `--instances`, unless its code keeps state between calls"
         );

@@ -1,4 +1,4 @@
-//! A finding before it is sent to a caller.
+//! Pairs a finding (a problem that `starling status` lists) with the object that it is about.
 
 use starling_proto::admin::Finding;
 

@@ -1,4 +1,5 @@
-//! Readings of the signals of model quality, from the measurements in the leader's report.
+//! Converts the leader's measurements of model quality into readings, the values that alerts evaluate. A segment is the
+//! set of a version's predictions that share a field value, such as `country=DE`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

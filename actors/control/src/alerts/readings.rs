@@ -1,4 +1,6 @@
 //! Current values of the signals for each subject, such as a node or a model. Pure.
+//! A signal is a metric that alerts can watch. A fact is a signal that is either true or false. A reading is the value
+//! of one signal for one subject.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -34,7 +36,7 @@ pub struct EvaluationContext<'a> {
     /// The latest report of each node.
     pub reports: &'a [NodeReport],
     pub absences: &'a dyn Fn(&Model) -> VersionAbsences,
-    /// Chooses the subjects, such as `model digits`, that there are readings of.
+    /// Selects the subjects, such as `model digits`, for which readings are computed.
     pub(super) is_wanted: &'a dyn Fn(&ObjectRef) -> bool,
     only_model: Option<&'a Model>,
     seen: HashMap<(Signal, Option<CustomMetricName>, Per, Duration), Rc<Readings>>,
@@ -143,17 +145,17 @@ impl<'a> EvaluationContext<'a> {
             }
         };
         let reading = |(empty, recent, rate): &(Reading, WindowCounts, f64)| {
-            let judged = recent.answered.saturating_add(recent.errors);
+            let completed = recent.answered.saturating_add(recent.errors);
             let part = |part: u64, of: u64| (of > 0).then(|| part as f64 / of as f64);
             let quantile = |quantile| recent.latency.quantile_micros(quantile).map(|micros| micros / 1e6);
             let (value, requests) = match signal {
-                Signal::ErrorRatio => (part(recent.errors, judged), judged),
+                Signal::ErrorRatio => (part(recent.errors, completed), completed),
                 Signal::TurnedAwayRatio => {
-                    let all = judged.saturating_add(recent.turned_away);
+                    let all = completed.saturating_add(recent.turned_away);
                     (part(recent.turned_away, all), all)
                 }
                 Signal::DeclinedRatio => {
-                    let all = judged.saturating_add(recent.declined);
+                    let all = completed.saturating_add(recent.declined);
                     (part(recent.declined, all), all)
                 }
                 Signal::LatencyP50 => (quantile(0.5), recent.answered),
@@ -270,7 +272,7 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: VersionAbs
     reported
 }
 
-/// The report of a former leader may still have a number, so that of the latest term counts.
+/// Returns the desired number of nodes. A former leader may still report one, so the latest Raft term wins.
 fn nodes_wanted<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Reading {
     let scale = reports.filter_map(|report| report.scale).max_by_key(|scale| scale.term);
     let value = scale.map(|scale| f64::from(scale.nodes_wanted));

@@ -14,7 +14,7 @@ use crate::signals::{ClusterView, ObjectRef, Per, Reading};
 pub(super) struct Counted {
     /// An empty reading of each subject, with its counts and its requests per second.
     pub by_subject: Vec<(Reading, WindowCounts, f64)>,
-    /// The window has been counted at all.
+    /// Whether any report has counts for this window.
     pub is_known: bool,
     /// Every member is live and has reported, and nothing is missing.
     pub is_complete: bool,
@@ -87,9 +87,9 @@ pub(super) fn count(cluster: &ClusterView<'_>, per: Per, over: Duration) -> Coun
     let (mut counted, indexes) = Counted::from_subjects(cluster, per);
     let is_wanted = |window: &&Window| window.over_ms == over.as_secs() * 1_000;
     let members = cluster.state.members.iter().count();
-    let mut of_cluster = cluster.reports.iter().flat_map(|report| &report.cluster_windows);
+    let mut cluster_windows = cluster.reports.iter().flat_map(|report| &report.cluster_windows);
     if let Some((window, all)) =
-        of_cluster.find_map(|window| Some((window, window.by_version.as_ref().filter(is_wanted)?)))
+        cluster_windows.find_map(|window| Some((window, window.by_version.as_ref().filter(is_wanted)?)))
     {
         match per {
             Per::Node => window

@@ -57,26 +57,27 @@ pub(super) fn update(
         subjects.push(about);
         started = started.into_iter().chain([episode.since]).min();
     }
-    let known = AlertStatus::new(resource);
+    let previous = AlertStatus::new(resource);
     let names: Vec<&str> = policy.alert.notify.iter().map(String::as_str).collect();
     let unreached = unreachable::problem(contacts, &names, 0);
     let gap = gap(&policy.condition, context.state);
     // Model quality is measured rarely, so its data does not come and go.
-    let stays_ok = is_new_leader || (is_recent(&known.since, now) && !policy.condition.signal.is_of_labels());
+    let stays_ok =
+        is_new_leader || (is_recent(&previous.since, now) && !policy.condition.signal.is_of_labels());
     let (state, cause) = match (&gap, &unreached) {
         _ if !firing.is_empty() => ("firing", Some(short_list(&firing))),
         _ if !pending.is_empty() => ("pending", Some(short_list(&pending))),
         (Some(gap), _) => (gap.state, Some(gap.reason.clone())),
         (None, Some(_)) => ("noContact", None),
         (None, None) => match missing_data(watched, context) {
-            Some(_) if known.state == "ok" && stays_ok => ("ok", None),
+            Some(_) if previous.state == "ok" && stays_ok => ("ok", None),
             Some(cause) => ("noData", Some(cause)),
             None => ("ok", None),
         },
     };
     let reason = cause.into_iter().chain(unreached).collect::<Vec<_>>().join("; ");
     let problem = gap.map(|gap| gap.reason).unwrap_or_default();
-    if known.state == state && known.reason == reason && known.problem == problem {
+    if previous.state == state && previous.reason == reason && previous.problem == problem {
         return None;
     }
     let status = AlertStatus {
@@ -100,13 +101,14 @@ fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> O
     if condition.signal.unit() == Unit::Fact {
         return None;
     }
-    let seen = ConditionReadings::through(condition, context);
-    let indexes = seen.indexes(condition);
-    if indexes.iter().any(|index| seen.verdict(condition, *index).0.is_some()) {
+    let readings = ConditionReadings::through(condition, context);
+    let indexes = readings.indexes(condition);
+    if indexes.iter().any(|index| readings.verdict(condition, *index).0.is_some()) {
         return None;
     }
     let signal = condition.metric_name();
-    let mut unknown = indexes.iter().map(|index| &seen.first.all[*index]).filter(|one| one.value.is_none());
+    let mut unknown =
+        indexes.iter().map(|index| &readings.first.all[*index]).filter(|one| one.value.is_none());
     if let Some(reading) = unknown.next()
         && condition.signal.is_of_labels()
     {

@@ -1,4 +1,4 @@
-//! The current values of all signals.
+//! Lists the current values of all signals (the metrics that alerts can watch) for API clients such as the web UI.
 
 use starling_proto::admin::SignalValue;
 

@@ -1,4 +1,4 @@
-//! Calls that start something outside of the cluster, such as training: a workflow of GitHub, or a webhook.
+//! Makes an automation's outgoing call, which starts external work such as training: a GitHub workflow or a webhook.
 
 use serde_json::json;
 
@@ -24,46 +24,46 @@ impl From<DeliveryError> for StepError {
 
 /// Makes the call of a run. Returns a description of the result.
 pub(super) async fn call(
-    posts: &Webhooks,
-    one: &AutomationState,
+    webhooks: &Webhooks,
+    current: &AutomationState,
     run: &RunRecord,
 ) -> Result<String, StepError> {
-    let action = &one.automation.action;
+    let action = &current.automation.action;
     match (&action.github, &action.webhook) {
         (Some(workflow), _) => {
-            dispatch(posts, workflow).await?;
+            dispatch(webhooks, workflow).await?;
             Ok(format!("{} of {} was started", workflow.workflow, workflow.repository))
         }
         (None, Some(webhook)) => {
-            post(posts, webhook, one, run).await?;
+            post(webhooks, webhook, current, run).await?;
             Ok("the webhook was called".to_owned())
         }
         (None, None) => Err(StepError::permanent("there is nothing to call")),
     }
 }
 
-async fn dispatch(posts: &Webhooks, workflow: &Workflow) -> Result<(), DeliveryError> {
+async fn dispatch(webhooks: &Webhooks, workflow: &Workflow) -> Result<(), DeliveryError> {
     let api = github::api(workflow.url.as_ref());
     let token = workflow.token.clone();
     let (api, token) = reading(move || Ok((api.read()?, token.read()?))).await?;
     let path = format!("/repos/{}/actions/workflows/{}/dispatches", workflow.repository, workflow.workflow);
     let branch = workflow.branch.as_deref().unwrap_or("main");
     let body = json!({ "ref": branch, "inputs": workflow.inputs }).to_string();
-    let called = posts.post_following_redirects(&below(&api, &path), &github::headers(&token), body).await;
+    let called = webhooks.post_following_redirects(&below(&api, &path), &github::headers(&token), body).await;
     called.map_err(|error| error.without(&token))
 }
 
 /// The id of the message is that of the run, so the receiver can detect a duplicate.
 async fn post(
-    posts: &Webhooks,
+    webhooks: &Webhooks,
     webhook: &Webhook,
-    one: &AutomationState,
+    current: &AutomationState,
     run: &RunRecord,
 ) -> Result<(), DeliveryError> {
     let Webhook { url, secret } = webhook.clone();
     let read = reading(move || Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?)));
     let (url, secret) = read.await?;
-    let name = one.name();
+    let name = current.name();
     let body = json!({
         "automation": name, "run": run.id, "cause": run.run.cause, "version": run.run.version,
     });
@@ -73,5 +73,5 @@ async fn post(
         signature::headers(&id, starling_timing::since_epoch().as_secs(), &body, secret.as_deref());
     let path: Vec<&str> = run.run.path.iter().map(String::as_str).chain([name]).collect();
     headers.push((PATH, path.join(",")));
-    posts.post(&url, &headers, body).await
+    webhooks.post(&url, &headers, body).await
 }

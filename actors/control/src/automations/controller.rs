@@ -79,34 +79,39 @@ impl AutomationController {
         download_limit: Duration,
     ) -> Result<String, String> {
         let newer = || "a newer binary has written this automation; update this node".to_owned();
-        let one = AutomationState::new(automation).ok_or_else(newer)?;
+        let current = AutomationState::new(automation).ok_or_else(newer)?;
         let sources = &self.worker.sources;
         let (state, now) = self.worker.now();
-        let mut but = obstacle(&one, &state).map(|obstacle| format!("; but {obstacle}")).unwrap_or_default();
-        if one.automation.source().is_none() {
-            return Ok(format!("{}{but}", forecast(&one, AutomationRun::default(), &state, now)));
+        let mut caveats =
+            obstacle(&current, &state).map(|obstacle| format!("; but {obstacle}")).unwrap_or_default();
+        if current.automation.source().is_none() {
+            return Ok(format!("{}{caveats}", forecast(&current, AutomationRun::default(), &state, now)));
         }
-        let resolved = sources.resolve(&one).await.map_err(|error| error.reason)?;
+        let resolved = sources.resolve(&current).await.map_err(|error| error.reason)?;
         let version = resolved.default_label.clone();
         let fingerprint = resolved.fingerprint.clone();
-        let description = format!("{} is {version}", one.automation.format_source());
+        let description = format!("{} is {version}", current.automation.format_source());
         let mut run = AutomationRun { version, fingerprint, ..AutomationRun::default() };
-        if let Some(push) = &one.automation.action.push {
-            match tokio::time::timeout(download_limit, Box::pin(sources.push(&one, &resolved, &state, true)))
-                .await
+        if let Some(push) = &current.automation.action.push {
+            match tokio::time::timeout(
+                download_limit,
+                Box::pin(sources.push(&current, &resolved, &state, true)),
+            )
+            .await
             {
                 Ok(Ok(PushOutcome { label, ordinal })) => {
                     run.version = label;
                     run.pushed = ordinal
                         .map(|ordinal| PushedVersion { model: push.model.clone(), ordinal: ordinal.get() });
                 }
-                Ok(Err(error)) => return Ok(format!("{description}: would fail: {}{but}", error.reason)),
+                Ok(Err(error)) => return Ok(format!("{description}: would fail: {}{caveats}", error.reason)),
                 Err(_) => {
-                    but += "; its files were not checked, because the download takes too long for a dry run"
+                    caveats +=
+                        "; its files were not checked, because the download takes too long for a dry run"
                 }
             }
         }
-        Ok(format!("{description}: {}{but}", forecast(&one, run, &state, now)))
+        Ok(format!("{description}: {}{caveats}", forecast(&current, run, &state, now)))
     }
 
     /// Starts tasks for the steps that are due.
@@ -114,26 +119,28 @@ impl AutomationController {
         let mut steps = self.steps.lock();
         steps.retain(|_, task| !task.is_finished());
         self.worker.sources.retain(all);
-        for one in all {
-            let uid = one.resource.uid;
+        for current in all {
+            let uid = current.resource.uid;
             if steps.len() >= AT_ONCE_MAX {
                 return;
             }
-            if steps.contains_key(&uid) || pause_of(&one.resource).is_some() {
+            if steps.contains_key(&uid) || pause_of(&current.resource).is_some() {
                 continue;
             }
-            let step = match one.open() {
-                Some(run) => match step(one, run, state, now) {
+            let step = match current.open() {
+                Some(run) => match step(current, run, state, now) {
                     RunStep::Wait(_) | RunStep::End(_) => continue,
                     step => step,
                 },
-                None if one.automation.when.source().is_some() && self.worker.sources.take_turn(one) => {
+                None if current.automation.when.source().is_some()
+                    && self.worker.sources.take_turn(current) =>
+                {
                     RunStep::Resolve
                 }
                 None => continue,
             };
             let worker = Arc::clone(&self.worker);
-            let resource = Arc::clone(&one.resource);
+            let resource = Arc::clone(&current.resource);
             let task = tokio::spawn(async move {
                 let mut status = worker.consensus.watch_status();
                 tokio::select! {
@@ -157,22 +164,24 @@ impl Worker {
 
     /// Runs one step and records its result.
     async fn take(&self, automation: &Arc<Resource>, step: RunStep) {
-        let Some(one) = AutomationState::new(automation) else { return };
-        let changed: Vec<DetailUpdate> = match (one.open(), step) {
-            (None, _) => match self.sources.resolve_stable(&one).await {
+        let Some(current) = AutomationState::new(automation) else { return };
+        let changed: Vec<DetailUpdate> = match (current.open(), step) {
+            (None, _) => match self.sources.resolve_stable(&current).await {
                 Ok(resolved) => {
-                    let changed =
-                        [polling::on_recovery(&one), polling::on_resolved(&one, &resolved, self.now().1)];
+                    let changed = [
+                        polling::on_recovery(&current),
+                        polling::on_resolved(&current, &resolved, self.now().1),
+                    ];
                     changed.into_iter().flatten().collect()
                 }
                 Err(error) => {
-                    self.sources.back_off(&one, error.retry_after.unwrap_or_default());
-                    polling::on_failure(&one, &error.reason, self.now().1).into_iter().collect()
+                    self.sources.back_off(&current, error.retry_after.unwrap_or_default());
+                    polling::on_failure(&current, &error.reason, self.now().1).into_iter().collect()
                 }
             },
-            (Some(run), step) => match Box::pin(self.carry_on(&one, run, step)).await {
+            (Some(run), step) => match Box::pin(self.carry_on(&current, run, step)).await {
                 Ok(changed) => changed.into_iter().collect(),
-                Err(error) => vec![record_failure(&one, run, &error, self.now().1)],
+                Err(error) => vec![record_failure(&current, run, &error, self.now().1)],
             },
         };
         self.write(changed).await;
@@ -182,47 +191,51 @@ impl Worker {
     /// itself.
     async fn carry_on(
         &self,
-        one: &AutomationState,
+        current: &AutomationState,
         run: &RunRecord,
         step: RunStep,
     ) -> Result<Option<DetailUpdate>, StepError> {
         match step {
             RunStep::Resolve => {
-                let resolved = self.sources.resolve_stable(one).await?;
-                Ok(polling::on_resolved(one, &resolved, self.now().1))
+                let resolved = self.sources.resolve_stable(current).await?;
+                Ok(polling::on_resolved(current, &resolved, self.now().1))
             }
-            RunStep::Push => self.push(one, run).await,
-            RunStep::Start(name) => self.start(one, run, &name).await.map(|()| None),
+            RunStep::Push => self.push(current, run).await,
+            RunStep::Start(name) => self.start(current, run, &name).await.map(|()| None),
             RunStep::Call => {
-                let reply = call::call(&self.posts, one, run).await?;
-                Ok(Some(end_run(one, run, RunOutcome::done(reply), self.now().1)))
+                let reply = call::call(&self.posts, current, run).await?;
+                Ok(Some(end_run(current, run, RunOutcome::done(reply), self.now().1)))
             }
             RunStep::Wait(_) | RunStep::End(_) => Ok(None),
         }
     }
 
     /// Fetches and pushes the source's model. If it has changed, the run continues with the newer model.
-    async fn push(&self, one: &AutomationState, run: &RunRecord) -> Result<Option<DetailUpdate>, StepError> {
-        let resolved = self.sources.resolve_stable(one).await?;
+    async fn push(
+        &self,
+        current: &AutomationState,
+        run: &RunRecord,
+    ) -> Result<Option<DetailUpdate>, StepError> {
+        let resolved = self.sources.resolve_stable(current).await?;
         if resolved.fingerprint != run.run.fingerprint {
-            return Ok(polling::on_resolved(one, &resolved, self.now().1));
+            return Ok(polling::on_resolved(current, &resolved, self.now().1));
         }
         let state = self.consensus.applied().state;
-        let PushOutcome { label, ordinal } = self.sources.push(one, &resolved, &state, false).await?;
-        let pushed = one.automation.action.push.as_ref().zip(ordinal);
+        let PushOutcome { label, ordinal } = self.sources.push(current, &resolved, &state, false).await?;
+        let pushed = current.automation.action.push.as_ref().zip(ordinal);
         let pushed =
             pushed.map(|(push, ordinal)| PushedVersion { model: push.model.clone(), ordinal: ordinal.get() });
-        Ok(pushed.map(|pushed| polling::on_pushed(one, run, &label, pushed, self.now().1)))
+        Ok(pushed.map(|pushed| polling::on_pushed(current, run, &label, pushed, self.now().1)))
     }
 
     /// Starts the rollout of the run's version. It notifies the contacts of the automation too.
     async fn start(
         &self,
-        one: &AutomationState,
+        current: &AutomationState,
         run: &RunRecord,
         name: &RolloutName,
     ) -> Result<(), StepError> {
-        let Automation { action, notify, .. } = &one.automation;
+        let Automation { action, notify, .. } = &current.automation;
         let Some((push, rollout)) = action.push.as_ref().zip(action.rollout.as_ref()) else {
             return Ok(());
         };
@@ -245,7 +258,7 @@ impl Worker {
         // An older rollout with this name was about another version, or the run would not have come this far.
         let replaces =
             state.rollouts.get(name.as_str()).is_some_and(|old| old.revision.get() <= run.run.after);
-        self.deploy.start(one.name(), name, &plan, run.run.again || replaces).await
+        self.deploy.start(current.name(), name, &plan, run.run.again || replaces).await
     }
 
     /// Retries until the Raft log accepts the write. Otherwise a call could be repeated because it was not
@@ -268,24 +281,25 @@ impl Controller for AutomationController {
     const INTERVAL: Duration = Duration::from_secs(1);
 
     async fn reconcile(&self, _state: &Arc<State>) -> Vec<ResourceCommand> {
-        // The index must belong to the state.
+        // The state is read again, so that it matches the log index in `now`.
         let (state, now) = self.worker.now();
         let all: Vec<AutomationState> =
             all_of::<Automation>(&state).filter_map(AutomationState::new).collect();
         self.take_steps(&all, &state, now);
         let mut details = Vec::new();
         let mut statuses = Vec::new();
-        for one in &all {
-            statuses.extend(status(one, &state, now));
-            details.extend(delete_old_runs(one).chain(adopt_last_run(one)));
-            if pause_of(&one.resource).is_some() {
+        for current in &all {
+            statuses.extend(status(current, &state, now));
+            details.extend(delete_old_runs(current).chain(adopt_last_run(current)));
+            if pause_of(&current.resource).is_some() {
                 continue;
             }
-            details.extend(begin_for_alert(one, &state, now).or_else(|| begin_for_correction(one, now)));
-            if let Some(run) = one.open()
-                && let RunStep::End(outcome) = step(one, run, &state, now)
+            details
+                .extend(begin_for_alert(current, &state, now).or_else(|| begin_for_correction(current, now)));
+            if let Some(run) = current.open()
+                && let RunStep::End(outcome) = step(current, run, &state, now)
             {
-                details.push(end_run(one, run, outcome, now));
+                details.push(end_run(current, run, outcome, now));
             }
         }
         set_details(&details).chain(set_statuses(&statuses)).collect()

@@ -65,7 +65,7 @@ impl From<SourceError> for StepError {
     }
 }
 
-/// `by` is the name of the automation.
+/// Pushes versions and starts rollouts. In each method, `by` is the name of the automation.
 pub trait Deploy: Send + Sync + 'static {
     /// Pushes a version with the settings and options of the one that has most of the model's traffic. It gets a
     /// new label if other content has the source's label. If the version exists already, nothing changes.

@@ -49,9 +49,10 @@ use crate::suggestions::did_you_mean;
 const CONTACTS_MAX: usize = 8;
 const SECRETS_MAX: usize = 20;
 const SOURCE_CHARACTERS_MAX: usize = 500;
+/// Default of the `when.every` field: the polling interval, and the shortest time between two runs.
 const EVERY: Duration = Duration::from_mins(1);
 const EVERY_MIN: Duration = Duration::from_secs(1);
-/// Limit of GitHub.
+/// GitHub's limit on the number of workflow inputs.
 const INPUTS_MAX: usize = 25;
 /// The feature level of filters for webhooks, of further variables, and of the addresses that MLflow and the Hub write.
 const FILTERS_SINCE: FeatureLevel = FeatureLevel::new(13);

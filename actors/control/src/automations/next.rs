@@ -1,4 +1,5 @@
-//! Decides which run begins, and what the next step of a run is, from the log alone.
+//! Decides when an automation starts a run, and what the run's next step is, from the replicated state alone. A run is
+//! one execution of the automation. A contact is a notification channel.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,59 +123,63 @@ impl AutomationState {
     }
 }
 
-/// Records the present automation in a last run that an earlier release has made, so that only later changes
-/// count.
-pub(super) fn adopt_last_run(one: &AutomationState) -> Option<DetailUpdate> {
-    let last = one.runs.last().filter(|last| last.is_over() && last.run.spec.is_empty())?;
-    let run = AutomationRun { spec: one.spec.clone(), notification: None, ..last.run.clone() };
-    Some(update_run(&one.resource, last, &run))
+/// Adds the automation's current fingerprint to its last run if an earlier release has left it empty, so that only
+/// later changes start a run.
+pub(super) fn adopt_last_run(current: &AutomationState) -> Option<DetailUpdate> {
+    let last = current.runs.last().filter(|last| last.is_over() && last.run.spec.is_empty())?;
+    let run = AutomationRun { spec: current.spec.clone(), notification: None, ..last.run.clone() };
+    Some(update_run(&current.resource, last, &run))
 }
 
 /// Repeats a failed run after the automation was corrected. An automation that polls a source does so at its next
 /// poll.
-pub(super) fn begin_for_correction(one: &AutomationState, now: StepTime) -> Option<DetailUpdate> {
-    if one.automation.when.source().is_some() {
+pub(super) fn begin_for_correction(current: &AutomationState, now: StepTime) -> Option<DetailUpdate> {
+    if current.automation.when.source().is_some() {
         return None;
     }
-    let last = &one.runs.last()?.run;
+    let last = &current.runs.last()?.run;
     let run = AutomationRun {
         cause: CHANGED.to_owned(),
         after: now.index.get(),
         path: last.path.clone(),
         ..AutomationRun::default()
     };
-    let is_corrected = last.state == RunState::Failed && one.has_changed_since(last);
-    is_corrected.then(|| begin_run(&one.resource, &one.runs, run, now.wall).1)
+    let is_corrected = last.state == RunState::Failed && current.has_changed_since(last);
+    is_corrected.then(|| begin_run(&current.resource, &current.runs, run, now.wall).1)
 }
 
 /// Begins a run if the alert of the automation fires again. Alerts about its own rollouts do not count, because
 /// a rollout that fails would start the next one.
-pub(super) fn begin_for_alert(one: &AutomationState, state: &State, now: StepTime) -> Option<DetailUpdate> {
-    let name = one.automation.when.alert.as_deref()?;
-    if one.open().is_some() {
+pub(super) fn begin_for_alert(
+    current: &AutomationState,
+    state: &State,
+    now: StepTime,
+) -> Option<DetailUpdate> {
+    let name = current.automation.when.alert.as_deref()?;
+    if current.open().is_some() {
         return None;
     }
     let key = ResourceKey { kind: Alert::NAME.parse().ok()?, name: name.parse().ok()? };
-    let own = [one.name().to_owned(), short_name(one.name())].map(|name| format!("rollout {name}-"));
+    let own = [current.name().to_owned(), short_name(current.name())].map(|name| format!("rollout {name}-"));
     let is_own = |about: &str| own.iter().any(|prefix| about.starts_with(prefix));
     let firing = alerts::firing(state.resources.get(&key)?).filter(|(about, _)| !is_own(about));
     let (about, since) = firing.max_by_key(|(_, since)| *since)?;
-    let answered = one.runs.iter().filter_map(|run| run.run.alert.parse::<Timestamp>().ok()).max();
-    if answered.is_some_and(|answered| since <= answered) {
+    let last_handled = current.runs.iter().filter_map(|run| run.run.alert.parse::<Timestamp>().ok()).max();
+    if last_handled.is_some_and(|last_handled| since <= last_handled) {
         return None;
     }
     let cause = format!("alert {name}: {about}");
     let run =
         AutomationRun { cause, alert: since.to_string(), after: now.index.get(), ..AutomationRun::default() };
-    Some(begin_run(&one.resource, &one.runs, run, now.wall).1)
+    Some(begin_run(&current.resource, &current.runs, run, now.wall).1)
 }
 
 /// Returns the next step of an active run.
-pub(super) fn step(one: &AutomationState, run: &RunRecord, state: &State, now: StepTime) -> RunStep {
-    if let Some(cause) = pause(one, run, now) {
+pub(super) fn step(current: &AutomationState, run: &RunRecord, state: &State, now: StepTime) -> RunStep {
+    if let Some(cause) = pause(current, run, now) {
         return RunStep::Wait(cause);
     }
-    let Some(push) = &one.automation.action.push else { return RunStep::Call };
+    let Some(push) = &current.automation.action.push else { return RunStep::Call };
     if run.run.version.is_empty() {
         return RunStep::Resolve;
     }
@@ -196,32 +201,33 @@ pub(super) fn step(one: &AutomationState, run: &RunRecord, state: &State, now: S
         Phase::Failed(reason) => {
             RunStep::End(RunOutcome::failed(format!("{named} cannot be loaded: {reason}")))
         }
-        Phase::Ready | Phase::Retired if one.automation.action.rollout.is_none() => {
+        Phase::Ready | Phase::Retired if current.automation.action.rollout.is_none() => {
             RunStep::End(RunOutcome::done(format!("{named} is ready")))
         }
-        Phase::Ready | Phase::Retired => roll_out(one, run, push, version, state),
+        Phase::Ready | Phase::Retired => roll_out(current, run, push, version, state),
     }
 }
 
 /// Returns the reason why a run has to wait before its next step.
-fn pause(one: &AutomationState, run: &RunRecord, now: StepTime) -> Option<String> {
+fn pause(current: &AutomationState, run: &RunRecord, now: StepTime) -> Option<String> {
     let passed = now.log_micros.saturating_sub(run.changed_at);
     let requested = Duration::from_secs(run.run.retry_after_seconds.into());
     if u128::from(passed) < retry_delay(run.run.tries).max(requested).as_micros() {
         return Some(format!("it will be tried again: {}", run.run.why));
     }
-    let every = one.automation.every();
-    let last = last_start(one, run, every)?;
-    let is_corrected = one.before(run).next().is_some_and(|before| one.has_changed_since(&before.run));
+    let every = current.automation.every();
+    let last = last_start(current, run, every)?;
+    let is_corrected =
+        current.before(run).next().is_some_and(|before| current.has_changed_since(&before.run));
     let is_early = !run.run.again && !is_corrected && now.wall.duration_since(last).unsigned_abs() < every;
     is_early.then(|| format!("the last run began less than {} ago", ManifestDuration(every)))
 }
 
 /// Returns the time at which the run before this one could take its first step. A run that had to wait began earlier.
-fn last_start(one: &AutomationState, run: &RunRecord, every: Duration) -> Option<Timestamp> {
+fn last_start(current: &AutomationState, run: &RunRecord, every: Duration) -> Option<Timestamp> {
     let mut last: Option<(Timestamp, Timestamp)> = None;
     for AutomationRun { began: started, ended, again, .. } in
-        one.runs.iter().filter(|known| known.id < run.id).map(|known| &known.run)
+        current.runs.iter().filter(|known| known.id < run.id).map(|known| &known.run)
     {
         let (Ok(started), Ok(ended)) = (started.parse::<Timestamp>(), ended.parse::<Timestamp>()) else {
             continue;
@@ -238,13 +244,13 @@ fn last_start(one: &AutomationState, run: &RunRecord, every: Duration) -> Option
 }
 
 fn roll_out(
-    one: &AutomationState,
+    current: &AutomationState,
     run: &RunRecord,
     push: &Push,
     version: &Version,
     state: &State,
 ) -> RunStep {
-    let name = match rollout_name(one.name(), version.label.as_str()).parse::<RolloutName>() {
+    let name = match rollout_name(current.name(), version.label.as_str()).parse::<RolloutName>() {
         Ok(name) => name,
         Err(error) => return RunStep::End(RunOutcome::failed(error.to_string())),
     };
@@ -269,7 +275,7 @@ fn roll_out(
     let situation = Situation {
         has_own_rollout: own.is_some(),
         is_live: has_all_traffic(state, &push.model, version.ordinal),
-        was_refused: known.is_some() || has_lost_traffic || one.before(run).any(has_rolled_it_out),
+        was_refused: known.is_some() || has_lost_traffic || current.before(run).any(has_rolled_it_out),
         // A rollout that was aborted while the run waited is not what the user wanted to start again.
         again: run.run.again && known.is_none_or(|rollout| rollout.revision.get() <= run.run.after),
         in_the_way: in_the_way.map(|other| other.name.as_str()),
@@ -284,12 +290,12 @@ fn roll_out(
             RunStep::End(RunOutcome::failed(format!(
                 "{} has lost its traffic before, and is not rolled out by itself; `starling automation run {}` starts it",
                 version.label,
-                one.name()
+                current.name()
             )))
         }
         (ReleaseStep::Refuse, _) => RunStep::End(RunOutcome::failed(format!(
             "rollout {name} has ended before, and is not started again by itself; `starling automation run {}` starts it",
-            one.name()
+            current.name()
         ))),
         (ReleaseStep::WaitFor(other), _) => RunStep::Wait(format!("rollout {other} has to end first")),
         (ReleaseStep::Start, _) => RunStep::Start(name),
@@ -323,24 +329,24 @@ fn has_all_traffic(state: &State, model: &str, ordinal: Ordinal) -> bool {
 
 /// Ends a run, and decides whether contacts are notified.
 pub(super) fn end_run(
-    one: &AutomationState,
+    current: &AutomationState,
     run: &RunRecord,
     outcome: RunOutcome,
     now: StepTime,
 ) -> DetailUpdate {
     let RunOutcome { stage, reason, rollout, is_reported } = outcome;
     let reason = shortened(&reason, REASON_CHARACTERS_MAX);
-    let was_notified = one.before(run).next().is_some_and(|before| before.run.is_notified);
+    let was_notified = current.before(run).next().is_some_and(|before| before.run.is_notified);
     let notification = match stage {
-        RunState::Failed if !is_reported && !is_known(one, run, &reason) => Some(RunNotification::Fails),
+        RunState::Failed if !is_reported && !is_known(current, run, &reason) => Some(RunNotification::Fails),
         RunState::Done if was_notified => Some(RunNotification::Works),
         _ => None,
     };
     let is_notified =
         notification == Some(RunNotification::Fails) || (was_notified && stage == RunState::Failed);
-    let notify = if notification.is_some() { one.automation.notify.clone() } else { Vec::new() };
+    let notify = if notification.is_some() { current.automation.notify.clone() } else { Vec::new() };
     let ended = format_time(now.wall);
-    let spec = one.spec.clone();
+    let spec = current.spec.clone();
     let run_now = AutomationRun {
         state: stage,
         why: reason,
@@ -352,15 +358,15 @@ pub(super) fn end_run(
         spec,
         ..run.run.clone()
     };
-    update_run(&one.resource, run, &run_now)
+    update_run(&current.resource, run, &run_now)
 }
 
 /// Whether contacts know of this failure: the same version has failed in the same way before, or nothing has worked
 /// since. Thus an alias that moves back and forth is reported once.
-fn is_known(one: &AutomationState, run: &RunRecord, reason: &str) -> bool {
+fn is_known(current: &AutomationState, run: &RunRecord, reason: &str) -> bool {
     let version = &run.run.version;
     let mut has_worked = false;
-    one.before(run).any(|before| {
+    current.before(run).any(|before| {
         has_worked |= before.run.state == RunState::Done;
         let is_same = if version.is_empty() { !has_worked } else { before.run.why == reason };
         is_same && before.run.state == RunState::Failed && before.run.version == *version
@@ -369,56 +375,61 @@ fn is_known(one: &AutomationState, run: &RunRecord, reason: &str) -> bool {
 
 /// Records that a step has failed. The run ends if another try would not help, or after the last one.
 pub(super) fn record_failure(
-    one: &AutomationState,
+    current: &AutomationState,
     run: &RunRecord,
     error: &StepError,
     now: StepTime,
 ) -> DetailUpdate {
     let tries = run.run.tries + 1;
     if !error.is_transient || tries >= TRIES_MAX {
-        return end_run(one, run, RunOutcome::failed(error.reason.as_str()), now);
+        return end_run(current, run, RunOutcome::failed(error.reason.as_str()), now);
     }
     let reason = shortened(&error.reason, REASON_CHARACTERS_MAX);
     let requested = error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
     let retry_after_seconds = requested.as_secs_f64().ceil() as u32;
     update_run(
-        &one.resource,
+        &current.resource,
         run,
         &AutomationRun { tries, why: reason, retry_after_seconds, ..run.run.clone() },
     )
 }
 
 /// Removes old runs from the log.
-pub(super) fn delete_old_runs(one: &AutomationState) -> impl Iterator<Item = DetailUpdate> {
-    let over: Vec<&RunRecord> = one.runs.iter().filter(|run| run.is_over()).collect();
+pub(super) fn delete_old_runs(current: &AutomationState) -> impl Iterator<Item = DetailUpdate> {
+    let over: Vec<&RunRecord> = current.runs.iter().filter(|run| run.is_over()).collect();
     let old = over.len().saturating_sub(RUNS_KEPT);
     over.into_iter().take(old).filter_map(move |run| {
-        let (about, detail) = one.resource.details.get_key_value(run_name(&run.id).as_str())?;
-        Some(delete_detail(&one.resource, about, detail))
+        let (about, detail) = current.resource.details.get_key_value(run_name(&run.id).as_str())?;
+        Some(delete_detail(&current.resource, about, detail))
     })
 }
 
 /// Describes what a run would do now. `run` has what is known about the source's model.
-pub(super) fn forecast(one: &AutomationState, run: AutomationRun, state: &State, now: StepTime) -> String {
+pub(super) fn forecast(
+    current: &AutomationState,
+    run: AutomationRun,
+    state: &State,
+    now: StepTime,
+) -> String {
     let run = AutomationRun { again: true, after: now.index.get(), ..run };
     // The run has not begun, so its id comes after all others.
     let known = RunRecord { id: "~".to_owned(), run, index: LogIndex::default(), changed_at: 0 };
-    let then = |label: &str| match &one.automation.action.rollout {
+    let then = |label: &str| match &current.automation.action.rollout {
         Some(rollout) => {
             format!(
                 ", and start rollout {} by template {}",
-                rollout_name(one.name(), label),
+                rollout_name(current.name(), label),
                 rollout.template
             )
         }
         None => String::new(),
     };
-    let model = one.automation.action.push.as_ref().map(|push| push.model.as_str()).unwrap_or_default();
-    match step(one, &known, state, now) {
+    let model = current.automation.action.push.as_ref().map(|push| push.model.as_str()).unwrap_or_default();
+    match step(current, &known, state, now) {
         RunStep::Push => format!("would push {} of {model}{}", known.run.version, then(&known.run.version)),
         RunStep::Start(name) => format!("would start rollout {name}"),
         RunStep::Wait(reason) => format!("would wait: {reason}"),
         RunStep::End(outcome) => format!("would change nothing: {}", outcome.reason),
-        RunStep::Resolve | RunStep::Call => format!("would {}", one.automation.action.describe()),
+        RunStep::Resolve | RunStep::Call => format!("would {}", current.automation.action.describe()),
     }
 }

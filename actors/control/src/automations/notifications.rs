@@ -1,4 +1,5 @@
 //! Builds the messages about automations that fail, and that work again.
+//! A contact is a notification channel. A detail is a named JSON record that the Raft log stores with a resource.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use crate::contacts::message::{Message, Severity, SubjectState};
 use crate::contacts::outbox::CONTACT;
 use crate::resources::Kind;
 
-/// The fields for messages that runs and sources have in common.
+/// The notification fields that the details of runs and of failing sources have in common.
 #[derive(Debug, Deserialize)]
 struct NotifyingDetail {
     tell: RunNotification,
@@ -36,7 +37,7 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
 }
 
 fn from_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Message)> {
-    // A run and a source fail and recover each by itself.
+    // Runs and sources fail and recover independently, so each has its own message thread.
     let is_run = update.about.starts_with("run ");
     let thread = if is_run { "run" } else { "source" };
     if is_run && update.is_last {

@@ -1,4 +1,6 @@
-//! Handles the result of a poll: begins a run for a new model, or notifies contacts if the source keeps failing.
+//! Handles the result of polling an automation's model source: starts a run for a new model, or notifies the contacts
+//! (notification channels) if the source keeps failing. A detail is a named JSON record that the Raft log stores with a
+//! resource.
 
 use serde::{Deserialize, Serialize};
 use starling_domain::Resource;
@@ -44,35 +46,35 @@ impl PollFailure {
 /// Begins a run if the source has a new model, or if the automation was changed. An open run continues with this
 /// model, or ends if it is not new.
 pub(super) fn on_resolved(
-    one: &AutomationState,
+    current: &AutomationState,
     resolved: &ResolvedSource,
     now: StepTime,
 ) -> Option<DetailUpdate> {
     let version = resolved.default_label.clone();
     let fingerprint = resolved.fingerprint.clone();
-    let Some(open) = one.open() else {
-        let mut cause = format!("{} is {version}", one.automation.format_source());
-        match one.runs.last() {
-            Some(last) if one.has_changed_since(&last.run) => cause = CHANGED.to_owned(),
+    let Some(open) = current.open() else {
+        let mut cause = format!("{} is {version}", current.automation.format_source());
+        match current.runs.last() {
+            Some(last) if current.has_changed_since(&last.run) => cause = CHANGED.to_owned(),
             Some(last) if last.run.fingerprint == fingerprint => return None,
             // An earlier release has handled this model, and an upgrade must not start anything.
             Some(last) if last.run.fingerprint.is_empty() && last.run.version == version => {
                 let run = AutomationRun {
                     fingerprint,
-                    spec: one.spec.clone(),
+                    spec: current.spec.clone(),
                     notification: None,
                     ..last.run.clone()
                 };
-                return Some(update_run(&one.resource, last, &run));
+                return Some(update_run(&current.resource, last, &run));
             }
             _ => {}
         }
         let run =
             AutomationRun { cause, version, fingerprint, after: now.index.get(), ..AutomationRun::default() };
-        return Some(begin_run(&one.resource, &one.runs, run, now.wall).1);
+        return Some(begin_run(&current.resource, &current.runs, run, now.wall).1);
     };
-    let last =
-        repeatable(one, open).filter(|last| open.run.version.is_empty() && last.fingerprint == fingerprint);
+    let last = repeatable(current, open)
+        .filter(|last| open.run.version.is_empty() && last.fingerprint == fingerprint);
     if let Some(last) = last {
         let run = AutomationRun {
             version: last.version.clone(),
@@ -80,12 +82,12 @@ pub(super) fn on_resolved(
             pushed: last.pushed.clone(),
             ..open.run.clone()
         };
-        return Some(end_like(one, &RunRecord { run, ..open.clone() }, last, now));
+        return Some(end_like(current, &RunRecord { run, ..open.clone() }, last, now));
     }
     let is_new = open.run.fingerprint != fingerprint;
     is_new.then(|| {
         update_run(
-            &one.resource,
+            &current.resource,
             open,
             &AutomationRun { version, fingerprint, pushed: None, ..open.run.clone() },
         )
@@ -95,7 +97,7 @@ pub(super) fn on_resolved(
 /// Records which version has the content of the source. The run ends if the one before has dealt with that
 /// version.
 pub(super) fn on_pushed(
-    one: &AutomationState,
+    current: &AutomationState,
     open: &RunRecord,
     label: &str,
     pushed: PushedVersion,
@@ -104,7 +106,7 @@ pub(super) fn on_pushed(
     let is_same = |last: &&AutomationRun| {
         last.version == label && last.pushed.as_ref().is_none_or(|known| *known == pushed)
     };
-    let last = repeatable(one, open).filter(is_same);
+    let last = repeatable(current, open).filter(is_same);
     // The pause that a server has requested is over.
     let run = AutomationRun {
         version: label.to_owned(),
@@ -113,26 +115,32 @@ pub(super) fn on_pushed(
         ..open.run.clone()
     };
     match last {
-        Some(last) => end_like(one, &RunRecord { run, ..open.clone() }, last, now),
-        None => update_run(&one.resource, open, &run),
+        Some(last) => end_like(current, &RunRecord { run, ..open.clone() }, last, now),
+        None => update_run(&current.resource, open, &run),
     }
 }
 
 /// Returns the run before this one, if its result would still apply to the same model. A failed push is tried
 /// again.
-fn repeatable<'a>(one: &'a AutomationState, open: &'a RunRecord) -> Option<&'a AutomationRun> {
-    let last = &one.before(open).next()?.run;
+fn repeatable<'a>(current: &'a AutomationState, open: &'a RunRecord) -> Option<&'a AutomationRun> {
+    let last = &current.before(open).next()?.run;
     let is_settled = last.state == RunState::Done || !last.rollout.is_empty();
-    (is_settled && !open.run.again && !one.has_changed_since(last)).then_some(last)
+    (is_settled && !open.run.again && !current.has_changed_since(last)).then_some(last)
 }
 
-fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: StepTime) -> DetailUpdate {
+/// Ends the open run with the same outcome as the previous run, `last`.
+fn end_like(
+    current: &AutomationState,
+    open: &RunRecord,
+    last: &AutomationRun,
+    now: StepTime,
+) -> DetailUpdate {
     let reason = match last.state {
         RunState::Failed => last.why.clone(),
-        _ => format!("nothing new: {} is still {}", one.automation.format_source(), last.version),
+        _ => format!("nothing new: {} is still {}", current.automation.format_source(), last.version),
     };
     end_run(
-        one,
+        current,
         open,
         RunOutcome { stage: last.state, reason, rollout: last.rollout.clone(), is_reported: true },
         now,
@@ -140,17 +148,18 @@ fn end_like(one: &AutomationState, open: &RunRecord, last: &AutomationRun, now: 
 }
 
 /// Records a failed poll. After the contacts were notified, only a new reason is written to the log.
-pub(super) fn on_failure(one: &AutomationState, reason: &str, now: StepTime) -> Option<DetailUpdate> {
-    let known = PollFailure::new(&one.resource).unwrap_or_default();
+pub(super) fn on_failure(current: &AutomationState, reason: &str, now: StepTime) -> Option<DetailUpdate> {
+    let known = PollFailure::new(&current.resource).unwrap_or_default();
     let reason = shortened(reason, REASON_CHARACTERS_MAX);
     if known.failures >= FAILURES_BEFORE_NOTIFYING {
         if reason == known.why {
             return None;
         }
-        let detail = one.resource.details.get(SOURCE)?;
+        let detail = current.resource.details.get(SOURCE)?;
         let is_old = now.log_micros.saturating_sub(detail.at.as_micros()) > REASON_AGE_MAX_MICROS;
-        let is_outdated = is_old || detail.index < one.resource.revision;
-        return is_outdated.then(|| update_failure(one, &PollFailure { why: reason, tell: None, ..known }));
+        let is_outdated = is_old || detail.index < current.resource.revision;
+        return is_outdated
+            .then(|| update_failure(current, &PollFailure { why: reason, tell: None, ..known }));
     }
     let failures = known.failures + 1;
     let notifies = failures == FAILURES_BEFORE_NOTIFYING;
@@ -160,20 +169,20 @@ pub(super) fn on_failure(one: &AutomationState, reason: &str, now: StepTime) -> 
         why: reason,
         failures,
         tell: notifies.then_some(RunNotification::Fails),
-        notify: if notifies { one.automation.notify.clone() } else { Vec::new() },
+        notify: if notifies { current.automation.notify.clone() } else { Vec::new() },
     };
-    Some(update_failure(one, &failure))
+    Some(update_failure(current, &failure))
 }
 
 /// Records that a source can be polled again.
-pub(super) fn on_recovery(one: &AutomationState) -> Option<DetailUpdate> {
-    let known = PollFailure::new(&one.resource)?;
+pub(super) fn on_recovery(current: &AutomationState) -> Option<DetailUpdate> {
+    let known = PollFailure::new(&current.resource)?;
     let notice = (known.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);
     let failure = PollFailure { state: "ok".to_owned(), why: String::new(), tell: notice, ..known };
-    Some(DetailUpdate { is_last: true, ..update_failure(one, &failure) })
+    Some(DetailUpdate { is_last: true, ..update_failure(current, &failure) })
 }
 
-fn update_failure(one: &AutomationState, failure: &PollFailure) -> DetailUpdate {
-    let after = one.resource.details.get(SOURCE).map(|detail| detail.index).unwrap_or_default();
-    set_detail(&one.resource, SOURCE.to_owned(), after, failure)
+fn update_failure(current: &AutomationState, failure: &PollFailure) -> DetailUpdate {
+    let after = current.resource.details.get(SOURCE).map(|detail| detail.index).unwrap_or_default();
+    set_detail(&current.resource, SOURCE.to_owned(), after, failure)
 }

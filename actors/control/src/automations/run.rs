@@ -1,4 +1,5 @@
-//! Runs of automations as the log keeps them, each as a detail of its automation.
+//! The stored format of automation runs. Each run is a detail of its automation. A detail is a named JSON record that
+//! the Raft log stores with a resource.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -41,7 +42,7 @@ pub struct AutomationRun {
     pub why: String,
     /// Index of the log when the run began. Rollouts that started later belong to the run.
     pub after: u64,
-    /// Whether a user has started the run, who also wants a rollout that has ended before.
+    /// Whether a user started the run. Such a run also restarts a rollout that has already ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub again: bool,
     /// If an alert has started the run: the latest time since which it fires for one of its subjects, in RFC 3339.

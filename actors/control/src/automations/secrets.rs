@@ -37,15 +37,16 @@ const TRACKING_SETTINGS: [&str; 6] = [
 ];
 const HUB_TOKENS: [&str; 4] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_TOKEN_PATH", "HF_HOME"];
 
+/// Whether earlier releases would ignore this variable.
 pub(super) fn is_new(variable: &str) -> bool {
     VARIABLES[RELEASED_VARIABLES..].contains(&variable)
 }
 
 pub(super) fn merge(secrets: SourceVariables, mut environment: SourceVariables) -> SourceVariables {
     let is_redirected = |name: &str, default: &str| {
-        let of_node = environment.get(name).map_or(default, String::as_str);
-        let plain = |address: &str| address.trim().trim_end_matches('/').to_owned();
-        secrets.get(name).is_some_and(|own| plain(own) != plain(of_node))
+        let node_value = environment.get(name).map_or(default, String::as_str);
+        let normalize = |address: &str| address.trim().trim_end_matches('/').to_owned();
+        secrets.get(name).is_some_and(|own| normalize(own) != normalize(node_value))
     };
     let has_own_registry = is_redirected(REGISTRY_URI, "");
     // Without a tracking server, the registry gets its credentials.

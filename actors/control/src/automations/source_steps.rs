@@ -20,7 +20,7 @@ const QUIET_MAX: Duration = Duration::from_mins(1);
 pub(super) struct SourceSteps {
     artifacts: ArtifactStore,
     deploy: Arc<dyn Deploy>,
-    /// By the revision of the automation's document. The next leader begins without them.
+    /// The polling state of each automation, by the revision of its document. A new leader starts without it.
     polls: Mutex<BTreeMap<LogIndex, PollState>>,
 }
 
@@ -38,47 +38,55 @@ impl SourceSteps {
 
     /// Forgets the documents that were changed or deleted.
     pub(super) fn retain(&self, all: &[AutomationState]) {
-        let revisions: BTreeSet<LogIndex> = all.iter().map(|one| one.resource.revision).collect();
+        let revisions: BTreeSet<LogIndex> =
+            all.iter().map(|automation| automation.resource.revision).collect();
         self.polls.lock().retain(|revision, _| revisions.contains(revision));
     }
 
     /// Returns whether a poll is due, and if so schedules the one after it.
-    pub(super) fn take_turn(&self, one: &AutomationState) -> bool {
+    pub(super) fn take_turn(&self, current: &AutomationState) -> bool {
         let mut polls = self.polls.lock();
         let now = Instant::now();
-        let next_poll = &mut polls.entry(one.resource.revision).or_default().next_poll;
+        let next_poll = &mut polls.entry(current.resource.revision).or_default().next_poll;
         let is_due = next_poll.is_none_or(|next| next <= now);
         if is_due {
-            *next_poll = Some(now + one.automation.every().min(Duration::from_hours(24 * 365)));
+            *next_poll = Some(now + current.automation.every().min(Duration::from_hours(24 * 365)));
         }
         is_due
     }
 
     /// Delays the next poll for as long as the source has requested.
-    pub(super) fn back_off(&self, one: &AutomationState, pause: Duration) {
+    pub(super) fn back_off(&self, current: &AutomationState, pause: Duration) {
         let mut polls = self.polls.lock();
-        let next_poll = &mut polls.entry(one.resource.revision).or_default().next_poll;
+        let next_poll = &mut polls.entry(current.resource.revision).or_default().next_poll;
         *next_poll = (*next_poll).max(Some(Instant::now() + pause.min(RETRY_AFTER_MAX)));
     }
 
     /// Returns the source's model at this moment, even if an upload is under way.
-    pub(super) async fn resolve(&self, one: &AutomationState) -> Result<ResolvedSource, StepError> {
-        let (source, config) = self.source(one).await?;
+    pub(super) async fn resolve(&self, current: &AutomationState) -> Result<ResolvedSource, StepError> {
+        let (source, config) = self.source(current).await?;
         Ok(source.resolve(&config).await?)
     }
 
     /// Returns the source's model, once it has stopped changing.
-    pub(super) async fn resolve_stable(&self, one: &AutomationState) -> Result<ResolvedSource, StepError> {
-        let (source, config) = self.source(one).await?;
+    pub(super) async fn resolve_stable(
+        &self,
+        current: &AutomationState,
+    ) -> Result<ResolvedSource, StepError> {
+        let (source, config) = self.source(current).await?;
         let first = source.resolve(&config).await?;
         if !Poller::is_needed_for(&first) {
             return Ok(first);
         }
-        let known =
-            one.runs.iter().rev().map(|known| known.run.fingerprint.as_str()).find(|known| !known.is_empty());
-        let stability = (known.unwrap_or_default(), one.automation.every().clamp(QUIET_MIN, QUIET_MAX));
+        let known = current
+            .runs
+            .iter()
+            .rev()
+            .map(|known| known.run.fingerprint.as_str())
+            .find(|known| !known.is_empty());
+        let stability = (known.unwrap_or_default(), current.automation.every().clamp(QUIET_MIN, QUIET_MAX));
         let folder = self.scratch_folder().await?;
-        let revision = one.resource.revision;
+        let revision = current.resource.revision;
         let mut poller = self.polls.lock().entry(revision).or_default().poller.clone();
         let stable = Box::pin(poller.stable(&source, first, &config, folder.path(), stability)).await;
         self.polls.lock().entry(revision).or_default().poller = poller;
@@ -88,20 +96,24 @@ impl SourceSteps {
     /// Downloads the model and pushes it, unless the live version was made from it.
     pub(super) async fn push(
         &self,
-        one: &AutomationState,
+        current: &AutomationState,
         resolved: &ResolvedSource,
         state: &State,
         dry_run: bool,
     ) -> Result<PushOutcome, StepError> {
-        let push =
-            one.automation.action.push.as_ref().ok_or_else(|| StepError::permanent("there is no push"))?;
+        let push = current
+            .automation
+            .action
+            .push
+            .as_ref()
+            .ok_or_else(|| StepError::permanent("there is no push"))?;
         let live = state.models.get(&push.model).and_then(|model| state.favoured_version(model));
         if let Some(live) = live.filter(|live| !matches!(live.phase, Phase::Failed(_)))
             && live.origin.as_ref().is_some_and(|origin| resolved.is_origin_of(origin.fingerprint()))
         {
             return Ok(PushOutcome { label: live.label.to_string(), ordinal: Some(live.ordinal) });
         }
-        let (source, config) = self.source(one).await?;
+        let (source, config) = self.source(current).await?;
         let folder = self.scratch_folder().await?;
         let scratch = self.scratch_folder().await?;
         let files = source.fetch(resolved, &config, folder.path()).await?;
@@ -110,7 +122,7 @@ impl SourceSteps {
         let scratch = scratch.path();
         let code = push.code;
         let version = NewVersion { model: &model, files, scratch, source: resolved, code, dry_run };
-        self.deploy.push(one.name(), version).await.map_err(|error| {
+        self.deploy.push(current.name(), version).await.map_err(|error| {
             // The temporary files are gone when somebody reads the reason.
             StepError { reason: error.reason.replace(&*files.to_string_lossy(), &resolved.source), ..error }
         })

@@ -34,12 +34,12 @@ fn failing_automations(cluster: &ClusterView<'_>) -> Vec<Reading> {
 }
 
 /// Returns the status if it has changed.
-pub(super) fn status(one: &AutomationState, state: &State, now: StepTime) -> Option<StatusUpdate> {
-    let resource = &one.resource;
+pub(super) fn status(current: &AutomationState, state: &State, now: StepTime) -> Option<StatusUpdate> {
+    let resource = &current.resource;
     let (word, since, reason) = if let Some(pause) = pause_of(resource) {
         ("paused", pause.since, format!("by {}", pause.by))
-    } else if let Some(run) = one.open() {
-        let reason = match step(one, run, state, now) {
+    } else if let Some(run) = current.open() {
+        let reason = match step(current, run, state, now) {
             RunStep::Wait(cause) => cause,
             RunStep::Push => format!("pushes {}", run.run.version),
             RunStep::Start(name) => format!("starts rollout {name}"),
@@ -49,12 +49,12 @@ pub(super) fn status(one: &AutomationState, state: &State, now: StepTime) -> Opt
         };
         ("running", run.run.began.clone(), reason)
     } else if let Some(trouble) = PollFailure::new(resource)
-        && one.automation.when.source().is_some()
+        && current.automation.when.source().is_some()
     {
         ("failing", trouble.since, trouble.why)
-    } else if let Some(missing) = missing(one, state) {
+    } else if let Some(missing) = missing(current, state) {
         ("waiting", String::new(), missing)
-    } else if let Some(last) = one.runs.last() {
+    } else if let Some(last) = current.runs.last() {
         (last.run.state.name(), last.run.ended.clone(), last.run.why.clone())
     } else {
         ("ready", String::new(), String::new())
@@ -69,15 +69,15 @@ pub(super) fn status(one: &AutomationState, state: &State, now: StepTime) -> Opt
 }
 
 /// Returns the reason why a run cannot do now what it should, if there is one.
-pub(super) fn obstacle(one: &AutomationState, state: &State) -> Option<String> {
-    let paused = pause_of(&one.resource).map(|pause| format!("it is paused by {}", pause.by));
-    paused.or_else(|| missing(one, state))
+pub(super) fn obstacle(current: &AutomationState, state: &State) -> Option<String> {
+    let paused = pause_of(&current.resource).map(|pause| format!("it is paused by {}", pause.by));
+    paused.or_else(|| missing(current, state))
 }
 
 /// Returns what is wrong if the automation names an alert or a template that is not declared.
-fn missing(one: &AutomationState, state: &State) -> Option<String> {
-    let when = &one.automation.when;
-    let rollout = one.automation.action.rollout.as_ref();
+fn missing(current: &AutomationState, state: &State) -> Option<String> {
+    let when = &current.automation.when;
+    let rollout = current.automation.action.rollout.as_ref();
     let alert = when.alert.as_deref().filter(|name| !is_declared::<Alert>(state, name));
     let template = rollout.map(|rollout| rollout.template.as_str());
     let template = template.filter(|name| !is_declared::<Template>(state, name));

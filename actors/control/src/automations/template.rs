@@ -16,7 +16,7 @@ use crate::manifest::values::{at, describe_value};
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
-/// Fields of a rollout that a template leaves open, and its fence, which belongs to the model.
+/// Rollout fields that a template must not set. `fence` (the atomic traffic switch) is a setting of the model.
 const LEFT_OPEN: [&str; 5] = ["model", "from", "to", "newInputs", "fence"];
 
 /// The `spec` of a rollout without `model`, `from` and `to`.
@@ -24,7 +24,7 @@ const LEFT_OPEN: [&str; 5] = ["model", "from", "to", "newInputs", "fence"];
 #[serde(transparent)]
 pub struct Template(Value);
 
-/// A canary that needs nothing but requests.
+/// The default is a canary whose only gate is the error rate, so it needs no feedback.
 impl Default for Template {
     fn default() -> Self {
         let steps = json!([{ "weight": "10%", "pause": "2m" }, { "weight": "50%", "pause": "2m" }, { "weight": "100%" }]);
@@ -56,7 +56,7 @@ impl Template {
         fields.insert("to".to_owned(), to.as_str().into());
         let rollout = Value::Object(fields);
         let read = reader::read::<RolloutForm>(&rollout, &rollout).and_then(plan);
-        // The only mistake that this version can be part of is a strategy that compares several.
+        // `to` is a valid label, so an error in that field means that the strategy compares several versions.
         at("spec", read).map_err(|error| match error.path.as_str() {
             "spec.to" => {
                 let problem = "must be blueGreen, canary or shadow, which try one version";
@@ -66,7 +66,7 @@ impl Template {
         })
     }
 
-    /// Returns the plan for a version that exists only here.
+    /// Returns the plan for a placeholder model and version, to validate and summarize the template.
     fn example(&self) -> Result<RolloutSpec, FieldError> {
         let invalid = |error: &dyn std::fmt::Display| FieldError::new("spec", error.to_string());
         let model = "any".parse::<ModelName>().map_err(|error| invalid(&error))?;

@@ -1,4 +1,5 @@
 //! Decides which calls of `POST /v1/automations/NAME` start a run: by their signature, their event and their id.
+//! A detail is a named JSON record that the Raft log stores with a resource.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -30,7 +31,7 @@ const SIGNATURE_AGE_MAX_SECONDS: u64 = 300;
 const WORK_EVENTS: [&str; 4] = ["workflow_run", "workflow_job", "check_suite", "check_run"];
 /// The name of the detail with the latest deliveries. Its dot hides it from users.
 const DELIVERIES: &str = ".deliveries";
-/// Their hashes must fit into one detail.
+/// Number of delivery ids that are remembered. Their hashes must fit into one detail.
 const DELIVERIES_MAX: usize = 100;
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {

@@ -45,26 +45,28 @@ impl ResourceControllers {
         let consensus = cluster.consensus.clone();
         let contacts = Arc::clone(&dispatcher);
         tasks.supervise("contacts", move || controller::run(consensus.clone(), Arc::clone(&contacts)));
-        let looking = Arc::clone(&dispatcher);
-        tasks.supervise("secrets of contacts", move || Arc::clone(&looking).watch_secrets());
+        let task_owner = Arc::clone(&dispatcher);
+        tasks.supervise("secrets of contacts", move || Arc::clone(&task_owner).watch_secrets());
         let alerts =
             Arc::new(AlertController::new(KINDS, cluster, inference, Arc::clone(&dispatcher), registry)?);
         let consensus = cluster.consensus.clone();
-        let judging = Arc::clone(&alerts);
-        tasks.supervise("alerts", move || controller::run(consensus.clone(), Arc::clone(&judging)));
+        let alert_controller = Arc::clone(&alerts);
+        tasks.supervise("alerts", move || controller::run(consensus.clone(), Arc::clone(&alert_controller)));
         tasks.supervise("standing alerts", move || Arc::clone(&alerts).repeat());
         let scaling = ScaleController::new(cluster, reports, registry)?;
         tasks.supervise("nodes wanted", move || scaling.clone().run());
-        let deciding = Arc::new(JobController::new(cluster, Arc::clone(reports)));
+        let job_controller = Arc::new(JobController::new(cluster, Arc::clone(reports)));
         let consensus = cluster.consensus.clone();
-        tasks.supervise("jobs", move || controller::run(consensus.clone(), Arc::clone(&deciding)));
+        tasks.supervise("jobs", move || controller::run(consensus.clone(), Arc::clone(&job_controller)));
         let automations = Arc::new(AutomationController::new(cluster, deploy));
         let consensus = cluster.consensus.clone();
-        let looking = Arc::clone(&automations);
-        tasks.supervise("automations", move || controller::run(consensus.clone(), Arc::clone(&looking)));
+        let task_owner = Arc::clone(&automations);
+        tasks.supervise("automations", move || controller::run(consensus.clone(), Arc::clone(&task_owner)));
         let consensus = cluster.consensus.clone();
-        let pruning = Arc::new(RetentionController::new(cluster, inference));
-        tasks.supervise("old versions", move || controller::run(consensus.clone(), Arc::clone(&pruning)));
+        let retention_controller = Arc::new(RetentionController::new(cluster, inference));
+        tasks.supervise("old versions", move || {
+            controller::run(consensus.clone(), Arc::clone(&retention_controller))
+        });
         let runner = JobRunner::new(cluster, inference, jobs);
         tasks.supervise("work for jobs", move || Arc::clone(&runner).run());
         let notifier = Notifier::new(cluster, Arc::clone(reports), Arc::clone(&dispatcher), registry)?;
@@ -77,7 +79,7 @@ impl ResourceControllers {
 
     /// The monitor starts later than the other tasks, because it needs the inference log.
     pub fn start_quality_monitor(&self, monitor: Arc<QualityMonitor>, reports: &NodeReports) {
-        // The monitor refers to the node, which owns the reports.
+        // A weak reference avoids a cycle: the monitor refers to the node, which owns the reports.
         let reported = Arc::downgrade(&monitor);
         reports.add_section(move |report| {
             report.qualities = reported.upgrade().map(|monitor| monitor.results()).unwrap_or_default();

@@ -50,8 +50,8 @@ pub fn find_kind(name: &str) -> Option<&'static KindInfo> {
     KINDS.iter().find(|kind| kind.name.eq_ignore_ascii_case(name) || kind.plural == name)
 }
 
-/// The subject of a resource; `None` for a kind that this binary does not know. `document` is `None` if the resource was
-/// deleted.
+/// Returns what a resource is about, such as a model; `None` for a kind that this binary does not know. `document` is
+/// `None` if the resource was deleted.
 pub fn subject_of(kind: &str, name: &str, document: Option<&str>, state: &State) -> Option<Subject> {
     Some((find_kind(kind)?.subject)(name, document, state))
 }

@@ -57,9 +57,12 @@ pub fn on_delete(key: &ResourceKey, state: &State) -> Option<String> {
         let document: Value = serde_json::from_str(document).unwrap_or_default();
         document["spec"]["notify"].as_array().is_some_and(|names| names.iter().any(|name| name == contact))
     };
-    let resources =
-        state.resources.iter().filter(|one| one.document.contains(contact) && is_named(&one.document));
-    let resources = resources.map(|one| format!("{} {}", one.key.kind.as_str().to_lowercase(), one.key.name));
+    let resources = state
+        .resources
+        .iter()
+        .filter(|resource| resource.document.contains(contact) && is_named(&resource.document));
+    let resources = resources
+        .map(|resource| format!("{} {}", resource.key.kind.as_str().to_lowercase(), resource.key.name));
     let receiver = format!("{CONTACT}{contact}");
     let rollouts = state.rollouts.active().filter(|rollout| rollout.spec.webhooks.contains(&receiver));
     let users: Vec<String> =

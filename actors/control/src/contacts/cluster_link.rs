@@ -1,5 +1,5 @@
-//! Adds the name of the cluster and a link to its web UI to messages. Several clusters may notify the same
-//! people or the same Alertmanager.
+//! Adds the name of the cluster and a link to its web UI to messages. Several clusters may notify the same people or
+//! the same Alertmanager. A contact is a notification channel.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,7 @@ const NAME_CHARACTERS_MAX: usize = 64;
 /// Characters of the cluster's id that are shown if the cluster has no name.
 const ID_CHARACTERS: usize = 8;
 
-/// The cluster, as one contact knows it.
+/// The cluster's id, name and URL as they appear in the messages to one contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterLink {
     /// Id of the cluster. A cluster that is recreated has another one.

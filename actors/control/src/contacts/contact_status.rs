@@ -1,5 +1,6 @@
-//! Determines the status of contacts from the result of the last message, which the log keeps, and from the
-//! secrets that nodes can read.
+//! Determines the status of contacts (notification channels) from the result of the last message, which the Raft log
+//! keeps, and from the secrets that nodes can read. A detail is a named JSON record that the Raft log stores with a
+//! resource.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

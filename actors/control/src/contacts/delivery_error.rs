@@ -1,4 +1,5 @@
 //! Reasons why a contact was not notified, and whether another try could help.
+//! A contact is a notification channel.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -76,7 +77,7 @@ pub struct UndeliveredMail {
 }
 
 impl UndeliveredMail {
-    /// Combines the results of earlier tries with those of the last one, which has missed `now`.
+    /// Combines the results of earlier tries with `now`, the mailboxes that the latest try did not reach.
     pub(super) fn and_then(&self, now: Self, has_any_recipient: bool) -> Result<(), DeliveryError> {
         let is_first = *self == Self::default();
         let missed =

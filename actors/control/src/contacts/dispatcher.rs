@@ -1,4 +1,5 @@
 //! Sends messages to contacts, records the results, and keeps the status of contacts up to date.
+//! A contact is a notification channel. A detail is a named JSON record that the Raft log stores with a resource.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -113,7 +114,8 @@ impl NotificationDispatcher {
         }
     }
 
-    /// A leader of the previous release does not read details, so all other nodes also write the status.
+    /// Writes the contact's status if this node is a follower. A leader of the previous release does not read details,
+    /// so it would not update the status.
     async fn show(&self, key: &ResourceKey) {
         if self.consensus.status().is_leader {
             return;
@@ -180,8 +182,8 @@ impl NotificationDispatcher {
                 let (host, key) = reading(move || Ok((host.read()?, key.read()?))).await?;
                 let url = below(&host, "/v2/enqueue");
                 for event in pagerduty::events(message, &key, cluster) {
-                    let recipient = self.posts.post(&url, &[], event.to_string()).await;
-                    recipient.map_err(|error| error.without(&key))?;
+                    let result = self.posts.post(&url, &[], event.to_string()).await;
+                    result.map_err(|error| error.without(&key))?;
                 }
                 Ok(())
             }
@@ -212,9 +214,9 @@ impl NotificationDispatcher {
         let mut applied = self.consensus.watch_applied();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
-            let looking = Arc::clone(&state);
+            let snapshot = Arc::clone(&state);
             let started = Instant::now();
-            if let Ok(missing) = tokio::task::spawn_blocking(move || unreadable(&looking)).await {
+            if let Ok(missing) = tokio::task::spawn_blocking(move || unreadable(&snapshot)).await {
                 *self.missing.lock() = missing;
             }
             // Checking ten thousand contacts takes a while.
@@ -278,9 +280,9 @@ impl Controller for NotificationDispatcher {
     const INTERVAL: Duration = POLL_INTERVAL;
 
     async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
-        let looking = Arc::clone(state);
+        let snapshot = Arc::clone(state);
         let leader = self.consensus.node_id();
-        let unreadable = tokio::task::spawn_blocking(move || unreadable(&looking)).await.unwrap_or_default();
+        let unreadable = tokio::task::spawn_blocking(move || unreadable(&snapshot)).await.unwrap_or_default();
         let here = |(revision, reason)| (revision, format!("node {leader}, the leader: {reason}"));
         let unreadable = unreadable.into_iter().map(here).collect();
         let facts =

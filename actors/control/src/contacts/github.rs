@@ -1,4 +1,4 @@
-//! Repositories on GitHub. As a contact, a repository starts its workflows that wait for `repository_dispatch`.
+//! Builds the GitHub API requests with which a notification triggers a repository's `repository_dispatch` workflows.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -82,7 +82,7 @@ pub(crate) fn headers(token: &str) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// The text of the error follows the name of the field.
+/// Checks for the format `OWNER/NAME`. The caller puts the field's name in front of the error text.
 pub(crate) fn check_repository(repository: &str) -> Result<(), String> {
     let is_name = |name: &str| {
         let is_known = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);

@@ -1,5 +1,6 @@
-//! The result of the last message to a contact. The log keeps it as a detail of the contact, so that a new
-//! result replaces the one before, whichever node writes it.
+//! The result of the last message to a contact. The log keeps it as a detail of the contact, so that a new result
+//! replaces the one before, whichever node writes it. A contact is a notification channel. A detail is a named JSON
+//! record that the Raft log stores with a resource.
 
 use std::sync::Arc;
 
@@ -54,8 +55,8 @@ pub struct LastDelivery {
     /// Thread of the message. All messages about one subject share it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub thread: String,
-    /// The `since` of the contact's status when this was written. If the status has another one now, it is
-    /// newer.
+    /// The `since` field of the contact's status when this result was written. If that field differs now, the status is
+    /// newer than this result.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     after_status: String,
 }

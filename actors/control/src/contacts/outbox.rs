@@ -36,7 +36,7 @@ pub struct Notification {
     pub message: Message,
 }
 
-/// Begins the name of a contact in places that may also hold a URL.
+/// The prefix that distinguishes the name of a contact (a notification channel) from a webhook URL.
 pub const CONTACT: &str = "contact:";
 
 #[derive(Default)]
@@ -95,8 +95,8 @@ impl Queue {
         // Reminders do not count as a beginning, because their receivers have received the real one.
         let started = self.notifications.iter().skip(from).map(|(notification, _)| &notification.message);
         let started: Vec<&String> = started
-            .filter(|notified| notified.condition == SubjectState::Problem)
-            .map(|notified| &notified.about)
+            .filter(|message| message.condition == SubjectState::Problem)
+            .map(|message| &message.about)
             .collect();
         let ended = self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
         let ended = ended.map(|(notification, _)| &notification.message.about);
@@ -116,7 +116,7 @@ impl Outbox {
     pub fn add(&mut self, notification: Notification, now: Instant) -> bool {
         let known = self.by_receiver.get(&notification.to);
         let ahead = known.map_or(0, |queue| queue.notifications.len());
-        // An end is accepted even if the queue is full. Otherwise the alert would seem to fire forever.
+        // A resolution is accepted even if the queue is full. Otherwise the alert would seem to fire forever.
         let is_end = notification.message.condition == SubjectState::Over;
         if !is_end && (ahead >= WAITING_FOR_ONE_MAX || self.waiting >= WAITING_MAX) {
             return false;

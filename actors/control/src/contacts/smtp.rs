@@ -14,7 +14,7 @@ use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::email::TlsMode;
 use super::message::shortened;
 
-/// Time limit up to the text of the mail.
+/// Time limit for all steps before the body of the mail is sent.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for the server to accept the text. It may scan the mail first.
 const TAKEN_WITHIN: Duration = Duration::from_mins(1);

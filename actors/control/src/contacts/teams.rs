@@ -1,5 +1,5 @@
-//! Flows of Microsoft Teams that accept a webhook. They answer every request with 202, and post the cards in
-//! `attachments`.
+//! Formats webhook bodies for Microsoft Teams workflows (flows). A flow responds to every request with 202, and posts
+//! the cards in the `attachments` field.
 
 use http::Uri;
 use serde_json::{Value, json};

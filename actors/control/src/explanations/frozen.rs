@@ -1,5 +1,6 @@
-//! Tracks the background data of versions in the Raft log. Each version has a detail in its model's `Factors`, with
-//! the digest of a file that every node keeps. The rows never enter the log, so that they can be erased. Pure.
+//! Tracks each version's background data (the reference rows for SHAP values) in the Raft log. The model's `Factors`
+//! resource has one detail (a named JSON record) per version, with the digest of a file that every node keeps. The rows
+//! never enter the log, so that they can be erased.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ const QUERY_BYTES: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoredBackground {
-    /// A later version may have the same label.
+    /// Identifies the version, because a later version may reuse its label.
     pub ordinal: u64,
     /// SHA-256 of the file with the rows.
     pub sha256: String,

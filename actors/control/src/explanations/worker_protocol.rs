@@ -1,5 +1,6 @@
-//! The task for the process that explains logged predictions, and its reply. The process loads the model
-//! itself, so it can also explain predictions of versions that no node serves any more.
+//! The task for the process that explains logged predictions, and its reply. The process loads the model itself, so it
+//! can also explain predictions of versions that no node serves any more. Factors are SHAP values, and the background
+//! is their reference data.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use crate::worker_process;
 
 /// Argument that starts this program as that process.
 pub const COMMAND: &str = "explain-work";
+/// Longest time for which the process may write no output.
 const SILENT_MAX: Duration = Duration::from_mins(5);
 
 /// The encoded requests with the rows to explain and with the background, and the encoded [`AnswerFactors`].
@@ -34,7 +36,7 @@ pub struct ExplainTask {
     pub options: FactorOptions,
     /// Maximum number of factors of each row.
     pub top: usize,
-    /// Seed of the decision.
+    /// Random seed of the prediction that is explained.
     pub seed: u64,
     pub preload_libraries: Vec<PathBuf>,
     pub custom_op_libraries: Vec<PathBuf>,

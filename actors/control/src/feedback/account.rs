@@ -20,8 +20,8 @@ pub(super) struct RewardAccount {
 }
 
 impl RewardAccount {
-    /// Account of this node. An older version of the program may have credited decisions up to `before`
-    /// without naming them in the log.
+    /// Opens this node's account. An earlier release may have credited rewards to decisions up to `before` without
+    /// listing them in the Raft log.
     pub(super) fn own(files: &[String], before: DecisionNumber, stored: &StoredAccount) -> Self {
         let mut account = Self::open(files, REWARDED.to_owned(), stored);
         account.newest = account.newest.max(before);

@@ -1,5 +1,6 @@
-//! Determines which decisions of another node are too old to be rewarded. The log gives a bound: a decision
-//! that was credited at some time had been made by then. Pure.
+//! Determines which decisions of another node are too old to be rewarded. The log gives a bound: a decision that was
+//! credited at some time had been made by then. Pure. A decision is one routed prediction request. A mark pairs a
+//! decision number with a time by which it had been made.
 
 use starling_domain::LogTime;
 use starling_domain::decision::DecisionNumber;

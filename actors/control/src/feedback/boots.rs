@@ -1,5 +1,7 @@
-//! Determines which decisions this node can have made, and which are too old to be rewarded. Marks hold the
-//! number of decisions at a given log time. A boot is the time from one start of the node to the next.
+//! Determines which decisions this node can have made, and which are too old to be rewarded. Marks hold the number of
+//! decisions at a given log time. A boot is the time from one start of the node to the next. A decision is one routed
+//! prediction request. The horizon is the maximum age of a decision that can be rewarded. A delta is a batch of one
+//! node's rewards for the Raft log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +37,7 @@ pub enum Age {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Boots {
-    /// Rewards of earlier boots are not known.
+    /// The oldest boot whose rewards are known.
     first: u32,
     current: u32,
     horizon: Duration,

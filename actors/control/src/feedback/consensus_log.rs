@@ -1,4 +1,6 @@
 //! Implements [`ReplicatedLog`] with the Raft log of this node's cluster.
+//! A delta is a batch of one node's rewards for the Raft log. A view is a snapshot of the replicated state against
+//! which rewards are evaluated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,10 +49,10 @@ impl ReplicatedLog for ConsensusLog {
         let applied = self.consensus.applied();
         let now = self.consensus.log_time_now();
         let mut newest = self.view.lock();
-        let is_new = |view: &&FeedbackView| {
+        let is_fresh = |view: &&FeedbackView| {
             view.applied == applied.index && now < view.log_time.plus_micros(VIEW_AGE_MAX_US)
         };
-        match newest.as_ref().filter(is_new) {
+        match newest.as_ref().filter(is_fresh) {
             Some(view) => view.clone(),
             None => {
                 // Log time continues even if nothing is written, and rewards belong to the present time.

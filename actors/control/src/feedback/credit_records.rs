@@ -1,4 +1,6 @@
 //! File formats for the credited decisions of this node and of others. See `records.rs`.
+//! A decision is one routed prediction request, and its home is the node that made it. A decision is credited when its
+//! reward is added to an arm. A delta is a batch of one node's rewards for the Raft log.
 
 use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::credits::{BootCredits, Credits, RangeSet};

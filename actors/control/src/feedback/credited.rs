@@ -1,5 +1,6 @@
-//! Decisions of one node that a delta credits. The log names them so that another node can handle their
-//! feedback after this one was removed. Pure.
+//! The decisions (routed prediction requests) of one node whose rewards are in a delta. A delta is a batch of one
+//! node's rewards for the Raft log. The log lists these decisions so that another node can handle their feedback after
+//! their home, the node that made them, is removed.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +16,9 @@ pub struct CreditedDecisions {
     by_boot: BTreeMap<(u32, Option<MetricName>), Numbers>,
     /// When the decisions were counted, the oldest first.
     pub times: Vec<CountedUntil>,
-    /// No later decision had been credited before this delta. Set when the delta is closed.
+    /// Upper bound of the decisions that were credited before this delta. Set when the delta is closed.
     pub before: DecisionNumber,
-    /// No later decision has been credited with this delta included.
+    /// Upper bound of the credited decisions, including this delta.
     pub newest: DecisionNumber,
 }
 

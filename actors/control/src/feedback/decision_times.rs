@@ -1,5 +1,6 @@
-//! When a node made its decisions, and which of them it has counted. A decision is taken to be as old as the last
-//! count before it. Pure.
+//! Estimates when a node made each decision (routed prediction request). The node counts its requests periodically, and
+//! each count leaves a mark with the last decision number that it includes. A decision gets the time of the last count
+//! before it. A boot lasts from one start of a node to the next.
 
 use starling_domain::LogTime;
 use starling_domain::decision::DecisionNumber;
@@ -26,7 +27,7 @@ impl DecisionTimes {
             };
             let kept = self.marks.iter().enumerate().filter(|(index, mark)| is_kept(*index, mark));
             self.marks = kept.map(|(_, mark)| *mark).collect();
-            // After thousands of boots, the oldest go.
+            // After thousands of boots, the oldest marks are dropped.
             self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX - MARKS_MAX / 8));
         }
     }

@@ -1,5 +1,6 @@
-//! Delivers the feedback in the outbox to the node that made the decisions, or to its successor, as soon as
-//! that node can be reached.
+//! Delivers the feedback in the outbox to the node that made the decisions, or to its successor, as soon as that node
+//! can be reached. A decision is one routed prediction request, and its home is the node that made it. A successor
+//! takes over the decisions of a removed node.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,14 +41,14 @@ pub(super) async fn run(intake: Arc<Intake>) {
 /// Delivers until the outbox has nothing left for this home, or a delivery fails.
 async fn deliver(intake: &Intake, home: NodeId) {
     loop {
-        let parcel = match intake.store.first(home, ITEMS_PER_BATCH).await {
-            Ok(Some(parcel)) => parcel,
+        let batch = match intake.store.first(home, ITEMS_PER_BATCH).await {
+            Ok(Some(batch)) => batch,
             Ok(None) => return,
             Err(error) => return tracing::debug!(%error, "feedback delivery has stopped"),
         };
-        let until = parcel.until;
-        let count = parcel.items.len() as u64;
-        if let Err(error) = hand_over(intake, home, parcel).await {
+        let until = batch.until;
+        let count = batch.items.len() as u64;
+        if let Err(error) = hand_over(intake, home, batch).await {
             return tracing::debug!(%home, %error, count, "feedback is still waiting for the node that made the prediction");
         }
         intake.metrics.delivered.inc_by(count);
@@ -57,15 +58,15 @@ async fn deliver(intake: &Intake, home: NodeId) {
     }
 }
 
-async fn hand_over(intake: &Intake, home: NodeId, parcel: OutboxBatch) -> Result<(), FeedbackError> {
-    let items = parcel.items;
+async fn hand_over(intake: &Intake, home: NodeId, batch: OutboxBatch) -> Result<(), FeedbackError> {
+    let items = batch.items;
     match intake.replicated.judge_of(home) {
         DecisionOwner::Here => {
             let deadline = Instant::now() + CARRY_TIMEOUT;
             intake.record_local(items, false, deadline).await.map(drop)
         }
-        DecisionOwner::At(judge) => {
-            let carried = intake.forwarder.carry(judge, items, false, CARRY_TIMEOUT).await;
+        DecisionOwner::At(owner) => {
+            let carried = intake.forwarder.carry(owner, items, false, CARRY_TIMEOUT).await;
             carried.map(drop).map_err(FeedbackError::Unavailable)
         }
         DecisionOwner::Gone => intake.park(items, Disposition::Late, &removed_reason(home)).await.map(drop),

@@ -1,4 +1,6 @@
 //! Sums rewards into deltas: the batches in which they are written to the Raft log. Pure.
+//! A decision is one routed prediction request, and its home is the node that made it. A unit is the entity that an
+//! experiment randomizes, such as a user.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use super::reward_index::RewardKey;
 /// Maximum number of cells in one delta. This keeps an entry of the log at about a megabyte.
 pub const CELLS_MAX: usize = SUMS_PER_DELTA_MAX;
 
-/// Rewards with the same cell are summed up together.
+/// The key by which rewards are grouped and summed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeltaCell {
     pub rollout: Arc<str>,

@@ -1,5 +1,5 @@
-//! Tracks the credits of other nodes' decisions in the Raft log, so that this node can handle their feedback
-//! after they are removed.
+//! Tracks which decisions (routed prediction requests) of other nodes have a reward, so that this node can handle their
+//! feedback after those nodes are removed. The Raft log records these rewarded decisions as credits.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::records::Content;
 use super::reward_journal::RewardJournal;
 use super::segments::SegmentError;
 
-/// The nodes whose credits a home follows, and how far it has read them.
+/// The nodes whose credits this node tracks, and how far it has read the Raft log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FollowedNodes {
     /// All credits before this log entry have been read.
@@ -55,7 +55,7 @@ impl<D: FileStore> RewardJournal<D> {
         }))
     }
 
-    /// Records that all credits before this log entry were read, for every node that any were read of.
+    /// Records that the credits of all tracked nodes have been read up to, but excluding, this log entry.
     pub fn mark_read(&mut self, until: LogIndex) -> Result<(), SegmentError> {
         self.write(Content::ReceivedUntil(until.get()))
     }

@@ -1,5 +1,6 @@
-//! The known state of another node's decisions: its credits in the log since this node follows it, and before
-//! that as far back as the event history went.
+//! Tracks which decisions of another node have a reward, so that this node can take over if that node is removed. A
+//! decision is one routed prediction request, and its home is the node that made it. Credits are the Raft log's records
+//! of rewarded decisions; those that had left the event history before tracking began are unknown.
 
 use std::io;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Receives feedback. If this node made the decision, it evaluates the feedback. Otherwise it forwards it to
-//! the node that did (the decision's home), or stores it until that node is reachable.
+//! Receives feedback. If this node made the decision, it evaluates the feedback. Otherwise it forwards it to the node
+//! that did (the decision's home), or stores it until that node is reachable. A decision is one routed prediction
+//! request. A delta is a batch of one node's rewards for the Raft log. An epoch is a route revision.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -29,8 +30,10 @@ pub(super) struct Intake {
     pub(super) store: RewardStore,
     pub(super) replicated: Arc<dyn ReplicatedLog>,
     pub(super) forwarder: Arc<dyn FeedbackForwarder>,
+    /// Number of this node's last committed delta.
     pub(super) committed: watch::Receiver<u64>,
     pub(super) metrics: FeedbackMetrics,
+    /// The time at which each unresponsive node last failed to respond.
     pub(super) silent: Mutex<HashMap<NodeId, Instant>>,
 }
 
@@ -58,7 +61,7 @@ impl Intake {
                 items.len()
             )));
         }
-        let mut answers = vec![Receipt::plain(Disposition::Invalid); items.len()];
+        let mut receipts = vec![Receipt::plain(Disposition::Invalid); items.len()];
         let mut shares: BTreeMap<NodeId, Share> = BTreeMap::new();
         for (index, item) in items.into_iter().enumerate() {
             match item {
@@ -69,7 +72,7 @@ impl Intake {
                 }
                 Err(answer) => {
                     self.metrics.count(answer.verdict, 1);
-                    answers[index] = answer;
+                    receipts[index] = answer;
                 }
             }
         }
@@ -80,12 +83,14 @@ impl Intake {
         let mut failure = None;
         for (indexes, part) in join_all(parts).await {
             match part {
-                Ok(part) => indexes.into_iter().zip(part).for_each(|(index, answer)| answers[index] = answer),
+                Ok(part) => {
+                    indexes.into_iter().zip(part).for_each(|(index, answer)| receipts[index] = answer)
+                }
                 Err(error) => failure = Some(error),
             }
         }
         match failure {
-            None => Ok(answers),
+            None => Ok(receipts),
             Some(error) => {
                 self.metrics.refused();
                 Err(error)
@@ -105,7 +110,7 @@ impl Intake {
                 Err(FeedbackError::Behind) => self.keep_for(home, items).await,
                 other => other,
             },
-            DecisionOwner::At(judge) => self.send_or_keep(home, judge, items, wait_counted, deadline).await,
+            DecisionOwner::At(owner) => self.send_or_keep(home, owner, items, wait_counted, deadline).await,
             DecisionOwner::Gone => self.park(items, Disposition::Late, &removed_reason(home)).await,
             DecisionOwner::Stranger if self.replicated.may_have_been_member(home) => {
                 self.park(items, Disposition::Late, &removed_reason(home)).await
@@ -136,11 +141,11 @@ impl Intake {
         self.metrics.keep_seconds.observe(started.elapsed().as_secs_f64());
         self.metrics.count_answers(taken.iter().map(|taken| &taken.answer));
         let committed = if wait_counted { self.wait_committed(&taken, deadline).await } else { 0 };
-        let answers = taken.into_iter().map(|PendingReceipt { answer, delta }| Receipt {
+        let receipts = taken.into_iter().map(|PendingReceipt { answer, delta }| Receipt {
             counted: delta.is_some_and(|delta| delta <= committed),
             ..answer
         });
-        Ok(answers.collect())
+        Ok(receipts.collect())
     }
 
     /// Waits until the deltas of all these rewards are committed, or until the deadline. Returns the last
@@ -156,21 +161,21 @@ impl Intake {
     async fn send_or_keep(
         &self,
         home: NodeId,
-        judge: NodeId,
+        owner: NodeId,
         items: Vec<Feedback>,
         wait_counted: bool,
         deadline: Instant,
     ) -> Result<Vec<Receipt>, FeedbackError> {
-        if self.is_silent(judge) {
+        if self.is_silent(owner) {
             return self.keep_for(home, items).await;
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout = if wait_counted { remaining } else { remaining.min(CARRY_TIMEOUT) };
-        match self.forwarder.carry(judge, items.clone(), wait_counted, timeout).await {
-            Ok(answers) => Ok(answers),
+        match self.forwarder.carry(owner, items.clone(), wait_counted, timeout).await {
+            Ok(receipts) => Ok(receipts),
             Err(reason) => {
-                tracing::debug!(%judge, reason, "feedback is kept until the node that processes it can be reached");
-                self.note_silent(judge);
+                tracing::debug!(judge = %owner, reason, "feedback is kept until the node that processes it can be reached");
+                self.note_silent(owner);
                 self.keep_for(home, items).await
             }
         }
@@ -182,33 +187,35 @@ impl Intake {
         self.metrics.count(Disposition::Stored, count as u64);
         let reason = match self.replicated.judge_of(home) {
             DecisionOwner::Here => "this node will process it once it has caught up with the log".to_owned(),
-            DecisionOwner::At(judge) if judge != home => {
-                format!("node {judge}, which has taken over from node {home}, will process it once it can")
+            DecisionOwner::At(owner) if owner != home => {
+                format!("node {owner}, which has taken over from node {home}, will process it once it can")
             }
             _ => format!("node {home}, which decided, will process it once it can"),
         };
         Ok(vec![Receipt::because(Disposition::Stored, reason); count])
     }
 
+    /// Stores feedback without crediting it to any arm.
     pub(super) async fn park(
         &self,
         items: Vec<Feedback>,
         verdict: Disposition,
         reason: &str,
     ) -> Result<Vec<Receipt>, FeedbackError> {
-        let answers = vec![Receipt::because(verdict, reason); items.len()];
+        let receipts = vec![Receipt::because(verdict, reason); items.len()];
         self.store.park(items.into_iter().map(|item| (item, verdict)).collect()).await?;
-        self.metrics.count_answers(&answers);
-        Ok(answers)
+        self.metrics.count_answers(&receipts);
+        Ok(receipts)
     }
 
-    /// If the node may have joined only a moment ago, waits until this node has caught up with the log.
+    /// Finds the node that evaluates feedback about the decisions of `node`. If `node` may have just joined, first
+    /// waits until this node has caught up with the log.
     async fn settled_judge(&self, node: NodeId) -> Result<DecisionOwner, FeedbackError> {
-        let judge = self.replicated.judge_of(node);
+        let owner = self.replicated.judge_of(node);
         let joined_at = node.get().checked_sub(NODE_ID_OFFSET);
         let may_be_new = joined_at.is_some_and(|index| index > self.replicated.view().applied.get());
-        if judge != DecisionOwner::Stranger || !may_be_new {
-            return Ok(judge);
+        if owner != DecisionOwner::Stranger || !may_be_new {
+            return Ok(owner);
         }
         match self.replicated.catch_up(CATCH_UP_TIMEOUT).await {
             Ok(()) => Ok(self.replicated.judge_of(node)),
@@ -218,15 +225,15 @@ impl Intake {
         }
     }
 
-    fn is_silent(&self, judge: NodeId) -> bool {
+    fn is_silent(&self, owner: NodeId) -> bool {
         let silent = self.silent.lock();
-        silent.get(&judge).is_some_and(|since| since.elapsed() < SILENCE)
+        silent.get(&owner).is_some_and(|since| since.elapsed() < SILENCE)
     }
 
-    fn note_silent(&self, judge: NodeId) {
+    fn note_silent(&self, owner: NodeId) {
         let mut silent = self.silent.lock();
         silent.retain(|_, since| since.elapsed() < SILENCE);
-        silent.insert(judge, Instant::now());
+        silent.insert(owner, Instant::now());
     }
 
     /// Whether this node evaluates all items. The sender may know of a removal that this node has not applied

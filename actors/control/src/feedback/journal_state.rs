@@ -1,5 +1,7 @@
-//! The state that the journal adds up to: the decisions that have their reward, and the sums that the log has
-//! not confirmed. The same code applies the records when feedback is taken and when the journal is read back.
+//! The state that the journal adds up to: the decisions that have their reward, and the sums that the log has not
+//! confirmed. The same code applies the records when feedback is taken and when the journal is read back. A decision is
+//! one routed prediction request, and its home is the node that made it. A delta is a batch of one node's rewards for
+//! the Raft log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -41,8 +43,8 @@ pub(super) struct JournalState {
 }
 
 impl JournalState {
-    /// Restores the state of a checkpoint; `None` if [`JournalState::checkpoint`] cannot have made it. This node's
-    /// decisions up to `unnamed` may have been credited without being named in the log.
+    /// Restores the state of a checkpoint; `None` if the checkpoint is malformed. This node's decisions up to `unnamed`
+    /// may have been credited without being listed in the log.
     pub(super) fn at(
         checkpoint: &Checkpoint,
         disk: &impl FileStore,
@@ -69,8 +71,8 @@ impl JournalState {
         let files = disk.list()?;
         let mut inherited = BTreeMap::new();
         for stored in &checkpoint.inherited {
-            let of = NodeId::new(stored.home);
-            inherited.insert(of, InheritedAccount::open(&files, of, stored));
+            let node = NodeId::new(stored.home);
+            inherited.insert(node, InheritedAccount::open(&files, node, stored));
         }
         Ok(Some(Self {
             home,
@@ -146,8 +148,8 @@ impl JournalState {
 
     fn inheritance(&mut self, disk: &impl FileStore, home: NodeId) -> io::Result<&mut InheritedAccount> {
         if !self.inherited.contains_key(&home) {
-            let nothing = InheritedAccount::open(&disk.list()?, home, &StoredAccount::default());
-            return Ok(self.inherited.entry(home).or_insert(nothing));
+            let empty_account = InheritedAccount::open(&disk.list()?, home, &StoredAccount::default());
+            return Ok(self.inherited.entry(home).or_insert(empty_account));
         }
         self.inherited.get_mut(&home).ok_or_else(|| io::ErrorKind::NotFound.into())
     }

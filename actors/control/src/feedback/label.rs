@@ -1,5 +1,5 @@
-//! Labels that only the inference log stores. No experiment counts them, so they need no evaluation and are never
-//! late.
+//! Parses feedback items into rewards and ground-truth labels. Only the inference log stores a [`Label`]. No experiment
+//! counts it, so it needs no evaluation and is never late. A [`Decision`] is a prediction id.
 
 use starling_domain::decision::Decision;
 use starling_domain::{FeatureLevel, NodeId};
@@ -13,7 +13,7 @@ use super::wire::{from_wire, reward_from_wire};
 pub const LABELS_SINCE: FeatureLevel = FeatureLevel::new(14);
 /// The node in the id of a prediction that a batch job has made. No real node has this id.
 pub const BATCH_NODE: NodeId = NodeId::new(0);
-/// The `forget` command sends thousands of request ids in one message.
+/// Request ids are limited because the `forget` command sends thousands of them in one message.
 pub const REQUEST_ID_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq)]

@@ -1,5 +1,6 @@
-//! Finds the arm that a decision's reward is credited to. This is the interface of feedback to the replicated
-//! state.
+//! Finds the arm that a decision's reward is credited to. This is the interface of feedback to the replicated state. A
+//! decision is one routed prediction request. An epoch is a route revision. A unit is the entity that an experiment
+//! randomizes, such as a user. The `missing` option sets the reward of requests that get no feedback.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

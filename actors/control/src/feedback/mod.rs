@@ -98,7 +98,7 @@ pub struct FeedbackConfig {
     pub journal_bytes_max: u64,
     /// Limit for the feedback that waits for other nodes.
     pub outbox_bytes_max: u64,
-    /// Time between two deltas in the log; at least [`FLUSH_INTERVAL_MIN`].
+    /// Time between two batches of rewards in the Raft log; at least [`FLUSH_INTERVAL_MIN`].
     pub flush_interval: Duration,
 }
 
@@ -238,16 +238,16 @@ impl FeedbackHandle {
         store.close().await?;
         self.sender.send_all().await?;
         for home in store.waiting().await? {
-            while let Some(parcel) = store.first(home, delivery::ITEMS_PER_BATCH).await? {
+            while let Some(batch) = store.first(home, delivery::ITEMS_PER_BATCH).await? {
                 let state = cluster.consensus.applied().state;
                 let health = cluster.peers.health().borrow().clone();
                 let to = custodian(&state, &health, cluster.consensus.node_id());
                 let to = to.map_err(FeedbackError::Unavailable)?;
-                let kept = peer_service::enqueue_at(&cluster.peers, to, home, parcel.items).await;
+                let kept = peer_service::enqueue_at(&cluster.peers, to, home, batch.items).await;
                 kept.map_err(|reason| {
                     FeedbackError::Unavailable(format!("node {to} has not taken it: {reason}"))
                 })?;
-                store.delivered(home, parcel.until).await?;
+                store.delivered(home, batch.until).await?;
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
-//! Stores feedback until the node that made its decisions (their home) is reachable. Each home has a queue of
-//! segment files, and all queues share a size limit. After a restart, delivered feedback is delivered again;
-//! the home counts it once.
+//! Stores feedback until the node that made its decisions (their home) is reachable. Each home has a queue of segment
+//! files, and all queues share a size limit. After a restart, delivered feedback is delivered again; the home counts it
+//! once. A decision is one routed prediction request.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -111,15 +111,15 @@ impl<D: FileStore> FeedbackOutbox<D> {
     /// Returns the oldest items for a home, at most `items_max`. All items must be synced.
     pub fn first(&self, home: NodeId, items_max: usize) -> Result<Option<OutboxBatch>, SegmentError> {
         let Some(queue) = self.queues.get(&home) else { return Ok(None) };
-        let mut parcel = OutboxBatch { items: Vec::new(), until: queue.delivered };
+        let mut batch = OutboxBatch { items: Vec::new(), until: queue.delivered };
         queue.segments.scan(&self.disk, queue.delivered, u64::MAX, |record, next| {
             if let Ok(kept) = StoredFeedback::decode(record) {
-                parcel.items.push(kept.feedback());
+                batch.items.push(kept.feedback());
             }
-            parcel.until = next;
-            parcel.items.len() < items_max
+            batch.until = next;
+            batch.items.len() < items_max
         })?;
-        Ok((parcel.until > queue.delivered).then_some(parcel))
+        Ok((batch.until > queue.delivered).then_some(batch))
     }
 
     /// Erases items, and returns their number. They are overwritten with zeros, which readers skip, so that the

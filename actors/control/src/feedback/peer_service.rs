@@ -1,4 +1,5 @@
 //! Both sides of the calls that bring feedback from the node that received it to the node that evaluates it.
+//! A decision is one routed prediction request, and its home is the node that made it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -117,12 +118,12 @@ pub(super) struct PeerForwarder {
 impl FeedbackForwarder for PeerForwarder {
     async fn carry(
         &self,
-        judge: NodeId,
+        owner: NodeId,
         items: Vec<Feedback>,
         wait_counted: bool,
         timeout: Duration,
     ) -> Result<Vec<Receipt>, String> {
-        let mut client = client(&self.peers, judge)?;
+        let mut client = client(&self.peers, owner)?;
         let count = items.len();
         let request = RecordHereRequest {
             items: items.into_iter().map(to_wire).collect(),
@@ -132,7 +133,7 @@ impl FeedbackForwarder for PeerForwarder {
         // A caller that waits until its rewards are committed also gets a response at the deadline, so the
         // call may take a little longer.
         let call = tokio::time::timeout(timeout + Duration::from_millis(500), client.record_here(request));
-        let answer = while_healthy(&self.peers, judge, Box::pin(call)).await?;
+        let answer = while_healthy(&self.peers, owner, Box::pin(call)).await?;
         let answer = answer.map_err(|_| format!("no answer within {timeout:?}"))?;
         let results = answer.map_err(|status| status.message().to_owned())?.into_inner().results;
         let answers: Vec<Receipt> = results.into_iter().filter_map(answer_from_wire).collect();

@@ -1,5 +1,6 @@
-//! File formats of the journal and the checkpoint. They are protobuf messages, so that fields can be added;
-//! tags never change. If a number is stored as one more than its value, 0 stands for absent.
+//! Protobuf formats of the reward journal and its checkpoint. Tags never change. A field named `…_after` stores its
+//! value plus 1, and 0 if the value is absent. A decision is one routed prediction request. A delta is a batch of one
+//! node's rewards for the Raft log. A cell is the key by which a delta sums rewards.
 
 use starling_domain::bucket::Bucket;
 use starling_domain::decision::{Decision, DecisionNumber, Drawn};
@@ -407,7 +408,7 @@ impl StoredDelta {
         Self { number, cells: cells.collect(), credits: credits.collect() }
     }
 
-    /// Returns `None` if [`StoredDelta::new`] cannot have made it.
+    /// Returns `None` if the stored delta is malformed.
     pub(super) fn delta(&self) -> Option<Delta> {
         let number = |bytes: &[u8]| bytes.try_into().ok().map(i128::from_le_bytes);
         let mut delta = Delta::default();

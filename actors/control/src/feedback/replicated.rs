@@ -1,5 +1,6 @@
 //! The interface of feedback to the replicated log and to other nodes. The rest of this folder uses only this
-//! interface, so that tests can replace both.
+//! interface, so that tests can replace both. A decision is one routed prediction request, and its home is the node
+//! that made it. A delta is a batch of one node's rewards for the Raft log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub enum DecisionOwner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Predecessor {
     pub node: NodeId,
-    /// No later decision has been credited, according to the replicated state.
+    /// Upper bound of the node's decisions whose rewards were credited, according to the replicated state.
     pub newest: DecisionNumber,
 }
 

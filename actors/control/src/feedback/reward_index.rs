@@ -1,6 +1,6 @@
-//! Tracks which decisions have their reward. Each metric has a compressed bitmap, split into chunks that are
-//! files. A chunk on disk may be newer than the checkpoint, but never older; reading the journal sets the
-//! same bits again.
+//! Tracks which decisions have their reward. Each metric has a compressed bitmap, split into chunks that are files. A
+//! chunk on disk may be newer than the checkpoint, but never older; reading the journal sets the same bits again. A
+//! decision is one routed prediction request. A boot lasts from one start of a node to the next.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -103,7 +103,7 @@ impl RewardIndex {
         Ok(())
     }
 
-    /// Sets all decisions of one boot that a delta names.
+    /// Marks the decisions of one boot that the Raft log lists as rewarded or retracted.
     pub fn set_all(&mut self, disk: &impl FileStore, boot_credits: &BootCredits) -> io::Result<()> {
         let id = |chunk| ChunkId { boot: boot_credits.boot, chunk, metric: boot_credits.metric.clone() };
         for (chunk, first, last) in parts(&boot_credits.rewarded) {

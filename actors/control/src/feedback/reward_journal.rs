@@ -1,4 +1,6 @@
-//! The crash-safe journal in which a node stores the rewards for its decisions. That node is their *home*.
+//! The crash-safe journal in which a node stores the rewards for its decisions (routed prediction requests). That node
+//! is their *home*. A delta is a batch of one node's rewards for the Raft log. A cell is the key by which a delta sums
+//! rewards.
 //!
 //! The journal contains everything: each accepted feedback item, with the cell it was credited to, and marks
 //! that close a delta. All credits since the previous mark belong to the delta with the number of the mark.
@@ -161,7 +163,8 @@ impl<D: FileStore> RewardJournal<D> {
             has_lost_position,
             checkpoint_due: false,
         };
-        // On an older disk the log has these credits already, so new ones must not share their delta.
+        // If the disk was restored from an older state, the log already has these credits, so new credits need a new
+        // delta.
         if !opened.journal_state.open.is_empty() {
             opened.close_delta()?;
         }
@@ -198,12 +201,12 @@ impl<D: FileStore> RewardJournal<D> {
     pub fn take(
         &mut self,
         items: &[Feedback],
-        moment: JournalContext<'_>,
+        context: JournalContext<'_>,
     ) -> Result<Vec<PendingReceipt>, SegmentError> {
-        let mut credited = self.credited_to_be_taken_back(items, moment)?;
+        let mut credited = self.credited_to_be_taken_back(items, context)?;
         let mut taken = Vec::with_capacity(items.len());
         for feedback in items {
-            taken.push(self.take_one(feedback, moment, &mut credited)?);
+            taken.push(self.take_one(feedback, context, &mut credited)?);
         }
         Ok(taken)
     }
@@ -275,19 +278,19 @@ impl<D: FileStore> RewardJournal<D> {
         self.awaits_count = false;
         let since = self.counted_at.replace(log_time).unwrap_or(log_time);
         let mut known = HashMap::with_capacity(arms.len());
-        let mut more = BTreeMap::<DeltaCell, u64>::new();
-        draws.into_iter().for_each(|(cell, count)| *more.entry(cell).or_default() += count);
+        let mut new_counts = BTreeMap::<DeltaCell, u64>::new();
+        draws.into_iter().for_each(|(cell, count)| *new_counts.entry(cell).or_default() += count);
         for (arm, answered) in arms {
             let key = (Arc::clone(&arm.rollout), arm.started_at, arm.arm);
             let count = answered.saturating_sub(self.answered.get(&key).copied().unwrap_or(0));
             known.insert(key, answered);
-            more.extend((count > 0).then(|| (counted_cell(arm), count)));
+            new_counts.extend((count > 0).then(|| (counted_cell(arm), count)));
         }
         self.answered = known;
         let mark = CountedUntil { until: DecisionNumber { boot: self.boot, sequence: decided }, since };
         let counted = |(cell, count)| CountedAnswers { cell: Some(CreditedCell::new(&cell, 0)), count };
-        let more = Vec::from_iter(more.into_iter().map(counted));
-        let mut records = more.chunks(CELLS_PER_RECORD_MAX).peekable();
+        let new_counts = Vec::from_iter(new_counts.into_iter().map(counted));
+        let mut records = new_counts.chunks(CELLS_PER_RECORD_MAX).peekable();
         while let Some(arms) = records.next() {
             if self.journal_state.open.cells().count() + arms.len() >= super::deltas::CELLS_MAX {
                 self.close_delta()?;
@@ -399,52 +402,52 @@ impl<D: FileStore> RewardJournal<D> {
     fn take_one(
         &mut self,
         feedback: &Feedback,
-        moment: JournalContext<'_>,
+        context: JournalContext<'_>,
         credited: &mut HashMap<RewardKey, Option<Option<CreditedCell>>>,
     ) -> Result<PendingReceipt, SegmentError> {
         let key = key_of(feedback);
-        let (age, counted, reward_state) = self.what_is_known(feedback, &key, moment)?;
-        let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros).without_values();
+        let (age, counted, reward_state) = self.what_is_known(feedback, &key, context)?;
+        let kept = |verdict| StoredFeedback::new(feedback, verdict, context.unix_micros).without_values();
         let without_delta = |answer| Ok(PendingReceipt { answer, delta: None });
-        let was_served = feedback.item.and_then(|item| (moment.has_served)(&feedback.decision, item));
+        let was_served = feedback.item.and_then(|item| (context.has_served)(&feedback.decision, item));
         let verdict =
-            judge(feedback, age, counted, reward_state, moment.ledger).if_item_was_served(was_served);
-        let (kept, answer) = match verdict.at(moment.log_time).if_request_is_lost(self.has_lost_request(&key))
-        {
-            FeedbackVerdict::Refuse(answer) => return without_delta(answer),
-            FeedbackVerdict::Duplicate => {
-                let answer = Receipt::plain(Disposition::Duplicate);
-                return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
-            }
-            FeedbackVerdict::Quarantine(answer) => {
-                self.park(feedback, answer.verdict, moment.unix_micros);
-                return without_delta(answer);
-            }
-            FeedbackVerdict::Credit(credit, reward) => {
-                self.awaits_count |=
-                    credit.needs_request && !self.journal_state.own.times.covers(key.decision);
-                let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
-                (
-                    StoredFeedback { credit, ..kept(Disposition::Recorded) },
-                    Receipt::plain(Disposition::Recorded),
-                )
-            }
-            FeedbackVerdict::Uncredited(answer) => (kept(answer.verdict), answer),
-            FeedbackVerdict::NeverCredit => {
-                (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
-            }
-            FeedbackVerdict::TakeBack => match credited.get(&key).cloned().flatten() {
-                Some(credit) => (
-                    StoredFeedback { credit, ..kept(Disposition::Retracted) },
-                    Receipt::plain(Disposition::Retracted),
-                ),
-                None => {
-                    self.park(feedback, Disposition::Late, moment.unix_micros);
-                    let reason = "the record of the arm that got this reward has expired";
-                    return without_delta(Receipt::because(Disposition::Late, reason));
+            judge(feedback, age, counted, reward_state, context.ledger).if_item_was_served(was_served);
+        let (kept, answer) =
+            match verdict.at(context.log_time).if_request_is_lost(self.has_lost_request(&key)) {
+                FeedbackVerdict::Refuse(answer) => return without_delta(answer),
+                FeedbackVerdict::Duplicate => {
+                    let answer = Receipt::plain(Disposition::Duplicate);
+                    return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
                 }
-            },
-        };
+                FeedbackVerdict::Quarantine(answer) => {
+                    self.park(feedback, answer.verdict, context.unix_micros);
+                    return without_delta(answer);
+                }
+                FeedbackVerdict::Credit(credit, reward) => {
+                    self.awaits_count |=
+                        credit.needs_request && !self.journal_state.own.times.covers(key.decision);
+                    let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
+                    (
+                        StoredFeedback { credit, ..kept(Disposition::Recorded) },
+                        Receipt::plain(Disposition::Recorded),
+                    )
+                }
+                FeedbackVerdict::Uncredited(answer) => (kept(answer.verdict), answer),
+                FeedbackVerdict::NeverCredit => {
+                    (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
+                }
+                FeedbackVerdict::TakeBack => match credited.get(&key).cloned().flatten() {
+                    Some(credit) => (
+                        StoredFeedback { credit, ..kept(Disposition::Retracted) },
+                        Receipt::plain(Disposition::Retracted),
+                    ),
+                    None => {
+                        self.park(feedback, Disposition::Late, context.unix_micros);
+                        let reason = "the record of the arm that got this reward has expired";
+                        return without_delta(Receipt::because(Disposition::Late, reason));
+                    }
+                },
+            };
         if !feedback.retract
             && let Some(wanted) = credited.get_mut(&key)
         {
@@ -471,14 +474,14 @@ impl<D: FileStore> RewardJournal<D> {
         &mut self,
         feedback: &Feedback,
         key: &RewardKey,
-        moment: JournalContext<'_>,
+        context: JournalContext<'_>,
     ) -> Result<(Age, Option<LogTime>, RewardState), SegmentError> {
         let epoch = feedback.decision.epoch;
-        if epoch.get() > moment.applied.get() {
+        if epoch.get() > context.applied.get() {
             let reason = format!("its revision {epoch} has not come yet");
             return Ok((Age::Never(reason), None, RewardState::default()));
         }
-        let is_looked_at = is_looked_at(feedback, moment.ledger);
+        let is_looked_at = is_looked_at(feedback, context.ledger);
         if let Some(inheritance) = self.journal_state.inherited.get_mut(&key.home) {
             let reward_state = if is_looked_at {
                 inheritance.account.rewarded.state(&self.disk, key)?
@@ -487,11 +490,11 @@ impl<D: FileStore> RewardJournal<D> {
             };
             let times = &inheritance.account.times;
             let counted = times.get(key.decision).or_else(|| times.newest());
-            let age = inheritance.age(moment.log_time, self.limits.horizon, key, reward_state);
+            let age = inheritance.age(context.log_time, self.limits.horizon, key, reward_state);
             return Ok((age, counted, reward_state));
         }
         let own = &mut self.journal_state.own;
-        let age = self.boots.age(moment.log_time, moment.decided, key.decision);
+        let age = self.boots.age(context.log_time, context.decided, key.decision);
         let reward_state = match age {
             Age::Young if is_looked_at => own.rewarded.state(&self.disk, key)?,
             _ => RewardState::default(),
@@ -529,10 +532,10 @@ impl<D: FileStore> RewardJournal<D> {
     fn credited_to_be_taken_back(
         &mut self,
         items: &[Feedback],
-        moment: JournalContext<'_>,
+        context: JournalContext<'_>,
     ) -> Result<HashMap<RewardKey, Option<Option<CreditedCell>>>, SegmentError> {
         let retractions = items.iter().filter(|feedback| feedback.retract);
-        let retractions = retractions.filter(|feedback| is_looked_at(feedback, moment.ledger));
+        let retractions = retractions.filter(|feedback| is_looked_at(feedback, context.ledger));
         let mut found: HashMap<RewardKey, Option<Option<CreditedCell>>> =
             retractions.map(|feedback| (key_of(feedback), None)).collect();
         if found.is_empty() {

@@ -158,13 +158,13 @@ impl Segments {
 
     /// Removes the oldest segments before `before` until at most `bytes_max` bytes are left.
     pub fn trim_to(&mut self, disk: &mut impl FileStore, bytes_max: u64, before: u64) -> io::Result<()> {
-        let mut left = self.bytes();
+        let mut remaining_bytes = self.bytes();
         let mut first_kept = self.first_segment();
         for (&number, &bytes) in self.segments.range(..before) {
-            if left <= bytes_max {
+            if remaining_bytes <= bytes_max {
                 break;
             }
-            left -= bytes;
+            remaining_bytes -= bytes;
             first_kept = number + 1;
         }
         self.remove_before(disk, first_kept)
@@ -215,9 +215,9 @@ impl Segments {
         let mut content = Vec::new();
         let mut changed = 0;
         self.scan(disk, Position { segment, byte: 0 }, segment, |record, _| {
-            let other = change(record);
-            changed += u64::from(other.is_some());
-            frames::push(&mut content, other.as_deref().unwrap_or(record));
+            let replacement = change(record);
+            changed += u64::from(replacement.is_some());
+            frames::push(&mut content, replacement.as_deref().unwrap_or(record));
             true
         })?;
         if changed > 0 {

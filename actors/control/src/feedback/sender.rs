@@ -1,5 +1,5 @@
-//! Sends the credited rewards through the log: one delta at a time, in order, and at most four per second
-//! whatever the traffic.
+//! Writes this node's rewards to the Raft log in numbered batches, called deltas: one at a time, in order, and at most
+//! four per second whatever the traffic.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -70,8 +70,8 @@ impl CreditSender {
         Ok(())
     }
 
-    /// Finds the number of the last delta in the log. A home that has lost its files must not number its
-    /// deltas from 1 again.
+    /// Finds the number of this node's last delta in the log. A node that has lost its files must not number its deltas
+    /// from 1 again.
     async fn find_position(&self) {
         while let Err(reason) = self.replicated.catch_up(CATCH_UP_TIMEOUT).await {
             tracing::debug!(reason, "this node cannot determine yet which of its rewards the Raft log has");
@@ -88,10 +88,11 @@ impl CreditSender {
         self.has_position.send_replace(true);
     }
 
-    /// The missing deltas may also have credited the decisions of removed nodes.
+    /// Marks the known rewards of removed nodes as incomplete, because the deltas that this disk has lost may have
+    /// included some.
     async fn doubt_inherited_rewards(&self) -> Result<(), FeedbackError> {
-        let answered = self.store.following().await?.answered;
-        for removed in self.replicated.predecessors().into_iter().filter(|it| answered.contains(&it.node)) {
+        let taken_over = self.store.following().await?.answered;
+        for removed in self.replicated.predecessors().into_iter().filter(|it| taken_over.contains(&it.node)) {
             self.store.mark_gap(removed.node).await?;
             self.store.take_over(removed.node, removed.newest).await?;
         }

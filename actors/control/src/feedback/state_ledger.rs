@@ -1,5 +1,7 @@
-//! Finds the arm for a reward in the replicated state. For its newest epochs, a rollout knows which arm a
-//! bucket belonged to. For older epochs, the id of the decision contains the version.
+//! Finds the arm for a reward in the replicated state. For its newest epochs, a rollout knows which arm a bucket
+//! belonged to. For older epochs, the id of the decision contains the version. A decision is one routed prediction
+//! request. An epoch is a route revision. A bucket is the hash value that selects a request's arm, and a slice is a
+//! time interval in which rewards are summed.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

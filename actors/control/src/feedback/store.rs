@@ -1,5 +1,6 @@
-//! One thread owns the files of feedback. Callers wait for it, and everything that arrives meanwhile is
-//! written with one flush.
+//! One thread owns the files of feedback. Callers wait for it, and everything that arrives meanwhile is written with
+//! one flush. A decision is one routed prediction request, and its home is the node that made it. A delta is a batch of
+//! one node's rewards for the Raft log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -253,16 +254,16 @@ impl RewardStore {
         }
     }
 
-    async fn send(&self, order: StoreRequest) -> Result<(), FeedbackError> {
-        self.orders.send(order).await.map_err(|_| self.stop_reason())
+    async fn send(&self, request: StoreRequest) -> Result<(), FeedbackError> {
+        self.orders.send(request).await.map_err(|_| self.stop_reason())
     }
 
     async fn send_request<T>(
         &self,
-        order: impl FnOnce(oneshot::Sender<T>) -> StoreRequest,
+        request: impl FnOnce(oneshot::Sender<T>) -> StoreRequest,
     ) -> Result<T, FeedbackError> {
         let (reply, answer) = oneshot::channel();
-        self.send(order(reply)).await?;
+        self.send(request(reply)).await?;
         answer.await.map_err(|_| self.stop_reason())
     }
 
@@ -294,16 +295,16 @@ impl<D: FileStore> Writer<D> {
         let mut last_housekeeping = Instant::now();
         let mut last_counting = Instant::now();
         self.keep_house()?;
-        while let Some(order) = orders.blocking_recv() {
-            let mut answers: Vec<DeferredReply> = Vec::new();
+        while let Some(request) = orders.blocking_recv() {
+            let mut replies: Vec<DeferredReply> = Vec::new();
             let mut ending = None;
             let mut items = 0;
-            let mut next = Some(order);
-            while let Some(order) = next.take() {
-                items += order.items();
-                match order {
+            let mut next = Some(request);
+            while let Some(request) = next.take() {
+                items += request.items();
+                match request {
                     StoreRequest::End { reply } => ending = Some(reply),
-                    order => answers.extend(self.carry_out(order)?),
+                    request => replies.extend(self.carry_out(request)?),
                 }
                 if items < ITEMS_PER_FLUSH_MAX && ending.is_none() {
                     next = orders.try_recv().ok();
@@ -311,7 +312,7 @@ impl<D: FileStore> Writer<D> {
             }
             self.home.sync()?;
             self.outbox.sync()?;
-            answers.into_iter().for_each(|answer| answer());
+            replies.into_iter().for_each(|answer| answer());
             if ending.is_some() || last_counting.elapsed() >= COUNTING_INTERVAL {
                 self.count_requests()?;
                 last_counting = Instant::now();
@@ -458,7 +459,7 @@ impl<D: FileStore> Writer<D> {
             }));
         }
         let view = self.replicated.view();
-        let moment = JournalContext {
+        let context = JournalContext {
             ledger: &*view.ledger,
             log_time: view.log_time,
             applied: view.applied,
@@ -466,7 +467,7 @@ impl<D: FileStore> Writer<D> {
             decided: (self.counts.decided)(),
             has_served: &*self.counts.has_served,
         };
-        self.home.take(items, moment).map(Ok)
+        self.home.take(items, context).map(Ok)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Reads from the log which decisions of other nodes were credited, and takes over the decisions of removed
-//! nodes.
+//! Reads from the Raft log which decisions (routed prediction requests) of other nodes were credited with a reward, and
+//! takes over the decisions of removed nodes. The log has these credits in batches, called deltas.
 //!
 //! A node follows the nodes that it would take over from next. So it knows which of their decisions have a
 //! reward for as long as rewards may come, even if the event history does not go back that far.
@@ -37,8 +37,8 @@ impl From<FeedbackError> for CreditReadError {
     }
 }
 
-/// Runs until the store has ended. Begins when `has_position` is true, because a home that has lost its journal
-/// must not write before it knows the number of its next delta.
+/// Runs until the store has ended. Begins when `has_position` is true, because a node that has lost its journal must
+/// not write before it knows the number of its next delta.
 pub(super) async fn run(
     store: RewardStore,
     replicated: Arc<dyn ReplicatedLog>,
@@ -51,12 +51,12 @@ pub(super) async fn run(
         Ok(following) => following,
         Err(error) => return tracing::debug!(%error, "cannot start tracking the rewards of other nodes"),
     };
-    let mut last_seen: Option<Instant> = None;
+    let mut last_read: Option<Instant> = None;
     loop {
         let is_new = |removed: &Predecessor| !following.answered.contains(&removed.node);
         let removed: Vec<_> = replicated.predecessors().into_iter().filter(is_new).collect();
-        if !removed.is_empty() || last_seen.is_none_or(|at| at.elapsed() >= FOLLOW_INTERVAL) {
-            last_seen = Some(Instant::now());
+        if !removed.is_empty() || last_read.is_none_or(|at| at.elapsed() >= FOLLOW_INTERVAL) {
+            last_read = Some(Instant::now());
             match take_over(&store, &*replicated, &mut following, &removed).await {
                 Ok(()) => {}
                 Err(CreditReadError::StoreEnded(error)) => {
@@ -180,8 +180,8 @@ async fn send(
     received: &mut BTreeMap<NodeId, Vec<(LogTime, Credits)>>,
 ) -> Result<(), FeedbackError> {
     for (node, credits) in std::mem::take(received) {
-        for some in credits.chunks(CREDITS_AT_ONCE) {
-            store.apply_credits(node, some.to_vec()).await?;
+        for chunk in credits.chunks(CREDITS_AT_ONCE) {
+            store.apply_credits(node, chunk.to_vec()).await?;
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
 //! Decides how a feedback item is handled. Pure.
+//! A decision is one routed prediction request. A decision is credited when its reward is added to an arm.
 
 use starling_domain::LogTime;
 use starling_statistics::sums::Fixed;
@@ -39,8 +40,8 @@ impl FeedbackVerdict {
         }
     }
 
-    /// A click on another item leaves the reward to a later one. If the list is not known, the click counts, which favours
-    /// no arm.
+    /// Quarantines a click on an item that the request did not return, so that a later click can still be its reward.
+    /// If the returned list is unknown, the click counts, which favours no arm.
     pub fn if_item_was_served(self, was_served: Option<bool>) -> Self {
         match (&self, was_served) {
             (Self::Credit(..) | Self::Uncredited(_) | Self::Duplicate, Some(false)) => {
@@ -90,9 +91,9 @@ pub fn judge(
     // Nothing is remembered for metrics that no rollout uses, because anybody can invent one.
     let credit = || ledger.credit_to(&feedback.decision, feedback.metric.as_ref(), counted);
     if feedback.metric.is_some()
-        && let Err(nobody) = credit()
+        && let Err(no_credit) = credit()
     {
-        return without_metric(nobody);
+        return without_metric(no_credit);
     }
     if feedback.retract {
         return match reward_state {
@@ -138,8 +139,8 @@ pub fn judge(
     FeedbackVerdict::Credit(credit, reward)
 }
 
-fn without_metric(nobody: NoCredit) -> FeedbackVerdict {
-    match nobody {
+fn without_metric(no_credit: NoCredit) -> FeedbackVerdict {
+    match no_credit {
         NoCredit::NotInExperiment(reason) => {
             FeedbackVerdict::Quarantine(Receipt::because(Disposition::NotInExperiment, reason))
         }

@@ -54,7 +54,7 @@ pub struct Client {
     transports: Arc<Mutex<HashMap<TransportKey, Transport>>>,
 }
 
-/// Has only a few values, because the environment names at most two proxies.
+/// The cache key of a transport. There are only a few keys, because the environment names at most two proxies.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct TransportKey {
     is_https: bool,

@@ -109,8 +109,8 @@ pub(super) fn secrets_in_query(url: &Url) -> Vec<String> {
 /// For an address that is a secret: its path, and each segment that is too long to be an ordinary word.
 pub fn secrets_in_path(url: &Url) -> Vec<String> {
     let segments = url.path().split('/').filter(|segment| segment.len() >= SECRET_SEGMENT_BYTES_MIN);
-    let complete = Some(url.path()).filter(|path| *path != "/");
-    segments.chain(complete).flat_map(|text| [text.to_owned(), decoded(text)]).collect()
+    let full_path = Some(url.path()).filter(|path| *path != "/");
+    segments.chain(full_path).flat_map(|text| [text.to_owned(), decoded(text)]).collect()
 }
 
 /// A shorter value, such as the `1` of a version header, protects nothing, and is part of ordinary words and numbers.

@@ -45,7 +45,7 @@ pub struct Request {
     pub(super) body_bytes_max: usize,
     pub(super) follows_redirects: bool,
     pub(super) reads_complete_errors: bool,
-    /// Follows the query of the address.
+    /// Query parameters that are appended to those of `url`.
     added_query: String,
     headers: HeaderMap,
     body: Option<Bytes>,

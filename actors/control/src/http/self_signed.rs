@@ -12,26 +12,27 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 #[derive(Debug)]
 pub(super) struct WithSelfSigned {
     pub usual: Arc<WebPkiServerVerifier>,
+    /// The certificates that the user has listed as trusted.
     pub named: Vec<CertificateDer<'static>>,
 }
 
 impl ServerCertVerifier for WithSelfSigned {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.usual.verify_server_cert(own, intermediates, name, ocsp_response, now) {
+        match self.usual.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
             // The verifier checks the validity dates before it raises this error, but not the server name, so that is
             // checked here. rustls does not export the error's type, so its text is matched.
             Err(Error::InvalidCertificate(CertificateError::Other(cause)))
                 if format!("{cause:?}").contains("CaUsedAsEndEntity")
-                    && self.named.iter().any(|named| named[..] == own[..]) =>
+                    && self.named.iter().any(|named| named[..] == end_entity[..]) =>
             {
-                verify_server_name(&ParsedCertificate::try_from(own)?, name)?;
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
             verdict => verdict,

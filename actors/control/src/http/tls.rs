@@ -22,7 +22,8 @@ pub struct ClientCertificate {
     pub key_file: PathBuf,
 }
 
-/// Blocks while it reads files. The machine may have hundreds of them, so they are read only if `is_needed`.
+/// Blocks while it reads certificate files. The machine may have hundreds, so they are read only if `is_needed`, which
+/// means that the connection uses TLS.
 pub(crate) fn client_config(
     is_needed: bool,
     ca_file: Option<&Path>,

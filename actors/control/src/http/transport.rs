@@ -18,7 +18,7 @@ use super::socks::SocksConnector;
 const PLAIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit that includes the TLS handshake, and the time in which a proxy connects to the server.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The default for each host.
+/// Default number of idle connections that are kept for each host.
 const IDLE_CONNECTIONS: usize = 2;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 

@@ -1,4 +1,6 @@
 //! On the leader, samples each version's background data from the logged rows that its model's `Factors` select.
+//! A background is the reference data for SHAP values. To freeze a background is to sample it and record its digest in
+//! the Raft log.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -25,8 +27,9 @@ const ROWS_MIN: u64 = 20;
 /// Longest pause between two tries, as a multiple of the interval in which the inference log is written.
 const PAUSE_MAX: u32 = 60;
 
-/// A model whose rows did not suffice. A new version or declaration is tried at once.
+/// The backoff state of a model whose sampling has failed. A new version or a changed `Factors` is tried at once.
 struct FailedSample {
+    /// The revision of the `Factors` resource, and the versions that needed a sample.
     what: (LogIndex, Vec<Ordinal>),
     again_at: Instant,
     pauses: Backoff,
@@ -51,10 +54,10 @@ impl InferenceLogInner {
     }
 
     async fn freeze_all(&self, state: &State, tried: &mut HashMap<u64, FailedSample>) {
-        let of = |declared: &Arc<Resource>| {
+        let obsolete_updates = |declared: &Arc<Resource>| {
             frozen::obsolete(declared, state.models.get(declared.key.name.as_str()).map(|model| &**model))
         };
-        let mut details: Vec<DetailUpdate> = all_of::<Factors>(state).flat_map(of).collect();
+        let mut details: Vec<DetailUpdate> = all_of::<Factors>(state).flat_map(obsolete_updates).collect();
         let mut statuses = Vec::new();
         for (declared, factors, model) in declared(state) {
             let missing = frozen::missing(&declared, &factors, &model);
@@ -110,7 +113,7 @@ impl InferenceLogInner {
         versions: &[Arc<Version>],
     ) -> Result<Vec<DetailUpdate>, InferenceLogError> {
         let query = factors.background.trim().trim_end_matches(';');
-        // A comment may end the query.
+        // The query is on its own line, because it may end with an SQL comment.
         let sql = format!("SELECT * FROM (\n{query}\n) ORDER BY random() LIMIT {ROWS}");
         let rows = self.rows(model.name.as_str(), sql).await?;
         let mut updates = Vec::with_capacity(versions.len());

@@ -1,6 +1,6 @@
 //! Stores the background data for SHAP values: one file for each version, on every node. The Raft log refers to the
-//! files by digest. A file that it no longer refers to is deleted at once, because it may hold personal data that
-//! must be erased.
+//! files by digest. A file that it no longer refers to is deleted at once, because it may hold personal data that must
+//! be erased. A version's basis is its background data together with the settings of its `Factors` resource.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
@@ -94,7 +94,7 @@ impl InferenceLogInner {
         self.folder.join(BACKGROUNDS).join(sha256)
     }
 
-    /// Writes a background that the log is to name next. Returns its digest.
+    /// Writes a background file before its digest is recorded in the Raft log. Returns the digest.
     pub(super) fn save_background(&self, cases: &Cases) -> io::Result<String> {
         let content = cases.encode_to_vec();
         let sha256 = digest(&content);
@@ -157,15 +157,15 @@ impl InferenceLogInner {
         let mut known = BackgroundCache::default();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
-            let now: BTreeSet<String> = all_of::<Factors>(&state)
+            let referenced: BTreeSet<String> = all_of::<Factors>(&state)
                 .flat_map(|declared| frozen::all(declared).into_values().map(|frozen| frozen.sha256))
                 .collect();
-            for gone in named.difference(&now) {
+            for gone in named.difference(&referenced) {
                 if let Err(error) = self.drop_background(gone) {
                     tracing::error!(%error, sha256 = gone, "cannot delete an obsolete background data file");
                 }
             }
-            named = now;
+            named = referenced;
             let is_complete = self.give_bases(&state, &inference, &mut known).await;
             let changed = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
@@ -197,13 +197,13 @@ impl InferenceLogInner {
                     bases.insert(id, Err(not_frozen_reason(&declared, version)));
                     continue;
                 };
-                let made_of = (frozen.sha256.clone(), declared.revision, capture);
-                let basis = match known.remove(&id).filter(|(before, _)| *before == made_of) {
+                let cache_key = (frozen.sha256.clone(), declared.revision, capture);
+                let basis = match known.remove(&id).filter(|(before, _)| *before == cache_key) {
                     Some((_, basis)) => Ok(basis),
                     None => self.basis(state, &factors, &model, version, &frozen).await,
                 };
                 match &basis {
-                    Ok(basis) => drop(still_known.insert(id, (made_of, Arc::clone(basis)))),
+                    Ok(basis) => drop(still_known.insert(id, (cache_key, Arc::clone(basis)))),
                     Err(_) => is_complete = false,
                 }
                 bases.insert(id, basis.map_err(|reason| format!("version {}: {reason}", version.label)));
@@ -286,15 +286,15 @@ impl InferenceLogInner {
                 let file = tempfile::NamedTempFile::new()?;
                 fs::write(file.path(), &before.rows)?;
                 let which = Some(self.which(condition.to_owned()));
-                let left =
+                let remaining =
                     take(file.path(), which, recorded_inputs(&state, model.name.as_str(), version)).await?;
-                if left.decisions.len() == before.decisions.len() {
+                if remaining.decisions.len() == before.decisions.len() {
                     continue;
                 }
-                let update = match left.decisions.len() as u64 {
+                let update = match remaining.decisions.len() as u64 {
                     0 => frozen::removal(&declared, version),
                     rows => {
-                        let sha256 = self.save_background(&left)?;
+                        let sha256 = self.save_background(&remaining)?;
                         StoredBackground { sha256, rows, ..frozen }.update(version, &declared)
                     }
                 };
@@ -302,7 +302,7 @@ impl InferenceLogInner {
                     let reason = format!("the background of version {} still has rows", version.label);
                     return Err(InferenceLogError::Failed(reason));
                 }
-                erased += before.decisions.len().saturating_sub(left.decisions.len()) as u64;
+                erased += before.decisions.len().saturating_sub(remaining.decisions.len()) as u64;
             }
         }
         Ok(erased)

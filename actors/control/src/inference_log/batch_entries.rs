@@ -1,5 +1,6 @@
 //! Writes the predictions of a batch job as journal files, in the job's worker process. Each row is a prediction with
-//! its own id, so that it can be sampled, labelled and erased alone.
+//! its own id, so that it can be sampled, labelled and erased alone. The journal buffers logged predictions on disk
+//! until they are written to the tables.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -41,7 +42,7 @@ pub struct BatchLogSettings {
     pub run: String,
     /// The time that the run is for, if a later run for it supersedes these rows.
     pub scheduled_for: Option<String>,
-    /// Set if a later run for another time of this period does so too.
+    /// The run's period, such as a date. Set if a later run for any time in that period also supersedes these rows.
     pub period: Option<String>,
     /// The node that scores.
     pub node: u64,
@@ -140,14 +141,14 @@ impl BatchLog {
             if !self.rules.is_sampled(&decision) {
                 continue;
             }
-            let of_row =
+            let row_tensors =
                 |tensors: &[SplitTensor]| Vec::from_iter(tensors.iter().filter_map(|it| it.row(row)));
             let mut prediction = Prediction {
                 decision: decision.to_string(),
                 arrived_unix_us,
-                inputs: of_row(&inputs),
-                outputs: of_row(&outputs),
-                kept: of_row(&kept),
+                inputs: row_tensors(&inputs),
+                outputs: row_tensors(&outputs),
+                kept: row_tensors(&kept),
                 ..self.common.clone()
             };
             let has_value =
@@ -186,7 +187,7 @@ impl BatchLog {
         file.sync_data()
     }
 
-    /// Applies `drop` and `hash` to the columns that are logged together with the inputs.
+    /// Applies the `drop` and `hash` rules of the `Capture` to the columns that are logged together with the inputs.
     fn kept(&self, tensors: NamedTensors<'_>) -> Vec<Tensor> {
         let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
         let logged = tensors.into_iter().filter_map(|(name, tensor)| {

@@ -53,18 +53,18 @@ impl InferenceLogInner {
         }
     }
 
-    /// Deletes the folders that do not count, and returns the files that belong into the journal. The caller must hold
-    /// the lock for writing.
+    /// Deletes the folders of discarded attempts, and returns the files to move into the journal. The caller must hold
+    /// the `writing` lock.
     pub(super) async fn accepted_batches(&self) -> io::Result<Vec<PathBuf>> {
         if self.attempts()?.iter().any(|attempt| !attempt.join(ACCEPTED).exists()) {
             // Without a leader, the folders wait for a later call.
             let _ = self.consensus.linearize(CATCH_UP_TIMEOUT).await;
         }
         let mut accepted = Vec::new();
-        for (attempt, fate) in self.judge_batches(&self.consensus.applied())? {
+        for (attempt, outcome) in self.judge_batches(&self.consensus.applied())? {
             let files =
-                if fate == AttemptOutcome::Log { journal::segments_in(&attempt)? } else { Vec::new() };
-            if fate != AttemptOutcome::Wait && files.is_empty() {
+                if outcome == AttemptOutcome::Log { journal::segments_in(&attempt)? } else { Vec::new() };
+            if outcome != AttemptOutcome::Wait && files.is_empty() {
                 // A process that is being killed may still write there. The next call tries again.
                 let _ = fs::remove_dir_all(attempt);
             }
@@ -88,16 +88,16 @@ impl InferenceLogInner {
             let mark = attempt.join(ACCEPTED);
             let name = attempt.file_name().unwrap_or_default().to_string_lossy();
             let is_marked = mark.exists();
-            let fate =
+            let outcome =
                 if is_marked { AttemptOutcome::Log } else { (self.config.batch_judge)(applied, &name) };
-            if fate == AttemptOutcome::Log && !is_marked {
+            if outcome == AttemptOutcome::Log && !is_marked {
                 match File::create(mark).and_then(|_| File::open(&attempt)?.sync_all()) {
                     // Another task has logged the files in the meantime.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                     marked => marked?,
                 }
             }
-            judged.push((attempt, fate));
+            judged.push((attempt, outcome));
         }
         Ok(judged)
     }

@@ -1,4 +1,5 @@
 //! Reads complete rows from the inference log, with the inputs that a replay needs.
+//! These rows are called cases.
 
 use std::collections::HashSet;
 use std::fs::Permissions;
@@ -58,7 +59,7 @@ impl LoggedCases {
     }
 }
 
-/// `left_out` selects rows that are left out.
+/// Reads cases from the Parquet file `rows` in the worker process, except those that match `left_out`.
 pub(super) async fn take(
     rows: &Path,
     left_out: Option<RowFilter>,
@@ -73,8 +74,8 @@ pub(super) async fn take(
 
 /// Inputs of a version whose values the inference log has.
 pub fn recorded_inputs(state: &State, model: &str, version: &Version) -> Vec<TensorSpec> {
-    let kept_out = redacted_inputs(state, model, version);
-    let specs = version.signature.inputs.iter().filter(|spec| !kept_out.contains(spec.name.as_str()));
+    let redacted = redacted_inputs(state, model, version);
+    let specs = version.signature.inputs.iter().filter(|spec| !redacted.contains(spec.name.as_str()));
     specs.cloned().collect()
 }
 

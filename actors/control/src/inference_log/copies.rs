@@ -1,5 +1,7 @@
 //! This node's copies of other nodes' tables. A query updates the tables that it reads: from each running node itself,
-//! and for every other node from whichever member has the newest copy. So all nodes give the same result.
+//! and for every other node from whichever member has the newest copy. So all nodes give the same result. A stamp is
+//! the boot number and time at which a node listed its tables. A holder is the member from which tables are fetched. In
+//! a handover, a leaving node has its tables copied one last time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -406,8 +408,8 @@ fn node_of(copy: &Path) -> Option<NodeId> {
     copy.file_name()?.to_str()?.parse().ok().map(NodeId::new)
 }
 
-/// Retention may commit meanwhile. So data files are listed after the commits that name them, and unfinished files not
-/// at all.
+/// Lists the finished files of the chosen tables. Retention may commit meanwhile, so data files are listed after the
+/// commits that refer to them.
 fn files_of(tables: &Path, choice: &TableChoice) -> io::Result<Vec<File>> {
     let is_complete = |path: &str| table_of(path).is_some() && !path.contains('#') && !path.ends_with(".tmp");
     let mut files = listed(tables, choice)?;
@@ -466,7 +468,7 @@ pub(super) async fn sync_all(folder: PathBuf) -> io::Result<()> {
     tokio::task::spawn_blocking(sync).await.map_err(io::Error::other)?
 }
 
-/// Readers find the old text or the new one.
+/// Replaces a file atomically, so that readers find either the old text or the new one.
 fn write_complete(file: &Path, text: &str) -> io::Result<()> {
     let temp_path = file.with_extension("part");
     fs::create_dir_all(file.parent().unwrap_or(file))?;

@@ -28,7 +28,7 @@ impl InferenceLogInner {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let state = self.consensus.applied().state;
-            // From now on the stamp protects the copy, and only until its node starts again.
+            // Once the Raft log records a node's handover, that record protects its copy until the node starts again.
             self.custody.lock().retain(|node, _| state.members.handovers.stamp(*node).is_none());
             let is_short = matches!(check_space(&self.folder, reserve_of(&self.folder) / 2), Ok(Err(_)));
             if is_short && let Err(error) = self.drop_copies().await {
@@ -37,7 +37,8 @@ impl InferenceLogInner {
         }
     }
 
-    /// Call it after the tables were read, because a deleted copy reads as an empty one.
+    /// Returns a warning if copies were deleted during a query. Call it after the tables were read, because a deleted
+    /// copy reads as an empty one.
     pub(super) fn note_on_deleted_copies(&self, copied: &Copied) -> Option<String> {
         (self.deleted_copies.load(Ordering::SeqCst) != copied.deleted_before).then(|| {
             "rows of other nodes may be missing, because their copies were deleted meanwhile, for lack of disk space or by `forget`; try again, or ask another node".to_owned()

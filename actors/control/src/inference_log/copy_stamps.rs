@@ -1,4 +1,6 @@
 //! Tracks how recent each table is in a copy of a node's inference log. Pure.
+//! A copy is one node's replica of another node's inference log tables. A stamp is the boot number and time at which a
+//! node listed its tables.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +17,8 @@ pub(super) type Stamps = BTreeMap<NodeId, TableStamps>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TableStamps {
-    /// The last copy of all tables; the default if there was none. Only this counts as a handover.
+    /// The stamp of the last copy of all tables; the default if there was none. A leaving node's handover is checked
+    /// against this stamp only.
     pub all: CopyStamp,
     /// The tables that were copied later.
     newer: BTreeMap<String, CopyStamp>,

@@ -1,4 +1,5 @@
-//! A small file that records which node owns the tables in a folder, and when they last changed.
+//! The mark: a small file that records which node owns the inference log tables in a folder, and when they last
+//! changed.
 
 use std::io::Write;
 use std::path::Path;
@@ -9,14 +10,14 @@ use uuid::Uuid;
 
 use super::node_log::InferenceLogInner;
 
-/// The mark inside a folder of tables, which goes wherever the folder is copied.
+/// File name of the mark inside a folder of tables, so that the mark is copied with the folder.
 pub(super) const OWNER: &str = "_owner";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mark {
     pub cluster: Uuid,
     pub node: NodeId,
-    /// The beginning of the last change. A copy with a later stamp lacks nothing.
+    /// When the last change began. A copy of the tables that was taken later has all their rows.
     pub change: CopyStamp,
 }
 

@@ -1,5 +1,6 @@
-//! Decides whether a copy of a node's tables continues that node's disk. A later stamp does not prove it: a clone of a
-//! snapshot has later stamps and fewer rows.
+//! Decides whether another member's copy of a node's tables extends the history on that node's disk, or has diverged
+//! from it. A later stamp (the boot number and time of the copy) is no proof: a clone of a disk snapshot has later
+//! stamps and fewer rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

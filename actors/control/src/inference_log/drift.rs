@@ -29,8 +29,10 @@ use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use starling_serving::node_reports::NodeReports;
 use starling_serving::task_supervisor::TaskSupervisor;
 
-/// Each check reads a month of the inference log, so it runs only once in this many intervals of the journal.
+/// Number of journal flush intervals between two checks. It is large because a check reads a month of the inference
+/// log.
 const INTERVALS_BETWEEN: u32 = 60;
+/// Maximum number of drifted columns that a report lists by name.
 const NAMED_MAX: usize = 3;
 
 #[derive(Debug)]
@@ -93,17 +95,17 @@ impl DriftResults {
             prediction_rows: found.predictions.rows,
             prediction_description: found.predictions.description.clone(),
         };
-        self.change(|looks| looks.iter().map(to_wire).collect())
+        self.change(|checks| checks.iter().map(to_wire).collect())
     }
 }
 
 /// Starts the periodic drift checks, and adds the results to the node's reports.
 pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, tasks: &TaskSupervisor) {
     let record = Arc::clone(record);
-    let looks = Arc::new(DriftResults::default());
-    let reported = Arc::clone(&looks);
+    let checks = Arc::new(DriftResults::default());
+    let reported = Arc::clone(&checks);
     reports.add_section(move |report| report.drifts = reported.to_wire());
-    tasks.supervise("drift", move || keep_looking(Arc::clone(&record), Arc::clone(&looks)));
+    tasks.supervise("drift", move || keep_looking(Arc::clone(&record), Arc::clone(&checks)));
 }
 
 impl Monitored for Capture {
@@ -160,13 +162,13 @@ fn from_predictions(about: ObjectRef, drift: &Drift) -> Option<Reading> {
 }
 
 /// Runs forever.
-async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) {
+async fn keep_looking(record: Arc<InferenceLogInner>, checks: Arc<DriftResults>) {
     loop {
         tokio::time::sleep(record.config.interval).await;
         let state = Arc::clone(&record.consensus.applied().state);
         let is_leader = record.consensus.status().is_leader;
         let watched = if is_leader { watched(&state) } else { BTreeMap::new() };
-        looks.change(|looks| looks.retain(|model_id, _| watched.contains_key(model_id)));
+        checks.change(|checks| checks.retain(|model_id, _| watched.contains_key(model_id)));
         let orphans = if is_leader { orphans(&state) } else { Vec::new() };
         for orphan in orphans {
             let key = orphan.key.clone();
@@ -174,7 +176,8 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
             propose(&record.consensus, ResourceCommand::Delete { key, uid, at_once: true }).await;
         }
         let mut watched = Vec::from_iter(watched);
-        watched.sort_by_key(|(id, watch)| (!watch.has_alert, looks.change(|looks| Some(looks.get(id)?.at))));
+        watched
+            .sort_by_key(|(id, watch)| (!watch.has_alert, checks.change(|checks| Some(checks.get(id)?.at))));
         let started = Instant::now();
         let mut has_checked_without_alert = false;
         for (model_id, Watch { model, has_alert }) in watched {
@@ -190,7 +193,7 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
                     if check.is_incomplete { check.pause.min(INTERVALS_AFTER_FAILURE) } else { check.pause };
                 check.reference == reference && check.at.elapsed() < record.config.interval * intervals
             };
-            if looks.change(|looks| looks.get(&model_id).is_some_and(is_recent)) {
+            if checks.change(|checks| checks.get(&model_id).is_some_and(is_recent)) {
                 continue;
             }
             let mut gaps = Vec::new();
@@ -210,13 +213,13 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
                 }
             };
             has_checked_without_alert |= !has_alert;
-            let pause = looks.change(|looks| match looks.get(&model_id) {
+            let pause = checks.change(|checks| match checks.get(&model_id) {
                 _ if reference.is_none() => INTERVALS_BETWEEN,
                 Some(last) if last.reference == reference => (last.pause * 2).min(INTERVALS_BETWEEN),
                 _ => 1,
             });
             let check = Check { at: Instant::now(), reference, pause, found, is_incomplete };
-            looks.change(|looks| looks.insert(model_id, check));
+            checks.change(|checks| checks.insert(model_id, check));
         }
     }
 }

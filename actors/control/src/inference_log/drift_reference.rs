@@ -18,9 +18,9 @@ use crate::resources::{FieldError, Kind, Subject, all_of};
 use crate::signals::{Monitored, Probe, Signal};
 
 pub const DRIFT_REFERENCES_SINCE: FeatureLevel = FeatureLevel::new(14);
-/// For columns that are compared by measurements.
+/// The feature level for columns that are compared by derived measurements, such as the length of a text.
 pub const MEASUREMENTS_SINCE: FeatureLevel = FeatureLevel::new(17);
-/// For categories that are stored as digests, and for mean vectors.
+/// The feature level for categories that are stored as digests, and for mean vectors.
 pub const DIGESTS_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// The reason why an input that the inference log drops or hashes is not compared.
 pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
@@ -182,8 +182,8 @@ impl ReferenceColumn {
         } else if self.mean.as_ref().is_some_and(|mean| mean.read().is_none()) {
             Some("has a mean vector whose length or numbers are wrong")
         } else if self.kind.is_some() || !self.measurements.is_empty() {
-            let is_integer = self.kind.is_some() && !self.measurements.is_empty();
-            let incomplete = (!is_integer).then_some("must have both a kind and measurements");
+            let is_complete = self.kind.is_some() && !self.measurements.is_empty();
+            let incomplete = (!is_complete).then_some("must have both a kind and measurements");
             incomplete.or_else(|| self.measurements.values().find_map(Self::problem))
         } else if !numbers.into_iter().all(f64::is_finite) {
             Some("has numbers that are too large")

@@ -15,7 +15,7 @@ const TOKEN_BYTES_MAX: usize = 32;
 /// A category with this many words is probably a sentence.
 const SENTENCE_WORDS_MIN: usize = 4;
 
-/// No sentence meets this rule, in any script.
+/// Whether the value is a short ASCII code without spaces, and so cannot be a sentence in any script.
 fn is_token(value: &str) -> bool {
     value.len() <= TOKEN_BYTES_MAX
         && value.chars().all(|it| it.is_ascii_alphanumeric() || "_-.+/<>=".contains(it))
@@ -27,8 +27,8 @@ fn digest(salt: &str, value: &str) -> String {
 }
 
 impl ReferenceColumn {
-    /// Replaces the names that are neither tokens nor known by their digests. Without a salt they join the other values.
-    /// Returns their number.
+    /// Replaces each category name with its digest, unless it is a token or `is_known`. Without a salt, such categories
+    /// are counted under `other`. Returns the number of hidden names.
     pub fn hide_names(&mut self, is_known: impl Fn(&str) -> bool, salt: Option<&str>) -> usize {
         let hidden =
             Vec::from_iter(self.categories.extract_if(.., |name, _| !is_token(name) && !is_known(name)));

@@ -1,5 +1,5 @@
-//! Builds the record of one prediction. Leaves out what must not be recorded, and hashes what may only be
-//! recorded as a hash.
+//! Builds the inference log entry of one prediction, and drops or hashes the fields that the model's `Capture` lists.
+//! The `kept` tensors are pass-through fields and lookup keys, and gaps are missing values.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -40,7 +40,7 @@ use super::resolved_rules::{LoggedForm, LoggedForms, ResolvedRules, RulesCache};
 
 const HASH_BYTES: usize = 16;
 
-/// Makes hashes that only this cluster can make.
+/// Computes keyed hashes (HMAC-SHA256) with the cluster's key.
 #[derive(Clone)]
 pub struct Hasher(Hmac<Sha256>);
 
@@ -67,11 +67,11 @@ pub(super) fn entry(noted: CaptureEntry, hasher: &Hasher, cache: &mut RulesCache
 
 fn shadow(captured: CapturedShadow, hasher: &Hasher, cache: &mut RulesCache) -> Shadow {
     let CapturedShadow { rules, decision, shadow, live, response, difference, latency } = captured;
-    let kept = Redactor { rules: cache.get(&rules, &shadow), hasher };
-    let tensors = kept.declared_outputs(&response);
+    let redactor = Redactor { rules: cache.get(&rules, &shadow), hasher };
+    let tensors = redactor.declared_outputs(&response);
     let first = tensors.first().and_then(|(_, tensor)| tensor.shape.first().copied());
-    let rows = if kept.rules.has_rows { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
-    let mut logged_outputs = kept.all(tensors, &kept.rules.outputs, false);
+    let rows = if redactor.rules.has_rows { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
+    let mut logged_outputs = redactor.all(tensors, &redactor.rules.outputs, false);
     InputGaps::from_outputs(&response).mark(&mut logged_outputs);
     Shadow {
         model: shadow.key.model.to_string(),
@@ -189,7 +189,8 @@ impl Redactor<'_> {
             input_gaps::decode(&mut all, &listed, response, &notes.feast_times);
             gaps.resolve_cells(&mut all, notes);
         }
-        let (mut tensors, of_others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_own(name));
+        let (mut tensors, other_versions_inputs): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|(name, _)| is_own(name));
         let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
         let first = tensors.first().and_then(axis);
         let answered = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
@@ -198,9 +199,9 @@ impl Redactor<'_> {
             && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
         // A refused request may claim any number of rows, so the number is limited by the bytes that are there.
         let bytes = tensors.iter().filter_map(|(_, tensor)| tensor.raw.as_ref()).map(Bytes::len).max();
-        let is_there = |rows: &u32| *rows as usize <= bytes.unwrap_or_default().max(gaps.list_rows());
+        let is_plausible = |rows: &u32| *rows as usize <= bytes.unwrap_or_default().max(gaps.list_rows());
         let rows = if is_batch { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
-        let rows = candidates.or_else(|| rows.filter(is_there)).unwrap_or(1);
+        let rows = candidates.or_else(|| rows.filter(is_plausible)).unwrap_or(1);
         tensors.retain(|(name, tensor)| {
             !self.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
         });
@@ -211,7 +212,7 @@ impl Redactor<'_> {
             });
         }
         let mut logged_inputs = self.all(tensors, &self.rules.inputs, response.is_some());
-        logged_inputs.extend(of_others.into_iter().filter_map(|(name, tensor)| {
+        logged_inputs.extend(other_versions_inputs.into_iter().filter_map(|(name, tensor)| {
             // An input of a ranked request may have a single value for all its rows.
             let is_single = candidates.is_some() && tensor.shape.iter().all(|length| *length == 1);
             self.other_input(schema, name, tensor, (if is_single { 1 } else { rows }, gaps.has_lists(name)))

@@ -1,4 +1,6 @@
-//! Decides what belongs to the rows that `starling forget` has found, and writes the SQL that selects it. Pure.
+//! Finds the feedback, labels and shadow predictions that belong to the rows which `starling forget` erases, and builds
+//! the SQL conditions that select them. A decision is a prediction id. Namesakes are requests with the same
+//! client-supplied request id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +22,7 @@ pub(super) fn namesakes(found: &MatchedDecisions) -> Vec<String> {
     ids.chunks(ROWS_AT_ONCE).filter_map(condition).collect()
 }
 
-/// No label has a longer request id.
+/// Returns the request id, unless it is too long for any label to have it.
 fn id_for_labels(request: &MatchedRequest) -> Option<&str> {
     request.request_id.as_deref().filter(|id| id.len() <= REQUEST_ID_BYTES_MAX)
 }
@@ -116,6 +118,7 @@ pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
     for_model(erasure, alternatives)
 }
 
+/// The prediction ids of the requests that are erased with all their rows.
 fn complete(erasure: &Erasure) -> Vec<&str> {
     erasure.rows.iter().filter(|erased| erased.row.is_none()).map(|erased| erased.decision.as_str()).collect()
 }
@@ -129,9 +132,9 @@ fn by_decision(erasure: &Erasure) -> Vec<String> {
 /// A condition may name the decision of another team's model. Only an erasure that an earlier release has stored names
 /// no model.
 fn for_model(erasure: &Erasure, alternatives: Vec<String>) -> Vec<String> {
-    let condition = |some: &[String]| match erasure.model.as_str() {
-        "" => any_of(some),
-        model => format!("model = {} AND ({})", quoted(model), any_of(some)),
+    let condition = |chunk: &[String]| match erasure.model.as_str() {
+        "" => any_of(chunk),
+        model => format!("model = {} AND ({})", quoted(model), any_of(chunk)),
     };
     alternatives.chunks(ALTERNATIVES_MAX).map(condition).collect()
 }

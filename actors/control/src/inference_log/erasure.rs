@@ -1,4 +1,7 @@
 //! `starling forget`: deletes rows from every part of the inference log, on all members of the cluster.
+//! A decision is a prediction id. A copy is one node's replica of another node's inference log tables. A kept copy
+//! cannot simply be deleted, because its node is unreachable or leaving. A background is the reference data for SHAP
+//! values.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -31,7 +34,7 @@ struct PendingErasure {
     node: NodeId,
     #[serde(default)]
     erasure: Option<Erasure>,
-    /// Earlier releases wrote these three instead, and erased whole requests.
+    /// Earlier releases wrote this field and the next two instead of `erasure`, and erased whole requests.
     #[serde(default)]
     decisions: Vec<String>,
     #[serde(default)]
@@ -210,8 +213,8 @@ impl InferenceLogInner {
         let mut found = MatchedDecisions::default();
         for (node, searched) in results {
             match searched {
-                Ok(of_node) => {
-                    found.add(of_node);
+                Ok(node_matches) => {
+                    found.add(node_matches);
                     nodes.push(node);
                 }
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),

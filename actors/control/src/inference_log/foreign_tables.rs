@@ -1,5 +1,6 @@
 //! Tables that someone has put here from another node's disk, as after the restore of a backup. They become the copy of
-//! the node that has written them, so that rows which are also in other copies count once.
+//! the node that has written them, so that rows which are also in other copies count once. The founder is the first
+//! node of a cluster.
 
 use std::path::Path;
 use std::{fs, io};
@@ -20,14 +21,14 @@ impl InferenceLogInner {
         let Some(tables) = self.own_tables() else { return Ok(()) };
         let state = self.consensus.applied().state;
         let cluster = self.consensus.cluster_id().uuid();
-        // A copy of a member would be made equal to what that member has now.
+        // Tables of a current member are not turned into its copy, because the next update would overwrite them.
         let is_member = |node| node == self.consensus.node_id() || state.members.get(node).is_some();
-        let of_founder = self.copy_of(FOUNDER_NODE_ID);
-        if let Some(owner) = Mark::read(&of_founder.join(OWNER)).filter(|owner| owner.cluster != cluster) {
+        let founder_copy = self.copy_of(FOUNDER_NODE_ID);
+        if let Some(owner) = Mark::read(&founder_copy.join(OWNER)).filter(|owner| owner.cluster != cluster) {
             self.keep_as_copy(
-                &of_founder,
+                &founder_copy,
                 id_in_later_clusters(owner.cluster, owner.node),
-                &read_stamps(&of_founder),
+                &read_stamps(&founder_copy),
             )?;
         }
         let Some(owner) = Mark::read(&tables.join(OWNER)) else { return Ok(()) };

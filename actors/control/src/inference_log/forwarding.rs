@@ -1,5 +1,5 @@
-//! Moves the journal of a non-voting node into the tables of an ordinary one. Without a shared `record_place`,
-//! tables on a non-voting node would disappear with it.
+//! Forwards a non-voting node's journal (its buffered predictions) to the tables of an ordinary node. Unless the config
+//! key `record_place` names shared storage, tables on a non-voting node would disappear with that node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::transfer::client;
 use crate::peer_health::{custodian, while_healthy};
 
 const STORED_WITHIN: Duration = Duration::from_mins(5);
-/// More than a file of the journal can have: it is finished at 64 MiB, and as much again may be in the queue.
+/// Size limit of a forwarded file. A journal file is finished at 64 MiB, and the queue may add as much again.
 const SEGMENT_BYTES_MAX: u64 = 512 << 20;
 
 impl InferenceLogInner {

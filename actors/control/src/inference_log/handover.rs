@@ -1,4 +1,5 @@
-//! Hands the inference log of a leaving node to a member that stays, its custodian. A handover is a last copy.
+//! Hands the inference log of a leaving node to a member that stays, its custodian, which copies the node's tables one
+//! last time. A [`CopyStamp`] (a boot number and a time) identifies how recent such a copy is.
 
 use std::collections::BTreeSet;
 use std::io;

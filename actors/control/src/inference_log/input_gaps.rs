@@ -1,5 +1,5 @@
 //! Gives the inputs of a request their declared types, and keeps the positions of their missing values for the
-//! inference log.
+//! inference log. A gap is a missing value.
 
 use std::collections::HashMap;
 
@@ -36,8 +36,8 @@ impl<'a> InputGaps<'a> {
         for ((name, tensor), input) in tensors.iter_mut().zip(&request.inputs) {
             let packing = input.parameters.get(PACKED_PARAMETER).and_then(|it| Packing::parse(it.as_text()?));
             if let Some(packing) = packing.filter(|packing| packing.has_lists) {
-                if let Some((of_rows, missing)) = unpack_lists(tensor, packing) {
-                    lengths.insert(*name, of_rows);
+                if let Some((row_lengths, missing)) = unpack_lists(tensor, packing) {
+                    lengths.insert(*name, row_lengths);
                     positions.insert(*name, missing);
                 }
                 continue;
@@ -102,6 +102,7 @@ impl<'a> InputGaps<'a> {
         self.lengths.values().map(Vec::len).max().unwrap_or_default()
     }
 
+    /// Writes the positions of missing values, and the lengths of lists, into the logged tensors.
     pub(super) fn mark(&self, logged: &mut [Tensor]) {
         for tensor in logged {
             let positions = self.positions.get(tensor.name.as_str()).into_iter().flatten();

@@ -32,25 +32,26 @@ pub(super) fn entries(
     let mut shadows = Vec::new();
     for noted in all {
         let bytes = noted.bytes();
-        let CaptureEntry::Prediction(one) = noted else {
+        let CaptureEntry::Prediction(captured) = noted else {
             shadows.push((entry(noted, hasher, cache), 1));
             continue;
         };
-        let last = last_runs.entry(one.decision.model_id).or_insert(runs.len());
-        match runs.get_mut(*last).filter(|run| run.takes(&one, bytes, cache)) {
+        let last = last_runs.entry(captured.decision.model_id).or_insert(runs.len());
+        match runs.get_mut(*last).filter(|run| run.takes(&captured, bytes, cache)) {
             Some(run) => {
                 run.bytes += bytes;
-                run.requests.push(*one);
+                run.requests.push(*captured);
             }
             None => {
                 *last = runs.len();
-                runs.push(Run { requests: vec![*one], bytes });
+                runs.push(Run { requests: vec![*captured], bytes });
             }
         }
     }
     runs.into_iter().map(move |run| run.into_entry(hasher, cache)).chain(shadows)
 }
 
+/// Consecutive requests of one model that are joined into one entry.
 struct Run {
     /// Never empty.
     requests: Vec<Captured>,
@@ -61,7 +62,8 @@ impl Run {
     fn takes(&self, next: &Captured, bytes: u64, cache: &mut RulesCache) -> bool {
         let first = &self.requests[0];
         let (Some(own), Some(other)) = (columns(first), columns(next)) else { return false };
-        let is_same = |one: &[Column], other: &[Column]| std::ptr::eq(one, other) || one == other;
+        let is_same =
+            |captured: &[Column], other: &[Column]| std::ptr::eq(captured, other) || captured == other;
         Arc::ptr_eq(&first.version, &next.version)
             && Arc::ptr_eq(&first.rules, &next.rules)
             && first.mapped == next.mapped
@@ -77,30 +79,31 @@ impl Run {
         }
         let Captured { rules, version, .. } = &self.requests[0];
         let redactor = Redactor { rules: cache.get(rules, version), hasher };
-        let request = MessageCopy::join(self.requests.iter().map(|one| &one.request)).take_inputs();
-        let response = MessageCopy::join(self.requests.iter().filter_map(|one| one.response.as_ref()));
+        let request = MessageCopy::join(self.requests.iter().map(|captured| &captured.request)).take_inputs();
+        let response =
+            MessageCopy::join(self.requests.iter().filter_map(|captured| captured.response.as_ref()));
         let values =
             redactor.values(version, &request, Some(&response.into_response()), &RunNotes::default(), None);
         let Prediction { inputs, outputs, kept, .. } = redactor.without_mapped(&self.requests[0], values);
-        let requests = self.requests.iter().map(|one| without_values(one, 1, &redactor)).collect();
+        let requests = self.requests.iter().map(|captured| without_values(captured, 1, &redactor)).collect();
         let joined = JoinedPredictions { requests, inputs, outputs, kept };
         (Entry { entry: Some(OneOf::Joined(joined)) }, self.requests.len() as u64)
     }
 }
 
 /// The inputs and the outputs of an answered request of one row, unless it is ranked or its values have to be decoded.
-fn columns(one: &Captured) -> Option<[&[Column]; 2]> {
-    let response = one.response.as_ref()?;
-    let is_plain = one.notes.is_none()
-        && one.list.is_none()
+fn columns(captured: &Captured) -> Option<[&[Column]; 2]> {
+    let response = captured.response.as_ref()?;
+    let is_plain = captured.notes.is_none()
+        && captured.list.is_none()
         && !response.parameters.contains_key(MLFLOW_BINARY_PARAMETER);
-    is_plain.then_some([one.request.columns()?, response.columns()?])
+    is_plain.then_some([captured.request.columns()?, response.columns()?])
 }
 
 /// A conversion succeeds or fails for a whole tensor, so it would let one request change how another is logged.
-fn needs_no_conversion(one: &Captured, inputs: &[Column], rules: &ResolvedRules) -> bool {
+fn needs_no_conversion(captured: &Captured, inputs: &[Column], rules: &ResolvedRules) -> bool {
     let is_as_logged = |input: &Column| {
-        let field = one.version.schema.field(&input.name);
+        let field = captured.version.schema.field(&input.name);
         let declared = rules.inputs.get(&input.name).map(|form| form.data_type).or_else(|| field?.data_type);
         let is_extra = field.is_some_and(|field| field.is_kept || field.is_lookup_key);
         // Pass-through fields become INT64 if they can.
@@ -108,7 +111,7 @@ fn needs_no_conversion(one: &Captured, inputs: &[Column], rules: &ResolvedRules)
             && !(is_extra && input.data_type == DataType::Uint64)
     };
     rules.has_rows
-        && !one.version.schema.has_respelled_inputs()
+        && !captured.version.schema.has_respelled_inputs()
         && !inputs.is_empty()
         && inputs.iter().all(is_as_logged)
 }
@@ -119,14 +122,17 @@ pub(super) fn split(entry: Entry) -> Vec<Entry> {
         return vec![entry];
     };
     type List = fn(&mut Prediction) -> &mut Vec<Tensor>;
-    let lists: [(Vec<Tensor>, List); 3] =
-        [(inputs, |one| &mut one.inputs), (outputs, |one| &mut one.outputs), (kept, |one| &mut one.kept)];
+    let lists: [(Vec<Tensor>, List); 3] = [
+        (inputs, |captured| &mut captured.inputs),
+        (outputs, |captured| &mut captured.outputs),
+        (kept, |captured| &mut captured.kept),
+    ];
     for (tensors, list) in lists {
         for tensor in &tensors {
             requests.iter_mut().zip(rows_of(tensor)).for_each(|(request, row)| list(request).push(row));
         }
     }
-    requests.into_iter().map(|one| Entry { entry: Some(OneOf::Prediction(one)) }).collect()
+    requests.into_iter().map(|captured| Entry { entry: Some(OneOf::Prediction(captured)) }).collect()
 }
 
 /// Ends early if the tensor is malformed.

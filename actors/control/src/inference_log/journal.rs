@@ -39,6 +39,7 @@ const SYNC_EVERY: Duration = Duration::from_secs(1);
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of bytes that may wait on disk while the tables cannot be written.
 const JOURNAL_BYTES_MAX: u64 = 8 << 30;
+/// The window of [`Journal::dropped_of_late`].
 const OF_LATE: Duration = Duration::from_mins(5);
 /// Suffix of the file that is being written.
 const OPEN: &str = ".open";
@@ -61,7 +62,7 @@ pub(super) struct Journal {
     dropped: IntCounterVec,
     recorded: IntCounter,
     pub(super) omissions: Omissions,
-    /// Numbers of missing predictions at the times when they were requested.
+    /// Samples of the total number of dropped predictions, each with its time.
     marks: Mutex<VecDeque<(Instant, u64)>>,
     started: Instant,
 }
@@ -105,10 +106,10 @@ impl Journal {
         registry: &Registry,
     ) -> io::Result<Arc<Self>> {
         fs::create_dir_all(&folder)?;
-        for left in fs::read_dir(&folder)? {
-            let left = left?.path();
-            if let Some(final_path) = left.to_str().and_then(|path| path.strip_suffix(OPEN)) {
-                fs::rename(&left, final_path)?;
+        for leftover in fs::read_dir(&folder)? {
+            let leftover = leftover?.path();
+            if let Some(final_path) = leftover.to_str().and_then(|path| path.strip_suffix(OPEN)) {
+                fs::rename(&leftover, final_path)?;
             }
         }
         let help = "Predictions, shadow predictions and rewards that this node has written to the inference log's \
@@ -118,7 +119,7 @@ impl Journal {
         let help = "Predictions that should be in the inference log and are not, by reason";
         let dropped = registry.counters("starling_unrecorded_predictions_total", &["reason"], help);
         let dropped = dropped.map_err(io::Error::other)?;
-        // An alert on a rise needs the zero before it.
+        // Each series starts at zero, so that an alert can detect its first increase.
         for reason in REASONS {
             dropped.with_label_values(&[reason]);
         }
@@ -493,17 +494,17 @@ pub(super) fn segments_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// The finished files in a folder, and those that were quarantined.
 pub(super) fn left_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut left = segments_in(folder)?;
+    let mut files = segments_in(folder)?;
     for file in fs::read_dir(folder)? {
         let path = file?.path();
         match path.extension().and_then(|extension| extension.to_str()) {
-            Some(QUARANTINE) => left.push(path),
+            Some(QUARANTINE) => files.push(path),
             // The process was killed while it wrote this file.
             Some(atomic_file::TEMP_EXTENSION | FORMER_TEMP_EXTENSION) => fs::remove_file(path)?,
             _ => {}
         }
     }
-    Ok(left)
+    Ok(files)
 }
 
 fn journal_bytes(folder: &Path) -> io::Result<u64> {

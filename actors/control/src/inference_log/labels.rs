@@ -1,4 +1,5 @@
 //! Turns feedback and labels into entries of the inference log.
+//! A decision is a prediction id. A verdict is the result of evaluating a feedback item as an experiment's reward.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
@@ -57,12 +58,12 @@ impl FeedbackEntries {
     }
 
     /// Completes the entries with the results of the items.
-    pub fn finish(self, answers: &[Receipt]) -> Vec<Entry> {
+    pub fn finish(self, receipts: &[Receipt]) -> Vec<Entry> {
         let complete = |(index, mut entry): (usize, OneOf)| {
-            let answer @ &Receipt { verdict, .. } = answers.get(index)?;
+            let answer @ &Receipt { verdict, .. } = receipts.get(index)?;
             match &mut entry {
                 OneOf::Reward(reward) => reward.verdict = verdict.name().to_owned(),
-                // The quality report counts these.
+                // Clicks on items that were not returned are logged, because the quality report counts them.
                 _ if answer.is_not_served() => {}
                 _ if matches!(verdict, Disposition::Invalid | Disposition::Unknown) => return None,
                 _ => {}

@@ -76,8 +76,8 @@ pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &Route
 }
 
 fn repeat(tensor: &mut Tensor, declared: &[i64], rows: usize, remaining: &mut usize) -> Result<(), Reason> {
-    let own = usize::from(declared.first() == Some(&1) || tensor.lengths.len() == 1);
-    if tensor.lengths.len() > 1 || own == 1 && tensor.shape[0] != 1 {
+    let skipped_axes = usize::from(declared.first() == Some(&1) || tensor.lengths.len() == 1);
+    if tensor.lengths.len() > 1 || skipped_axes == 1 && tensor.shape[0] != 1 {
         return Err(Reason::OtherLength);
     }
     let bytes = tensor.raw.len() + size_of_val(&tensor.missing[..]);
@@ -90,7 +90,7 @@ fn repeat(tensor: &mut Tensor, declared: &[i64], rows: usize, remaining: &mut us
     };
     let missing = (0..rows as u64).flat_map(|row| tensor.missing.iter().map(move |it| row * elements + it));
     tensor.missing = missing.collect();
-    tensor.shape = [&[rows as u64], &tensor.shape[own..]].concat();
+    tensor.shape = [&[rows as u64], &tensor.shape[skipped_axes..]].concat();
     tensor.raw = tensor.raw.repeat(rows).into();
     tensor.lengths = tensor.lengths.repeat(rows);
     Ok(())

@@ -11,7 +11,7 @@ use super::cases::redacted_names;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LoggedOutputs {
-    /// By version and output. Versions without named classes are left out.
+    /// Class names by version label and output name. Versions without named classes are left out.
     classes: BTreeMap<String, BTreeMap<String, Vec<String>>>,
     /// The field names that the inference log drops or hashes.
     pub redacted: Vec<String>,
@@ -30,7 +30,7 @@ impl LoggedOutputs {
         outputs
     }
 
-    /// If one element is selected, only its class counts.
+    /// Adds the class names of a version. If an output selects one element, only that element's class is added.
     pub fn add_version(&mut self, label: &str, outputs: &[OutputClasses]) {
         for output in outputs {
             let classes = output

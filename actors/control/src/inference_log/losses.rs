@@ -1,4 +1,5 @@
-//! Notes about rows that were lost with removed nodes, or with the disks of nodes that have started from older ones.
+//! Builds the warnings (notes) that queries show about logged rows that were lost, because a node was removed or was
+//! restored from an older disk.
 //!
 //! Such a note never makes a measurement incomplete. The rows do not come back, so one killed machine would otherwise
 //! block quality gates, and keep alerts from resolving, for their whole window.
@@ -119,16 +120,16 @@ fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
     notes.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
 }
 
-fn sentence(met: &[&LostRows], happened: &str, [of_one, of_several]: [&str; 2]) -> Option<String> {
-    let from = met.iter().map(|gap| gap.period.start).min()?;
-    let until = time(met.iter().map(|gap| gap.period.end.saturating_add(999_999)).max()?);
+fn sentence(affected: &[&LostRows], happened: &str, [of_one, of_several]: [&str; 2]) -> Option<String> {
+    let from = affected.iter().map(|gap| gap.period.start).min()?;
+    let until = time(affected.iter().map(|gap| gap.period.end.saturating_add(999_999)).max()?);
     let when = if from == i64::MIN {
         format!("before {until}")
     } else {
         format!("between {} and {until}", time(from))
     };
     let mut seen = BTreeSet::new();
-    let distinct = Vec::from_iter(met.iter().rev().filter(|gap| seen.insert(gap.node)));
+    let distinct = Vec::from_iter(affected.iter().rev().filter(|gap| seen.insert(gap.node)));
     let named = Vec::from_iter(distinct.iter().take(NAMED_MAX).map(|gap| gap.node.to_string()));
     let more = distinct.iter().map(|gap| gap.nodes).sum::<u64>() - named.len() as u64;
     let nodes = match (&named[..], more) {

@@ -66,8 +66,8 @@ pub use labels::FeedbackEntries;
 pub use node_log::{InferenceLog, InferenceLogConfig};
 pub use peers::PeerRecordService;
 
-/// A measurement of drift or quality that failed, or that lacked the predictions of a node, is repeated after this many
-/// intervals of the journal.
+/// If a measurement of drift or quality fails, or misses the predictions of a node, it is repeated after this many
+/// journal flush intervals.
 pub(crate) const INTERVALS_AFTER_FAILURE: u32 = 5;
 
 /// Inference logging: which predictions of a model are logged. The resource has the name of its model.

@@ -36,9 +36,9 @@ pub(super) fn models_in<'a>(sql: &str, models: impl Iterator<Item = &'a String>)
 fn has_word(sql: &str, word: &str) -> bool {
     let word = word.to_lowercase();
     let is_letter = |letter: char| letter.is_alphanumeric() || letter == '_';
-    let is_complete =
+    let is_whole_word =
         |at: usize| !sql[..at].ends_with(is_letter) && !sql[at + word.len()..].starts_with(is_letter);
-    sql.match_indices(&word).any(|(at, _)| is_complete(at))
+    sql.match_indices(&word).any(|(at, _)| is_whole_word(at))
 }
 
 #[cfg(test)]

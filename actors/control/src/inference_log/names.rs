@@ -1,6 +1,5 @@
-//! Matches the names in `drop` and `hash`. Upper and lower case, spaces and punctuation may differ, as
-//! everywhere. If several names match equally well, all of them count as matches, because recorded data
-//! cannot be taken back. Pure.
+//! Matches field names against the `drop` and `hash` lists of a model's `Capture`. Case, spaces and punctuation may
+//! differ. If several names match equally well, all count as matches, because logged data cannot be taken back.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -31,7 +30,7 @@ pub fn matching<'a>(declared: &[String], names: impl Iterator<Item = &'a str>) -
     matching
 }
 
-/// Adds the columns of each matrix that is declared, so that naming them does not bring their values into the log.
+/// If a listed name is a matrix input, adds its columns, so that values sent by column name stay out of the log too.
 pub fn with_columns<'a, 'm>(
     declared: &'a [String],
     matrices: impl IntoIterator<Item = &'m NamedMatrix>,

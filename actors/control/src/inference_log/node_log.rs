@@ -1,5 +1,6 @@
-//! Runs the inference log on one node: configures what is logged, flushes the journal to the tables, and runs
-//! queries.
+//! Runs the inference log on one node: configures what is logged, flushes the journal to the tables, and runs queries.
+//! The journal buffers logged predictions on disk until they are written to the tables. A copy is one node's replica of
+//! another node's inference log tables. A background is the reference data for SHAP values.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -46,6 +47,7 @@ use starling_serving::task_supervisor::TaskSupervisor;
 
 /// Argument that starts this program as the process that works on the inference log.
 pub const COMMAND: &str = "record-work";
+/// Longest time for which the worker process may write no output.
 const SILENT_MAX: Duration = Duration::from_mins(10);
 /// Longest time that the end of a node waits for its journal.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,7 +73,7 @@ pub struct InferenceLogQuery {
     pub out: PathBuf,
     /// Whether the caller may see all rows of the tables that models share: rewards, and shadow predictions.
     pub sees_all: bool,
-    /// False if an error is stored, and not shown to the user who sent the query.
+    /// Whether an error may quote logged data. False if the error is stored instead of shown to the query's sender.
     pub may_quote: bool,
     /// A logged NaN is NULL only in filters, and stays in the result.
     pub keeps_nan: bool,
@@ -289,14 +291,14 @@ async fn follow(record: Arc<InferenceLogInner>) {
         let rules = captures(&state)
             .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
         inference.inference_logger().set_rules(rules.collect::<HashMap<_, _>>());
-        let is_other = |applied: &starling_raft::consensus::AppliedState| {
+        let has_changed = |applied: &starling_raft::consensus::AppliedState| {
             let id = |state: &State, name: &str| state.models.get(name).map(|model| model.id);
             let mut changed = applied.state.models.changed_since(&state.models);
             !applied.state.resources.is_same(&state.resources)
                 || applied.state.cluster.feature_level != state.cluster.feature_level
                 || changed.any(|name| id(&applied.state, name.as_str()) != id(&state, name.as_str()))
         };
-        if applied.wait_for(is_other).await.is_err() {
+        if applied.wait_for(has_changed).await.is_err() {
             return;
         }
     }
@@ -470,17 +472,17 @@ pub(super) fn table(location: &str, name: &str) -> String {
     format!("{}/{name}", location.trim_end_matches('/'))
 }
 
-pub(super) async fn work(order: &LogWork) -> Result<u64, InferenceLogError> {
-    match call_worker(order).await? {
+pub(super) async fn work(task: &LogWork) -> Result<u64, InferenceLogError> {
+    match call_worker(task).await? {
         LogWorkReply::Done { rows, .. } => Ok(rows),
         _ => Ok(0),
     }
 }
 
-pub(super) async fn call_worker(order: &LogWork) -> Result<LogWorkReply, InferenceLogError> {
+pub(super) async fn call_worker(task: &LogWork) -> Result<LogWorkReply, InferenceLogError> {
     let mut reply = None;
     let on_line = |line: &str| reply = serde_json::from_str(line).ok();
-    worker_process::run(COMMAND, order.model(), order, order.secret_file(), SILENT_MAX, on_line).await?;
+    worker_process::run(COMMAND, task.model(), task, task.secret_file(), SILENT_MAX, on_line).await?;
     match reply {
         Some(LogWorkReply::NothingRecorded { why: reason }) => {
             Err(InferenceLogError::NothingRecorded(reason))

@@ -1,4 +1,5 @@
-//! Counts the values of ranked requests that the inference log has left out, and remembers the recent ones for `status`.
+//! Counts the fields of ranked requests that the inference log has left out, and remembers the recent ones for
+//! `starling status`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use starling_serving::register_metrics::RegisterMetrics;
 use super::list_rows::REPEATED_BYTES_MAX;
 
 const VISIBLE_FOR: Duration = Duration::from_mins(10);
-/// Further fields are only counted.
+/// Maximum number of fields that are remembered. Further fields are only counted.
 const DISPLAYED_MAX: usize = 64;
 
 pub(super) struct Omissions {

@@ -1,4 +1,5 @@
-//! The calls with which nodes reach each other's inference logs.
+//! The gRPC service and clients with which nodes copy, search and erase each other's inference logs. A copy is one
+//! node's replica of another node's inference log tables. A decision is a prediction id.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,6 +33,7 @@ use crate::peer_health::while_healthy;
 
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
 const COPIES_LISTED_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout of a search or an erasure on another node.
 const FORGOTTEN_WITHIN: Duration = Duration::from_mins(5);
 /// Maximum number of decisions in one message.
 const DECISIONS_AT_ONCE: usize = 10_000;
@@ -111,9 +113,9 @@ impl PeerRecord for PeerRecordService {
         request: Request<NoteChangeRequest>,
     ) -> Result<Response<NoteChangeResponse>, Status> {
         let NoteChangeRequest { node_id, change } = request.into_inner();
-        let answer =
+        let response =
             self.record()?.note_change(NodeId::new(node_id), stamp_from_wire(change.unwrap_or_default()));
-        Ok(Response::new(answer.map_err(InferenceLogError::from)?))
+        Ok(Response::new(response.map_err(InferenceLogError::from)?))
     }
 
     type FetchFileStream = Pin<Box<dyn Stream<Item = Result<FetchRecordFileResponse, Status>> + Send>>;
@@ -221,13 +223,13 @@ impl From<InferenceLogError> for Status {
 /// Asks another node for its copies of nodes that have left or are leaving.
 pub(super) async fn list_copies(peers: &Peers, node: NodeId) -> Result<Stamps, String> {
     let mut client = client(peers, node)?;
-    let answer =
+    let response =
         Box::pin(tokio::time::timeout(COPIES_LISTED_WITHIN, client.list_copies(ListCopiesRequest {})));
-    match while_healthy(peers, node, answer)
+    match while_healthy(peers, node, response)
         .await?
         .map_err(|_| format!("no answer within {COPIES_LISTED_WITHIN:?}"))?
     {
-        Ok(answer) => Ok(stamps_from_wire(&answer.into_inner().copies)),
+        Ok(response) => Ok(stamps_from_wire(&response.into_inner().copies)),
         // An older release takes copies only from their own nodes.
         Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Stamps::new()),
         Err(status) => Err(status.message().to_owned()),
@@ -256,11 +258,11 @@ pub(super) async fn find(
         }
         Ok::<_, Status>(found)
     };
-    let answer = Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, call));
-    let answer = while_healthy(peers, node, answer).await.map_err(InferenceLogError::Failed)?;
-    let answer =
-        answer.map_err(|_| InferenceLogError::Failed(format!("no answer within {FORGOTTEN_WITHIN:?}")))?;
-    answer.map_err(|status: Status| match status.code() {
+    let response = Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, call));
+    let response = while_healthy(peers, node, response).await.map_err(InferenceLogError::Failed)?;
+    let response =
+        response.map_err(|_| InferenceLogError::Failed(format!("no answer within {FORGOTTEN_WITHIN:?}")))?;
+    response.map_err(|status: Status| match status.code() {
         tonic::Code::InvalidArgument => InferenceLogError::Mistake(status.message().to_owned()),
         tonic::Code::Unimplemented => InferenceLogError::Failed(OLDER_RELEASE.to_owned()),
         _ => InferenceLogError::Failed(status.message().to_owned()),
@@ -271,10 +273,10 @@ pub(super) async fn find(
 pub(super) async fn erase(peers: &Peers, node: NodeId, erasure: &Erasure) -> Result<ErasedCounts, String> {
     let mut client = client(peers, node)?;
     let request = EraseHereRequest { erasure: json(erasure) };
-    let answer = erased(peers, node, client.erase_here(request)).await?;
+    let response = erased(peers, node, client.erase_here(request)).await?;
     // A newer release may have further stores.
     let counts: BTreeMap<String, u64> =
-        serde_json::from_slice(&answer.counts).map_err(|error| error.to_string())?;
+        serde_json::from_slice(&response.counts).map_err(|error| error.to_string())?;
     let known = |(store, count): (String, u64)| Some((serde_json::from_value(store.into()).ok()?, count));
     Ok(counts.into_iter().filter_map(known).collect())
 }
@@ -290,9 +292,9 @@ async fn erased<T>(
     node: NodeId,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, String> {
-    let answer = while_healthy(peers, node, Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, call))).await?;
-    match answer.map_err(|_| format!("no answer within {FORGOTTEN_WITHIN:?}"))? {
-        Ok(answer) => Ok(answer.into_inner()),
+    let response = while_healthy(peers, node, Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, call))).await?;
+    match response.map_err(|_| format!("no answer within {FORGOTTEN_WITHIN:?}"))? {
+        Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == tonic::Code::Unimplemented => Err(OLDER_RELEASE.to_owned()),
         Err(status) => Err(status.message().to_owned()),
     }

@@ -74,9 +74,9 @@ pub struct QualityWork {
     pub shadows: Vec<String>,
     /// The key that logged values were hashed with.
     pub hash_key: Vec<u8>,
-    /// The names that `capture` logs as hashes.
+    /// The fields that the inference log stores as hashes.
     pub hashed: Vec<String>,
-    /// The names that it does not log.
+    /// The fields that the inference log omits.
     pub dropped: Vec<String>,
     /// The file to which the [`QualityReport`] is written as JSON.
     pub out: PathBuf,

@@ -1,4 +1,5 @@
-//! Resolves `drop` and `hash` against a version's names, once for all its requests.
+//! Resolves the `drop` and `hash` lists of a model's `Capture` against a version's inputs and outputs, once for all its
+//! requests. These lists name the fields that the inference log omits or hashes.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -74,7 +75,7 @@ impl ResolvedRules {
         Self { has_rows, dropped, hashed, inputs, outputs, hidden_matrices }
     }
 
-    /// For a value that the signature does not have.
+    /// Returns how a field is logged that is not in the version's signature.
     pub(super) fn other_form(&self, name: &str, data_type: DataType, shape: &[i64]) -> LoggedForm {
         let is_dropped = self.dropped.has(name);
         let is_hashed = self.hashed.has(name);
@@ -85,7 +86,7 @@ impl ResolvedRules {
 pub(super) fn depth(shape: &[i64], has_rows: bool) -> u32 {
     let axes = match shape {
         [first, inner @ ..] if has_rows || *first == 1 => inner,
-        complete => complete,
+        all_axes => all_axes,
     };
     if matches!(axes, [] | [1]) { 0 } else { axes.len() as u32 }
 }

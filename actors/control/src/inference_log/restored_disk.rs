@@ -25,7 +25,8 @@ use super::table_choice::TableChoice;
 use super::table_writer::WriterState;
 use super::transfer::{CopyError, client};
 
-/// The mark of this disk. It stays if someone replaces only the tables, which are then taken as they are.
+/// File that records the time of this disk's last change. It stays if a user replaces only the tables, which are then
+/// accepted as they are.
 const MARK: &str = "mark";
 /// Folder with the marks of other members.
 const MARKS: &str = "marks";
@@ -54,7 +55,7 @@ struct Changes {
     older: Vec<Start>,
 }
 
-/// If the disk is up to date, there is no change between these two stamps.
+/// One start of this node. If its disk is up to date, no member knows of a change between `last_change` and `at`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Start {
     last_change: CopyStamp,
@@ -129,7 +130,7 @@ impl InferenceLogInner {
         self.report_older_disk().await;
     }
 
-    /// Replaces those of this node's tables that the holder's copy continues.
+    /// Replaces this node's tables with the newer copies on the member `holder`, unless their histories have diverged.
     async fn take_back(
         &self,
         holder: NodeId,
@@ -182,10 +183,10 @@ impl InferenceLogInner {
             let mut voters = self.consensus.status().voters;
             voters.retain(|node| *node != self.consensus.node_id());
             notified.retain(|node, _| voters.contains(node));
-            let (mut untold, _) = self.others();
-            untold.retain(|node| voters.contains(node) && notified.get(node) != Some(&change));
+            let (mut pending, _) = self.others();
+            pending.retain(|node| voters.contains(node) && notified.get(node) != Some(&change));
             notified
-                .extend(self.notify_nodes(untold, change).await.into_iter().map(|(node, _)| (node, change)));
+                .extend(self.notify_nodes(pending, change).await.into_iter().map(|(node, _)| (node, change)));
             // A voter that was away at the start may be the first to know of a later change.
             if !self.disk.state.lock().older.is_empty() {
                 let _writing = self.writing.lock().await;

@@ -1,4 +1,4 @@
-//! The tables that a reader needs. Only these are listed and copied. Pure.
+//! Selects the inference log tables that a query needs, so that only those are listed and copied from other nodes.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ pub(super) fn table_of(path: &str) -> Option<&str> {
     Some(&path[..start + path[start..].find('/')?])
 }
 
-/// The other tables hold rewards, labels and shadow predictions.
+/// Whether the table holds a model's predictions. The other tables hold rewards, labels and shadow predictions.
 pub(super) fn is_of_model(table: &str) -> bool {
     !table.starts_with('_')
 }

@@ -1,4 +1,4 @@
-//! Writes the journal of one node to its tables.
+//! Flushes a node's journal, the files that buffer its logged predictions, to the Delta tables of the inference log.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -54,17 +54,18 @@ impl InferenceLogInner {
         self.bring(FlushReason::Read).await
     }
 
-    async fn bring(&self, occasion: FlushReason) -> Result<(), InferenceLogError> {
+    /// Writes all finished journal files to the tables, or forwards them if this node keeps no tables.
+    async fn bring(&self, flush_reason: FlushReason) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
-        let mut at_once = if self.forwards_journal() { 1 } else { SEGMENTS_AT_ONCE };
+        let mut batch_size = if self.forwards_journal() { 1 } else { SEGMENTS_AT_ONCE };
         let mut batches = self.accepted_batches().await?;
         // In a spike, the journal can grow faster than it is written. Later files wait, so that others get the lock.
         let mut due = self.journal.segments()?;
         loop {
             let mut segments = self.journal.segments()?;
             segments.retain(|segment| due.contains(segment));
-            segments.truncate(at_once);
+            segments.truncate(batch_size);
             if segments.is_empty() {
                 if batches.is_empty() {
                     return Ok(());
@@ -77,7 +78,7 @@ impl InferenceLogInner {
             let written = if self.forwards_journal() {
                 self.forward(&segments[0]).await
             } else {
-                self.append(self.consensus.node_id(), segments.clone(), occasion.priority()).await
+                self.append(self.consensus.node_id(), segments.clone(), flush_reason.priority()).await
             };
             match (written, &segments[..]) {
                 (Ok(()), _) => {
@@ -88,9 +89,9 @@ impl InferenceLogInner {
                 }
                 // Either one of the journal files or the disk is the cause, so the journal files are tried
                 // one by one.
-                (Err(_), [_, _, ..]) => at_once = 1,
+                (Err(_), [_, _, ..]) => batch_size = 1,
                 (Err(error @ (InferenceLogError::Mistake(_) | InferenceLogError::Died(_))), [segment])
-                    if occasion == FlushReason::Timer && writing.is_hopeless(segment) =>
+                    if flush_reason == FlushReason::Timer && writing.is_hopeless(segment) =>
                 {
                     self.journal.quarantine(segment, &error)?;
                 }

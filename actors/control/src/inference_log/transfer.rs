@@ -1,4 +1,4 @@
-//! Brings the files of tables from another node into a folder.
+//! Downloads the files of inference log tables from another node into a folder.
 //!
 //! Data files come before the Delta log that names them, so an interrupted transfer leaves older, readable tables.
 
@@ -104,7 +104,7 @@ pub(super) async fn fetch_tables(
     while_healthy(peers, holder, Box::pin(transfer)).await?
 }
 
-/// Brings a background from another node, if that has it.
+/// Downloads a file of SHAP background data from another node, if that node has it.
 pub(super) async fn fetch_background(
     peers: &Peers,
     node: NodeId,
@@ -119,6 +119,7 @@ pub(super) async fn fetch_background(
 
 struct Source {
     client: PeerRecordClient<PeerChannel>,
+    /// The node whose copy is requested; 0 for the peer's own tables.
     copy_of: u64,
     /// Whether this node takes back its own tables.
     is_own: bool,

@@ -1,5 +1,6 @@
 //! Deletes expired rows and merges small files, in this node's tables and in the copies that no query keeps current.
-//! Writes, queries and `forget` continue meanwhile.
+//! Writes, queries and `forget` continue meanwhile. A copy is one node's replica of another node's inference log
+//! tables. Outcomes are feedback and labels.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -53,13 +54,13 @@ impl Upkeep {
 
     async fn while_copies_stay(
         &self,
-        stay: &CancellationToken,
+        cancellation: &CancellationToken,
         order: &LogWork,
     ) -> Result<(), InferenceLogError> {
         let _using = self.using_copies.lock().await;
         tokio::select! {
             biased;
-            () = stay.cancelled() => {
+            () = cancellation.cancelled() => {
                 Err(InferenceLogError::Failed("`forget` or the transfer of a copy has interrupted the work".to_owned()))
             }
             done = work(order) => done.map(drop),
@@ -111,26 +112,28 @@ impl InferenceLogInner {
         let cutoffs = cutoffs(state, now);
         let tables = self.expire(&cutoffs);
         let own = |tables, outcomes| LogWork::Tidy { place: self.location(), tables, outcomes };
-        let mut stay = self.watch_copies().await;
+        let mut cancellation = self.watch_copies().await;
         let mut outcomes = self.outcome_retention(&cutoffs, now).await;
-        if stay.is_cancelled() {
+        if cancellation.is_cancelled() {
             // Bringing the copies up to date has replaced some.
-            stay = self.watch_copies().await;
+            cancellation = self.watch_copies().await;
             outcomes = self.outcome_retention(&cutoffs, now).await;
         }
         let mut done = self.delete_leftovers(&cutoffs).await;
         let copies = self.copies()?;
         // Feedback and labels go first, while their predictions still show that they have expired.
         if !outcomes.logs.is_empty() {
-            done = done.and(self.upkeep.while_copies_stay(&stay, &own(Vec::new(), outcomes.clone())).await);
+            done = done
+                .and(self.upkeep.while_copies_stay(&cancellation, &own(Vec::new(), outcomes.clone())).await);
             for copy in &copies {
-                done = done.and(self.tidy_copy(copy, &stay, Vec::new(), outcomes.clone()).await);
+                done = done.and(self.tidy_copy(copy, &cancellation, Vec::new(), outcomes.clone()).await);
             }
         }
         done = done.and(work(&own(tables.clone(), OutcomeRetention::default())).await.map(drop));
         for copy in &copies {
-            let stay = self.watch_copies().await;
-            done = done.and(self.tidy_copy(copy, &stay, tables.clone(), OutcomeRetention::default()).await);
+            let cancellation = self.watch_copies().await;
+            done = done
+                .and(self.tidy_copy(copy, &cancellation, tables.clone(), OutcomeRetention::default()).await);
         }
         let _copying = self.copying.lock().await;
         self.retire_empty_copies()?;
@@ -140,11 +143,11 @@ impl InferenceLogInner {
     /// Returns a token that is cancelled before any copy is replaced or deleted.
     async fn watch_copies(&self) -> CancellationToken {
         let _copying = self.copying.lock().await;
-        let mut stay = self.upkeep.copies_stay.lock();
-        if stay.is_cancelled() {
-            *stay = CancellationToken::new();
+        let mut cancellation = self.upkeep.copies_stay.lock();
+        if cancellation.is_cancelled() {
+            *cancellation = CancellationToken::new();
         }
-        stay.clone()
+        cancellation.clone()
     }
 
     /// Leaves out the tables that queries keep current. The next query would replace them and so interrupt the work, in
@@ -152,7 +155,7 @@ impl InferenceLogInner {
     async fn tidy_copy(
         &self,
         copy: &Path,
-        stay: &CancellationToken,
+        cancellation: &CancellationToken,
         mut tables: Vec<(String, Option<ExpiredRows>)>,
         mut outcomes: OutcomeRetention,
     ) -> Result<(), InferenceLogError> {
@@ -167,7 +170,9 @@ impl InferenceLogInner {
         mark_tables_changed(copy, &stale)?;
         drop(copying);
         let location = copy.display().to_string();
-        self.upkeep.while_copies_stay(stay, &LogWork::Tidy { place: location, tables, outcomes }).await
+        self.upkeep
+            .while_copies_stay(cancellation, &LogWork::Tidy { place: location, tables, outcomes })
+            .await
     }
 
     /// Deletes the files of interrupted transfers, and the expired entries of the journal's files that were
@@ -221,7 +226,8 @@ impl InferenceLogInner {
     }
 }
 
-/// No entry is later than its file, whose time is therefore kept.
+/// Erases expired entries from a journal file. Its modification time bounds the time of its entries, and so is
+/// preserved.
 fn expire_in(segment: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
     let Ok(written) = fs::metadata(segment).and_then(|file| file.modified()) else { return Ok(()) };
     let micros =

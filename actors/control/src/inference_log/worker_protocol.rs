@@ -1,4 +1,5 @@
 //! The requests that a node sends to the inference log's worker process, and the replies.
+//! A piece is a journal file of buffered predictions, and a decision is a prediction id.
 
 #![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
 
@@ -43,7 +44,7 @@ pub enum LogWork {
         format: AnswerFormat,
         /// File for the result.
         out: PathBuf,
-        /// False if an error is stored, and not shown to the user who sent the query.
+        /// Whether an error may quote logged data. False if the error is stored instead of shown to the query's sender.
         may_quote: bool,
         /// A logged NaN is NULL only in filters, and stays in the result.
         #[serde(default)]
@@ -331,6 +332,7 @@ pub enum LogWorkReply {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         columns: Vec<(String, String)>,
     },
+    /// The result of [`LogWork::Drift`].
     Looked(DriftResult),
     /// A long task is making progress. Another reply follows.
     Working,

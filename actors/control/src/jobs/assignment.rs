@@ -1,5 +1,6 @@
-//! Finds the work that the Raft log assigns to this node. The stored JSON is parsed here, once for each change
-//! of a job, and the actors get typed values.
+//! Finds the work that the Raft log assigns to this node. The stored JSON is parsed here, once for each change of a
+//! job, and the actors get typed values. A fencing token is the index of the Raft log entry that assigned the work. A
+//! detail is a named JSON record that the Raft log stores with a resource.
 
 use std::collections::HashMap;
 use std::sync::Arc;

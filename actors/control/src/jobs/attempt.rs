@@ -1,4 +1,5 @@
 //! One attempt at an assignment: the state that all actors of jobs have in common.
+//! An assignment is a job's planning, scoring, commit or stream work that the leader has given to a node.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

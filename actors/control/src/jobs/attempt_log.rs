@@ -1,5 +1,6 @@
 //! The files in which one worker process logs its predictions. They join those of its attempt only if the process
-//! succeeds, because the rows of a failed process are scored again.
+//! succeeds, because the rows of a failed process are scored again. An attempt is one node's try at scoring one
+//! partition of a batch job.
 
 use std::fs::{self, File};
 use std::io;

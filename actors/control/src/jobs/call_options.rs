@@ -12,13 +12,13 @@ use starling_proto::inference::InferParameter;
 #[derive(Debug, Clone, Default)]
 pub struct CallOptions {
     pub params: BTreeMap<String, Value>,
-    /// The texts of the parameters that came from a command line.
+    /// The original spelling of each parameter that came from a command line.
     pub written: BTreeMap<String, String>,
     pub scores: Vec<String>,
 }
 
 impl CallOptions {
-    /// Checks what holds for every model. The error has the name of the field and the problem.
+    /// Runs the checks that do not depend on the model. The error has the name of the field and the problem.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
         // A model may declare these two.
         let is_reserved = |name: &str| is_for_server(name) && !["priority", "timeout"].contains(&name);

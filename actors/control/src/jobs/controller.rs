@@ -22,7 +22,7 @@ use crate::resources::controller::{Controller, finalize, set_details, set_status
 use crate::resources::document::spec_of;
 use starling_serving::node_reports::NodeReports;
 
-/// Older reports are not used. A node loses its parts sooner, when it becomes unhealthy.
+/// Older node reports are ignored. An unhealthy node loses its partitions sooner than this.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(20);
 /// A node that uses more of its memory than this gets no new work.
 const MEMORY_MAX: f64 = 0.9;
@@ -63,10 +63,11 @@ impl Controller for JobController {
         let reports = self.reports.latest(REPORT_AGE_MAX);
         let workers = worker_nodes(state, &reports, &health);
         let healthy = state.members.iter().map(|member| member.node_id);
-        let knows_all = knows_locations(healthy.filter(|node| problem(&health, *node).is_none()), &reports);
+        let all_reported =
+            knows_locations(healthy.filter(|node| problem(&health, *node).is_none()), &reports);
         let state = Arc::clone(state);
         // Reconciling many jobs takes a while, and Raft must not wait.
-        tokio::task::spawn_blocking(move || decide(&state, &workers, knows_all, now)).await.unwrap_or_else(
+        tokio::task::spawn_blocking(move || decide(&state, &workers, all_reported, now)).await.unwrap_or_else(
             |panic| {
                 tracing::error!(%panic, "jobs could not be reconciled; trying again");
                 Vec::new()
@@ -107,7 +108,7 @@ pub(super) fn knows_locations(mut nodes: impl Iterator<Item = NodeId>, reports: 
 fn decide(
     state: &State,
     workers: &[WorkerNode],
-    knows_all: bool,
+    all_reported: bool,
     now: SchedulerTime,
 ) -> Vec<ResourceCommand> {
     let parse = |resource| {
@@ -121,7 +122,7 @@ fn decide(
     details.extend(jobs.iter().flat_map(|job| removed_consumers(job, is_member)));
     let starts = jobs.iter().filter_map(|job| start::take_from(&mut details, &job.resource, state));
     let starts = Vec::from_iter(starts);
-    let statuses: Vec<_> = jobs.iter().filter_map(|job| status(job, workers, knows_all, now)).collect();
+    let statuses: Vec<_> = jobs.iter().filter_map(|job| status(job, workers, all_reported, now)).collect();
     let drained = jobs.iter().filter(|job| job.resource.is_terminating && active_run(&job.runs).is_none());
     set_details(&details)
         .chain(starts)
@@ -148,7 +149,7 @@ fn version_of(state: &State, job: &Job) -> Result<(String, String), String> {
 fn status(
     parsed: &ParsedJob,
     workers: &[WorkerNode],
-    knows_all: bool,
+    all_reported: bool,
     now: SchedulerTime,
 ) -> Option<StatusUpdate> {
     let resource = &parsed.resource;
@@ -156,7 +157,7 @@ fn status(
     let next = job.schedule.is_some().then(|| cron::due(job, now.wall, now.wall).next);
     let (state, since, reason) = match (active_run(&parsed.runs), parsed.runs.last()) {
         (Some(run), _) => {
-            let problem = if knows_all { access_problem(workers, job) } else { None };
+            let problem = if all_reported { access_problem(workers, job) } else { None };
             match problem {
                 None if !run.run.began.is_empty() => ("running", run.run.began.clone(), String::new()),
                 problem => ("waiting", run.run.due_since().to_owned(), problem.unwrap_or_default()),

@@ -14,7 +14,7 @@ use super::{IfMissed, Job};
 const MISSED_AFTER: Duration = Duration::from_mins(10);
 const HOURS: usize = 24;
 
-/// Parses a schedule. The text of an error follows the name of the field.
+/// Parses a schedule. The caller puts the field's name in front of the error text.
 pub(super) fn parse(schedule: &str) -> Result<Cron, String> {
     Cron::from_str(schedule).map_err(|error| {
         format!("is '{schedule}' and must be a cron expression, such as `0 3 * * *`: {error}")
@@ -50,7 +50,7 @@ fn around(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
     }
     let zone = now.time_zone();
     let change = |at: Timestamp| Some(zone.preceding(at + 1.nanosecond()).next()?.timestamp());
-    let when = |local_time: Zoned| {
+    let to_timestamp = |local_time: Zoned| {
         let local_time = zone.to_ambiguous_zoned(local_time.datetime());
         let is_left_out = matches!(local_time.offset(), AmbiguousOffset::Gap { .. });
         let at = local_time.compatible().ok()?.timestamp();
@@ -61,8 +61,8 @@ fn around(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
         change(now.timestamp()).map(|change| (change - 1.second()).to_zoned(zone.clone()).datetime());
     let local_time = before.into_iter().fold(now.datetime(), DateTime::max);
     let Ok(local_time) = local_time.to_zoned(TimeZone::UTC) else { return (None, None) };
-    let latest = cron.find_previous_occurrence(&local_time, true).ok().and_then(when);
-    let next = cron.find_next_occurrence(&local_time, false).ok().and_then(when);
+    let latest = cron.find_previous_occurrence(&local_time, true).ok().and_then(to_timestamp);
+    let next = cron.find_next_occurrence(&local_time, false).ok().and_then(to_timestamp);
     (latest, next)
 }
 

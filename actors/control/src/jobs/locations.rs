@@ -6,7 +6,7 @@ pub(super) const DATABASE: &str = "db://";
 pub(super) const TOPIC: &str = "kafka://";
 const SCHEMES: [&str; 9] = ["s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "db", "kafka"];
 
-/// Refuses addresses that no job may name. The text of an error follows the name of the field.
+/// Refuses addresses that no job may use. The caller puts the field's name in front of the error text.
 pub(super) fn check(address: &str) -> Result<(), String> {
     if address.split('/').any(|part| part == "..") {
         return Err(format!("is '{address}' and must not lead upwards"));
@@ -31,15 +31,15 @@ pub(super) fn check_filled(address: &str, is_written: bool) -> Result<(), &'stat
         return Err("has braces that are no placeholder such as {date}, and would become part of the name");
     }
     let Some((table, mut partition)) = table_and_partition(address) else { return Ok(()) };
-    let is_of =
+    let has_only =
         |text: &str, marks: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it));
-    if !is_of(table, "_.") || table.starts_with(|it: char| it.is_ascii_digit()) {
+    if !has_only(table, "_.") || table.starts_with(|it: char| it.is_ascii_digit()) {
         return Err(
             "must name its table by letters, digits and _, which {date} does not give; use {year}{month}{day}, or a partition as in db://NAME/TABLE/dt={date}",
         );
     }
     let is_pair = |(name, value): (&str, &str)| {
-        !name.is_empty() && !value.is_empty() && is_of(name, "_") && is_of(value, "_.:-")
+        !name.is_empty() && !value.is_empty() && has_only(name, "_") && has_only(value, "_.:-")
     };
     if partition.all(|segment| segment.split_once('=').is_some_and(is_pair)) {
         Ok(())
@@ -61,7 +61,7 @@ fn table_and_partition(address: &str) -> Option<(&str, impl Iterator<Item = &str
     Some((segments.next()?, segments))
 }
 
-/// Checks the `from` of a table that is read outside a job. The text of an error follows the name of the field.
+/// Checks the `from` field of a table that is read outside a job. The caller prefixes errors with the field's name.
 pub(crate) fn check_table(from: &[String]) -> Result<(), String> {
     from.iter().try_for_each(|address| check(address))?;
     let has = |scheme: &str| from.iter().any(|address| address.starts_with(scheme));

@@ -17,7 +17,7 @@ use crate::feedback::label::BATCH_NODE;
 use crate::inference_log::batch_logs::AttemptOutcome;
 use crate::resources::all_of;
 
-/// The details with the tokens begin with this word. The dot hides them from users.
+/// Name prefix of the job's details (its JSON records in the Raft log) that hold tokens. The dot hides them from users.
 pub(super) const TOKENS: &str = ".logged";
 /// This many tokens fit into one detail.
 const TOKENS_PER_DETAIL: u32 = 150;
@@ -27,6 +27,7 @@ const TOKENS_PER_DETAIL: u32 = 150;
 pub struct LoggedAttempt {
     /// The node that holds the predictions.
     pub node: u64,
+    /// The fencing token: the index of the Raft log entry that assigned the attempt.
     pub token: u64,
 }
 

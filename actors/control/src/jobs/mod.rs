@@ -61,7 +61,7 @@ use crate::resources::{FieldError, Kind, OneOrMany, Subject};
 /// Values of `start`, which may also be a time.
 const STARTS: [&str; 3] = ["earliest", "latest", "committed"];
 const BAD_ROWS_MAX: u64 = 1_000;
-/// For `onOutage`, `params` and `scores`.
+/// The feature level of the `onOutage`, `params` and `scores` fields.
 const ON_OUTAGE_SINCE: FeatureLevel = FeatureLevel::new(16);
 /// From this level on, a plan holds its destination, and a run that needs a new plan gets a successor.
 pub const PARTITIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
@@ -382,7 +382,7 @@ impl Job {
         }
         // `schedule` and `write: append` are accepted, so that a scheduled job becomes a stream if only its
         // addresses change.
-        let of_files = [
+        let batch_fields = [
             ("where", self.filter.is_some()),
             ("query", self.query.is_some()),
             ("onlyNew", self.only_new),
@@ -391,7 +391,7 @@ impl Job {
             ("format", self.format.is_some()),
             ("partitionBy", self.partition_by.is_some()),
         ];
-        match of_files.iter().find(|(_, is_specified)| *is_specified) {
+        match batch_fields.iter().find(|(_, is_specified)| *is_specified) {
             Some((field, _)) => Err(invalid(field, "does not apply to topics")),
             None => Ok(()),
         }
@@ -465,7 +465,7 @@ impl Kind for Job {
             );
             return Err(invalid("to", problem));
         }
-        let of_topics = [
+        let stream_fields = [
             ("start", self.start.is_some()),
             ("deadLetters", self.dead_letters.is_some()),
             ("delivery", self.delivery != Delivery::default()),
@@ -473,7 +473,7 @@ impl Kind for Job {
             ("value", self.value.is_some()),
             ("values", self.values != Values::default()),
         ];
-        if let Some((field, _)) = of_topics.iter().find(|(_, is_specified)| *is_specified) {
+        if let Some((field, _)) = stream_fields.iter().find(|(_, is_specified)| *is_specified) {
             return Err(invalid(field, "is for topics, as in from: kafka://HOST:PORT/TOPIC".to_owned()));
         }
         if let Some(zone) = &self.time_zone {

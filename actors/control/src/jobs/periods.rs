@@ -1,4 +1,5 @@
-//! The period that a run is for, such as a date, and the periods that lack their output. Pure.
+//! Determines the period that a run of a batch job scores, such as a date, and finds the periods whose output is
+//! missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,8 +35,8 @@ fn form(job: &Job) -> Option<&'static str> {
     finest(inputs(job).into_iter().chain([&job.to]))
 }
 
-/// The run's time in the job's zone, cut to the finest placeholder. It stays an instant if runs at different times of a
-/// period score different rows, and all of them stay.
+/// Returns the run's time in the job's zone, truncated to the finest placeholder. The exact time is returned instead if
+/// runs at different times of a period score different rows and all their output is kept.
 pub fn period_of(job: &Job, run: &Run) -> String {
     if !run.period.is_empty() {
         return run.period.clone();
@@ -110,7 +111,8 @@ pub fn missing<'a>(job: &Job, runs: impl Iterator<Item = (&'a str, &'a Run)>) ->
     missing
 }
 
-/// Corrects the runs that are too old to keep: a missing period stays, and no failure outlasts a later run of its period.
+/// Adjusts `gone`, the ids of the old runs to delete. The run of a missing period is kept, and a failed run is deleted
+/// with any later run of its period.
 pub(super) fn keep_missing<'a>(job: &Job, runs: &[(&'a str, &'a Run)], gone: &mut BTreeSet<&'a str>) {
     if gone.is_empty() {
         return;

@@ -1,4 +1,5 @@
-//! The plan of a run, and its form in the Raft log. A plan is too long for one detail, so it is stored in chunks.
+//! Stores the plan of a batch run in the Raft log. A plan is too long for one detail (a named JSON record of the job),
+//! so it is stored in chunks.
 
 use serde::{Deserialize, Serialize};
 use starling_domain::resources::DetailUpdate;

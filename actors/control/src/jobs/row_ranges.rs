@@ -25,12 +25,14 @@ pub struct RowRange {
 #[derive(Debug, Default)]
 pub(super) struct RowRanges {
     part: u32,
+    /// A stack of the ranges that are still to be scored.
     left: Vec<RowRange>,
     pub written: Vec<String>,
     pub rows: u64,
     pub bad_rows: u64,
     pub unknown_categories: super::run::UnknownCategories,
     deaths: u32,
+    /// Number of consecutive processes that died without reporting a batch.
     deaths_at_once: u32,
 }
 
@@ -77,10 +79,10 @@ impl RowRanges {
         };
         self.deaths_at_once = 0;
         let half = first + (end - first) / 2;
-        let mut cut = Vec::new();
+        let mut subranges = Vec::new();
         let mut add = |from: u64, to: Option<u64>, reports_each_batch: bool, is_poison_row: bool| {
             if to.is_none_or(|to| from < to) {
-                cut.push(RowRange { from, to, reports_each_batch, is_poison_row });
+                subranges.push(RowRange { from, to, reports_each_batch, is_poison_row });
             }
         };
         add(range.from, Some(first), false, false);
@@ -93,7 +95,7 @@ impl RowRanges {
         if range.to != Some(end) {
             add(end, range.to, false, false);
         }
-        self.left.extend(cut.into_iter().rev());
+        self.left.extend(subranges.into_iter().rev());
         if self.deaths >= DEATHS_MAX { Err("again and again") } else { Ok(()) }
     }
 }

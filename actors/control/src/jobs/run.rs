@@ -1,5 +1,5 @@
-//! Runs of jobs as the log keeps them. Each run is a detail of its job. So is each of its parts until the run
-//! ends.
+//! The stored format of job runs. Each run is a detail of its job, and so is each of its parts (partitions) until the
+//! run ends. A detail is a named JSON record that the Raft log stores with a resource.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub const PARTITIONS_MAX: u64 = 1_000;
 /// Number of ended runs that the log keeps for each job, besides those with a caller's id.
 pub const RUNS_KEPT: usize = 10;
 
-/// Follows the principal in `why`. The Raft log has it as the only sign that a user has cancelled a run.
+/// Suffix of [`Run::why`], after the user's name. It is the only sign in the Raft log that a user has cancelled a run.
 pub const CANCELLED_IT: &str = " cancelled it";
 /// Begins the `why` of a cancelled run that only records a period which the schedule has skipped.
 pub(super) const SKIPPED: &str = "it was skipped";
@@ -296,11 +296,13 @@ pub fn runs_of(job: &Resource) -> Vec<StoredRun> {
     for (about, detail) in &job.details {
         let Some(id) = about.strip_prefix("run ") else { continue };
         let Ok(run) = serde_json::from_str::<Run>(&detail.text) else { continue };
-        let begin = format!("part {id}/");
-        let of_run =
-            job.details.range(Arc::from(begin.as_str())..).take_while(|(about, _)| about.starts_with(&begin));
+        let prefix = format!("part {id}/");
+        let of_run = job
+            .details
+            .range(Arc::from(prefix.as_str())..)
+            .take_while(|(about, _)| about.starts_with(&prefix));
         let part = |(about, detail): (&Arc<str>, &Detail)| {
-            let number = about.strip_prefix(&begin)?.parse().ok()?;
+            let number = about.strip_prefix(&prefix)?.parse().ok()?;
             let part = serde_json::from_str(&detail.text).ok()?;
             Some((
                 number,

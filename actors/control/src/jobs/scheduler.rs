@@ -1,4 +1,5 @@
 //! Decides the next steps of all jobs: which runs begin, which node does what, and which runs are over.
+//! A part is a partition of a run. A detail is a named JSON record that the Raft log stores with a resource.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const STREAM_TRIES_MAX: u32 = 3;
 /// Number of ended runs with a caller's id that the log keeps for each job.
 const NAMED_RUNS_KEPT: usize = 200;
-/// A longer `to` is not kept in the run, whose size is limited.
+/// A longer output address is not stored in the run, whose size is limited.
 const TO_BYTES_MAX: usize = 400;
 /// Maximum number of runs of one job that have not ended.
 const RUNS_WAITING_MAX: usize = 2;
@@ -105,7 +106,7 @@ pub(super) fn next_steps(
     let mut free: BTreeMap<Assignee, &WorkerNode> =
         workers.iter().filter(|worker| !worker.is_full).map(|worker| (worker.assignee, worker)).collect();
     let staying = workers.iter().filter(|worker| !worker.is_stopping);
-    let there: BTreeSet<Assignee> = staying.map(|worker| worker.assignee).collect();
+    let available: BTreeSet<Assignee> = staying.map(|worker| worker.assignee).collect();
     let mut open = Vec::new();
     for parsed in jobs {
         let scheduled = scheduled_runs(parsed, now);
@@ -136,21 +137,22 @@ pub(super) fn next_steps(
             is_first = false;
         }
     }
-    // The next free node goes to the job that has the fewest.
-    let mut had: Vec<usize> = open.iter().map(|(_, run)| assignees(run).count()).collect();
+    // The next free node goes to the job that has the fewest nodes.
+    let mut node_counts: Vec<usize> = open.iter().map(|(_, run)| assignees(run).count()).collect();
     let mut work: Vec<_> =
-        open.iter().map(|(parsed, run)| unassigned_work(parsed, run, &there, now)).collect();
+        open.iter().map(|(parsed, run)| unassigned_work(parsed, run, &available, now)).collect();
     while !free.is_empty() {
         let reaches = |index: usize| {
             let job = open[index].0.job.as_ref()?;
             free.values().find(|worker| reaches_all(worker, job)).map(|worker| worker.assignee)
         };
         let order = (0..open.len()).filter(|index| !work[*index].is_empty());
-        let next =
-            order.filter_map(|index| Some((index, reaches(index)?))).min_by_key(|(index, _)| had[*index]);
+        let next = order
+            .filter_map(|index| Some((index, reaches(index)?)))
+            .min_by_key(|(index, _)| node_counts[*index]);
         let Some((index, assignee)) = next else { break };
         free.remove(&assignee);
-        had[index] += 1;
+        node_counts[index] += 1;
         let (parsed, run) = open[index];
         let nodes = parsed
             .job
@@ -167,7 +169,7 @@ pub(super) fn access_problem(workers: &[WorkerNode], job: &Job) -> Option<String
         return None;
     }
     let allowed = || workers.iter().flat_map(|worker| &worker.locations);
-    let denied = job.locations().find(|address| !allowed().any(|index| covers(index, address)));
+    let denied = job.locations().find(|address| !allowed().any(|location| covers(location, address)));
     let which = denied.unwrap_or_else(|| format!("all of {}", Vec::from_iter(job.locations()).join(", ")));
     Some(format!(
         "no node that is there may use {which}; the keys `job_places` and `databases` of nodes say what they may"
@@ -175,7 +177,7 @@ pub(super) fn access_problem(workers: &[WorkerNode], job: &Job) -> Option<String
 }
 
 fn reaches_all(worker: &WorkerNode, job: &Job) -> bool {
-    job.locations().all(|address| worker.locations.iter().any(|index| covers(index, &address)))
+    job.locations().all(|address| worker.locations.iter().any(|location| covers(location, &address)))
 }
 
 fn assignees(run: &StoredRun) -> impl Iterator<Item = Assignee> {
@@ -209,19 +211,19 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let mut updates = vec![note(latest)];
     let Some(at) = run else { return updates };
     // A backfill neither replaces the scheduled run, nor is cancelled by it.
-    let going =
+    let active =
         Vec::from_iter(runs.iter().filter(|run| !run.run.state.is_over() && run.run.asked.is_empty()));
     let mut due = Some(Run { at: format_time(at), is_dated: true, ..Run::default() });
     match job.if_running {
-        IfRunning::Skip if !going.is_empty() => return updates,
+        IfRunning::Skip if !active.is_empty() => return updates,
         IfRunning::Cancel => {
             let reason = "the next run was due";
             updates.extend(
-                going.iter().map(|run| end_run(resource, run, RunStage::Cancelled, reason, now.wall)),
+                active.iter().map(|run| end_run(resource, run, RunStage::Cancelled, reason, now.wall)),
             );
         }
         // A waiting run will find all files, unless each run reads the files of its own time.
-        _ if going.len() >= if job.names_its_time() { RUNS_OF_TIMES_MAX } else { RUNS_WAITING_MAX } => {
+        _ if active.len() >= if job.names_its_time() { RUNS_OF_TIMES_MAX } else { RUNS_WAITING_MAX } => {
             due = None
         }
         _ => {}
@@ -435,18 +437,18 @@ enum Work {
 fn unassigned_work(
     parsed: &ParsedJob,
     stored: &StoredRun,
-    there: &BTreeSet<Assignee>,
+    available: &BTreeSet<Assignee>,
     now: SchedulerTime,
 ) -> Vec<Work> {
     let run = &stored.run;
     let is_free = |on: Option<Assignee>, tries: u32, changed_at_micros: u64| match on {
-        Some(assignee) => !there.contains(&assignee),
+        Some(assignee) => !available.contains(&assignee),
         None => has_passed(retry_delay(tries), changed_at_micros, now),
     };
-    let is_mine = parsed.job.is_some() && is_free(run.on, run.tries, stored.changed_at_micros);
+    let is_assignable = parsed.job.is_some() && is_free(run.on, run.tries, stored.changed_at_micros);
     match run.state {
-        RunStage::Waiting | RunStage::Planning if is_mine => vec![Work::Plan],
-        RunStage::Committing if is_mine => vec![Work::Commit],
+        RunStage::Waiting | RunStage::Planning if is_assignable => vec![Work::Plan],
+        RunStage::Committing if is_assignable => vec![Work::Commit],
         RunStage::Scoring => {
             let part = |number: u64| stored.parts.get(&number).cloned().unwrap_or_default();
             let parts: Vec<(u64, StoredPartition)> =
@@ -454,7 +456,7 @@ fn unassigned_work(
             // Predictions for the inference log wait on the node that scored them, and may be gone with it.
             let is_done = |part: &Partition| {
                 part.is_done()
-                    && part.logged.is_none_or(|logged| there.iter().any(|it| it.node == logged.node))
+                    && part.logged.is_none_or(|logged| available.iter().any(|it| it.node == logged.node))
             };
             if parts.iter().all(|(_, stored)| is_done(&stored.part)) {
                 return vec![Work::Commit];
@@ -531,7 +533,7 @@ fn expired_details(parsed: &ParsedJob) -> Vec<DetailUpdate> {
             !run.run.state.is_over() || (run.run.state != RunStage::Done && newest == Some(id))
         })
     };
-    let is_left = |about: &str| match about.split_once(' ') {
+    let is_expired = |about: &str| match about.split_once(' ') {
         Some(("run", id)) => gone.contains(id),
         Some((TOKENS, rest)) => {
             rest.split('/').next().is_some_and(|id| gone.contains(id) || runs.iter().all(|run| run.id != id))
@@ -539,6 +541,6 @@ fn expired_details(parsed: &ParsedJob) -> Vec<DetailUpdate> {
         Some(("part" | ".plan", rest)) => !can_be_resumed(rest.split('/').next().unwrap_or_default()),
         _ => false,
     };
-    let left = resource.details.iter().filter(|(about, _)| is_left(about));
-    left.map(|(about, detail)| delete_detail(resource, about, detail)).collect()
+    let expired = resource.details.iter().filter(|(about, _)| is_expired(about));
+    expired.map(|(about, detail)| delete_detail(resource, about, detail)).collect()
 }

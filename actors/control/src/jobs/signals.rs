@@ -1,4 +1,5 @@
 //! The signals of jobs and streams, for alerts and `starling status`.
+//! A signal is a metric that alerts can watch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::resources::all_of;
 use crate::resources::document::spec_of;
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
-/// A stream or a run is blocked after this many failures. The first one is often that of a node.
+/// Number of failures after which a stream or a run is reported. The first failure is often caused by a lost node.
 const FAILURES_MIN: u32 = 2;
 const FAILED_DATE_VISIBLE_FOR: jiff::SignedDuration = jiff::SignedDuration::from_hours(24);
 

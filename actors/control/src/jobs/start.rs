@@ -1,4 +1,5 @@
 //! Decides what a request for a run does: it creates a run, joins the one with the same id, or resumes it. Pure.
+//! A run is one execution of a batch job. A detail is a named JSON record that the Raft log stores with a resource.
 
 use jiff::Timestamp;
 use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DetailUpdate, TOGETHER_SINCE};
@@ -14,7 +15,7 @@ use crate::resources::document::spec_of;
 
 /// Every start changes this detail, so that only one of two simultaneous starts is written.
 const RUNS: &str = ".runs";
-/// As in Airflow.
+/// The same limit as in Airflow.
 const RUN_ID_CHARACTERS_MAX: usize = 250;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -211,8 +212,8 @@ pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<Det
         known.run.warning.clone()
     };
     // The parts keep their own node seconds, so only the rest is kept here.
-    let of_parts: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();
-    let node_seconds = known.run.node_seconds.saturating_sub(of_parts);
+    let partition_seconds: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();
+    let node_seconds = known.run.node_seconds.saturating_sub(partition_seconds);
     let ended = String::new();
     let reason = String::new();
     let run =

@@ -13,7 +13,7 @@ fn is_name(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && !matches!(text, "." | "..") && text.chars().all(is_allowed)
 }
 
-/// Checks the address of a topic for predictions. The text of an error follows the name of the field.
+/// Checks the address of a topic for predictions. The caller puts the field's name in front of the error text.
 pub fn check_target(address: &str) -> Result<(), String> {
     locations::check(address)?;
     let name = address.rsplit('/').next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Keeps the rows of a store for a fixed time, within a limit on their size. The oldest rows leave first.
+//! Caches the rows of a feature store for a fixed time, within a size limit. The oldest rows are evicted first.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

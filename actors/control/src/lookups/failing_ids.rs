@@ -33,8 +33,9 @@ impl From<String> for CallFailure {
     }
 }
 
-/// Splits a call that has failed for the reason `reason` in halves. An id is missing only if it fails alone twice, and the
-/// server answers another in between, so that no outage is taken for missing ids. `answered` has worked before.
+/// Bisects a call that has failed with `reason`. An id counts as missing only if it fails alone twice and the server
+/// responds for another id in between, so that an outage is not mistaken for missing ids. `answered` is an entity that
+/// has succeeded before.
 pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFailure>>>(
     entities: &[Entity],
     mut answered: Option<Entity>,
@@ -52,7 +53,7 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
     let mut rows = vec![StoredRow::Failed(Arc::from(reason.as_str())); entities.len()];
     let mut failed = Vec::from_iter(std::iter::once(0..entities.len()));
     let mut suspects = Vec::new();
-    // The calls for the suspects, and the one before them, are held back.
+    // Enough calls are reserved to retry each suspect, and to check a working id before that.
     while let Some(part) = failed.pop() {
         if part.len() == 1 {
             suspects.push(part.start);

@@ -44,7 +44,7 @@ pub(super) struct FeastClient {
 struct Pool {
     /// `None` until the secrets were read for the first time.
     endpoint: watch::Receiver<Option<Result<Arc<Endpoint>, String>>>,
-    /// The result of the last check. Requests are sent whatever it is.
+    /// The error of the last health check, if it failed. Requests are sent regardless.
     unreachable: watch::Receiver<Option<String>>,
     calls: Semaphore,
 }
@@ -255,9 +255,10 @@ impl FeastResponse {
     /// Finds a feature by its name, or by `view:name`. Returns `None` if the service does not have it.
     fn column(&self, field: &str) -> Result<Option<&FeatureColumn>, String> {
         let full = field.replacen(':', "__", 1);
-        let is_it =
+        let is_match =
             |name: &str| name == full || name.strip_suffix(field).is_some_and(|view| view.ends_with("__"));
-        let mut found = self.metadata.feature_names.iter().zip(&self.results).filter(|(name, _)| is_it(name));
+        let mut found =
+            self.metadata.feature_names.iter().zip(&self.results).filter(|(name, _)| is_match(name));
         match (found.next(), found.next()) {
             (Some(_), Some(_)) => {
                 Err(format!("several views have the feature '{field}'; write `field: VIEW:{field}`"))

@@ -1,4 +1,6 @@
 //! `kind: Inputs`: the inputs of a model that come from lookups. The resource has the name of its model.
+//! A lookup is a declared feature store from which models get inputs. A binding maps one input to a field of that
+//! store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +26,7 @@ use crate::suggestions::did_you_mean;
 const BINDINGS_MAX: usize = 1_000;
 /// Each lookup costs every request a round trip.
 const LOOKUPS_MAX: usize = 8;
-/// An input that got its default in this many rows in a row is probably not in the store.
+/// An input that got its default in this many consecutive rows is probably not in the store.
 const DEFAULT_ROWS_MIN: u64 = 100;
 
 /// The inputs of a model that come from feature stores, by name.

@@ -1,5 +1,5 @@
-//! Batch inference looks nothing up, so its table must have the looked-up inputs. If it lacks some, this file
-//! suggests a join.
+//! Batch inference does not query feature stores, so its table must contain the inputs that requests get from them. If
+//! some are missing, this file builds an error message that suggests a join.
 
 use serde::{Deserialize, Serialize};
 use starling_domain::State;
@@ -30,7 +30,7 @@ impl LookedUpColumns {
             .unwrap_or_default()
     }
 
-    /// Returns an error message if some of the `unfed` inputs are looked up.
+    /// Returns an error message if some of the `unfed` inputs, which have no column, come from a feature store.
     pub fn advice(&self, unfed: &[&str]) -> Option<String> {
         let missing: Vec<_> =
             self.inputs.iter().filter(|(input, _)| unfed.contains(&input.as_str())).collect();

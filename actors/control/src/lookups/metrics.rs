@@ -1,4 +1,4 @@
-//! The Prometheus metrics of lookups.
+//! The Prometheus metrics of feature store lookups.
 
 use prometheus::core::Metric;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, Registry};

@@ -72,7 +72,7 @@ impl Connection {
                         });
                     }
                 };
-                // Replies that have not come stay late.
+                // Commands without a reply by the deadline keep the result `ReadFailure::Late`.
                 let _ = timeout_at(until, receive).await;
                 Ok(replies)
             }

@@ -40,7 +40,7 @@ impl RedisAddress {
         Self { info: self.info.clone().set_addr(address), ..self.clone() }
     }
 
-    /// `tls` has the files of the manifest.
+    /// `tls` holds the certificate files that the manifest names.
     pub(super) fn parse(url: Url, mut tls: Option<Tls>) -> Result<Self, String> {
         let info = url.as_str().into_connection_info();
         let info = info.map_err(|_| "its `url` is not an address such as redis://HOST:6379/0".to_owned())?;
@@ -61,7 +61,7 @@ impl RedisAddress {
                 ["0", "f", "false", "n", "no", "none", "optional"].contains(&value.to_lowercase().as_str());
             match &*option {
                 "db" => settings = settings.set_db(value.parse().map_err(|_| invalid("must be a number"))?),
-                // Credentials before the host come first.
+                // Credentials before the host take precedence over these options.
                 "username" | "user" if settings.username().is_none() => {
                     settings = settings.set_username(&*value)
                 }

@@ -1,4 +1,5 @@
-//! The signals of lookups: each node reports its last minute, and the leader adds the reports up.
+//! The alert metrics (signals) of feature store lookups. Each node reports its last minute, and the leader sums the
+//! reports.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::resources::all_of;
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 const WINDOW: Duration = Duration::from_mins(1);
-/// Shortest time between two marks, which bounds their number.
+/// Shortest time between two snapshots of the totals, which bounds their number.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 /// A lookup is failing if at least one in this many round trips fails.
 const FAILING_ONE_IN: u64 = 100;
@@ -67,8 +68,9 @@ fn for_each_lookup<'a>(
 ) -> Vec<Reading> {
     let reading = |lookup: &Arc<Resource>| {
         let name = lookup.key.name.as_str();
-        let of_node =
-            |node: &'a NodeReport| Some((node.node_id, node.lookups.iter().find(|one| one.name == name)?));
+        let of_node = |node: &'a NodeReport| {
+            Some((node.node_id, node.lookups.iter().find(|report| report.name == name)?))
+        };
         read(ObjectRef::from(&lookup.key), &cluster.live_reports().filter_map(of_node).collect::<Vec<_>>())
     };
     all_of::<Lookup>(cluster.state).filter_map(reading).collect()
@@ -104,8 +106,8 @@ pub(crate) fn outages(cluster: &ClusterView<'_>) -> BTreeMap<String, String> {
 
 fn miss_ratio(cluster: &ClusterView<'_>) -> Vec<Reading> {
     for_each_lookup(cluster, |about, reports| {
-        let misses = sum(reports, |one| one.misses);
-        let ids = sum(reports, |one| one.ids);
+        let misses = sum(reports, |report| report.misses);
+        let ids = sum(reports, |report| report.ids);
         Some(Reading {
             requests: ids,
             ..Reading::amount(about, (ids > 0).then(|| misses as f64 / ids as f64))
@@ -115,8 +117,8 @@ fn miss_ratio(cluster: &ClusterView<'_>) -> Vec<Reading> {
 
 fn latency_p99(cluster: &ClusterView<'_>) -> Vec<Reading> {
     for_each_lookup(cluster, |about, reports| {
-        let at_most = |bucket: usize| sum(reports, |one| one.latency.get(bucket).copied().unwrap_or(0));
-        let requests = sum(reports, |one| one.round_trips);
+        let at_most = |bucket: usize| sum(reports, |report| report.latency.get(bucket).copied().unwrap_or(0));
+        let requests = sum(reports, |report| report.round_trips);
         Some(Reading { requests, ..Reading::amount(about, quantile(0.99, requests, at_most)) })
     })
 }

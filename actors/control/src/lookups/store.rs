@@ -1,4 +1,5 @@
 //! The client of one lookup. It adds the checks of ids, the cache, the deadline and the metrics to Redis or Feast.
+//! A lookup is a declared feature store from which models get inputs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,9 +44,9 @@ pub struct LookupStore {
     last_failure: Mutex<String>,
     /// For each field, the number of rows that got its default since one had a value.
     default_streaks: Mutex<BTreeMap<String, u64>>,
-    /// Spares most requests the lock.
+    /// Whether `default_streaks` has any entry, so that most requests need not lock it.
     has_streaks: AtomicBool,
-    /// Keep the connections open. They end with the store.
+    /// The tasks that keep the connections open. They end when the store is dropped.
     _tasks: JoinSet<()>,
 }
 
@@ -181,10 +182,11 @@ impl LookupStore {
             Some(StoredRow::Found(values))
         };
         let known: Vec<Option<StoredRow>> = query.ids.iter().map(known).collect();
-        let open: Vec<&EntityId> =
+        let to_fetch: Vec<&EntityId> =
             query.ids.iter().zip(&known).filter(|(_, row)| row.is_none()).map(|(id, _)| id).collect();
-        let fetched = if open.is_empty() { Vec::new() } else { self.round_trip(query, &open, started).await };
-        for (id, row) in open.iter().zip(&fetched) {
+        let fetched =
+            if to_fetch.is_empty() { Vec::new() } else { self.round_trip(query, &to_fetch, started).await };
+        for (id, row) in to_fetch.iter().zip(&fetched) {
             match row {
                 StoredRow::Found(values) => {
                     self.metrics.found.inc();

@@ -1,4 +1,5 @@
-//! `comparison` in manifests: when a shadow's prediction counts as equal to the live one.
+//! Parses the `comparison` field of manifests, which decides when a shadow's prediction counts as equal to the live
+//! one.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! `when` in manifests: conditions on the parameters and metadata of a request.
+//! Parses the `when` field of manifests: conditions on the parameters and metadata of a request.
 
 use schemars::JsonSchema;
 use serde::Deserialize;

@@ -1,4 +1,4 @@
-//! Checks a model's `quality` against its inference logging, its inputs and its outputs.
+//! Checks a model's `quality` settings against its inference logging (`capture`), its inputs and its outputs.
 
 use starling_domain::{Model, State};
 use starling_engine::output_ref::OutputRef;
@@ -40,7 +40,7 @@ impl Quality {
         outputs.into_iter().filter_map(|(field, name)| Some((field, name.as_deref()?)))
     }
 
-    /// The setting `score` without the name of its group.
+    /// The `score` setting without its `outputs.` prefix.
     pub fn score_name(&self) -> Option<&str> {
         self.score.as_deref().map(|score| score.strip_prefix("outputs.").unwrap_or(score))
     }
@@ -154,11 +154,11 @@ fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
 
 /// Splits `outputs.probabilities[2]` into `outputs` and `probabilities`. The first part may be empty.
 fn split(path: &str) -> (&str, &str) {
-    let complete = OutputRef::parse(path, |_| false).output;
-    let grouped = complete.split_once('.');
+    let full_name = OutputRef::parse(path, |_| false).output;
+    let grouped = full_name.split_once('.');
     grouped
         .filter(|(group, _)| ["inputs", "outputs", "kept", "parameters"].contains(group))
-        .unwrap_or(("", complete))
+        .unwrap_or(("", full_name))
 }
 
 fn is_among(known: &[&str], path: &str) -> bool {

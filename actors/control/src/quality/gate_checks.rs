@@ -1,4 +1,5 @@
 //! Finds out before a rollout starts whether its gates on quality can come to a verdict. Pure.
+//! To replay a version is to run it on logged requests that another version has served.
 
 use starling_domain::rollouts::spec::{Gate, GateTest};
 use starling_domain::rollouts::{RolloutSpec, Stage};
@@ -118,7 +119,7 @@ pub enum NeverReplayed {
     WithoutTraffic(VersionLabel),
 }
 
-/// `with_effects` are those of the stable version and the candidate that must get nothing but requests.
+/// `with_effects` lists which of the stable and candidate versions have side effects, and so must not be replayed.
 pub fn check_side_effects(spec: &RolloutSpec, with_effects: &[&Version]) -> Result<(), NeverReplayed> {
     let stages = spec.stages();
     let replays =

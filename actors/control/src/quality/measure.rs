@@ -1,4 +1,4 @@
-//! Measures one model on this node, for a report or for alerts.
+//! Measures the quality of one model from its logged predictions and their labels, for a report or for alerts.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,6 +25,7 @@ use crate::ranking::Ranking;
 use crate::resources::{FieldError, all_of};
 
 const PERIODS_MAX: usize = 1_000;
+/// Length of the time range if the request specifies none.
 const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
 /// Each measurement has a process of its own, so further requests wait.
 static MEASURING: Semaphore = Semaphore::const_new(2);

@@ -21,7 +21,7 @@ use crate::resources::all_of;
 use crate::resources::document::spec_of;
 use crate::signals::{ClusterView, Monitored, ObjectRef, Per, Probe, QUALITY_WINDOW, Reading, Signal};
 
-/// A measurement reads the whole label table, so it is repeated only after this many intervals of the journal.
+/// Number of inference log flush intervals between two measurements, each of which reads the whole label table.
 const INTERVALS_BETWEEN: u32 = 60;
 /// How often the monitor looks for measurements that are due.
 const POLL_EVERY: Duration = Duration::from_secs(1);

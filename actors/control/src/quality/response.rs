@@ -1,4 +1,5 @@
-//! Converts the report of the worker for the inference log to the response of the admin API, with confidence intervals.
+//! Converts the quality report of the inference log's worker process to the admin API's response, and adds confidence
+//! intervals.
 
 use std::cmp::Ordering;
 
@@ -184,9 +185,9 @@ fn metric(name: &str, measured: &Measured, alpha: Alpha) -> QualityMetric {
 
 fn comparison(report: &QualityReport, comparison: &PairedComparison, alpha: Alpha) -> QualityComparison {
     let PairedComparison { baseline, candidate, .. } = comparison;
-    let differences = |[of_baseline, of_candidate, differences]: [&MetricValues; 3]| {
+    let differences = |[baseline_metrics, candidate_metrics, differences]: [&MetricValues; 3]| {
         let difference = |(name, measured): (&Metric, &Measured)| {
-            let of = |metrics: &MetricValues| {
+            let metric_in = |metrics: &MetricValues| {
                 metrics.get(name).map(|measured| metric(report.name_of(*name), measured, alpha))
             };
             let difference = metric(report.name_of(*name), measured, alpha);
@@ -197,8 +198,8 @@ fn comparison(report: &QualityReport, comparison: &PairedComparison, alpha: Alph
             };
             QualityDifference {
                 name: report.name_of(*name).to_owned(),
-                baseline: of(of_baseline),
-                candidate: of(of_candidate),
+                baseline: metric_in(baseline_metrics),
+                candidate: metric_in(candidate_metrics),
                 difference: Some(difference),
                 better: better.to_owned(),
             }

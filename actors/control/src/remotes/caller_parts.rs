@@ -1,4 +1,5 @@
-//! Selects the parts of a request that a remote service's format can carry. Pure.
+//! Selects the parts of a caller's request (body, query and parameters) that are forwarded to an external model
+//! service, depending on the service's format.
 
 use starling_engine::parameters::{ParameterMap, is_for_server};
 use starling_engine::remote::{BodyForm, CallerParts, RawBody};
@@ -8,7 +9,7 @@ use url::Url;
 
 use super::spec::Format;
 
-/// Starling has no use for these parameters of the protocol, and a server may have.
+/// Open Inference Protocol parameters that Starling does not use, but that the remote server may need.
 const FOR_TENSOR_SERVERS: [&str; 4] = ["content_type", "sequence_id", "sequence_start", "sequence_end"];
 
 pub(super) fn from_request(
@@ -18,7 +19,7 @@ pub(super) fn from_request(
 ) -> CallerParts {
     let is_callers = |name: &str| !is_for_server(name) && name != WANTED;
     if format.has_tensors() {
-        // The others describe how the tensor has reached this node.
+        // Parameters with these prefixes only describe how the tensor reached this node, so they are not forwarded.
         let is_of_values =
             |name: &str| !["starling_", "binary_data", "shared_memory"].iter().any(|it| name.starts_with(it));
         let of_inputs =

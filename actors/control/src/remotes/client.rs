@@ -1,4 +1,5 @@
-//! Calls one service, and checks its health.
+//! The HTTP and gRPC client of one external model service (`kind: Remote`). It forwards predictions to the service and
+//! checks its health.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,7 +49,7 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 pub(super) struct ServiceClient {
     name: String,
     pub spec: Remote,
-    /// The model's envelope.
+    /// The wrapper keys around the rows in the model's JSON requests and responses.
     pub envelope: Option<Envelope>,
     /// Drives the connections, separately from Raft's runtime.
     runtime: Handle,
@@ -260,6 +261,7 @@ impl ServiceClient {
         answer.notices.push("the service's /schema.json cannot be read or does not describe this path, so BentoML's client cannot call the model".to_owned());
     }
 
+    /// Calls the service with JSON bodies that are built from the input tensors.
     async fn rebuilt(&self, endpoint: &Endpoint, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
         let format = self.spec.format;
         // No row is sent if a later one cannot be.
@@ -334,16 +336,16 @@ impl ServiceClient {
         call: &RemoteCall<'_>,
     ) -> Result<Response, RunError> {
         let mut request = request.add_query(caller_parts::query_for(&endpoint.url, &call.terms.parts.query));
-        let _turn = self.calls.acquire().await;
+        let _permit = self.calls.acquire().await;
         let limits = [call.terms.deadline, call.terms.run_ends].into_iter().flatten();
-        let left = limits
+        let remaining = limits
             .map(|end| end.saturating_duration_since(Instant::now()))
             .fold(self.spec.timeout(), Duration::min);
         // Rounded up, so that the service does not give up before this client does.
-        let left = starling_timing::as_millis(left) + 1;
+        let remaining = starling_timing::as_millis(remaining) + 1;
         let time_left = match self.spec.format {
-            Format::V2Grpc => (GRPC_TIMEOUT, format!("{left}m")),
-            _ => (TIME_LEFT, left.to_string()),
+            Format::V2Grpc => (GRPC_TIMEOUT, format!("{remaining}m")),
+            _ => (TIME_LEFT, remaining.to_string()),
         };
         for (name, value) in
             call.terms.traceparent.clone().map(|it| (TRACEPARENT, it)).into_iter().chain([time_left])
@@ -425,7 +427,8 @@ impl ServiceClient {
 }
 
 impl Endpoint {
-    /// A success loses only the whole path and query of a secret address, and long secret headers, so that no ordinary word is lost.
+    /// Removes secrets from a successful response: only the full path and query of a secret address, and long secret
+    /// headers, so that no ordinary word is removed.
     fn without_secrets(&self, body: Bytes) -> Bytes {
         let path = (!self.path_secrets.is_empty()).then(|| self.url.path().to_owned());
         // Only a secret address can have a query.

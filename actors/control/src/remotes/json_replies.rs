@@ -1,5 +1,6 @@
-//! Reads the response of a service with plain JSON: a value for each row, and the outputs in those values.
-//! Pure.
+//! Parses the plain JSON response of an external model service into a value for each row, and then into outputs. A
+//! relayed call forwards the caller's body unchanged; a rebuilt call has a body that was built from tensors. An
+//! envelope is the wrapper keys around the rows.
 
 use std::collections::BTreeSet;
 

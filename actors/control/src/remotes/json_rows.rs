@@ -1,4 +1,4 @@
-//! Writes the calls of the formats with plain JSON: an object for each row of a request. Pure.
+//! Builds the JSON request bodies for an external model service from input tensors, with one object for each row.
 
 use starling_domain::models::DataType;
 use starling_engine::remote::{CallerParts, RemoteInput};
@@ -40,7 +40,7 @@ pub(super) fn bodies(
 /// Writes the rows of a request one after the other.
 struct RowWriter<'a> {
     columns: Vec<(&'a RemoteInput, JsonWriter<'a>)>,
-    /// Otherwise a row is the value of its only input.
+    /// Whether a row is an object with the inputs' names. Otherwise a row is the value of its only input.
     has_names: bool,
     /// Already serialized rows, which are used instead of the columns.
     written: std::slice::Iter<'a, String>,
@@ -80,13 +80,13 @@ impl<'a> RowWriter<'a> {
 
 /// An integer keeps its form, also if a missing value in another row has turned its column into floats.
 fn write_cell(
-    own: DataType,
+    declared_type: DataType,
     shape: &[i64],
     writer: &mut JsonWriter<'_>,
     json: &mut String,
 ) -> Result<(), &'static str> {
     if let Some((length, inner)) = shape.split_first() {
-        return write_list(*length as usize, json, |_, json| write_cell(own, inner, writer, json));
+        return write_list(*length as usize, json, |_, json| write_cell(declared_type, inner, writer, json));
     }
     if let Some((float, rest)) = writer.rest.split_first_chunk::<8>()
         && writer.data_type == DataType::Fp64
@@ -94,9 +94,11 @@ fn write_cell(
         if f64::from_le_bytes(*float).is_infinite() {
             return Err("an infinite number");
         }
-        if let Some(exact) = (!own.is_float()).then(|| cast(DataType::Fp64, float, own)).flatten() {
+        if let Some(exact) =
+            (!declared_type.is_float()).then(|| cast(DataType::Fp64, float, declared_type)).flatten()
+        {
             writer.rest = rest;
-            return JsonWriter { data_type: own, style: Style::Protocol, rest: &exact }
+            return JsonWriter { data_type: declared_type, style: Style::Protocol, rest: &exact }
                 .write(&[], json)
                 .or(Err("a number"));
         }

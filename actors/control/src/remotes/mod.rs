@@ -1,4 +1,5 @@
-//! Services that serve remote versions: their documents, their clients, and the formats of their calls.
+//! Remote versions forward their requests to an external model service. This module has the `Remote` resource, the
+//! clients of these services, and their request formats.
 
 mod caller_parts;
 mod client;

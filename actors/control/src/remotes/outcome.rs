@@ -45,7 +45,8 @@ impl Outcome {
     }
 }
 
-/// A 401 or a 404 is not the caller's mistake: as one, it would hide an expired secret from the error rate.
+/// Classifies a failed HTTP call. A 401 or a 404 does not count as the caller's mistake, because that would hide an
+/// expired secret from the error rate.
 pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerParts) -> Outcome {
     let reason = || Reason::from(described(failure));
     let rejection = match failure {
@@ -75,9 +76,9 @@ pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerPa
         400 if has_raised => Outcome::Decided(RunError::Failed(reason())),
         status @ 400..500 => {
             let status = DeclinedStatus::new(status.into()).unwrap_or(DeclinedStatus::BadRequest);
-            let words =
+            let message =
                 if rejection.body.contains(STACK_TRACE) { &rejection.message } else { &rejection.body };
-            Outcome::Decided(with_reply(declined(status, words.clone())))
+            Outcome::Decided(with_reply(declined(status, message.clone())))
         }
         _ => unclear(RunError::Failed(reason())),
     }
@@ -119,8 +120,8 @@ pub(super) fn from_status(code: Code, message: String) -> Outcome {
     })
 }
 
-fn declined(status: DeclinedStatus, words: String) -> RunError {
-    RunError::Declined(status, Reason::quoting("the service has declined the request", bounded(words)))
+fn declined(status: DeclinedStatus, message: String) -> RunError {
+    RunError::Declined(status, Reason::quoting("the service has declined the request", bounded(message)))
 }
 
 pub(super) fn wrong_answer(problem: String) -> RunError {

@@ -1,4 +1,5 @@
-//! Keeps one client for each declared service on this node, and gives it only to the model that its document names.
+//! Keeps one client for each external model service (`kind: Remote`) on this node. Only the model that the resource
+//! names may use the client.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};

@@ -26,7 +26,7 @@ const GRPC_SERVICE: &str = "/inference.GRPCInferenceService";
 const GRPC_PREFIX_BYTES: usize = 5;
 
 pub(super) struct ModelAddress {
-    /// Without `/infer`.
+    /// The model's URL, without the `/infer` suffix.
     url: Url,
     name: String,
     /// Empty if the server chooses one.
@@ -136,7 +136,8 @@ impl ModelAddress {
     }
 }
 
-/// Gives a single value of a row the list that the server declares. The error names what tensors cannot hold.
+/// Adapts inputs to the types and shapes that the server declares, such as `[n]` to `[n, 1]`. Fails if an input has a
+/// missing value or a fraction that its type cannot hold.
 pub(super) fn for_server(
     inputs: &[RemoteInput],
     declared: &[TensorSpec],

@@ -1,4 +1,5 @@
-//! The messages of `CallRemote`, by which jobs, replays and commands reach a service. Its secrets stay in the node.
+//! Converts the messages of the `CallRemote` RPC. Jobs, replays and commands use it to call an external model service
+//! through a node, so that the service's secrets stay in the node.
 
 use std::path::PathBuf;
 
@@ -18,7 +19,7 @@ use super::outcome::DEFAULT_RETRY_AFTER;
 pub struct RemoteAccess {
     pub model: String,
     pub server: String,
-    /// The process gets it in its environment.
+    /// File with the secret for requests to `server`. The process receives it through its environment.
     #[serde(skip)]
     pub secret_file: Option<PathBuf>,
 }
@@ -65,8 +66,8 @@ pub fn output_from_wire(tensor: RemoteTensor) -> Option<(String, OutputColumn)> 
     fits.then(|| (tensor.name, OutputColumn::from_raw(data_type, tensor.shape, tensor.raw)))
 }
 
-/// The caller has sent all rows, so it may read the service's error message. A failure of the rows is their fault,
-/// so that a table finds and names the row.
+/// Converts an error for the caller, who sent all rows and so may read the service's message. A failed prediction
+/// becomes `InvalidArgument`, so that batch scoring isolates and reports the row.
 pub fn to_status(error: &RunError) -> Status {
     match error {
         RunError::Invalid(_) | RunError::WrongInput(_) | RunError::Declined(..) | RunError::Failed(_) => {

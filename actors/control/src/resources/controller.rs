@@ -45,10 +45,10 @@ pub async fn run<C: Controller>(consensus: Consensus, controller: Arc<C>) {
         // A round over ten thousand resources takes a while, so rounds should take a tenth of the time at
         // most. The pause has a limit, because a round may have been slow for another reason.
         tokio::time::sleep((started.elapsed() * 10).clamp(PAUSE, PAUSE_MAX)).await;
-        let another = |applied: &AppliedState| !applied.state.resources.is_same(&state.resources);
+        let has_changed = |applied: &AppliedState| !applied.state.resources.is_same(&state.resources);
         tokio::select! {
             changed = status.wait_for(|status| status.is_leader != leads) => if changed.is_err() { return },
-            changed = applied.wait_for(another), if leads => if changed.is_err() { return },
+            changed = applied.wait_for(has_changed), if leads => if changed.is_err() { return },
             () = controller.wakeup(), if leads => {}
             () = tokio::time::sleep(shortened(C::INTERVAL)) => {}
         }

@@ -12,7 +12,8 @@ use super::document::{API_VERSION, Manifest, Metadata};
 use super::{FieldError, reader};
 use crate::signals::{Monitored, Probe, Signal};
 
-/// The subject of a resource. It decides how much of it a token for some models sees.
+/// What a resource is about. This decides how much of the resource is visible to a token that is limited to some
+/// models.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     /// The resource is about no model, and every token sees all of it.

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-// The reader recognises this type by its name.
+// The manifest deserializer in `reader.rs` recognises this type by its name.
 /// A string, or a list of strings.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct OneOrMany(Strings);

@@ -1,5 +1,5 @@
-//! Deletes the versions that their model's `keepVersions` no longer keeps, on the leader. The status of the resource says
-//! why old versions stay.
+//! Deletes old versions beyond the number in their model's `keepVersions` field, on the leader. The status of the
+//! `VersionRetention` resource lists the reasons why other old versions stay.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -16,7 +16,7 @@ pub use self::needs::fields_lost;
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
-/// A new version and the one that it replaces.
+/// At least two versions are kept: a new one and the one that it replaces.
 const KEEP_MIN: usize = 2;
 
 /// Deletes the old versions of a model. The resource has the name of its model.

@@ -94,8 +94,8 @@ pub(super) fn old_versions<'a>(
     is_loaded: impl Fn(Ordinal) -> bool + 'a,
 ) -> impl Iterator<Item = (&'a Arc<Version>, Option<Need>)> {
     let route = state.routes.get(model.name.as_str());
-    let of_model = state.rollouts.for_model(model.name.as_str()).filter(|rollout| rollout.is_over());
-    let last_rollout = of_model.max_by_key(|rollout| rollout.started_at);
+    let finished_rollouts = state.rollouts.for_model(model.name.as_str()).filter(|rollout| rollout.is_over());
+    let last_rollout = finished_rollouts.max_by_key(|rollout| rollout.started_at);
     let target = state.rollback_target(model).map(|target| target.ordinal);
     let need = move |version: &Version| {
         let ordinal = version.ordinal;

@@ -99,20 +99,20 @@ pub(crate) fn take_due(
     now: WallTime,
 ) -> Vec<Notification> {
     let mut due = Vec::new();
-    deferred.retain(|one| {
-        if applied.get() < one.id.index {
+    deferred.retain(|notice| {
+        if applied.get() < notice.id.index {
             return true;
         }
-        let Some(rollout) = state.rollouts.get(one.rollout.as_str()) else { return false };
-        let is_same_stage = rollout.started_at.get() <= one.id.index && rollout.stage == one.stage;
+        let Some(rollout) = state.rollouts.get(notice.rollout.as_str()) else { return false };
+        let is_same_stage = rollout.started_at.get() <= notice.id.index && rollout.stage == notice.stage;
         if !is_same_stage || rollout.approved || rollout.is_over() {
             return false;
         }
-        let Some(waiting) = waiting.get(one.rollout.as_str()).filter(|it| !it.has_obstacle) else {
+        let Some(waiting) = waiting.get(notice.rollout.as_str()).filter(|it| !it.has_obstacle) else {
             return true;
         };
-        let message = message(rollout, waiting, one.id, now);
-        due.push(Notification { id: one.id, to: one.to.clone(), message });
+        let message = message(rollout, waiting, notice.id, now);
+        due.push(Notification { id: notice.id, to: notice.to.clone(), message });
         false
     });
     due

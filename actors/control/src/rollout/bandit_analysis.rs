@@ -1,5 +1,5 @@
-//! Evaluates a bandit once: estimates the mean reward of each arm, and decides which weights would be
-//! published and whether there is a winner. Pure.
+//! Evaluates a bandit once: estimates the mean reward of each arm, and decides which weights would be published and
+//! whether there is a winner. Pure. A slice is a time interval in which rewards are summed.
 
 use std::collections::BTreeMap;
 
@@ -57,16 +57,16 @@ pub fn analyze(
     let (winner, waiting) = match bandit.stop {
         None => (None, Vec::new()),
         Some(stop) => {
-            let sure = f64::from(stop.probability_best.get()) / 1e6;
+            let probability_min = f64::from(stop.probability_best.get()) / 1e6;
             let loss = stop.expected_loss.map_or(f64::MAX, |loss| loss.0 as f64 / 1e6);
-            match StopCriteria::new(sure, loss, stop.min_rewards)?.judge(&publication) {
+            match StopCriteria::new(probability_min, loss, stop.min_rewards)?.judge(&publication) {
                 StopVerdict::Winner(winner) => {
                     let mut waiting = Vec::new();
                     let since = first_counted_slice(rollout, bandit, now);
-                    for (rival, of_rival) in
+                    for (rival, rival_rewards) in
                         rewards.iter().filter(|(arm, _)| **arm != winner.arm && takes_part(**arm))
                     {
-                        if !leads_within_periods(&rewards[&winner.arm], of_rival, since)? {
+                        if !leads_within_periods(&rewards[&winner.arm], rival_rewards, since)? {
                             waiting
                                 .push(UnmetCondition::LeadWithinPeriods { arm: winner.arm, rival: *rival });
                         }
@@ -82,11 +82,11 @@ pub fn analyze(
     let old: Vec<(ArmId, u32)> =
         ids(bandit).map(|(id, version)| (id, in_force.get(&version).copied().unwrap_or(0))).collect();
     let new: Vec<(ArmId, u32)> = publication.probabilities_ppm().collect();
-    let outlooks = ids(bandit).map(|(_, version)| version).zip(publication.arms);
-    let arms: Vec<(Ordinal, ArmEstimate)> = outlooks
-        .map(|(version, outlook)| {
-            let posterior_mean = unoriented(&bandit.reward, outlook.posterior_mean);
-            (version, ArmEstimate { posterior_mean, ..outlook })
+    let estimates = ids(bandit).map(|(_, version)| version).zip(publication.arms);
+    let arms: Vec<(Ordinal, ArmEstimate)> = estimates
+        .map(|(version, estimate)| {
+            let posterior_mean = unoriented(&bandit.reward, estimate.posterior_mean);
+            (version, ArmEstimate { posterior_mean, ..estimate })
         })
         .collect();
     Ok(BanditAnalysis {
@@ -99,7 +99,7 @@ pub fn analyze(
     })
 }
 
-/// With `halfLife`, the bandit has all but forgotten earlier rewards.
+/// The oldest slice whose rewards count. With the `halfLife` option, earlier rewards have almost no weight.
 fn first_counted_slice(rollout: &Rollout, bandit: &Bandit, now: LogTime) -> BatchNumber {
     const HALF_LIVES: u64 = 4;
     let slices = bandit
@@ -120,9 +120,9 @@ pub fn version_of(bandit: &Bandit, arm: ArmId) -> Option<Ordinal> {
 fn weights(arms: &[(Ordinal, ArmEstimate)]) -> Weights {
     let mut weights: Weights = arms
         .iter()
-        .filter(|(_, outlook)| outlook.probability_ppm > 0)
-        .filter_map(|(version, outlook)| {
-            Some((*version, PartsPerMillion::new(outlook.probability_ppm).ok()?))
+        .filter(|(_, estimate)| estimate.probability_ppm > 0)
+        .filter_map(|(version, estimate)| {
+            Some((*version, PartsPerMillion::new(estimate.probability_ppm).ok()?))
         })
         .collect();
     weights.sort();

@@ -133,6 +133,7 @@ impl RolloutController {
         }
     }
 
+    /// Clears the leader's state while this node does not act as the leader. Returns the time until the next check.
     fn rest(&self) -> Duration {
         self.kept.lock().rounds.clear();
         self.waiting.lock().clear();
@@ -149,8 +150,8 @@ impl RolloutController {
         if !due.is_empty() {
             let this = Arc::clone(self);
             // A thousand rollouts take a while, so the evaluations do not run on the threads of Raft.
-            let looked = tokio::task::spawn_blocking(move || this.evaluate(&applied, &due, at)).await;
-            match looked {
+            let evaluated = tokio::task::spawn_blocking(move || this.evaluate(&applied, &due, at)).await;
+            match evaluated {
                 Ok(commands) => self.propose_all(commands).await,
                 Err(error) => tracing::error!(%error, "a pass over the rollouts failed; trying again"),
             }
@@ -171,20 +172,20 @@ impl RolloutController {
         };
         let in_contact = self.peers.health().borrow().in_contact();
         self.kept.lock().presence.update(&applied.state, &self.board.view(), &in_contact, at);
-        let looked = self.with_view(&applied.state, &traffic, at, |view, rounds| {
+        let evaluated = self.with_view(&applied.state, &traffic, at, |view, rounds| {
             rounds.retain_active(view.state);
-            let looked = rounds.evaluate(view, due, at);
+            let evaluated = rounds.evaluate(view, due, at);
             *self.waiting.lock() = rounds.waiting();
-            looked
+            evaluated
         });
-        self.gate_store.record(&applied.state, &looked);
-        for looked in &looked {
-            if let Some(model) = applied.state.models.get(looked.rollout.spec.model.as_str()) {
-                self.metrics.set_results(model, looked);
+        self.gate_store.record(&applied.state, &evaluated);
+        for evaluated in &evaluated {
+            if let Some(model) = applied.state.models.get(evaluated.rollout.spec.model.as_str()) {
+                self.metrics.set_results(model, evaluated);
             }
         }
         self.metrics.pass.observe(at.elapsed().as_secs_f64());
-        looked.into_iter().filter_map(|looked| looked.plan.command).collect()
+        evaluated.into_iter().filter_map(|evaluated| evaluated.plan.command).collect()
     }
 
     /// Calls `use_view` with everything that evaluations depend on, and with the state that earlier
@@ -283,8 +284,8 @@ impl RolloutController {
         let model = state.models.get(rollout.spec.model.as_str())?;
         let (traffic, reported_by) = self.traffic(|model_id| model_id == model.id)?;
         let at = Instant::now();
-        let looked = self.with_view(&state, &traffic, at, |view, rounds| rounds.preview(view, rollout))?;
-        let PlannedRollout { rollout, measures, plan } = looked;
+        let evaluated = self.with_view(&state, &traffic, at, |view, rounds| rounds.preview(view, rollout))?;
+        let PlannedRollout { rollout, measures, plan } = evaluated;
         let mut report = describe(&rollout, model, &measures, &plan, reported_by);
         if rollout.is_over() {
             self.gate_store.restore(&mut report);
@@ -320,11 +321,11 @@ impl RolloutController {
         let traffic = traffic.as_if_in_stage(self.reports.traffic.directed_to(model.id), model.id, rollout);
         let at = Instant::now();
         // Gates need the same verdict twice in a row, and would get it with the same counts.
-        let looked = self.with_view(&state, &traffic, at, |view, _| {
+        let evaluated = self.with_view(&state, &traffic, at, |view, _| {
             let first = view.evaluate(rollout, &PlanMemory::default())?;
             view.evaluate(rollout, &first.plan.memory)
         });
-        let plan = looked.ok_or_else(refused)?.plan;
+        let plan = evaluated.ok_or_else(refused)?.plan;
         Ok(DryRun {
             spec: rollout.spec.clone(),
             stages: rollout.spec.stages(),

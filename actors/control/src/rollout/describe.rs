@@ -1,4 +1,6 @@
 //! Turns the evaluation of a rollout into a report, with the counts and the estimates of each version.
+//! Copies are the requests that are mirrored to a shadow version. A unit is the entity that an experiment randomizes,
+//! such as a user.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +48,7 @@ pub fn gate_reports(model: &Model, plan: &RolloutPlan) -> Vec<GateReport> {
         description: gate.summary(model),
         numbers: numbers(&gate.judgement, gate.gate.min_samples),
     });
-    let guardrails = plan.arms.experiment().into_iter().flat_map(|look| &look.guardrails);
+    let guardrails = plan.arms.experiment().into_iter().flat_map(|analysis| &analysis.guardrails);
     let guardrails = guardrails.map(|guarded| GateReport {
         requirement: GateRequirement::Guardrail(guarded.guardrail.clone()),
         version: guarded.version,
@@ -134,8 +136,9 @@ fn difference(
     plan: &RolloutPlan,
     version: Ordinal,
 ) -> Option<ArmDifference> {
-    let look = plan.arms.experiment()?;
-    let result = look.outcome.arms.iter().find(|result| look.arms.get(result.arm) == Some(&version))?;
+    let analysis = plan.arms.experiment()?;
+    let result =
+        analysis.outcome.arms.iter().find(|result| analysis.arms.get(result.arm) == Some(&version))?;
     let comparison = result.comparison.as_ref().ok()?;
     let advantage = comparison.advantage;
     let lower = comparison.interval.lower();
@@ -152,7 +155,7 @@ fn difference(
 
 /// Once an experiment has finished, its outcome counts, whatever rewards arrive later.
 fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
-    let control = plan.arms.experiment().filter(|look| look.control_wins()).map(|_| rollout.stable());
+    let control = plan.arms.experiment().filter(|analysis| analysis.control_wins()).map(|_| rollout.stable());
     match (&rollout.phase, &plan.arms) {
         _ if rollout.spec.arms().is_empty() => None,
         (RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. }, _) => {
@@ -160,8 +163,8 @@ fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
         }
         (RolloutPhase::Finished { ending: RolloutOutcome::Completed, .. }, _) => control,
         (RolloutPhase::Finished { .. }, _) | (_, ArmsAnalysis::None) => None,
-        (_, ArmsAnalysis::Experiment(look)) => look.winner().or(control),
-        (_, ArmsAnalysis::Bandit(look)) => look.winner,
+        (_, ArmsAnalysis::Experiment(analysis)) => analysis.winner().or(control),
+        (_, ArmsAnalysis::Bandit(analysis)) => analysis.winner,
     }
 }
 
@@ -206,24 +209,24 @@ fn beliefs(rollout: &Rollout, measures: &Measures, plan: &RolloutPlan, version: 
         _ => (lower, upper),
     };
     let strategy = &rollout.spec.strategy;
-    let look = &plan.arms;
+    let analysis = &plan.arms;
     if let Strategy::AbTest(experiment) = strategy {
         let interval = measures.rewards.get(&version).and_then(|sums| mean_interval(experiment, sums));
         return Beliefs { reward_interval: interval.map(within), ..Beliefs::default() };
     }
-    let (Strategy::Bandit(bandit), ArmsAnalysis::Bandit(look)) = (strategy, look) else {
+    let (Strategy::Bandit(bandit), ArmsAnalysis::Bandit(analysis)) = (strategy, analysis) else {
         return Beliefs::default();
     };
-    let Some((_, outlook)) = look.arms.iter().find(|(arm, _)| *arm == version) else {
+    let Some((_, estimate)) = analysis.arms.iter().find(|(arm, _)| *arm == version) else {
         return Beliefs::default();
     };
-    let mean = outlook.posterior_mean;
-    let deviation = outlook.posterior_deviation;
+    let mean = estimate.posterior_mean;
+    let deviation = estimate.posterior_deviation;
     let interval = deviation.is_finite().then_some((mean - 2.0 * deviation, mean + 2.0 * deviation));
     Beliefs {
         reward_mean: bandit.half_life.and_then(|_| mean.is_finite().then_some(mean)),
         reward_interval: interval.map(within),
-        probability_best: outlook.probability_best,
+        probability_best: estimate.probability_best,
     }
 }
 

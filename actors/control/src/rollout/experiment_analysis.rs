@@ -1,5 +1,5 @@
-//! Evaluates an A/B test once: compares each arm with the control, and draws the conclusion. Pure; the
-//! p-values of earlier evaluations are passed in.
+//! Evaluates an A/B test once: compares each arm with the control, and draws the conclusion. Pure; the p-values of
+//! earlier evaluations are passed in. A unit is the entity that an experiment randomizes, such as a user.
 
 use std::collections::BTreeMap;
 
@@ -104,17 +104,17 @@ pub fn analyze(
     kept: &RunningPValues,
 ) -> Result<ExperimentAnalysis, InferenceError> {
     let versions = control_first(rollout);
-    let nothing = ArmSums::default();
+    let empty_sums = ArmSums::default();
     let numbered = || (PRIMARY + 1..).zip(&experiment.guardrails);
-    let of_metric = |metric, version| measures.guardrails.get(&(metric, version)).unwrap_or(&nothing);
+    let of_metric = |metric, version| measures.guardrails.get(&(metric, version)).unwrap_or(&empty_sums);
     let arms: Vec<ArmData<'_>> = versions
         .iter()
         .map(|version| ArmData {
-            primary: measures.rewards.get(version).unwrap_or(&nothing),
+            primary: measures.rewards.get(version).unwrap_or(&empty_sums),
             guardrails: numbered()
                 .map(|(metric, guardrail)| {
                     if sees_only_events(guardrail, metric, measures, rollout.stable(), *version) {
-                        &nothing
+                        &empty_sums
                     } else {
                         of_metric(metric, *version)
                     }
@@ -179,10 +179,10 @@ pub fn mean_interval(experiment: &Experiment, sums: &ArmSums) -> Option<(f64, f6
     let interval = match experiment.metric.kind {
         spec::RewardKind::Conversion => {
             let total = sums.total().ok()?;
-            let repeated = Repetition::new(&[sums], (0.0, 1.0)).ok()?.design_effect;
+            let design_effect = Repetition::new(&[sums], (0.0, 1.0)).ok()?.design_effect;
             let count = total.count() as f64;
             let sum = total.sum().clamp(0.0, count);
-            BernoulliSequence::DEFAULT.effective_mean(sum / repeated, count / repeated, alpha)
+            BernoulliSequence::DEFAULT.effective_mean(sum / design_effect, count / design_effect, alpha)
         }
         spec::RewardKind::Bounded { .. } | spec::RewardKind::Unbounded => {
             let mean = MeanEstimate::from_arm(sums).ok()?;

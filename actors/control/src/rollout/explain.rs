@@ -1,5 +1,6 @@
-//! Explains why a request got its version. The choice is computed again from the id of the decision and its
-//! route revision (epoch). For a routing key, any route can be used. Pure.
+//! Explains why a request got its version. The choice is computed again from the id of the decision and its route
+//! revision (epoch). For a routing key, any route can be used. Pure. A decision is one routed prediction request. A
+//! bucket is the hash value of a routing key that rules and weights are compared with.
 
 use std::sync::Arc;
 

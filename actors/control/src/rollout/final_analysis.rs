@@ -12,13 +12,13 @@ use starling_proto::peer::last_look::{Gate, Version};
 use super::gate_history::{gates_of_plan, verdict_wire};
 use super::report::{GateNumbers, GateReport, GateVerdict, RolloutReport, VersionReport};
 
-/// `has_decided` says whether the evaluation proposed a step.
+/// Converts a report to the stored form of a rollout's last evaluation. `has_decided` is true if it proposed a step.
 pub(super) fn from_report(report: &RolloutReport, has_decided: bool, unix_us: u64) -> LastLook {
-    let of_plan = gates_of_plan(&report.rollout.spec);
+    let plan_gates = gates_of_plan(&report.rollout.spec);
     let gate = |report: &GateReport| {
         let GateNumbers { value, lower, upper, samples, samples_needed } = report.numbers;
         Some(Gate {
-            gate: of_plan
+            gate: plan_gates
                 .iter()
                 .position(|requirement| *requirement == report.requirement)?
                 .try_into()
@@ -66,11 +66,11 @@ pub(super) fn restore(report: &mut RolloutReport, last: Option<&LastLook>) {
     let Some(last) = last.filter(|last| last.has_decided || !was_decided_by_look) else {
         return report.gates.clear();
     };
-    let of_plan = gates_of_plan(&report.rollout.spec);
+    let plan_gates = gates_of_plan(&report.rollout.spec);
     let gate = |gate: &Gate| {
         let Gate { value, lower, upper, samples, samples_needed, .. } = *gate;
         Some(GateReport {
-            requirement: of_plan.get(usize::try_from(gate.gate).ok()?)?.clone(),
+            requirement: plan_gates.get(usize::try_from(gate.gate).ok()?)?.clone(),
             version: Ordinal::new(gate.ordinal),
             verdict: match gate.verdict() {
                 RolloutVerdict::Pass => GateVerdict::Pass,

@@ -1,4 +1,6 @@
 //! Records the values of rollout gates over time. Bounded; uses no clock and no network.
+//! A gate is a statistical check that a candidate version must pass. A "last look" is the latest evaluation of a
+//! rollout. A run is one execution of a rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,10 +68,10 @@ impl GateHistory {
     }
 
     /// Adds the numbers of an evaluation, unless a gate has none yet.
-    pub(super) fn add(&mut self, looked: &PlannedRollout, unix_us: u64) {
-        let rollout = &looked.rollout;
-        let plan = &looked.plan;
-        let of_plan = gates_of_plan(&rollout.spec);
+    pub(super) fn add(&mut self, evaluated: &PlannedRollout, unix_us: u64) {
+        let rollout = &evaluated.rollout;
+        let plan = &evaluated.plan;
+        let plan_gates = gates_of_plan(&rollout.spec);
         let gates = plan.gates.iter().map(|judged| {
             (
                 GateRequirement::Gate(judged.gate.clone()),
@@ -84,7 +86,7 @@ impl GateHistory {
             (requirement, guarded.version, &guarded.judgement, guardrail_verdict(guarded))
         });
         for (requirement, version, judgement, verdict) in gates.chain(guardrails) {
-            let gate = of_plan.iter().position(|one| *one == requirement);
+            let gate = plan_gates.iter().position(|one| *one == requirement);
             let gate = gate.and_then(|index| u32::try_from(index).ok());
             let Some((value, gate)) = judgement.estimate.zip(gate) else { continue };
             let finite = |bound: f64| bound.is_finite().then_some(bound);
@@ -143,7 +145,7 @@ impl GateHistory {
         theirs.last_looks.into_iter().for_each(|look| self.keep(look));
     }
 
-    /// Replaces the points from the first of these on.
+    /// Appends the `newer` points, and drops the existing points that are not older than the first of them.
     fn extend(&mut self, key: Key, newer: Vec<GatePoint>) {
         let Some(from) = newer.first().map(|point| point.unix_us) else { return };
         if !self.points.contains_key(&key) && self.points.len() >= GATES_MAX && !self.free_capacity(from) {
@@ -173,11 +175,11 @@ impl GateHistory {
 
     /// The history of a rollout, by gate and version.
     pub(super) fn get(&self, rollout: &Rollout) -> Vec<GateSeries> {
-        let of_plan = gates_of_plan(&rollout.spec);
+        let plan_gates = gates_of_plan(&rollout.spec);
         let run = rollout.started_at.get();
         let of_run = self.points.iter().filter(|((started_at, ..), _)| *started_at == run);
         let series = of_run.filter_map(|((_, gate, ordinal), points)| {
-            let requirement = of_plan.get(usize::try_from(*gate).ok()?)?.clone();
+            let requirement = plan_gates.get(usize::try_from(*gate).ok()?)?.clone();
             Some(GateSeries { requirement, version: Ordinal::new(*ordinal), points: points.clone() })
         });
         series.collect()

@@ -1,4 +1,5 @@
-//! The history of gates on disk: one file with all of it, and one to which later changes are appended.
+//! Stores the values of rollout gates over time on disk: a snapshot file, and a file to which later changes are
+//! appended.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -14,8 +15,8 @@ const CHANGES: &str = "gate-history.changes";
 
 pub(super) struct GateHistoryFile {
     folder: PathBuf,
-    /// Bytes that may still be appended before everything is written again. Nothing follows the end of an earlier
-    /// run's file, which may be torn.
+    /// Bytes that may still be appended before a new snapshot is written. It starts at 0, because the changes file of
+    /// an earlier process may end with a torn write.
     remaining: usize,
 }
 

@@ -1,5 +1,6 @@
-//! Keeps the history of gates on every node. The leader writes it, the others copy it from there, and each
-//! has it on disk. If a leader dies, or all nodes stop, the points since the last copy are lost.
+//! Keeps the history of gates on every node. The leader writes it, the others copy it from there, and each has it on
+//! disk. If a leader dies, or all nodes stop, the points since the last copy are lost. A point is the value of a
+//! rollout's gate at one evaluation. A run is one execution of a rollout.
 
 use std::io;
 use std::sync::Arc;
@@ -60,8 +61,8 @@ impl GateHistoryStore {
     }
 
     /// Adds the evaluations of one pass, on the leader.
-    pub(super) fn record(&self, state: &State, looked: &[PlannedRollout]) {
-        let reports = looked.iter().filter_map(|PlannedRollout { rollout, measures, plan }| {
+    pub(super) fn record(&self, state: &State, evaluated: &[PlannedRollout]) {
+        let reports = evaluated.iter().filter_map(|PlannedRollout { rollout, measures, plan }| {
             let model = state.models.get(rollout.spec.model.as_str())?;
             Some((describe(rollout, model, measures, plan, Vec::new()), plan.command.is_some()))
         });
@@ -69,7 +70,7 @@ impl GateHistoryStore {
         let unix_us = starling_timing::unix_micros();
         let mut history = self.history.lock();
         let at = history.time_of(unix_us);
-        looked.iter().for_each(|looked| history.add(looked, at));
+        evaluated.iter().for_each(|evaluated| history.add(evaluated, at));
         reports.iter().for_each(|(report, has_decided)| history.add_report(report, *has_decided, at));
     }
 

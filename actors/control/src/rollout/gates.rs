@@ -1,5 +1,6 @@
 //! Evaluates each gate of the current stage for each candidate version. Pure. The verdict is pass, fail or
-//! inconclusive, and stays valid however often the gate is evaluated.
+//! inconclusive, and stays valid however often the gate is evaluated. A gate is a statistical check that a candidate
+//! version must pass. Copies are the requests that are mirrored to a shadow version.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -96,11 +97,11 @@ pub fn judge(
     lately: &BTreeMap<Millis, LastWindow>,
     streaks: &Streaks,
 ) -> Vec<GateResult> {
-    let tried = tried_versions(rollout);
+    let candidates = tried_versions(rollout);
     let rewards_are_rates = rollout.spec.reward().is_some_and(|reward| reward.kind == RewardKind::Conversion);
     let mut judged = Vec::new();
     for (index, gate) in gates_of(rollout, stage).enumerate() {
-        for version in &tried {
+        for version in &candidates {
             let key = (index, *version);
             let context = GateInput { rollout, stage, measures, version: *version };
             let effect = context.effect(gate);
@@ -227,7 +228,7 @@ impl GateInput<'_> {
     /// is compared, provided that it was enough: no more will come.
     fn effect(&self, gate: &Gate) -> GateEffect {
         let is_copied = self.is_copied();
-        let has_something_to_look_at = match gate.test {
+        let has_data = match gate.test {
             GateTest::LatencyRatio { .. } if is_copied => return GateEffect::Informs,
             GateTest::ErrorRate { .. } => true,
             GateTest::ErrorRateDifference { .. } | GateTest::LatencyRatio { .. } => {
@@ -240,7 +241,7 @@ impl GateInput<'_> {
                 stage == self.rollout.stage || verdict.outcome == QualityOutcome::Passed
             }),
         };
-        if has_something_to_look_at { GateEffect::Decides } else { GateEffect::Idle }
+        if has_data { GateEffect::Decides } else { GateEffect::Idle }
     }
 
     fn uses_lookback(&self, test: &GateTest) -> bool {
@@ -288,36 +289,40 @@ impl GateInput<'_> {
         if self.is_copied() || weight(self.version) > weight(self.rollout.stable()) {
             return None;
         }
-        let of = |version| {
+        let rejections = |version| {
             let cell = self.measures.requests.get(&version);
             cell.map_or((0, 0), |cell| (cell.turned_away, cell.turned_away + cell.judged()))
         };
-        let difference =
-            rate_difference(of(self.rollout.stable()), of(self.version), share(max), &bar_of(gate));
+        let difference = rate_difference(
+            rejections(self.rollout.stable()),
+            rejections(self.version),
+            share(max),
+            &bar_of(gate),
+        );
         (difference.verdict == Verdict::Fail).then_some(difference)
     }
 
     fn judge(&self, gate: &Gate) -> TestResult {
-        let bar = bar_of(gate);
+        let settings = bar_of(gate);
         match gate.test {
             GateTest::ErrorRate { max } => {
                 let (errors, requests) = self.errors();
-                error_rate(errors, requests, probability(max), &bar)
+                error_rate(errors, requests, probability(max), &settings)
             }
             GateTest::ErrorRateDifference { max } => {
-                rate_difference(errors_of(self.stable_requests()), self.errors(), share(max), &bar)
+                rate_difference(errors_of(self.stable_requests()), self.errors(), share(max), &settings)
             }
             GateTest::LatencyRatio { quantile, max_ratio } => {
                 let gate =
                     LatencyGate { quantile: probability(quantile), max_ratio: max_ratio.0 as f64 / 1e6 };
-                self.judge_latency(&gate, &TestSettings { demand: RequiredEvidence::Plausible, ..bar })
+                self.judge_latency(&gate, &TestSettings { demand: RequiredEvidence::Plausible, ..settings })
             }
             GateTest::Agreement { min } => {
                 let copies = self.measures.copies.get(&self.version);
                 let (agreed, compared) = copies.map_or((0, 0), |copies| (copies.agreed, copies.compared));
-                agreement(agreed, compared, probability(min), &bar)
+                agreement(agreed, compared, probability(min), &settings)
             }
-            GateTest::RewardDifference { max_drop } => self.judge_reward(max_drop, &bar),
+            GateTest::RewardDifference { max_drop } => self.judge_reward(max_drop, &settings),
             GateTest::Quality { margin, .. } => {
                 let verdict = self.rollout.verdict_of(gate).map(|(_, verdict)| verdict);
                 quality_gate::judgement(
@@ -337,23 +342,23 @@ impl GateInput<'_> {
         is_undecided.then(|| found().unwrap_or_default())
     }
 
-    fn judge_latency(&self, gate: &LatencyGate, bar: &TestSettings) -> TestResult {
+    fn judge_latency(&self, gate: &LatencyGate, settings: &TestSettings) -> TestResult {
         let nothing = LatencySketch::default();
         if self.is_copied() {
             let copies = self.measures.copies.get(&self.version);
             let (live, own) =
                 copies.map_or((&nothing, &nothing), |copies| (&copies.live_latency, &copies.latency));
-            return latency_ratio(&Sketch(live), &Sketch(own), gate, bar);
+            return latency_ratio(&Sketch(live), &Sketch(own), gate, settings);
         }
         let [stable, own] = [self.stable_requests(), self.measures.requests.get(&self.version)]
             .map(|cell| cell.map(|cell| cell.latency.without(&cell.crowded)).unwrap_or_default());
-        latency_ratio(&Sketch(&stable), &Sketch(&own), gate, bar)
+        latency_ratio(&Sketch(&stable), &Sketch(&own), gate, settings)
     }
 
-    fn judge_reward(&self, max_drop: Micro, bar: &TestSettings) -> TestResult {
+    fn judge_reward(&self, max_drop: Micro, settings: &TestSettings) -> TestResult {
         let margin = (max_drop.0 as f64 / 1e6).max(0.0);
         let guardrail =
-            GuardrailSpec { metric: metric_of(self.rollout.spec.reward()), margin, alpha: bar.alpha };
+            GuardrailSpec { metric: metric_of(self.rollout.spec.reward()), margin, alpha: settings.alpha };
         let nothing = starling_statistics::sums::ArmSums::default();
         let sums = |version| self.measures.rewards.get(&version).unwrap_or(&nothing);
         // A bandit keeps all its weights in one stratum.
@@ -366,7 +371,7 @@ impl GateInput<'_> {
             .as_ref()
             .map_or_else(|| [self.rollout.stable(), self.version].map(sums), <[_; 2]>::each_ref);
         guardrail
-            .judge(stable, own, bar.samples_min, &AsymptoticSequence::DEFAULT)
+            .judge(stable, own, settings.samples_min, &AsymptoticSequence::DEFAULT)
             .unwrap_or_else(|error| TestResult::open(-margin, 0, error))
     }
 }

@@ -37,7 +37,7 @@ impl GuardrailResult {
     }
 }
 
-/// Converts a guardrail for the statistics. A share refers to the present mean of the control.
+/// Converts a guardrail for the statistics crate. A relative limit refers to the current mean of the control.
 pub fn to_spec(guardrail: &spec::Guardrail, control: &ArmSums) -> GuardrailSpec {
     let margin = match guardrail.max_drop {
         MaxDrop::By(drop) => drop.0 as f64 / 1e6,
@@ -50,8 +50,8 @@ pub fn to_spec(guardrail: &spec::Guardrail, control: &ArmSums) -> GuardrailSpec 
     GuardrailSpec { metric: metric_of(Some(&guardrail.reward)), margin, alpha }
 }
 
-/// Whether a guardrail cannot be evaluated for an arm, because only its events are reported. Their rate is then 100% in every arm.
-/// Good events are accepted as long as the arm has as many of them per reward as the control.
+/// Whether a guardrail cannot be evaluated for an arm because clients report only the value 1, so that its rate is 100%
+/// in every arm. If higher is better, that is accepted while the arm has as many values per reward as the control.
 pub(super) fn sees_only_events(
     guardrail: &spec::Guardrail,
     metric: u8,

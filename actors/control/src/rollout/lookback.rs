@@ -1,5 +1,6 @@
-//! Earlier counts of a rollout's present stage, from which the numbers of the last window are computed. They
-//! are kept for as long as the gates look back. Pure. A new leader begins without any, and reports that.
+//! Keeps snapshots (marks) of the request counts in a rollout's current stage, so that gates can evaluate a sliding
+//! window. A new leader starts without any, and reports how much of the window it has seen. Copies are the requests
+//! that are mirrored to a shadow version. An epoch is a route revision.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

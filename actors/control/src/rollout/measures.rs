@@ -1,5 +1,7 @@
-//! All numbers that gates and decisions use: the counts of all nodes for a rollout's present stage, and the
-//! rewards that it has learnt from.
+//! All numbers that gates and decisions use: the counts of all nodes for a rollout's present stage, and the rewards
+//! that it has learnt from. Copies are the requests that are mirrored to a shadow version. An epoch is a route
+//! revision. A stratum is a period with unchanged weights. A cluster is a hash bucket of the randomized units, such as
+//! users.
 
 use std::collections::BTreeMap;
 

@@ -224,11 +224,11 @@ impl RolloutMetrics {
         arm.counted = cell;
     }
 
-    pub fn set_results(&self, model: &Model, looked: &PlannedRollout) {
+    pub fn set_results(&self, model: &Model, evaluated: &PlannedRollout) {
         let mut published = self.published.lock();
-        let Some(published) = published.get_mut(&looked.rollout.name) else { return };
-        let name = looked.rollout.name.as_str();
-        let verdicts = gate_verdicts(model, &looked.plan);
+        let Some(published) = published.get_mut(&evaluated.rollout.name) else { return };
+        let name = evaluated.rollout.name.as_str();
+        let verdicts = gate_verdicts(model, &evaluated.plan);
         for (version, gate) in published.gates.iter().filter(|gate| !verdicts.contains_key(*gate)) {
             let _ = self.gate.remove_label_values(&[&published.model, version, name, gate]);
         }
@@ -236,12 +236,12 @@ impl RolloutMetrics {
             self.gate.with_label_values(&[&published.model, version, name, gate]).set(*verdict);
         }
         published.gates = verdicts.into_keys().collect();
-        let ArmsAnalysis::Bandit(look) = &looked.plan.arms else { return };
-        for (version, outlook) in &look.arms {
+        let ArmsAnalysis::Bandit(analysis) = &evaluated.plan.arms else { return };
+        for (version, estimate) in &analysis.arms {
             let Some(arm) = published.arms.get(version) else { continue };
             let labels = arm.labels.each_ref().map(String::as_str);
-            self.posterior_mean.with_label_values(&labels).set(outlook.posterior_mean);
-            let best = outlook.probability_best.unwrap_or_default();
+            self.posterior_mean.with_label_values(&labels).set(estimate.posterior_mean);
+            let best = estimate.probability_best.unwrap_or_default();
             self.probability_best.with_label_values(&labels).set(best);
         }
     }
@@ -281,7 +281,7 @@ impl RolloutMetrics {
 fn gate_verdicts(model: &Model, plan: &RolloutPlan) -> BTreeMap<(String, String), i64> {
     let gates = plan.gates.iter();
     let gates = gates.map(|gate| (gate.version(), gate.name().into_owned(), verdict_of(gate)));
-    let guardrails = plan.arms.experiment().into_iter().flat_map(|look| &look.guardrails);
+    let guardrails = plan.arms.experiment().into_iter().flat_map(|analysis| &analysis.guardrails);
     let guardrails = guardrails
         .map(|guarded| (guarded.version, guarded.guardrail.metric.to_string(), guardrail_verdict(guarded)));
     let mut verdicts = BTreeMap::new();

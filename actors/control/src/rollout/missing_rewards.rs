@@ -1,6 +1,6 @@
-//! Decisions that got no reward in time count as if they had the reward that the plan names. Without this,
-//! every arm would be worth the same if only clicks are reported. Pure: the same sums give the same result on
-//! every node.
+//! Gives decisions (routed prediction requests) that got no reward in time the default reward of the plan's `missing`
+//! option. Otherwise all arms would look equal if only clicks are reported. Rewards are summed in cells, by arm and by
+//! slice (a time interval). The same sums give the same result on every node.
 
 use std::collections::BTreeMap;
 
@@ -82,14 +82,14 @@ pub fn with_missing(
     }
     // A request that was sent before a count and answered after it is counted late. So there may be more
     // rewards than decisions for a while.
-    let mut ahead: BTreeMap<Ordinal, i64> = BTreeMap::new();
+    let mut surplus: BTreeMap<Ordinal, i64> = BTreeMap::new();
     seen.into_iter().map(move |((arm, slice, stratum), SliceCounts { decisions, rewards })| {
-        let ahead = ahead.entry(arm).or_default();
-        let open = decisions.saturating_sub(rewards.count).saturating_sub(*ahead);
-        *ahead = open.saturating_neg().max(0);
+        let surplus = surplus.entry(arm).or_default();
+        let unrewarded = decisions.saturating_sub(rewards.count).saturating_sub(*surplus);
+        *surplus = unrewarded.saturating_neg().max(0);
         (
             RewardCell { slice, arm, stratum, cluster: 0, metric: PRIMARY },
-            rewards.plus(lacking(open, missing)),
+            rewards.plus(lacking(unrewarded, missing)),
         )
     })
 }

@@ -1,5 +1,6 @@
-//! Decides what to do with one rollout now. Pure: the result depends only on the state of the rollout, the
-//! counts of all nodes, log time, and the memory of earlier evaluations.
+//! Decides what to do with one rollout now. Pure: the result depends only on the state of the rollout, the counts of
+//! all nodes, log time, and the memory of earlier evaluations. A held rollout is stopped until a user decides how it
+//! continues.
 //!
 //! Versions that no node can serve are checked first, then gates and guardrails, both in every phase. For a
 //! running rollout the next question is whether its stage is over, or its arms have a winner. The plan names
@@ -114,7 +115,7 @@ pub enum ArmsAnalysis {
 impl ArmsAnalysis {
     pub fn experiment(&self) -> Option<&ExperimentAnalysis> {
         match self {
-            Self::Experiment(look) => Some(look),
+            Self::Experiment(analysis) => Some(analysis),
             _ => None,
         }
     }
@@ -159,15 +160,15 @@ pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
     let windows = || gates_of(rollout, &stage).map(|gate| gate.window);
     let is_complete = input.unreported.is_empty();
     memory.lookback = memory.lookback.after(rollout, windows(), input.measures, input.now, is_complete);
-    let lately =
+    let last_windows =
         |window| Some((window, memory.lookback.last_window(rollout, window, input.measures, input.now)?));
-    let lately = windows().filter_map(lately).collect();
-    let gates = judge(rollout, &stage, input.measures, &lately, &memory.streaks);
+    let last_windows = windows().filter_map(last_windows).collect();
+    let gates = judge(rollout, &stage, input.measures, &last_windows, &memory.streaks);
     let arms = arms::analyze(input, &memory.p_values);
     let decided = absent::defer(input, decide(input, &stage, &gates, &arms, memory.declines_are_known));
     memory.streaks = streaks_after(&memory.streaks, &gates);
-    if let ArmsAnalysis::Experiment(look) = &arms {
-        memory.p_values = look.kept.clone();
+    if let ArmsAnalysis::Experiment(analysis) = &arms {
+        memory.p_values = analysis.kept.clone();
     }
     let Decided { command, next, needs_person } = decided;
     RolloutPlan { command, gates, arms, next, needs_person, memory }

@@ -48,16 +48,20 @@ impl MissingVersions {
         }
         self.noted = Some(at);
         let mut missed = HashMap::new();
-        let outlook = PlacementView::new(state, live, view);
+        let placement = PlacementView::new(state, live, view);
         self.absent.clear();
-        if outlook.is_complete() {
+        if placement.is_complete() {
             for rollout in state.rollouts.active() {
                 let Some(model) = state.models.get(rollout.spec.model.as_str()) else { continue };
-                let has = |ordinal| outlook.is_held(VersionId { model_id: model.id, ordinal });
+                let has = |ordinal| placement.is_held(VersionId { model_id: model.id, ordinal });
                 let judge = |ordinal| {
                     (
                         ordinal,
-                        outlook.availability(model, ordinal, &TrafficChange::to(state, model, ordinal).freed),
+                        placement.availability(
+                            model,
+                            ordinal,
+                            &TrafficChange::to(state, model, ordinal).freed,
+                        ),
                     )
                 };
                 self.absent.insert(

@@ -1,5 +1,6 @@
 //! Turns a comparison of two versions into the verdict of a gate on quality, and a stored verdict into a test result.
-//! Pure.
+//! Pure. An obstacle is anything other than too few labels that prevents a verdict. Events are the units (such as
+//! users) whose label is of the rarer class.
 
 use starling_domain::rollouts::quality::{QualityOutcome, QualityVerdict, VerdictReason};
 use starling_domain::rollouts::spec::{Gate, GateTest, Micro};
@@ -39,7 +40,7 @@ impl QualityProgress {
         Self { labels, obstacle: Some(shortened(obstacle, OBSTACLE_CHARACTERS_MAX)), ..Self::default() }
     }
 
-    /// Continues the time of an obstacle that the measurement `before` has found too.
+    /// Sets `obstacle_since`. It keeps its value if the previous measurement, `before`, also found an obstacle.
     pub(super) fn after(self, before: Option<&Self>, now: LogTime) -> Self {
         let since = before.and_then(|before| before.obstacle_since).unwrap_or(now);
         Self { obstacle_since: self.obstacle.is_some().then_some(since), ..self }
@@ -222,7 +223,7 @@ pub(super) fn judgement(
     }
 }
 
-/// For the history of a rollout.
+/// Describes a verdict for the history of a rollout.
 pub fn verdict_text(verdict: &QualityVerdict) -> String {
     let outcome = match verdict.outcome {
         QualityOutcome::Passed => "has passed",

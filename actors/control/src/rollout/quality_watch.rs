@@ -1,4 +1,5 @@
-//! The leader's task that measures for gates on quality, one rollout at a time, and proposes their verdicts.
+//! The leader's task that measures model quality for the quality gates of rollouts, one rollout at a time, and proposes
+//! their verdicts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,10 +24,10 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 pub type CompareQuality =
     Arc<dyn Fn(QualityRequest) -> BoxFuture<'static, Result<QualityResponse, String>> + Send + Sync>;
 
-/// By the log entry that started the rollout, and then by the index of the gate.
+/// The progress of undecided gates, by the log entry that started the rollout and then by the index of the gate.
 pub type ProgressByRun = BTreeMap<LogIndex, BTreeMap<u32, QualityProgress>>;
 
-/// Never returns. `interval` is that of the journal.
+/// Never returns. `interval` is the flush interval of the inference log.
 pub(super) async fn run(controller: Arc<RolloutController>, compare: CompareQuality, interval: Duration) {
     let mut due: BTreeMap<LogIndex, Instant> = BTreeMap::new();
     loop {

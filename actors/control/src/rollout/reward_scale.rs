@@ -45,11 +45,11 @@ pub fn oriented(reward: &Reward, rewards: &ArmRewards) -> Result<ArmRewards, Ban
     if reward.higher_is_better {
         return Ok(rewards.clone());
     }
-    let mut turned = ArmRewards::default();
+    let mut flipped = ArmRewards::default();
     for (batch, moments) in rewards.batches() {
-        turned.add(batch, &turned_moments(reward, moments)?)?;
+        flipped.add(batch, &turned_moments(reward, moments)?)?;
     }
-    Ok(turned)
+    Ok(flipped)
 }
 
 /// Converts a value of a plan to the numbers that rewards are counted in. A value that does not fit is

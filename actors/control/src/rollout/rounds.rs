@@ -136,19 +136,19 @@ impl Rounds {
         due: &[Arc<Rollout>],
         at: Instant,
     ) -> Vec<PlannedRollout> {
-        let mut looked = Vec::with_capacity(due.len());
+        let mut evaluated = Vec::with_capacity(due.len());
         for rollout in due {
             let before = self.kept.remove(&rollout.name).map(|kept| kept.memory).unwrap_or_default();
-            let Some(one) = view.evaluate(rollout, &before) else { continue };
+            let Some(planned) = view.evaluate(rollout, &before) else { continue };
             let interval = Duration::from_millis(rollout.spec.interval.0);
-            let wait = one.plan.next.not_before.map_or(interval, |left| interval.min(left));
-            let memory = one.plan.memory.clone();
-            let waiting = approvals::to_report(rollout, &one.plan);
+            let wait = planned.plan.next.not_before.map_or(interval, |left| interval.min(left));
+            let memory = planned.plan.memory.clone();
+            let waiting = approvals::to_report(rollout, &planned.plan);
             let kept = RolloutTimer { revision: rollout.revision, due: at + wait, memory, waiting };
             self.kept.insert(rollout.name.clone(), kept);
-            looked.push(one);
+            evaluated.push(planned);
         }
-        looked
+        evaluated
     }
 
     /// Evaluates one rollout for a report, without changing anything.

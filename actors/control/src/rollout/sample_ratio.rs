@@ -1,5 +1,6 @@
-//! Compares the number of units that each arm of an A/B test has got with the number that it should have, for
-//! the sample-ratio check. Pure.
+//! Compares the number of units that each arm of an A/B test has got with the number that it should have, for the
+//! sample-ratio check. Pure. A unit is the entity that an experiment randomizes, such as a user. Its hash selects a
+//! bucket, and each arm owns ranges of buckets.
 //!
 //! A unit counts only in the arm in which it first appeared. New units are compared with the buckets from
 //! which none had come before: each arm should get as many of them as it owns. So the same units may come

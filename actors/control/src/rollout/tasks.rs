@@ -27,8 +27,8 @@ impl RolloutTasks {
         let metrics = Arc::new(RolloutMetrics::register(registry)?);
         let controller = Arc::new(RolloutController::new(cluster, inference, metrics));
         let tasks = TaskSupervisor::default();
-        let looking = Arc::clone(&controller);
-        tasks.supervise("rollouts", move || Arc::clone(&looking).run());
+        let task_controller = Arc::clone(&controller);
+        tasks.supervise("rollouts", move || Arc::clone(&task_controller).run());
         let gate_store = Arc::clone(&controller.gate_store);
         tasks.supervise("gate history", move || Arc::clone(&gate_store).run());
         Ok(Self { controller, tasks })

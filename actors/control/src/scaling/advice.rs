@@ -34,17 +34,17 @@ impl<'a> Advisor<'a> {
     /// Returns `None` if the model has enough capacity, so that its rejections come from bursts or short deadlines.
     pub(crate) fn advice(&self, model: &Model) -> Option<String> {
         let needed = self.usage.replicas_needed(model.id);
-        let (able, work, kind) = if needs_gpu(self.state, model) {
+        let (eligible_nodes, work, kind) = if needs_gpu(self.state, model) {
             (self.gpu_nodes, self.demand.on_gpus, " with a GPU")
         } else {
             (self.nodes, self.demand.serving, "")
         };
-        let holders = if model.replicas == 0 { able } else { model.replicas.min(able) };
+        let holders = if model.replicas == 0 { eligible_nodes } else { model.replicas.min(eligible_nodes) };
         if needed <= holders {
             return None;
         }
         // Unlike `nodesWanted`, this is neither capped nor stabilized.
-        let nodes = match needed.max(nodes_for(work, TARGET_UTILIZATION)).saturating_sub(able) {
+        let nodes = match needed.max(nodes_for(work, TARGET_UTILIZATION)).saturating_sub(eligible_nodes) {
             0 => None,
             1 => Some(format!("1 more node{kind}")),
             more => Some(format!("{more} more nodes{kind}")),

@@ -1,4 +1,5 @@
-//! Computes `nodesWanted` every few seconds on the leader, from the reports of all nodes.
+//! Computes the number of nodes that the cluster needs (`nodesWanted`, for autoscalers) every few seconds on the
+//! leader, from the reports of all nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The formula of `nodesWanted`: the cluster's load over the last minute, in units of one node.
+//! Computes the cluster's load over the last minute, in units of one node. The autoscaling metric `nodesWanted` is
+//! derived from it.
 
 use std::collections::{BTreeMap, HashMap};
 

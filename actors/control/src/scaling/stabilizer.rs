@@ -78,26 +78,26 @@ impl Stabilizer {
         }
     }
 
-    /// Returns `None` as long as the number is unknown. The result has no term.
-    pub(super) fn update(&mut self, now: Instant, seen: Observation) -> Option<Scale> {
-        let floor = seen.voters.max(1);
-        if seen.is_complete {
+    /// Returns `None` as long as the number is unknown. The caller sets the Raft term in the result.
+    pub(super) fn update(&mut self, now: Instant, observed: Observation) -> Option<Scale> {
+        let floor = observed.voters.max(1);
+        if observed.is_complete {
             self.complete_at = now;
         }
         self.history.retain(|sample| now.saturating_duration_since(sample.at) <= self.window);
         // A voter that only restarts must not hide a missing GPU.
         let fixed_cpu_nodes =
-            self.history.iter().map(|sample| sample.fixed_cpu_nodes).fold(seen.fixed_cpu_nodes, u32::max);
+            self.history.iter().map(|sample| sample.fixed_cpu_nodes).fold(observed.fixed_cpu_nodes, u32::max);
         let for_gpus = |utilization| {
             let for_work =
-                nodes_for(seen.demand.on_gpus, utilization).min(seen.gpu_nodes * GROWTH_FACTOR_MAX);
-            let gpu_nodes = for_work.max(u32::from(seen.needs_gpu));
+                nodes_for(observed.demand.on_gpus, utilization).min(observed.gpu_nodes * GROWTH_FACTOR_MAX);
+            let gpu_nodes = for_work.max(u32::from(observed.needs_gpu));
             if gpu_nodes > 0 { gpu_nodes + fixed_cpu_nodes } else { 0 }
         };
         // A report covers a whole minute, so a shorter gap hides no load and need not restart the window.
         let enough = if now.saturating_duration_since(self.complete_at) < LOAD_WINDOW {
-            nodes_for(seen.demand.with_batch, SCALE_IN_UTILIZATION)
-                .max(seen.nodes_for_memory)
+            nodes_for(observed.demand.with_batch, SCALE_IN_UTILIZATION)
+                .max(observed.nodes_for_memory)
                 .max(for_gpus(SCALE_IN_UTILIZATION))
                 .max(floor)
         } else {
@@ -106,28 +106,31 @@ impl Stabilizer {
         self.history.push_back(Sample {
             at: now,
             enough,
-            fixed_nodes: seen.fixed_nodes,
-            fixed_cpu_nodes: seen.fixed_cpu_nodes,
+            fixed_nodes: observed.fixed_nodes,
+            fixed_cpu_nodes: observed.fixed_cpu_nodes,
         });
         let highest = |value: fn(&Sample) -> u32| self.history.iter().map(value).max().unwrap_or_default();
 
         let age = now.saturating_duration_since(self.started);
         // After a restart of the whole cluster, the first nodes that are back do not show how large it should be.
-        let has_waited = seen.nodes == seen.members || age >= LOAD_WINDOW;
-        let mut last = self.wanted.or_else(|| (seen.is_complete && has_waited).then_some(seen.nodes))?;
+        let has_waited = observed.nodes == observed.members || age >= LOAD_WINDOW;
+        let mut last =
+            self.wanted.or_else(|| (observed.is_complete && has_waited).then_some(observed.nodes))?;
         if !self.is_continued && age <= self.window {
-            last = last.max(seen.nodes);
+            last = last.max(observed.nodes);
         }
-        let kept = if seen.is_complete { last.min(highest(|sample| sample.enough)) } else { last };
+        let kept = if observed.is_complete { last.min(highest(|sample| sample.enough)) } else { last };
         // A node that fails is still a member, so its failure does not lower the number.
-        let kept = kept.min(seen.members * GROWTH_FACTOR_MAX);
-        let needed = nodes_for(seen.demand.serving, TARGET_UTILIZATION).min(seen.nodes * GROWTH_FACTOR_MAX);
-        let for_memory = if seen.lacks_memory { seen.nodes_for_memory.min(seen.nodes + 1) } else { 0 };
+        let kept = kept.min(observed.members * GROWTH_FACTOR_MAX);
+        let needed =
+            nodes_for(observed.demand.serving, TARGET_UTILIZATION).min(observed.nodes * GROWTH_FACTOR_MAX);
+        let for_memory =
+            if observed.lacks_memory { observed.nodes_for_memory.min(observed.nodes + 1) } else { 0 };
         let nodes_wanted = kept.max(needed).max(for_gpus(TARGET_UTILIZATION)).max(for_memory).max(floor);
         // A fixed node that only restarts is not replaced by a non-voting one.
         let non_voting_wanted = nodes_wanted.saturating_sub(highest(|sample| sample.fixed_nodes));
         self.wanted = Some(nodes_wanted);
-        Some(Scale { nodes_wanted, nodes: seen.nodes, non_voting_wanted, term: 0 })
+        Some(Scale { nodes_wanted, nodes: observed.nodes, non_voting_wanted, term: 0 })
     }
 }
 

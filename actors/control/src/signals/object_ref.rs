@@ -1,4 +1,4 @@
-//! The object that a reading, a finding or an event is about.
+//! Identifies the object, such as a node or a model, that a metric value, a reported problem or an event is about.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use starling_domain::{NodeId, ResourceKey};
 
-/// Its text, such as `version eta v5`, is stored as the key of alert episodes and must not change.
+/// The display text, such as `version eta v5`, is the key of stored alert states and must not change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ObjectRef {
     #[default]

@@ -1,4 +1,5 @@
-//! Models in buckets. The crate for tables reads them through the trait [`Buckets`].
+//! Resolves and downloads models in object storage, through the [`Buckets`] trait, which another crate implements.
+//! External data is the weight files that an ONNX graph refers to.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -110,7 +111,7 @@ pub(super) async fn copy(
 
 /// Returns the address of a file in the same folder.
 pub(super) fn sibling(address: &str, name: &str) -> String {
-    format!("{}/{name}", address.rsplit_once('/').map_or("", |(offset, _)| offset))
+    format!("{}/{name}", address.rsplit_once('/').map_or("", |(parent, _)| parent))
 }
 
 fn local_path(address: &str, folder: &Path) -> Result<PathBuf, SourceError> {

@@ -1,4 +1,5 @@
-//! Models on Hugging Face: a file, a folder or all that a repository has for the engines here.
+//! Resolves and downloads models from the Hugging Face Hub: a file, a folder, or all files of a repository that
+//! Starling's engines can use.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -71,7 +72,7 @@ impl Repository {
         let (revision, path) = match rest.strip_prefix('@') {
             Some(rest) => {
                 let slashes = if SPECIAL_REFS.iter().any(|prefix| rest.starts_with(prefix)) { 2 } else { 0 };
-                rest.split_at(rest.match_indices('/').nth(slashes).map_or(rest.len(), |(folder, _)| folder))
+                rest.split_at(rest.match_indices('/').nth(slashes).map_or(rest.len(), |(offset, _)| offset))
             }
             None => (MAIN, rest),
         };
@@ -206,14 +207,14 @@ fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> 
     let is_code = CODE.into_iter().any(has);
     let is_wanted = |(_, name): &(&str, &str)| {
         let (prefix, file) = name.rsplit_once('/').unwrap_or(("", name));
-        let ending = file.rsplit_once('.').map_or("", |(_, ending)| ending);
+        let extension = file.rsplit_once('.').map_or("", |(_, extension)| extension);
         // Variants of the usual graph are smaller, or for other devices.
         let usual = format!("{prefix}/{GRAPH}");
         let is_variant =
             file.contains(".onnx") && !file.starts_with(GRAPH) && has(usual.trim_start_matches('/'));
-        let is_shard = name.starts_with("model-") && ending == "safetensors";
+        let is_shard = name.starts_with("model-") && extension == "safetensors";
         let is_twice = (*name == WEIGHTS || is_shard) && GRAPHS.into_iter().any(has);
-        is_code || !(FOREIGN_EXTENSIONS.contains(&ending) || is_variant || is_twice)
+        is_code || !(FOREIGN_EXTENSIONS.contains(&extension) || is_variant || is_twice)
     };
     let is_visible = |(_, name): &(&str, &str)| !name.split('/').any(|part| part.starts_with('.'));
     inner.iter().copied().filter(is_visible).filter(is_wanted).collect()

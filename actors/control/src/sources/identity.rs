@@ -1,4 +1,5 @@
 //! Fingerprints of models, and the labels of the versions that are made from them.
+//! A fingerprint is a hash that identifies one state of a model in an external source, such as MLflow.
 
 use sha2::{Digest, Sha256};
 

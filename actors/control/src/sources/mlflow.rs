@@ -1,4 +1,4 @@
-//! Models of MLflow's registry, by an alias or by their number.
+//! Resolves and downloads a model version from MLflow's registry, by alias or by version number.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

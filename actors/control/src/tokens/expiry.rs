@@ -19,20 +19,20 @@ impl Monitored for Token {
 }
 
 fn time_left(cluster: &ClusterView<'_>) -> Vec<Reading> {
-    let left = |at: Timestamp| Some(at.as_second() - cluster.now.as_second());
-    expiries(cluster.state).map(|(about, at)| Reading::time_left(about, left(at))).collect()
+    let seconds_left = |at: Timestamp| Some(at.as_second() - cluster.now.as_second());
+    expiries(cluster.state).map(|(about, at)| Reading::time_left(about, seconds_left(at))).collect()
 }
 
 fn expiring(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |(about, at): (ObjectRef, Timestamp)| {
-        let left = at.as_second() - cluster.now.as_second();
-        let time = rounded(left);
-        let reason = match left {
+        let seconds_left = at.as_second() - cluster.now.as_second();
+        let time = rounded(seconds_left);
+        let reason = match seconds_left {
             1.. => format!("it expires in {time}"),
             _ => format!("it expired {time} ago and is refused; `starling token create` makes another"),
         };
         let since = (at <= cluster.now).then_some(at);
-        (left.abs() <= WARNING_SECONDS).then(|| Reading { since, ..Reading::fact(about, reason) })
+        (seconds_left.abs() <= WARNING_SECONDS).then(|| Reading { since, ..Reading::fact(about, reason) })
     };
     expiries(cluster.state).filter_map(reading).collect()
 }
@@ -42,8 +42,8 @@ pub fn token_status(resource: &Resource, now: Timestamp) -> Option<String> {
     let at = expiry(resource)?;
     let status = match at.as_second() - now.as_second() {
         ..=0 => json!({ "state": "expired", "since": at.to_string() }),
-        left @ 1..=WARNING_SECONDS => {
-            json!({ "state": "expiring", "reason": format!("it expires in {}", rounded(left)) })
+        seconds_left @ 1..=WARNING_SECONDS => {
+            json!({ "state": "expiring", "reason": format!("it expires in {}", rounded(seconds_left)) })
         }
         _ => return None,
     };

@@ -1,4 +1,4 @@
-//! Strategies with several arms: `abTest`, `bandit`.
+//! Parses the rollout strategies with several arms, `abTest` and `bandit`, from manifests, and fills in their defaults.
 
 use std::collections::BTreeMap;
 
@@ -212,8 +212,8 @@ impl Arms {
 
 fn weighted_arm((version, weight): (String, Portion)) -> Parsed<Arm<VersionChoice>> {
     let name = at(&version, parse(&version))?;
-    let of = at(&version, parse(&version))?;
-    Ok(Arm { name, version: Some(of), weight: weight.0 })
+    let version_ref = at(&version, parse(&version))?;
+    Ok(Arm { name, version: Some(version_ref), weight: weight.0 })
 }
 
 fn listed_arms(forms: Vec<ListedArm>) -> Parsed<Vec<Arm<VersionChoice>>> {

@@ -1,4 +1,4 @@
-//! `gates` of manifests: the conditions that a candidate must meet.
+//! Parses the `gates` field of rollout manifests: the conditions that a candidate version must meet.
 
 use schemars::JsonSchema;
 use serde::Deserialize;

@@ -1,4 +1,5 @@
-//! `kind: Rollout` of manifests. Everything is checked that can be checked without the cluster.
+//! Parses `kind: Rollout` manifests, and runs all checks that do not need the cluster. A `…Form` type holds the fields
+//! as users write them. A fence is an atomic traffic switch: a route change takes effect on all nodes or on none.
 
 mod experiments;
 mod gates;

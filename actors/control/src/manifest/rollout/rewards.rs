@@ -1,4 +1,5 @@
-//! Rewards in manifests: `metric` of an A/B test and its `guardrails`, `reward` of a bandit.
+//! Parses the rewards in rollout manifests: the `metric` and `guardrails` fields of an A/B test, and the `reward` field
+//! of a bandit. A decision is one routed prediction request.
 
 use std::collections::BTreeMap;
 

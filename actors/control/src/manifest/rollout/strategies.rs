@@ -1,4 +1,5 @@
-//! Strategies with one candidate: `blueGreen`, `canary`, `shadow`.
+//! Parses the rollout strategies with one candidate version from manifests: `blueGreen`, `canary` and `shadow`. Copies
+//! are the requests that are mirrored to a shadow version.
 
 use schemars::JsonSchema;
 use serde::Deserialize;

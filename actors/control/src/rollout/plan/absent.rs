@@ -1,4 +1,4 @@
-//! Keeps a step from giving traffic to a version that no live node holds.
+//! Defers a rollout step that would give traffic to a version that no live node has loaded.
 
 use starling_domain::rollouts::RolloutPhase;
 use starling_domain::rollouts::commands::StepHeader;

@@ -1,5 +1,6 @@
-//! Decides the next step of an A/B test or a bandit: a winner, new weights, or the conditions that are still
-//! missing.
+//! Decides the next step of an A/B test or a bandit: a winner, new weights, or the conditions that are still missing. A
+//! held rollout is stopped until a user decides how it continues. A unit is the entity that an experiment randomizes,
+//! such as a user.
 
 use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::rollouts::spec::{Bandit, Experiment, Micro, RewardKind, StopRule, Strategy};
@@ -19,7 +20,7 @@ use super::{ArmsAnalysis, Decided, ManualAction, PlanInput, evidence_of, open_ga
 
 /// Evaluates the arms. Returns [`ArmsAnalysis::None`] if their rewards cannot be evaluated.
 pub(super) fn analyze(input: &PlanInput<'_>, kept: &experiment_analysis::RunningPValues) -> ArmsAnalysis {
-    let looked = match &input.rollout.spec.strategy {
+    let analysis = match &input.rollout.spec.strategy {
         Strategy::AbTest(experiment) => {
             experiment_analysis::analyze(input.rollout, experiment, input.measures, kept)
                 .map(ArmsAnalysis::Experiment)
@@ -32,7 +33,7 @@ pub(super) fn analyze(input: &PlanInput<'_>, kept: &experiment_analysis::Running
         }
         _ => Ok(ArmsAnalysis::None),
     };
-    looked.unwrap_or_else(|error| {
+    analysis.unwrap_or_else(|error| {
         tracing::warn!(rollout = %input.rollout.name, %error, "the rewards cannot be judged");
         ArmsAnalysis::None
     })
@@ -48,33 +49,36 @@ pub(super) fn decide_experiment(
     // An A/B test has only one stage. The time of pauses does not count.
     let ends = rollout.stage_since.plus_micros(experiment.max_duration.as_micros());
     let not_before = input.until(ends);
-    let ArmsAnalysis::Experiment(look) = arms else {
+    let ArmsAnalysis::Experiment(analysis) = arms else {
         let what = "nothing: the rewards cannot be judged".to_owned();
         return Decided::waiting(what, vec!["rewards that can be judged".to_owned()]);
     };
-    let evidence = || experiment_evidence(experiment, look, input.measures);
-    let mismatch = matches!(look.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
+    let evidence = || experiment_evidence(experiment, analysis, input.measures);
+    let mismatch = matches!(analysis.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
     if mismatch {
-        let reason = format!("{}: no comparison of arms can be believed", look.outcome.recommendation);
+        let reason = format!("{}: no comparison of arms can be believed", analysis.outcome.recommendation);
         let what = format!("a person is asked: {reason}");
-        let step = input.step(reason, sample_ratio_evidence(look, input.measures));
+        let step = input.step(reason, sample_ratio_evidence(analysis, input.measures));
         return Decided::doing(RolloutCommand::Hold { step }, what);
     }
 
     let mut waits_for = Vec::new();
     let mut recommended = None;
     let mut needs_person = None;
-    if let Some(winner) = look.winner() {
+    if let Some(winner) = analysis.winner() {
         let label = input.label(winner);
-        let of_winner: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
-        let mut open = open_gates(input, &of_winner);
+        let winner_gates: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
+        let mut open = open_gates(input, &winner_gates);
         open.extend(first_answer(input, winner));
         open.extend(input.unreported());
-        let reason =
-            format!("{label} is better than {}: {}", input.label(rollout.stable()), advantage(look, winner));
+        let reason = format!(
+            "{label} is better than {}: {}",
+            input.label(rollout.stable()),
+            advantage(analysis, winner)
+        );
         if open.is_empty() && experiment.decide_automatically {
             let mut evidence = evidence();
-            evidence.extend(evidence_of(&of_winner));
+            evidence.extend(evidence_of(&winner_gates));
             let step = input.step(reason.clone(), evidence);
             let command = RolloutCommand::Conclude { step, winner: Some(winner) };
             return Decided::doing(command, format!("{label} is promoted: {reason}"));
@@ -87,7 +91,7 @@ pub(super) fn decide_experiment(
         }
         waits_for.extend(open);
     }
-    if look.control_wins() {
+    if analysis.control_wins() {
         let label = input.label(rollout.stable());
         let reason = format!("every other arm is worse than {label}");
         if experiment.decide_automatically {
@@ -103,20 +107,21 @@ pub(super) fn decide_experiment(
         return time_is_up(input, experiment, recommended, evidence());
     }
 
-    waits_for.extend(look.open_guardrails().map(|guarded| guarded.summary(&input.label(guarded.version))));
+    waits_for
+        .extend(analysis.open_guardrails().map(|guarded| guarded.summary(&input.label(guarded.version))));
     waits_for.extend(only_successes(input, experiment));
     waits_for.extend(guardrails_of_events(input, experiment));
     waits_for.extend(too_few_rewards(input, experiment));
-    if look.has_constant_rewards() {
+    if analysis.has_constant_rewards() {
         waits_for.push(
             "rewards that differ within an arm (so far each arm has one value, so its variance is unknown)"
                 .to_owned(),
         );
     }
     if waits_for.is_empty() {
-        let among = look.few_units().map(|units| format!(" among about {units} units (routing keys)"));
-        let outlook = among.or_else(|| users_needed(look, input.measures));
-        waits_for.push(format!("a difference that is beyond chance{}", outlook.unwrap_or_default()));
+        let among = analysis.few_units().map(|units| format!(" among about {units} units (routing keys)"));
+        let estimate = among.or_else(|| users_needed(analysis, input.measures));
+        waits_for.push(format!("a difference that is beyond chance{}", estimate.unwrap_or_default()));
     }
     let what = match recommended {
         Some(reason) => format!("recommended: {reason}"),
@@ -127,15 +132,16 @@ pub(super) fn decide_experiment(
 }
 
 /// Estimates how many more users are needed, for the undecided arm that is closest to a decision.
-fn users_needed(look: &experiment_analysis::ExperimentAnalysis, measures: &Measures) -> Option<String> {
-    let open = look.outcome.arms.iter().filter(|it| matches!(it.better.verdict, Verdict::Inconclusive(_)));
+fn users_needed(analysis: &experiment_analysis::ExperimentAnalysis, measures: &Measures) -> Option<String> {
+    let open =
+        analysis.outcome.arms.iter().filter(|it| matches!(it.better.verdict, Verdict::Inconclusive(_)));
     let growth = |comparison: &&ArmComparison| comparison.growth_needed.unwrap_or(f64::INFINITY);
     let comparisons = open.filter_map(|result| result.comparison.as_ref().ok());
     let closest = comparisons.min_by(|one, other| growth(one).total_cmp(&growth(other)))?;
     let Some(growth) = closest.growth_needed else {
         return Some(" (the observed one is too small to detect)".to_owned());
     };
-    let rewards: u64 = look.arms.iter().map(|arm| measures.rewards_of(*arm).count()).sum();
+    let rewards: u64 = analysis.arms.iter().map(|arm| measures.rewards_of(*arm).count()).sum();
     let users = ((growth - 1.0) * rewards as f64 / closest.rewards_per_unit) as u64;
     let rounded = users.next_multiple_of(10_u64.pow(users.checked_ilog10()?.saturating_sub(1)));
     Some(format!(" (about {rounded} more users to detect the observed one)"))
@@ -197,9 +203,9 @@ fn too_few_rewards(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String
     lacking.collect()
 }
 
-fn advantage(look: &experiment_analysis::ExperimentAnalysis, version: Ordinal) -> String {
-    let index = look.arms.iter().position(|arm| *arm == version);
-    let result = look.outcome.arms.iter().find(|result| Some(result.arm) == index);
+fn advantage(analysis: &experiment_analysis::ExperimentAnalysis, version: Ordinal) -> String {
+    let index = analysis.arms.iter().position(|arm| *arm == version);
+    let result = analysis.outcome.arms.iter().find(|result| Some(result.arm) == index);
     let Some(Ok(comparison)) = result.map(|result| &result.comparison) else { return String::new() };
     format!(
         "by {} ({} to {})",
@@ -211,13 +217,13 @@ fn advantage(look: &experiment_analysis::ExperimentAnalysis, version: Ordinal) -
 
 fn experiment_evidence(
     experiment: &Experiment,
-    look: &experiment_analysis::ExperimentAnalysis,
+    analysis: &experiment_analysis::ExperimentAnalysis,
     measures: &Measures,
 ) -> Vec<Measure> {
     let mut evidence = Vec::new();
     let level = Some(Micro(experiment.alpha.get().into()));
-    for result in &look.outcome.arms {
-        let Some(version) = look.arms.get(result.arm).copied() else { continue };
+    for result in &analysis.outcome.arms {
+        let Some(version) = analysis.arms.get(result.arm).copied() else { continue };
         let samples = result.better.samples;
         if let Ok(comparison) = &result.comparison {
             evidence.push(Measure {
@@ -234,27 +240,27 @@ fn experiment_evidence(
         evidence
             .push(Measure { threshold: level, ..plain("pValue", Some(version), result.p_adjusted, samples) });
     }
-    evidence.extend(look.guardrails.iter().map(GuardrailResult::measure));
-    evidence.extend(sample_ratio_evidence(look, measures).into_iter().take(1));
+    evidence.extend(analysis.guardrails.iter().map(GuardrailResult::measure));
+    evidence.extend(sample_ratio_evidence(analysis, measures).into_iter().take(1));
     evidence
 }
 
 /// The check of the units per arm, and the share of the units that each arm got. Empty if no units were
 /// counted.
 fn sample_ratio_evidence(
-    look: &experiment_analysis::ExperimentAnalysis,
+    analysis: &experiment_analysis::ExperimentAnalysis,
     measures: &Measures,
 ) -> Vec<Measure> {
-    let units: Vec<u64> = (0..look.arms.len()).map(|index| measures.units_of(index)).collect();
+    let units: Vec<u64> = (0..analysis.arms.len()).map(|index| measures.units_of(index)).collect();
     let all: u64 = units.iter().sum();
     if all == 0 {
         return Vec::new();
     }
     let mut evidence = vec![Measure {
         threshold: Some(micro(Alpha::ONE_IN_A_THOUSAND.get())),
-        ..plain("sampleRatioPValue", None, look.outcome.sample_ratio.get(), all)
+        ..plain("sampleRatioPValue", None, analysis.outcome.sample_ratio.get(), all)
     }];
-    for (version, units) in look.arms.iter().zip(units) {
+    for (version, units) in analysis.arms.iter().zip(units) {
         evidence.push(plain("shareOfUnits", Some(*version), units as f64 / all as f64, units));
     }
     evidence
@@ -266,23 +272,23 @@ pub(super) fn decide_bandit(
     gates: &[GateResult],
     arms: &ArmsAnalysis,
 ) -> Decided {
-    let ArmsAnalysis::Bandit(look) = arms else {
+    let ArmsAnalysis::Bandit(analysis) = arms else {
         let what = "nothing: the rewards cannot be judged".to_owned();
         return Decided::waiting(what, vec!["rewards that can be judged".to_owned()]);
     };
     let mut waits_for: Vec<String> =
-        look.waiting.iter().filter_map(|waiting| describe_waiting(input, bandit, waiting)).collect();
-    if let Some(winner) = look.winner {
+        analysis.waiting.iter().filter_map(|waiting| describe_waiting(input, bandit, waiting)).collect();
+    if let Some(winner) = analysis.winner {
         let label = input.label(winner);
-        let of_winner: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
-        let mut open = open_gates(input, &of_winner);
+        let winner_gates: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
+        let mut open = open_gates(input, &winner_gates);
         open.extend(first_answer(input, winner));
         open.extend(input.unreported());
         if open.is_empty() {
             let reason =
-                format!("{label} is the best arm with probability {}", best_probability(look, winner));
-            let mut evidence = bandit_evidence(look, bandit.stop.as_ref());
-            evidence.extend(evidence_of(&of_winner));
+                format!("{label} is the best arm with probability {}", best_probability(analysis, winner));
+            let mut evidence = bandit_evidence(analysis, bandit.stop.as_ref());
+            evidence.extend(evidence_of(&winner_gates));
             let step = input.step(reason.clone(), evidence);
             let command = RolloutCommand::Conclude { step, winner: Some(winner) };
             return Decided::doing(command, format!("{label} gets everything: {reason}"));
@@ -294,18 +300,18 @@ pub(super) fn decide_bandit(
     let not_before = input.until(published.plus_micros(bandit.publish_every.as_micros()));
     // Weights follow the rewards. As long as there are none, the weights stay as planned.
     let may_publish = not_before.is_none() && input.behind_fence.is_empty();
-    if may_publish && look.is_material && look.rewards > 0 {
-        let shares: Vec<String> = look
+    if may_publish && analysis.is_material && analysis.rewards > 0 {
+        let shares: Vec<String> = analysis
             .weights
             .iter()
             .map(|(version, weight)| format!("{} {} %", input.label(*version), f64::from(weight.get()) / 1e4))
             .collect();
-        let reason = format!("after {} rewards: {}", look.rewards, shares.join(", "));
-        let step = input.step(reason.clone(), bandit_evidence(look, None));
-        let command = RolloutCommand::Publish { step, weights: look.weights.clone() };
+        let reason = format!("after {} rewards: {}", analysis.rewards, shares.join(", "));
+        let step = input.step(reason.clone(), bandit_evidence(analysis, None));
+        let command = RolloutCommand::Publish { step, weights: analysis.weights.clone() };
         return Decided::doing(command, format!("new weights {reason}"));
     }
-    if let Some(weights) = weights_without_learning(input, look)
+    if let Some(weights) = weights_without_learning(input, analysis)
         && may_publish
     {
         let reason = "all rewards were taken back".to_owned();
@@ -315,9 +321,9 @@ pub(super) fn decide_bandit(
             what,
         );
     }
-    if look.rewards == 0 {
+    if analysis.rewards == 0 {
         waits_for.push("the first reward".to_owned());
-    } else if !look.is_material {
+    } else if !analysis.is_material {
         waits_for.push("weights that differ by 1 % or more".to_owned());
     }
     waits_for.extend(input.behind_fence.iter().cloned());
@@ -343,10 +349,10 @@ fn first_answer(input: &PlanInput<'_>, winner: Ordinal) -> Option<String> {
 /// quarantine have left their weights to the others, which keep them; then the result is `None`.
 fn weights_without_learning(
     input: &PlanInput<'_>,
-    look: &bandit_analysis::BanditAnalysis,
+    analysis: &bandit_analysis::BanditAnalysis,
 ) -> Option<Weights> {
     let rollout = input.rollout;
-    if look.rewards > 0 || !rollout.quarantined.is_empty() {
+    if analysis.rewards > 0 || !rollout.quarantined.is_empty() {
         return None;
     }
     let weights = rollout.current_stage()?.weights;
@@ -380,33 +386,33 @@ fn describe_waiting(input: &PlanInput<'_>, bandit: &Bandit, waiting: &UnmetCondi
     }
 }
 
-fn best_probability(look: &bandit_analysis::BanditAnalysis, version: Ordinal) -> String {
-    let outlook = look.arms.iter().find(|(arm, _)| *arm == version);
-    let probability = outlook.and_then(|(_, outlook)| outlook.probability_best).unwrap_or_default();
+fn best_probability(analysis: &bandit_analysis::BanditAnalysis, version: Ordinal) -> String {
+    let estimate = analysis.arms.iter().find(|(arm, _)| *arm == version);
+    let probability = estimate.and_then(|(_, estimate)| estimate.probability_best).unwrap_or_default();
     number(probability)
 }
 
 /// `stop` is the rule by which an arm has won; `None` if only the weights change.
-fn bandit_evidence(look: &bandit_analysis::BanditAnalysis, stop: Option<&StopRule>) -> Vec<Measure> {
+fn bandit_evidence(analysis: &bandit_analysis::BanditAnalysis, stop: Option<&StopRule>) -> Vec<Measure> {
     let mut evidence = Vec::new();
-    for (version, outlook) in &look.arms {
-        let best = outlook.probability_best.unwrap_or_default();
+    for (version, estimate) in &analysis.arms {
+        let best = estimate.probability_best.unwrap_or_default();
         evidence.push(Measure {
             threshold: stop.map(|stop| Micro(stop.probability_best.get().into())),
-            ..plain("probabilityBest", Some(*version), best, outlook.samples)
+            ..plain("probabilityBest", Some(*version), best, estimate.samples)
         });
-        if let (Some(stop), Some(loss)) = (stop, outlook.expected_loss) {
+        if let (Some(stop), Some(loss)) = (stop, estimate.expected_loss) {
             evidence.push(Measure {
                 threshold: stop.expected_loss,
-                ..plain("expectedLoss", Some(*version), loss, outlook.samples)
+                ..plain("expectedLoss", Some(*version), loss, estimate.samples)
             });
         }
-        let mean = outlook.posterior_mean;
-        let deviation = outlook.posterior_deviation;
+        let mean = estimate.posterior_mean;
+        let deviation = estimate.posterior_deviation;
         evidence.push(Measure {
             lower: bound(mean - 2.0 * deviation),
             upper: bound(mean + 2.0 * deviation),
-            ..plain("rewardMean", Some(*version), mean, outlook.samples)
+            ..plain("rewardMean", Some(*version), mean, estimate.samples)
         });
     }
     evidence

@@ -1,5 +1,6 @@
-//! Holds a rollout whose candidate declines clearly more requests than the stable version. Declined requests are
-//! not errors, so no gate sees them, and only a user knows whether the new rule is intended.
+//! Holds a rollout whose candidate declines clearly more requests than the stable version. Declined requests are not
+//! errors, so no gate sees them, and only a user knows whether the new rule is intended. A held rollout is stopped
+//! until a user decides how it continues.
 
 use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Ordinal, Rollout, RolloutCommand};
@@ -26,11 +27,11 @@ pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {
     let measures = input.measures;
     let stable = input.rollout.stable();
     let counts = |cell: &TrafficCell| (cell.declined, cell.declined + cell.judged());
-    let of_stable = if measures.earlier.requests == 0 { measures.requests.get(&stable) } else { None };
-    let of_stable = counts(of_stable.unwrap_or(&measures.earlier));
+    let stable_counts = if measures.earlier.requests == 0 { measures.requests.get(&stable) } else { None };
+    let stable_counts = counts(stable_counts.unwrap_or(&measures.earlier));
     let describe = |version: Ordinal| {
-        let live = measures.requests.get(&version).map(|cell| (of_stable, counts(cell)));
-        // Only requests that got a response are copied.
+        let live = measures.requests.get(&version).map(|cell| (stable_counts, counts(cell)));
+        // A shadow gets only requests that the live version has served, so the baseline has declined none of them.
         let copied =
             measures.copies.get(&version).map(|it| (it.declined, it.declined + it.compared + it.errors));
         let mut pairs = live.into_iter().chain(copied.map(|own| ((0, own.1), own)));

@@ -1,5 +1,6 @@
-//! Decides the next step of a rollout that goes from stage to stage: whether a stage is over, what it still
-//! waits for, and what happens if its gates are inconclusive.
+//! Decides the next step of a rollout that goes from stage to stage: whether a stage is over, what it still waits for,
+//! and what happens if its gates are inconclusive. An open gate is one that has not passed yet. A held rollout is
+//! stopped until a user decides how it continues.
 
 use starling_domain::rollouts::spec::OnInconclusive;
 use starling_domain::rollouts::stages::{Stage, StageKind};
@@ -48,17 +49,17 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         gates.iter().filter_map(|gate| Some((gate.obstacle_since()?, gate))).min_by_key(|(since, _)| *since);
     // A rollout may have waited for its labels for weeks, so an obstacle gets the full time from its own start.
     let open_since = blocked.map_or(over_at, |(since, _)| since.max(over_at));
-    let is_patient = blocked.is_none() && gates.iter().any(|gate| gate.awaits_labels())
+    let keeps_waiting = blocked.is_none() && gates.iter().any(|gate| gate.awaits_labels())
         || input.until(open_since.plus_micros(timeout)).is_some();
     // A stage that waits for approval is never held for inconclusive gates, so a user is needed then too.
-    let is_ready = open.is_empty() || !is_patient;
+    let is_ready = open.is_empty() || !keeps_waiting;
     let needs_person = (approval.is_some() && is_ready && input.behind_fence.is_empty())
         .then(|| approval_needed(input, &what, !open.is_empty()))
         .or_else(|| blocked.map(|(_, gate)| ManualAction::Obstacle(gate.summary(input.model))));
     let waiting = Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person };
-    let is_reachable = input.unreported.is_empty() && input.behind_fence.is_empty();
-    let is_only_open = not_before.is_none() && approval.is_none() && is_reachable;
-    if !is_only_open || is_patient {
+    let all_nodes_current = input.unreported.is_empty() && input.behind_fence.is_empty();
+    let is_only_open = not_before.is_none() && approval.is_none() && all_nodes_current;
+    if !is_only_open || keeps_waiting {
         return waiting;
     }
 
