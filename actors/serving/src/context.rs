@@ -37,9 +37,10 @@ pub struct RequestContext<'a> {
     pub deadline: Option<Instant>,
     /// Never empty.
     pub routing_key: Option<RoutingKey>,
-    /// From the header `x-starling-min-epoch`.
+    /// The oldest route revision that may serve the request, from the header `x-starling-min-epoch`.
     pub min_epoch: Option<u64>,
-    /// From the header `x-starling-quiet` or the request parameter `starling_quiet`.
+    /// Omits the routing parameters from the response. From the header `x-starling-quiet` or the request parameter
+    /// `starling_quiet`.
     pub quiet: bool,
     /// Start of the request's handler. Its latency counts from here.
     pub arrived: Instant,
@@ -49,9 +50,10 @@ pub struct RequestContext<'a> {
     pub traced: Option<&'a OpenSpan>,
     /// The id that the caller gets in the header `x-request-id`; empty if the request has no such caller.
     pub request_id: &'a str,
-    /// The request is counted and logged with this group, and its caller retries it. `None` to count it at once.
+    /// The stream transaction with which the request is counted and logged; the stream retries it on failure. `None`
+    /// counts the request at once.
     pub group: Option<Arc<str>>,
-    /// A request of a group gets its defaults while a store fails, and does not wait.
+    /// If true, a stream's request gets default values while a feature store is down, instead of waiting.
     pub defaults_in_outage: bool,
     /// `None` if `starling_rank` is neither true nor false, which only a model with a ranking refuses.
     pub is_ranked: Option<bool>,
@@ -70,7 +72,7 @@ pub struct AsSent {
     /// The texts of a ranking's ids, before any conversion for the model. They are raw BYTES elements, with
     /// [`starling_tensors::missing::MISSING_TEXT`] for a null.
     pub item_ids: Option<Bytes>,
-    /// Only for a model with a remote service.
+    /// The original request body. Set only for a model with a remote service.
     pub body: Option<Box<RawBody>>,
 }
 
@@ -97,8 +99,8 @@ impl RequestContext<'_> {
     }
 
     pub(crate) fn for_run<'a>(&'a self, arrived: Instant, facts: &'a RunFacts) -> RunContext<'a> {
-        let of_caller = self.metadata.map_or(Trace::None, Trace::InHeaders);
-        let trace = self.traced.map_or(of_caller, Trace::Span);
+        let caller_trace = self.metadata.map_or(Trace::None, Trace::InHeaders);
+        let trace = self.traced.map_or(caller_trace, Trace::Span);
         RunContext { request_id: self.request_id, arrived, deadline: self.deadline, trace, facts }
     }
 }

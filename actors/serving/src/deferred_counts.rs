@@ -1,5 +1,6 @@
-//! Defers counting and logging of requests until their predictions are committed. A stream's transaction may
-//! fail, and its messages are then sent again.
+//! Defers counting and logging of requests until their predictions are committed. A stream's transaction may fail, and
+//! its messages are then sent again. A group is the requests of one transaction; its items are held (buffered) until
+//! the commit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -37,7 +38,7 @@ impl From<GroupDropped> for InferError {
 #[derive(Debug)]
 struct Groups<T> {
     held: BTreeMap<String, Group<T>>,
-    /// The oldest first.
+    /// Names of evicted groups, the oldest first.
     dropped: VecDeque<String>,
 }
 
@@ -79,12 +80,12 @@ impl<T, const SIZE_MAX: u64> Default for DeferredCounts<T, SIZE_MAX> {
 
 impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
     /// Holds an item for later. If the buffer is full, returns it to be counted now.
-    pub(crate) fn hold(&self, group: &str, one: T, size: u64, now: Instant) -> Option<T> {
+    pub(crate) fn hold(&self, group: &str, item: T, size: u64, now: Instant) -> Option<T> {
         let mut groups = self.0.lock();
         let is_new = !groups.held.contains_key(group);
         while is_new && groups.drop_oldest(group, FORGOTTEN_AFTER, now) {}
         if group.len() > NAME_BYTES_MAX {
-            return Some(one);
+            return Some(item);
         }
         let is_full = |groups: &BTreeMap<String, Group<T>>| {
             let held: u64 = groups.values().map(|group| group.size).sum();
@@ -93,15 +94,15 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
         while is_full(&groups.held) {
             // The messages of a failed transaction are sent again under another name, so its group stays behind.
             if !groups.drop_oldest(group, SETTLED_WITHIN, now) {
-                return Some(one);
+                return Some(item);
             }
         }
         match groups.held.get_mut(group) {
             Some(known) => {
                 known.size += size;
-                known.all.push(one);
+                known.all.push(item);
             }
-            None => drop(groups.held.insert(group.to_owned(), Group { started: now, size, all: vec![one] })),
+            None => drop(groups.held.insert(group.to_owned(), Group { started: now, size, all: vec![item] })),
         }
         None
     }

@@ -24,6 +24,7 @@ pub struct Erasure {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasedRow {
+    /// The prediction id.
     pub decision: String,
     /// `None` if no row of the request remains. Data that all its rows share is erased only then.
     pub row: Option<u32>,
@@ -71,9 +72,10 @@ impl ErasedRequests<'_> {
     }
 
     /// The values that the condition names for a field, such as `customer` of `inputs`.
-    pub fn ids_of<'s>(&'s self, of: &'s [&str], field: &'s str) -> impl Iterator<Item = &'s str> {
+    pub fn ids_of<'s>(&'s self, columns: &'s [&str], field: &'s str) -> impl Iterator<Item = &'s str> {
         let is_match = move |path: &str| {
-            path.split_once('.').is_some_and(|(column, name)| of.contains(&column) && are_one(name, field))
+            path.split_once('.')
+                .is_some_and(|(column, name)| columns.contains(&column) && are_one(name, field))
         };
         self.erasure
             .ids

@@ -57,7 +57,7 @@ use crate::versions::{crashes, health_monitor};
 
 /// File in the data directory that lists the versions that have crashed the process.
 const CRASHES_FILE: &str = "crashes";
-/// File in the data directory with what this node counted and saw, for plots.
+/// File in the data directory with this node's traffic history, for plots.
 const SERIES_FILE: &str = "series";
 /// Peers learn within this time that this node is leaving.
 const LEAVE_PROPAGATION_TIME: Duration = Duration::from_millis(100);
@@ -101,16 +101,16 @@ impl Inference {
         let memory_pressure = Arc::new(MemoryPressure::default());
         reports.add_section(machine::section(cluster.data_dir().to_path_buf(), Arc::clone(&memory_pressure)));
         reports.add_section(machine::load::section(this_node, Arc::clone(&local), Arc::clone(&board)));
-        let of_node = Arc::clone(&board);
+        let report_board = Arc::clone(&board);
         reports.add_section(move |report| {
             report.fallbacks =
-                of_node.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
+                report_board.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
         });
         let underived = Arc::new(Underived::register(registry).map_err(internal)?);
         let reported = Arc::clone(&underived);
         reports.add_section(move |report| report.unlogged_fields.extend(reported.recent()));
         let inference_logger = Arc::new(InferenceLogger::default());
-        let site = ShadowDeps {
+        let shadow_deps = ShadowDeps {
             inference_logger: Arc::clone(&inference_logger),
             recorder: Arc::clone(&reports.traffic.shadows),
             local: Arc::clone(&local),
@@ -118,7 +118,7 @@ impl Inference {
             forwarder: forwarder.clone(),
             cores: config.data_plane_cores,
         };
-        let shadowing = Shadowing::start(config.shadow, site, registry)?;
+        let shadowing = Shadowing::start(config.shadow, shadow_deps, registry)?;
         let leases = Arc::new(LeaseManager::new(LeaseParts {
             consensus: consensus.clone(),
             peers,
@@ -179,8 +179,8 @@ impl Inference {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Counts and records the requests that were held for this group, and returns their
-    /// number once they are in the inference log. Fails if some of them were dropped.
+    /// Counts and logs the deferred requests of a stream transaction (`group`), and returns their number once they are
+    /// in the inference log. Fails if some of them were dropped.
     pub async fn count_held(&self, group: &str) -> Result<usize, InferError> {
         let counts = &self.inner.reports.traffic.requests;
         // Checked first, because a group that is logged and then fails would be logged twice.
@@ -204,7 +204,7 @@ impl Inference {
             inner.consensus.applied().state.members.iter().map(|member| member.node_id).collect();
         let mut node_ready = inner.node_ready.lock();
         let own = inner.board.planned();
-        let outlook = ReadinessInput {
+        let input = ReadinessInput {
             own: own.as_deref(),
             table: &inner.routing.table(),
             view: &inner.board.view(),
@@ -213,7 +213,7 @@ impl Inference {
             now: Instant::now(),
             load_timeout: inner.config.load_timeout,
         };
-        node_ready.judge(&outlook)
+        node_ready.judge(&input)
     }
 
     /// Takes the versions out of service that ONNX Runtime runs on a GPU, so that their requests go to other nodes.
@@ -308,7 +308,7 @@ impl Inference {
         &self.inner.inference_logger
     }
 
-    /// Access for the component that keeps backgrounds.
+    /// Access for the component that supplies background data for SHAP values.
     pub fn explaining(&self) -> &Explaining {
         &self.inner.explaining
     }
@@ -414,11 +414,11 @@ impl InferenceInner {
 
 fn queue_times(local: &Arc<LocalVersions>) -> QueueTimes {
     let local = Arc::clone(local);
-    let of_version = |(id, version): (VersionId, Arc<LoadedVersion>)| {
+    let queue_time = |(id, version): (VersionId, Arc<LoadedVersion>)| {
         let (queued, micros) = version.queued();
         (id, queued, micros)
     };
-    Box::new(move || local.all().into_iter().map(of_version).collect())
+    Box::new(move || local.all().into_iter().map(queue_time).collect())
 }
 
 /// Keeps the routing table up to date with the log, and ends the series of unused versions, forever.

@@ -1,4 +1,6 @@
-//! Copies requests and responses for the inference log. The copies go to the sink once the outcome is known.
+//! Copies requests and responses for the inference log. The copies go to the sink once the outcome is known. A decision
+//! is the routing of one request; its id is the prediction id. A group is the predictions of one stream transaction,
+//! which are held back until it commits.
 
 mod message_copy;
 
@@ -146,11 +148,11 @@ impl CaptureEntry {
     pub fn bytes(&self) -> u64 {
         ENVELOPE_BYTES
             + match self {
-                Self::Prediction(one) => {
-                    one.request.bytes() + one.response.as_ref().map_or(0, MessageCopy::bytes)
+                Self::Prediction(entry) => {
+                    entry.request.bytes() + entry.response.as_ref().map_or(0, MessageCopy::bytes)
                 }
-                Self::Shadow(one) => {
-                    one.response.raw_output_contents.iter().map(|raw| raw.len() as u64).sum()
+                Self::Shadow(entry) => {
+                    entry.response.raw_output_contents.iter().map(|raw| raw.len() as u64).sum()
                 }
             }
     }
@@ -175,6 +177,7 @@ pub struct InferenceLogger {
     sink: OnceLock<Arc<dyn CaptureSink>>,
     /// Entries that wait for their stream transaction to commit, keyed by group.
     held: DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
+    /// Limits the groups that are being written to `GROUPS_AT_ONCE`.
     group_turns: Arc<Semaphore>,
 }
 
@@ -242,13 +245,13 @@ impl InferenceLogger {
     pub(super) async fn record_held(&self, group: &str) -> Result<(), InferError> {
         let Some(sink) = self.sink.get() else { return Ok(()) };
         let written = async {
-            let turn = Arc::clone(&self.group_turns).acquire_owned().await;
+            let permit = Arc::clone(&self.group_turns).acquire_owned().await;
             let held = self.held.take(group)?;
             // Predictions that did not fit into the buffer may still be in the sink's queue.
             if !held.is_empty() || !self.rules.load().is_empty() {
                 let written = sink.take_group(held);
                 // The group keeps its permit if the caller leaves. The sink counts what it cannot write.
-                let _ = tokio::spawn(async move { (written.await, drop(turn)) }).await;
+                let _ = tokio::spawn(async move { (written.await, drop(permit)) }).await;
             }
             Ok(())
         };
@@ -259,9 +262,9 @@ impl InferenceLogger {
         })?
     }
 
-    pub fn record(&self, noted: CaptureEntry) {
+    pub fn record(&self, entry: CaptureEntry) {
         if let Some(sink) = self.sink.get() {
-            sink.take(noted);
+            sink.take(entry);
         }
     }
 }
@@ -321,16 +324,16 @@ impl PendingLogEntry<'_> {
     }
 
     fn record(&self, captured: Box<Captured>) {
-        let noted = CaptureEntry::Prediction(captured);
-        let now = match &self.context.group {
+        let entry = CaptureEntry::Prediction(captured);
+        let undeferred = match &self.context.group {
             Some(group) => {
-                let bytes = noted.bytes();
-                self.held.hold(group, noted, bytes, Instant::now())
+                let bytes = entry.bytes();
+                self.held.hold(group, entry, bytes, Instant::now())
             }
-            None => Some(noted),
+            None => Some(entry),
         };
-        if let Some(noted) = now {
-            self.sink.take(noted);
+        if let Some(entry) = undeferred {
+            self.sink.take(entry);
         }
     }
 

@@ -26,6 +26,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Keeps earlier measurements, because the use of the processors is the difference between two of them.
 #[derive(Debug, Default)]
 struct Machine {
+    /// The time of each measurement, with the cumulative busy CPU seconds.
     marks: VecDeque<(Instant, f64)>,
 }
 
@@ -42,8 +43,8 @@ impl Machine {
     fn look(&mut self, now: Instant) -> (Option<f64>, Option<f64>) {
         let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
         let group = control_group(&read(Path::new("/proc/self/cgroup")));
-        let of_group = |file: &str| read(&group.join(file));
-        let cpu = limited_cpu(&of_group("cpu.max"), &of_group("cpu.stat"))
+        let read_cgroup_file = |file: &str| read(&group.join(file));
+        let cpu = limited_cpu(&read_cgroup_file("cpu.max"), &read_cgroup_file("cpu.stat"))
             .or_else(|| total_cpu(&read(Path::new("/proc/stat"))));
         let memory = group_memory()
             .and_then(limited_memory)
@@ -58,8 +59,8 @@ impl Machine {
         }
         self.marks.push_back((now, cpu.busy_seconds));
         let (at, before) = self.marks.front()?;
-        let passed = now.saturating_duration_since(*at).as_secs_f64() * cpu.processors;
-        (passed > 0.0).then(|| ((cpu.busy_seconds - before) / passed).clamp(0.0, 1.0))
+        let available_seconds = now.saturating_duration_since(*at).as_secs_f64() * cpu.processors;
+        (available_seconds > 0.0).then(|| ((cpu.busy_seconds - before) / available_seconds).clamp(0.0, 1.0))
     }
 }
 

@@ -53,12 +53,14 @@ pub struct NodeReports {
     /// When the last report that a leader has confirmed was made.
     confirmed: Mutex<Instant>,
     sequence: AtomicU64,
-    /// Has only members, once `run` has seen their removal.
+    /// The latest report of each member. `run` drops the reports of removed nodes.
     latest: Mutex<LatestReports>,
     /// The counts that another node has confirmed, and the term in which it led.
     delivered: Mutex<Option<(u64, Delivered)>>,
-    /// The counts that this node has taken from itself. Its own reports are made and taken under this lock.
+    /// The counts that this node, as the leader, has accepted from itself. Its own reports are built and accepted under
+    /// this lock.
     delivered_here: Mutex<Option<Delivered>>,
+    /// Caches the reports of all nodes for read-only queries.
     looked_at: tokio::sync::Mutex<Option<LookedAt>>,
 }
 
@@ -189,11 +191,11 @@ impl NodeReports {
             return if is_confirmed { Ok(()) } else { Err("too few voters answer".to_owned()) };
         }
         // The report is built even without a leader, because it also updates the traffic history.
-        let made = Instant::now();
+        let built_at = Instant::now();
         let (mut report, ledgers) = self.own_report();
         report.is_last = is_last;
         let leader = status.leader.ok_or("there is no leader")?;
-        let units = self.traffic.add_units(&mut report, leader);
+        let exposures = self.traffic.add_units(&mut report, leader);
         let delivered = changes::write(&mut report, ledgers, known.map(|(_, known)| known));
         let answer = self.send(leader, report).await?;
         self.notified.learn(&answer);
@@ -204,7 +206,7 @@ impl NodeReports {
         if !answer.accepts_changes {
             return Err(format!("node {leader} has not confirmed the counts"));
         }
-        self.confirm(Listener { node: leader, boot: answer.boot }, made, &units, &delivered);
+        self.confirm(Listener { node: leader, boot: answer.boot }, built_at, &exposures, &delivered);
         *self.delivered.lock() = Some((status.term, delivered));
         Ok(())
     }
@@ -212,14 +214,14 @@ impl NodeReports {
     /// Takes this node's own report, as the leader. Returns false if [`Self::accept`] does.
     fn report_here(&self) -> bool {
         let mut known = self.delivered_here.lock();
-        let made = Instant::now();
+        let built_at = Instant::now();
         let (mut report, ledgers) = self.own_report();
-        let units = self.traffic.add_units(&mut report, self.consensus.node_id());
+        let exposures = self.traffic.add_units(&mut report, self.consensus.node_id());
         let delivered = changes::write(&mut report, ledgers, known.take());
         if !self.accept(report) {
             return false;
         }
-        self.confirm(self.listener(), made, &units, &delivered);
+        self.confirm(self.listener(), built_at, &exposures, &delivered);
         *known = Some(delivered);
         true
     }

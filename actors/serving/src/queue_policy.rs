@@ -26,15 +26,15 @@ impl QueuePolicy {
         parameters: &HashMap<String, InferParameter>,
         of_model: &[String],
     ) -> Result<Self, InferError> {
-        let own = |name: &str| {
+        let queue_parameter = |name: &str| {
             let parameter = parameters.get(name)?;
             of_model.iter().all(|taken| taken != name).then_some(parameter)
         };
-        let requested = match own("priority") {
+        let requested = match queue_parameter("priority") {
             Some(parameter) => integer("priority", parameter)?,
             None => 0,
         };
-        let timeout_micros = match own("timeout") {
+        let timeout_micros = match queue_parameter("timeout") {
             Some(parameter) => integer("timeout", parameter)?,
             None => 0,
         };

@@ -1,5 +1,6 @@
 //! Remembers which items this node has returned for the requests that a rollout has assigned, so that a click on
-//! another item earns no reward. A write to disk for each request would cost more than this check is worth.
+//! another item earns no reward. A write to disk for each request would cost more than this check is worth. A decision
+//! is the routing of one request; its id is the prediction id.
 
 use std::collections::BTreeMap;
 
@@ -96,6 +97,7 @@ impl ServedLists {
     }
 }
 
+/// Whether the request was assigned by hash, and not by a rule or a pinned version.
 fn is_drawn(decision: &Decision) -> bool {
     decision.arm.is_some() || decision.enrolment.is_some()
 }

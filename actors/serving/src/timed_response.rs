@@ -10,6 +10,7 @@ use starling_proto::peer::{RawReply, RunNotes};
 pub struct TimedResponse {
     /// `model_name`, `id`, `outputs` and contents are set; parameters are not.
     pub response: ModelInferResponse,
+    /// How the inputs were adjusted for the run; `None` if there is nothing to note.
     pub(crate) notes: Option<Arc<RunNotes>>,
     /// The response of a remote service, if the caller gets it as it is.
     pub(crate) reply: Option<Box<RawReply>>,

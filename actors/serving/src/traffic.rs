@@ -1,5 +1,6 @@
-//! Counts the requests that this node served as the entry node, per version and epoch. Each is counted once,
-//! while it is served, without contention.
+//! Counts the requests that this node served as the entry node, per version and epoch. Each is counted once, while it
+//! is served, without contention. An epoch is a revision of the route. A cell holds the counts of one version at one
+//! epoch, and a ledger is a map of cells.
 //!
 //! Each thread counts separately, and reading merges the counts into one ledger. The ledger is bounded: it
 //! keeps the newest [`EPOCHS_KEPT_MAX`] epochs of each model separate. Older epochs of a rollout's current
@@ -54,7 +55,7 @@ pub const EPOCHS_KEPT_MAX: usize = 8;
 /// Maximum number of cells of one ledger, enough for ten thousand models with two dozen cells each. Requests
 /// beyond it are counted as dropped.
 pub const CELLS_MAX: usize = 262_144;
-/// Represents all epochs that are no longer kept separate, and for requests to a model without a route.
+/// The epoch under which merged older epochs are counted, and requests to a model without a route.
 pub const OLDER_EPOCHS: u64 = 0;
 
 /// For each model id, the first epoch of the current stage of its rollout.
@@ -88,7 +89,8 @@ pub struct TrafficCell {
     pub lacking: u64,
     /// Latency of the successful requests.
     pub latency: LatencySketch,
-    /// The part of `latency` that depends on the number of other rows, and so on the version's weight.
+    /// The part of `latency` from stream rows that were served together. It depends on the number of rows, and so on
+    /// the version's weight.
     pub crowded: LatencySketch,
 }
 
@@ -153,9 +155,9 @@ impl TrafficCell {
         )
     }
 
-    fn count(&mut self, ending: RequestOutcome) {
+    fn count(&mut self, outcome: RequestOutcome) {
         self.requests += 1;
-        match ending {
+        match outcome {
             RequestOutcome::Answered(latency) => self.latency.record(latency),
             RequestOutcome::Failed(Fault::Version) => self.errors += 1,
             RequestOutcome::Failed(Fault::Shortage) => self.turned_away += 1,
@@ -274,17 +276,17 @@ impl<C: Counts> Ledger<C> {
         if epochs.is_empty() {
             return;
         }
-        let mut into: Vec<(CellKey, u64)> = Vec::new();
+        let mut merges: Vec<(CellKey, u64)> = Vec::new();
         for key in self.cells.keys().filter(|key| key.epoch != OLDER_EPOCHS) {
             let Some(epochs) = epochs.get(&key.version.model_id) else { continue };
             let oldest_kept = epochs.iter().rev().nth(EPOCHS_KEPT_MAX - 1).copied().unwrap_or(OLDER_EPOCHS);
             let stage = stages.get(&key.version.model_id).copied().filter(|stage| key.epoch >= *stage);
             let target = stage.unwrap_or(OLDER_EPOCHS);
             if key.epoch < oldest_kept && key.epoch != target {
-                into.push((*key, target));
+                merges.push((*key, target));
             }
         }
-        for (key, epoch) in into {
+        for (key, epoch) in merges {
             if let Some(cell) = self.cells.remove(&key) {
                 Arc::make_mut(self.cells.entry(CellKey { epoch, ..key }).or_default()).merge(&cell);
             }
@@ -352,19 +354,19 @@ impl Ledger<TrafficCell> {
 
 impl TrafficRecorder {
     /// Counts one request. Called once per request, on the node that received it from the client.
-    pub fn record(&self, key: CellKey, ending: RequestOutcome) {
-        self.record_with(key, ending, LookupOutcome::Complete, false);
+    pub fn record(&self, key: CellKey, outcome: RequestOutcome) {
+        self.record_with(key, outcome, LookupOutcome::Complete, false);
     }
 
-    fn record_with(&self, key: CellKey, ending: RequestOutcome, lookups: LookupOutcome, is_crowded: bool) {
+    fn record_with(&self, key: CellKey, outcome: RequestOutcome, lookups: LookupOutcome, is_crowded: bool) {
         let mut fresh = self.fresh.local();
         if fresh.len() >= CELLS_MAX && !fresh.contains_key(&key) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
         let cell = fresh.entry(key).or_default();
-        cell.count(ending);
-        if let (RequestOutcome::Answered(latency), true) = (ending, is_crowded) {
+        cell.count(outcome);
+        if let (RequestOutcome::Answered(latency), true) = (outcome, is_crowded) {
             cell.crowded.record(latency);
         }
         cell.defaulted += u64::from(lookups == LookupOutcome::Defaulted);

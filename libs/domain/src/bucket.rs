@@ -12,7 +12,7 @@ const SEPARATOR: u8 = 0x1f;
 pub struct Bucket(u32);
 
 impl Bucket {
-    /// One of 256 groups of units. All requests with the same routing key are in the same one.
+    /// One of 256 groups of buckets, unrelated to the cluster of nodes. Requests with the same routing key share one.
     pub fn cluster(self) -> u8 {
         (xxhash_rust::xxh3::xxh3_64(&self.get().to_le_bytes()) & 0xff) as u8
     }

@@ -1,4 +1,5 @@
-//! Cluster-wide state: identity, feature level and clock.
+//! Cluster-wide state: identity, feature level and clock. The feature level is a number that enables newer commands
+//! once every member supports them.
 
 use serde::Serialize;
 

@@ -248,6 +248,7 @@ const fn message_layout() -> Layout<Limit<MESSAGE_BYTES_MAX>> {
     layout().with_limit::<MESSAGE_BYTES_MAX>()
 }
 
+/// Encodes a value in the storage layout. [`thaw`] decodes it.
 #[expect(clippy::expect_used, reason = "wrong bytes must never be written in silence")]
 pub fn freeze<T: Encode>(value: &T) -> Vec<u8> {
     bincode::encode_to_vec(value, layout())

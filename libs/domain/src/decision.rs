@@ -31,6 +31,7 @@ pub struct Decision {
     pub sequence: u64,
     /// See [`super::Model::id`].
     pub model_id: u64,
+    /// The revision of the route that chose the version.
     pub epoch: Epoch,
     /// Index of the matching rule; `None` if no rule matched.
     pub rule: Option<u16>,

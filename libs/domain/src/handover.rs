@@ -1,5 +1,5 @@
-//! Tracks the members that have handed over their inference logs, and those whose logged rows may have been
-//! lost.
+//! Tracks the members that have handed over their inference logs, and those whose logged rows may have been lost. In a
+//! handover, a member stops logging and copies its inference log to other members.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -125,7 +125,7 @@ pub enum Event {
 pub enum EventClass {
     /// Changes made by users and controllers.
     Audit,
-    /// Samples and deltas, which are numerous.
+    /// Frequent reports, such as batches of rewards.
     Telemetry,
 }
 

@@ -232,9 +232,9 @@ impl Members {
 
     /// The member that would take over from a node if the member that is responsible for it now were removed.
     pub(super) fn next_in_line_for(&self, node_id: NodeId) -> Option<NodeId> {
-        let answers = self.successor(node_id).unwrap_or(node_id);
-        let older = self.by_id.range(..answers).next_back();
-        let younger = || self.by_id.range((Bound::Excluded(answers), Bound::Unbounded)).next();
+        let responsible = self.successor(node_id).unwrap_or(node_id);
+        let older = self.by_id.range(..responsible).next_back();
+        let younger = || self.by_id.range((Bound::Excluded(responsible), Bound::Unbounded)).next();
         older.or_else(younger).map(|(id, _)| *id)
     }
 

@@ -1,4 +1,4 @@
-//! Assigns each of the million buckets to a version.
+//! Assigns each of the million hash buckets of routing keys to a version, its owner.
 //!
 //! A change of weights moves as few buckets as possible: the total-variation distance between the old and the
 //! new weights. A version that shrinks gives up only its surplus, and one that grows keeps all its buckets. A

@@ -1,5 +1,5 @@
-//! Chooses the nodes that load a model's versions, by rendezvous hashing. A node that joins or leaves moves
-//! only the models that must move.
+//! Chooses the nodes that load a model's versions, by rendezvous hashing. A node that joins or leaves moves only the
+//! models that must move. A feature level enables newer behavior once every member supports it.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

@@ -1,6 +1,6 @@
-//! Documents that users declare, such as contacts. The state treats them as strings with a name and numbers.
-//! Their meaning and their rules belong to higher layers, so that two versions of a binary cannot interpret
-//! one log differently.
+//! Documents that users declare, such as notification channels (contacts). The state stores them as opaque strings with
+//! a name and a revision. Their meaning and their rules belong to higher layers, so that two versions of a binary
+//! cannot interpret one log differently.
 
 use std::fmt;
 use std::sync::Arc;

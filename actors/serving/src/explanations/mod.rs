@@ -86,8 +86,8 @@ impl Explaining {
 
     /// Frees the explainer of a version that is being unloaded.
     pub(crate) fn release(&self, version: VersionId) {
-        if let Some(Ok(basis)) = self.bases.load().get(&version) {
-            basis.explainer.store(Arc::default());
+        if let Some(Ok(setup)) = self.bases.load().get(&version) {
+            setup.explainer.store(Arc::default());
         }
     }
 
@@ -138,8 +138,8 @@ impl Explaining {
         seed: u64,
         until: Instant,
     ) -> Result<AnswerFactors, String> {
-        let basis = match self.bases.load().get(&id) {
-            Some(basis) => basis.clone()?,
+        let setup = match self.bases.load().get(&id) {
+            Some(setup) => setup.clone()?,
             None => {
                 return Err("the model declares no factors; add `explanations` to its manifest".to_owned());
             }
@@ -151,13 +151,13 @@ impl Explaining {
                 "{rows} rows are too many to explain at once; at most {ROWS_MAX} are allowed"
             ));
         }
-        let explainer = match tokio::time::timeout_at(until.into(), basis.explainer(&version)).await {
+        let explainer = match tokio::time::timeout_at(until.into(), setup.explainer(&version)).await {
             Ok(explainer) => explainer?,
             Err(_) => return Err("explanations of this version are still being prepared".to_owned()),
         };
         let explained = version.explain(Arc::clone(&explainer), &request, seed, until).await;
         let factors = explained.map_err(|error| error.to_string())?;
-        Ok(to_wire(&version.signature, &explainer, &basis.digest, factors, basis.top.min(wanted)))
+        Ok(to_wire(&version.signature, &explainer, &setup.digest, factors, setup.top.min(wanted)))
     }
 }
 
@@ -168,8 +168,7 @@ pub(crate) fn note_if_missing(response: &mut ModelInferResponse) {
     }
 }
 
-/// Returns the seed for explaining a decision. It is always the same, so that the explanation can be
-/// repeated.
+/// Derives the random seed from the prediction id, so that an explanation can be reproduced.
 pub fn seed_of(decision: &Decision) -> u64 {
     decision.node.get().rotate_left(48) ^ u64::from(decision.boot).rotate_left(32) ^ decision.sequence
 }
@@ -186,8 +185,8 @@ fn wanted(parameters: &ParameterMap) -> Result<usize, InferError> {
         Some(ParameterChoice::Uint64Param(number)) => usize::try_from(*number).ok(),
         _ => None,
     };
-    let odd = || "parameter 'factors' must be an integer, 0 or more, or true".to_owned();
-    number.ok_or_else(|| InferError::InvalidArgument(odd()))
+    let invalid_message = || "parameter 'factors' must be an integer, 0 or more, or true".to_owned();
+    number.ok_or_else(|| InferError::InvalidArgument(invalid_message()))
 }
 
 #[cfg(test)]

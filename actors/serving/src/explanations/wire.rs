@@ -1,11 +1,11 @@
-//! Converts factors to the format that responses and commands show: the strongest first, and the sum of all
-//! others.
+//! Converts factors (SHAP values) to the format that responses and commands show: the strongest first, and the sum of
+//! all others.
 
 use starling_domain::Signature;
 use starling_engine::explanations::{Attribution, ExplainedOutput, Explainer, FactorSign, Scale};
 use starling_proto::admin::{AnswerFactors, Factor as FactorWire, RowFactors};
 
-/// Names at most `top` factors of each row. `digest` is that of the background.
+/// Lists at most `top` factors of each row. `digest` is the hash of the background data.
 pub fn to_wire(
     signature: &Signature,
     explainer: &Explainer,
@@ -25,8 +25,8 @@ fn row(signature: &Signature, factors: Attribution, direction: FactorSign, top: 
     let Attribution { target, scale, base, mut values, error } = factors;
     let strength = |value: f64| if direction.includes(value) { value.abs() } else { 0.0 };
     values.sort_by(|one, other| strength(other.value).total_cmp(&strength(one.value)));
-    let moving = values.iter().take_while(|factor| direction.includes(factor.value)).count();
-    let others = values.split_off(moving.min(top));
+    let contributing = values.iter().take_while(|factor| direction.includes(factor.value)).count();
+    let others = values.split_off(contributing.min(top));
     RowFactors {
         output: named(signature, &target),
         scale: match scale {

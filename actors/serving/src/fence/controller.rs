@@ -1,5 +1,5 @@
-//! The leader's part of fences. It runs on every node, and acts while the node is the leader. [`super::plan`]
-//! decides what is proposed.
+//! Proposes the steps of fences, which make traffic switches atomic across nodes. This task runs on every node, and
+//! acts while the node is the leader. [`super::plan`] decides what is proposed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,10 +19,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches the log forever, and proposes steps while this node is the leader. If a leader dies in between,
 /// its successor finds the same steps again, and first waits for the leases that it does not know of.
-pub async fn run(consensus: Consensus, book: Arc<LeaseReports>) {
+pub async fn run(consensus: Consensus, lease_reports: Arc<LeaseReports>) {
     let mut status = consensus.watch_status();
     let mut applied = consensus.watch_applied();
-    let mut change_signal = book.watch_changes();
+    let mut change_signal = lease_reports.watch_changes();
     let mut leading: Option<(u64, Instant)> = None;
     let mut seen = FirstSeen::new();
     let mut departures = Departures::default();
@@ -49,8 +49,8 @@ pub async fn run(consensus: Consensus, book: Arc<LeaseReports>) {
             settled.take().is_some_and(|before| state.models_changed_since(&before).iter().all(is_settled));
         if let Some((_, leads_since)) = leading {
             let is_member = |node| state.members.get(node).is_some();
-            book.retain(|node, word| is_member(node) || now < word.at + LEASE_OUTLASTED);
-            let words = book.reports();
+            lease_reports.retain(|node, report| is_member(node) || now < report.at + LEASE_OUTLASTED);
+            let words = lease_reports.reports();
             let input =
                 FenceInput { state: &state, words: &words, departures: &departures, leads_since, now };
             let steps = if is_still_settled { FenceSteps::default() } else { plan(&input, &mut seen) };

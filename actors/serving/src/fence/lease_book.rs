@@ -1,5 +1,5 @@
-//! The reports that nodes have sent to this one with their requests for a lease. Used while this node is the
-//! leader.
+//! Stores, on the leader, the progress that each node reports when it requests a lease. A lease lets a node serve
+//! fenced routes, whose traffic switches are atomic across nodes, for a limited time.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -27,6 +27,7 @@ pub struct LeaseReport {
 
 #[derive(Debug, Default)]
 pub struct LeaseReports {
+    /// The latest report of each node.
     words: Mutex<BTreeMap<NodeId, LeaseReport>>,
     changed: watch::Sender<u64>,
 }
@@ -38,7 +39,7 @@ impl LeaseReports {
     #[must_use]
     pub fn record(&self, request: &RenewLeaseRequest, at: Instant) -> bool {
         let obstacles = request.obstacles.iter().take(OBSTACLES_MAX);
-        let word = LeaseReport {
+        let report = LeaseReport {
             at,
             routed_index: LogIndex::new(request.routed_index),
             obstacles: obstacles
@@ -46,14 +47,14 @@ impl LeaseReports {
                 .collect(),
         };
         let node_id = NodeId::new(request.node_id);
-        let mut words = self.words.lock();
-        if words.len() >= NODES_MAX && !words.contains_key(&node_id) {
+        let mut reports = self.words.lock();
+        if reports.len() >= NODES_MAX && !reports.contains_key(&node_id) {
             return false;
         }
-        let before = words.insert(node_id, word.clone());
-        drop(words);
+        let before = reports.insert(node_id, report.clone());
+        drop(reports);
         let is_changed = before.is_none_or(|before| {
-            before.routed_index != word.routed_index || before.obstacles != word.obstacles
+            before.routed_index != report.routed_index || before.obstacles != report.obstacles
         });
         if is_changed {
             self.changed.send_modify(|count| *count += 1);
@@ -72,6 +73,6 @@ impl LeaseReports {
 
     /// Removes the nodes for which `is_needed` returns false.
     pub fn retain(&self, is_needed: impl Fn(NodeId, &LeaseReport) -> bool) {
-        self.words.lock().retain(|node_id, word| is_needed(*node_id, word));
+        self.words.lock().retain(|node_id, report| is_needed(*node_id, report));
     }
 }

@@ -1,5 +1,6 @@
-//! Decides the leader's next proposals for fenced routes. A pure function of the state, the reports of the
-//! nodes, and the time.
+//! Decides the leader's next proposals for fenced routes. A pure function of the state, the reports of the nodes, and
+//! the time. A fence makes a route's traffic switch atomic across nodes. A step waits until each node has acknowledged
+//! it, or is cut off: its lease to serve fenced routes has expired.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -98,10 +99,11 @@ pub fn plan(input: &FenceInput<'_>, seen: &mut FirstSeen) -> FenceSteps {
     steps
 }
 
+/// Adds the command for a pending step to `steps`, or the time at which to check the step again.
 fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
     let mut witnesses = FenceAcks::default();
     let mut waits_for = Vec::new();
-    let mut again_at = |at: Instant| {
+    let mut schedule_recheck = |at: Instant| {
         steps.recheck_at = Some(steps.recheck_at.map_or(at, |known| known.min(at)));
     };
     let Departures { members, since: departed } = input.departures;
@@ -112,7 +114,7 @@ fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
             NodeStatus::CutOff => witnesses.cut_off.push(node),
             NodeStatus::Awaited { reason, lease_ends } => {
                 waits_for.push(PendingNode { node, why: reason });
-                lease_ends.into_iter().for_each(&mut again_at);
+                lease_ends.into_iter().for_each(&mut schedule_recheck);
             }
         }
     }
@@ -128,22 +130,23 @@ fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
     waits_for.truncate(AWAITED_MAX);
     let reported_at = due.seen + REPORT_DELAY_AFTER;
     if input.now < reported_at {
-        again_at(reported_at);
+        schedule_recheck(reported_at);
     } else if due.fence.waits_for != waits_for {
         steps.commands.push(FenceCommand::Delay { model, waits_for });
     }
 }
 
 impl FenceInput<'_> {
+    /// Whether a node has acknowledged the step, is partitioned, or must still be waited for.
     fn stand(&self, node: NodeId, due: &Due<'_>) -> NodeStatus {
-        let word = self.words.get(&node);
-        let is_as_far = word.is_some_and(|word| word.routed_index >= due.index);
+        let report = self.words.get(&node);
+        let has_applied = report.is_some_and(|report| report.routed_index >= due.index);
         let obstacle =
-            if due.activates { word.and_then(|word| word.obstacles.get(&due.model.id)) } else { None };
-        if is_as_far && obstacle.is_none() {
+            if due.activates { report.and_then(|report| report.obstacles.get(&due.model.id)) } else { None };
+        if has_applied && obstacle.is_none() {
             return NodeStatus::Acknowledged;
         }
-        let newest = word.map_or(self.leads_since, |word| word.at.max(self.leads_since));
+        let newest = report.map_or(self.leads_since, |report| report.at.max(self.leads_since));
         // Only nodes that have applied the entry get a lease that was requested after its commit.
         let newest = if due.activates { newest } else { newest.min(due.seen) };
         let newest = self.departures.since.get(&node).map_or(newest, |departed| newest.min(*departed));

@@ -1,5 +1,6 @@
-//! This node's lease. While any route has a fence, the node requests leases from the leader, or gives them to
-//! others if it is the leader itself.
+//! Renews this node's lease, its time-limited permission to serve fenced routes. A fence makes a route's traffic switch
+//! atomic across nodes. While any route has one, the node requests leases from the leader, or grants them if it is the
+//! leader itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -33,12 +33,20 @@ impl Inference {
         loop {
             let state = applied.borrow_and_update().state.clone();
             let known_health = health.borrow_and_update().clone();
-            let known = view.borrow_and_update().clone();
+            let current_view = view.borrow_and_update().clone();
             let mut staying = known_health.available();
             staying.remove(&inner.this_node);
             let assignments = Assignments::new(&state, &candidates(&state, &staying));
             let is_awaited = |(model, id): &(ModelName, VersionId)| {
-                awaits_successor(inner.this_node, &state, &known_health, &assignments, &known, model, *id)
+                awaits_successor(
+                    inner.this_node,
+                    &state,
+                    &known_health,
+                    &assignments,
+                    &current_view,
+                    model,
+                    *id,
+                )
             };
             // Only the last version is checked at each change, and all of them once more at the end.
             while awaited.last().is_some_and(|last| !is_awaited(last)) {

@@ -140,16 +140,17 @@ impl MessageCopy {
         };
         let rows: Vec<&Row> = copies.filter_map(as_row).collect();
         let (mut tensors, raw) = Row::concatenate(&rows);
-        let mut gaps = vec![Vec::new(); tensors.len()];
-        for (number, row) in rows.iter().enumerate() {
+        let mut missing = vec![Vec::new(); tensors.len()];
+        for (row_index, row) in rows.iter().enumerate() {
             for (tensor, parameters) in &row.parameters {
                 let elements = row.layout[*tensor].elements;
                 let own = parameters.get(MISSING_PARAMETER).and_then(missing_positions).unwrap_or_default();
-                gaps[*tensor].extend(own.range(..elements).map(|position| number * elements + position));
+                missing[*tensor]
+                    .extend(own.range(..elements).map(|position| row_index * elements + position));
             }
         }
-        for (tensor, gaps) in tensors.iter_mut().zip(gaps).filter(|(_, gaps)| !gaps.is_empty()) {
-            tensor.parameters.extend([missing_parameter(&gaps)]);
+        for (tensor, missing) in tensors.iter_mut().zip(missing).filter(|(_, missing)| !missing.is_empty()) {
+            tensor.parameters.extend([missing_parameter(&missing)]);
         }
         Self { tensors: Tensors::Cloned(tensors, raw), ..Self::default() }
     }

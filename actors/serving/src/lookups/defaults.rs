@@ -1,4 +1,5 @@
-//! Names the defaults that a request has used, for its response and for the inference log.
+//! Names the defaults that a request has used, for its response and for the inference log. A default replaces a value
+//! that a feature store did not provide.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Fetches the rows of one lookup for one request, within the memory that the request may take.
+//! Fetches the rows of one lookup for one request, within the memory that the request may take. A lookup reads model
+//! inputs from a feature store.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -46,6 +47,7 @@ pub(super) struct Task<'a> {
     pub store: Option<Arc<dyn FeatureStore>>,
     pub wanted: Vec<Wanted<'a>>,
     pub ids: Vec<EntityId>,
+    /// For each part of an id, whether it is JSON rather than a string.
     pub are_json: Vec<bool>,
 }
 
@@ -66,8 +68,8 @@ pub(super) fn too_large(lookup: &BoundLookup) -> InferError {
 impl Task<'_> {
     /// The size of the inputs, as far as their types and shapes decide it.
     pub(super) fn known_bytes(&self) -> usize {
-        let of_row = self.wanted.iter().filter_map(Wanted::row_bytes).fold(0, usize::saturating_add);
-        of_row.saturating_mul(self.ids.len())
+        let bytes_per_row = self.wanted.iter().filter_map(Wanted::row_bytes).fold(0, usize::saturating_add);
+        bytes_per_row.saturating_mul(self.ids.len())
     }
 
     /// Fetches each distinct id from the store once.
@@ -77,9 +79,9 @@ impl Task<'_> {
             let next = indexes.len();
             *indexes.entry(id).or_insert(next)
         };
-        let of_rows: Vec<usize> =
+        let distinct_indexes: Vec<usize> =
             if self.ids.len() > 1 { self.ids.iter().map(position_of).collect() } else { Vec::new() };
-        if indexes.len() == of_rows.len() {
+        if indexes.len() == distinct_indexes.len() {
             return self.fetch_distinct(&self.ids, fetching).await;
         }
         let mut distinct = vec![EntityId::new(); indexes.len()];
@@ -87,35 +89,40 @@ impl Task<'_> {
         let found = self.fetch_distinct(&distinct, fetching).await?;
         // The copies take memory like the rows that were fetched.
         let sizes = Vec::from_iter(found.iter().map(|row| self.sizes(std::slice::from_ref(row))));
-        let (of_text, at_least) =
-            of_rows.iter().fold((0, 0), |sums, index| (sums.0 + sizes[*index].0, sums.1 + sizes[*index].1));
-        if at_least > ADDED_BYTES_MAX {
+        let (text_bytes, min_tensor_bytes) = distinct_indexes
+            .iter()
+            .fold((0, 0), |sums, index| (sums.0 + sizes[*index].0, sums.1 + sizes[*index].1));
+        if min_tensor_bytes > ADDED_BYTES_MAX {
             return Err(too_large(self.lookup));
         }
         fetching
             .permit
             .lock()
-            .grow((of_text - sizes.iter().map(|(of_text, _)| of_text).sum::<usize>()) as u64)?;
-        Ok(of_rows.into_iter().map(|index| found[index].clone()).collect())
+            .grow((text_bytes - sizes.iter().map(|(text_bytes, _)| text_bytes).sum::<usize>()) as u64)?;
+        Ok(distinct_indexes.into_iter().map(|index| found[index].clone()).collect())
     }
 
     async fn fetch_distinct(
         &self,
-        all: &[EntityId],
+        distinct_ids: &[EntityId],
         fetching: &Fetching<'_>,
     ) -> Result<Vec<StoredRow>, InferError> {
         let Some(store) = &self.store else {
-            return Ok(vec![StoredRow::Failed("this node has no client for it yet".into()); all.len()]);
+            return Ok(vec![
+                StoredRow::Failed("this node has no client for it yet".into());
+                distinct_ids.len()
+            ]);
         };
         let is_small = || {
             self.wanted.iter().all(|wanted| wanted.row_bytes().is_some()) && self.known_bytes() <= PART_BYTES
         };
-        let mut part_rows = if all.len() <= FIRST_ROWS || is_small() { all.len() } else { FIRST_ROWS };
-        let mut rows = Vec::with_capacity(all.len());
+        let mut part_rows =
+            if distinct_ids.len() <= FIRST_ROWS || is_small() { distinct_ids.len() } else { FIRST_ROWS };
+        let mut rows = Vec::with_capacity(distinct_ids.len());
         let mut text_bytes = 0;
         let mut least_bytes = 0;
-        while rows.len() < all.len() {
-            let ids = &all[rows.len()..all.len().min(rows.len() + part_rows)];
+        while rows.len() < distinct_ids.len() {
+            let ids = &distinct_ids[rows.len()..distinct_ids.len().min(rows.len() + part_rows)];
             let deadline = fetching.deadline;
             let is_of_stream = fetching.is_of_stream;
             let core = core::current();
@@ -128,10 +135,10 @@ impl Task<'_> {
                 core,
             };
             let part = store.fetch(query).await;
-            let (of_text, at_least) = self.sizes(&part);
-            fetching.permit.lock().grow(of_text as u64)?;
-            text_bytes += of_text;
-            least_bytes += at_least;
+            let (part_text_bytes, part_tensor_bytes) = self.sizes(&part);
+            fetching.permit.lock().grow(part_text_bytes as u64)?;
+            text_bytes += part_text_bytes;
+            least_bytes += part_tensor_bytes;
             if least_bytes > ADDED_BYTES_MAX {
                 return Err(too_large(self.lookup));
             }
@@ -141,7 +148,7 @@ impl Task<'_> {
             if is_outage {
                 let failure =
                     rows.last().cloned().unwrap_or_else(|| StoredRow::Failed("its response is empty".into()));
-                rows.resize(all.len(), failure);
+                rows.resize(distinct_ids.len(), failure);
             }
             // The first rows may be unusually small, so parts grow step by step.
             part_rows = (PART_BYTES * rows.len() / text_bytes.max(1)).clamp(1, part_rows * 4);
@@ -151,17 +158,18 @@ impl Task<'_> {
 
     /// The bytes of the wanted values as they are stored, and the least that they will take in tensors.
     fn sizes(&self, rows: &[StoredRow]) -> (usize, usize) {
-        let mut of_text = 0;
-        let mut at_least = 0;
+        let mut text_bytes = 0;
+        let mut min_tensor_bytes = 0;
         for wanted in &self.wanted {
             let bytes = |row: &StoredRow| match row {
                 StoredRow::Found(values) => Some(values.get(wanted.index)?.as_ref()?.text.len()),
                 StoredRow::Missing(_) | StoredRow::Failed(_) => None,
             };
             let bytes: usize = rows.iter().filter_map(bytes).sum();
-            of_text += bytes;
-            at_least += if wanted.data_type == DataType::Bytes { bytes } else { bytes / TEXT_BYTES_PER_BYTE };
+            text_bytes += bytes;
+            min_tensor_bytes +=
+                if wanted.data_type == DataType::Bytes { bytes } else { bytes / TEXT_BYTES_PER_BYTE };
         }
-        (of_text, at_least)
+        (text_bytes, min_tensor_bytes)
     }
 }

@@ -1,5 +1,6 @@
 //! Adds the looked-up inputs to one request. It gets the inputs of every version of its model, so that the live
-//! version, shadows, a retry and the inference log share one round trip.
+//! version, shadows, a retry and the inference log share one round trip. A lookup reads model inputs from a feature
+//! store. A candidate is a version that a rollout tests against the stable one.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -304,38 +305,38 @@ impl<'a> Filling<'a> {
         let mut column = InputBuilder::new(wanted.data_type, wanted.shape);
         let mut defaulted = Vec::new();
         let mut has_failed = false;
-        for (number, row) in rows.iter().enumerate() {
+        for (row_index, row) in rows.iter().enumerate() {
             if let Some((Some(raw), width)) =
-                wanted.sent.as_ref().map(|sent| (&sent.rows[number], sent.width))
+                wanted.sent.as_ref().map(|sent| (&sent.rows[row_index], sent.width))
             {
                 if !column.push_raw(raw, width) {
                     // The version reports the invalid shape later.
                     return Ok(());
                 }
-            } else if let Err(gap) = push(&mut column, row, wanted.index, *max_age) {
-                match gap {
+            } else if let Err(miss) = push(&mut column, row, wanted.index, *max_age) {
+                match miss {
                     MissReason::NoRow(_) => {}
                     MissReason::NoField => counts.missing += 1,
                     MissReason::Stale => counts.stale += 1,
                     MissReason::WrongType => counts.wrong_type += 1,
                     MissReason::Failed(_) => has_failed = true,
                 }
-                let row = (rows.len() > 1).then_some(number + 1);
-                let is_outage = matches!(gap, MissReason::Failed(_));
+                let row = (rows.len() > 1).then_some(row_index + 1);
+                let is_outage = matches!(miss, MissReason::Failed(_));
                 let waits = is_outage && self.waits_for_stores;
-                let stays = default.is_none()
+                let stays_missing = default.is_none()
                     && wanted.sent.is_some()
                     && !is_outage
-                    && !matches!(gap, MissReason::WrongType);
+                    && !matches!(miss, MissReason::WrongType);
                 let mut is_filled = || match default {
                     Some(default) => column.push(default),
-                    None => (*defaults_to_gap || stays) && column.push_gap(),
+                    None => (*defaults_to_gap || stays_missing) && column.push_gap(),
                 };
                 if waits || !is_filled() {
-                    let error = || no_value(lookup, wanted, row, &gap, &column.expected(), waits);
+                    let error = || no_value(lookup, wanted, row, &miss, &column.expected(), waits);
                     return self.leave_out(wanted, is_outage, error);
                 }
-                defaulted.push(number);
+                defaulted.push(row_index);
             }
             if self.added_bytes + column.bytes() > ADDED_BYTES_MAX {
                 return Err(too_large(lookup));
@@ -381,12 +382,12 @@ impl<'a> Filling<'a> {
         let name = &wanted.binding.name;
         let Routed { model, version, .. } = self.routed;
         let stable = self.routed.rollout().map(|rollout| &rollout.stable);
-        let is_of_stable = stable.is_none_or(|stable| takes(&model.schema, &stable.version, name));
-        self.stable_lacks_input |= is_of_stable;
+        let stable_takes_input = stable.is_none_or(|stable| takes(&model.schema, &stable.version, name));
+        self.stable_lacks_input |= stable_takes_input;
         self.is_by_row = false;
         if takes(&model.schema, &version.version, name) {
             let has_stand_in = self.routed.rollout().is_some_and(|rollout| rollout.answers_in_outage);
-            if is_of_stable || is_outage && !has_stand_in {
+            if stable_takes_input || is_outage && !has_stand_in {
                 return Err(error());
             }
             self.has_outage |= is_outage;

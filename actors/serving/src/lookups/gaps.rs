@@ -1,4 +1,4 @@
-//! Decides whether a stored value is usable, and reports the reason if it is not.
+//! Decides whether a value from a feature store is usable, and reports the reason if it is not.
 
 use std::time::{Duration, SystemTime};
 
@@ -42,13 +42,13 @@ pub(super) fn no_value(
     lookup: &BoundLookup,
     wanted: &Wanted<'_>,
     row: Option<usize>,
-    gap: &MissReason<'_>,
+    miss: &MissReason<'_>,
     expected: &str,
     waits: bool,
 ) -> InferError {
     let input = &wanted.binding.name;
     let field = &lookup.fields[wanted.index];
-    let reason = match gap {
+    let reason = match miss {
         MissReason::NoRow(reason) => (*reason).to_owned(),
         MissReason::NoField => format!("the field '{field}' has no value"),
         MissReason::Stale => format!("the field '{field}' is older than `maxAge`, or has no timestamp"),
@@ -64,7 +64,7 @@ pub(super) fn no_value(
         None => format!("input '{input}' has no default"),
     };
     let text = format!("lookup '{}'{row}: {reason}, and {default}", lookup.name);
-    match gap {
+    match miss {
         MissReason::Failed(_) => InferError::Unavailable(text),
         _ => InferError::InvalidArgument(text),
     }

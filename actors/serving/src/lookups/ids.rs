@@ -1,4 +1,5 @@
-//! Reads the ids that a request has in the key fields of a lookup, and its request data.
+//! Reads from a request the entity ids to look up in a feature store, and the fields that Feast's on-demand views take
+//! (request data).
 
 use starling_domain::models::DataType;
 use starling_engine::message_tensors;

@@ -1,4 +1,5 @@
-//! Finds the rows in which a request leaves an overridable input to its lookup, by sending a missing value.
+//! Finds the rows of an overridable input that must come from the feature store. A caller may send such an input
+//! itself, and marks the rows to look up with a missing value.
 
 use bytes::Bytes;
 use starling_domain::models::DataType;

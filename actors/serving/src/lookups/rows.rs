@@ -1,4 +1,5 @@
-//! Adds the looked-up inputs to the rows of a stream, so that each gets what it would get alone.
+//! Adds feature store values to a batch of stream messages (rows). Each row gets the same values as it would in a
+//! request of its own.
 
 use starling_engine::batching::request_rows::{RequestRows, group_rows, join};
 use starling_proto::inference::ModelInferRequest;
@@ -24,6 +25,7 @@ pub(crate) struct RowGroup {
 struct RowDefaults {
     /// The defaults used for the inputs that the version takes.
     own: UsedDefaults,
+    /// The defaults used for the inputs of all versions.
     of_all: UsedDefaults,
 }
 
@@ -68,10 +70,10 @@ impl FeatureStores {
         context: &RequestContext<'_>,
         permit: &mut AdmissionPermit,
     ) -> Vec<RowGroup> {
-        let mut complete = request.clone();
-        let (filled, tally) = fetched.add(&mut complete);
+        let mut filled_request = request.clone();
+        let (filled, tally) = fetched.add(&mut filled_request);
         if let Some(filled) = filled.ok().filter(|filled| filled.is_by_row) {
-            let Some(all) = RowGroup::all(complete, rows) else { return Vec::new() };
+            let Some(all) = RowGroup::all(filled_request, rows) else { return Vec::new() };
             tally.count();
             return vec![RowGroup {
                 defaults: (0..rows).map(|row| RowDefaults::new(&filled, row)).collect(),

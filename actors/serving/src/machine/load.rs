@@ -1,4 +1,5 @@
-//! Measures how much of this node's capacity was used in the last minute. The leader computes `nodesWanted` from it.
+//! Measures how much of this node's capacity was used in the last minute. From this, the leader computes `nodesWanted`,
+//! the cluster size that it recommends to an autoscaler.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -41,9 +41,10 @@ pub(super) fn write(report: &mut NodeReport, ledgers: Ledgers, delivered: Option
 }
 
 fn keep_changes(window: &mut Window, known: &Window) {
-    let mut left: BTreeMap<_, _> = known.counts.iter().map(|counts| (version_of(counts), counts)).collect();
-    window.counts.retain(|counts| left.remove(&version_of(counts)) != Some(counts));
-    window.counts.extend(left.into_keys().map(|(model_id, ordinal)| Counts {
+    let mut unmatched: BTreeMap<_, _> =
+        known.counts.iter().map(|counts| (version_of(counts), counts)).collect();
+    window.counts.retain(|counts| unmatched.remove(&version_of(counts)) != Some(counts));
+    window.counts.extend(unmatched.into_keys().map(|(model_id, ordinal)| Counts {
         model_id,
         ordinal,
         ..Counts::default()

@@ -1,5 +1,5 @@
 //! Replicates the cluster's traffic counts to all voters, in memory and on disk, and lets a new leader take over the
-//! newest copy. [`Holder`] has the rules.
+//! newest copy. [`Holder`] has the rules. A copy's position is the Raft term and the number of its last update.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -190,14 +190,14 @@ impl NodeReports {
     ) -> Result<Position, Status> {
         let term = message.term;
         let leader = NodeId::new(message.leader);
-        let is_question = message.position.is_none();
+        let is_position_query = message.position.is_none();
         // A new leader must not wait for a fetch from the one before.
-        let _turn = if is_question { None } else { Some(self.copies.receiving.lock().await) };
+        let _guard = if is_position_query { None } else { Some(self.copies.receiving.lock().await) };
         if self.traffic.change(|holder, _| holder.receive(message, Instant::now()))? {
             self.fetch_snapshot(leader, term).await?;
         }
         let position = *self.traffic.position.borrow();
-        if !is_question {
+        if !is_position_query {
             self.save_counts(false).await;
         }
         Ok(position)

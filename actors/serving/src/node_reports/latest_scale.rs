@@ -1,5 +1,5 @@
-//! Keeps the leader's latest `nodesWanted`. Followers get it in the responses to their reports, so every node can
-//! report it to an autoscaler, and a new leader continues from it.
+//! Keeps the latest `nodesWanted`, the cluster size that the leader recommends. Followers get it in the responses to
+//! their reports, so every node can report it to an autoscaler, and a new leader continues from it.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Gives controllers and clients the reports of all nodes, on the leader or from it. No reader frees or changes a count.
+//! Gives controllers and clients the reports of all nodes, on the leader or from it. No reader frees or changes a
+//! count. A window holds the request counts of a recent period, such as the last minute.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -47,10 +48,10 @@ impl NodeReports {
             return reports;
         }
         let within = (self.interval * UNREPORTED_AFTER.0).max(UNREPORTED_AFTER.1);
-        let members = self.consensus.applied();
+        let applied = self.consensus.applied();
         let healthy = self.peers.health().borrow().healthy.clone();
         let is_unreported = |node: &NodeId| {
-            members.state.members.get(*node).is_some() && !self.reported_within(*node, within)
+            applied.state.members.get(*node).is_some() && !self.reported_within(*node, within)
         };
         let mut windows = self.traffic.cluster_windows(of_model);
         if let Some(node) = healthy.into_iter().find(is_unreported) {
@@ -108,16 +109,16 @@ impl NodeReports {
     /// Like [`Self::fetch_from_leader`], but the reports may be a second old: all readers on this node share one
     /// query.
     pub async fn cached(&self, timeout: Duration) -> Result<Arc<Vec<NodeReport>>, InferError> {
-        let late =
+        let timeout_error =
             |_| InferError::Unavailable(format!("other queries have waited for the leader for {timeout:?}"));
-        let mut looked_at = tokio::time::timeout(timeout, self.looked_at.lock()).await.map_err(late)?;
-        if let Some((at, reports)) = &*looked_at
+        let mut cache = tokio::time::timeout(timeout, self.looked_at.lock()).await.map_err(timeout_error)?;
+        if let Some((at, reports)) = &*cache
             && at.elapsed() < READING_TTL
         {
             return Ok(Arc::clone(reports));
         }
         let reports = Arc::new(self.fetch_from_leader(timeout).await?);
-        *looked_at = Some((Instant::now(), Arc::clone(&reports)));
+        *cache = Some((Instant::now(), Arc::clone(&reports)));
         Ok(reports)
     }
 
@@ -209,12 +210,12 @@ fn sections_of_model(report: &mut NodeReport, model_id: u64) -> NodeReport {
     let windows = take(&mut report.windows);
     let drifts = take(&mut report.drifts);
     let qualities = take(&mut report.qualities);
-    let of_window = |window: &Window| Window {
+    let filter_window = |window: &Window| Window {
         counts: window.counts.iter().filter(|it| it.model_id == model_id).cloned().collect(),
         ..*window
     };
     let part = NodeReport {
-        windows: windows.iter().map(of_window).collect(),
+        windows: windows.iter().map(filter_window).collect(),
         drifts: drifts.iter().filter(|it| it.model_id == model_id).cloned().collect(),
         qualities: qualities.iter().filter(|it| it.model_id == model_id).cloned().collect(),
         ..report.clone()

@@ -43,8 +43,9 @@ pub(crate) struct Forwarded<'a> {
     pub request: &'a ModelInferRequest,
     /// The version that answers.
     pub version: &'a RoutedVersion,
-    /// Epoch of the route that chose the version.
+    /// Revision of the route that chose the version.
     pub epoch: u64,
+    /// The prediction id.
     pub decision: &'a str,
     pub principal: &'a Principal,
     pub run: RunContext<'a>,
@@ -65,7 +66,7 @@ pub struct Forwarder {
     pub max_run_time: Duration,
     /// By outcome: `answered`, `refused`, `unavailable`.
     pub outcomes: IntCounterVec,
-    /// By connection: `short`, `ordinary`.
+    /// Counts forwarded requests by transport: `short` (direct connection) or `ordinary` (gRPC).
     pub ways: IntCounterVec,
 }
 
@@ -112,13 +113,15 @@ impl Forwarder {
         peer: &Replica,
     ) -> Result<NodeResponse, InferError> {
         let _outstanding = peer.load.begin();
-        let waiting = forwarded.run.span().map(|span| span.begin(SpanWork::Forward { to: peer.node_id }));
-        let run = RunContext { trace: waiting.as_deref().map_or(Trace::None, Trace::Span), ..forwarded.run };
-        let marked = wire::for_older_nodes(forwarded.request, run.facts);
-        let request = marked.as_deref().unwrap_or(forwarded.request);
+        let forward_span =
+            forwarded.run.span().map(|span| span.begin(SpanWork::Forward { to: peer.node_id }));
+        let run =
+            RunContext { trace: forward_span.as_deref().map_or(Trace::None, Trace::Span), ..forwarded.run };
+        let legacy_request = wire::for_older_nodes(forwarded.request, run.facts);
+        let request = legacy_request.as_deref().unwrap_or(forwarded.request);
         let answer =
             self.attempt(Forwarded { request, run, ..forwarded }, peer).await.and_then(wire::read_relayed);
-        if let Some(span) = &waiting {
+        if let Some(span) = &forward_span {
             span.set_outcome(&answer);
         }
         let outcome = match &answer {
@@ -135,10 +138,11 @@ impl Forwarder {
 
     pub(crate) fn timeout(&self, version: &RoutedVersion) -> Duration {
         // Giving up early would repeat the call of a service on a second peer.
-        let is_open = version.schema.has_service && version.version.settings.max_run_time_millis == 0;
+        let uses_remote_limit =
+            version.schema.has_service && version.version.settings.max_run_time_millis == 0;
         time_limit(
             version.version.settings.max_run_time_millis,
-            if is_open { REMOTE_RUN_TIME_MAX } else { self.max_run_time },
+            if uses_remote_limit { REMOTE_RUN_TIME_MAX } else { self.max_run_time },
         )
     }
 

@@ -99,16 +99,16 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
         is_outage,
         reply,
     } = refusal;
-    let of_run = |fault: RunFault, text: String| {
+    let run_error = |fault: RunFault, text: String| {
         let reason = if description.is_empty() { text.into() } else { Reason::quoting(&description, text) };
         fault.because(reason.with_traceback(&traceback))
     };
     let error = match Code::from_i32(code) {
-        Code::InvalidArgument => of_run(
+        Code::InvalidArgument => run_error(
             DeclinedStatus::new(declined_status.into()).map_or(RunFault::WrongInput, RunFault::Declined),
             text,
         ),
-        Code::FailedPrecondition => of_run(RunFault::Refused, text),
+        Code::FailedPrecondition => run_error(RunFault::Refused, text),
         Code::NotFound => InferError::NotFound(text),
         Code::ResourceExhausted => InferError::Overloaded {
             reason: overload(&named),
@@ -119,7 +119,7 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
         Code::Unavailable => InferError::Unavailable(text),
         Code::Cancelled => InferError::Cancelled,
         Code::Unimplemented => InferError::Unimplemented(text),
-        _ => of_run(if is_outage { RunFault::Outage } else { RunFault::Failed }, text),
+        _ => run_error(if is_outage { RunFault::Outage } else { RunFault::Failed }, text),
     };
     reply.into_iter().fold(error, InferError::with_reply)
 }

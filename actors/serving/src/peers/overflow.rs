@@ -10,7 +10,7 @@ use starling_domain::NodeId;
 use crate::placement::readiness_view::{Replica, less_loaded_of_two};
 use crate::routing::routing_table::VersionId;
 
-/// Limits for the time that a full peer is not tried. Within them, the peer's own advice applies.
+/// Bounds on the time for which a full peer is skipped. Within them, the peer's `retry_after` applies.
 const REST_MIN: Duration = Duration::from_millis(1);
 const REST_MAX: Duration = Duration::from_millis(100);
 

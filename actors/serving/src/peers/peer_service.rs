@@ -133,8 +133,8 @@ impl Backend {
         };
         let is_of_older_node = forwarded.facts.is_none();
         let facts = wire::read_facts(forwarded.facts, &mut request);
-        let mut admitted = self.admission.enter(&request)?;
-        admitted.add_body(&facts)?;
+        let mut permit = self.admission.enter(&request)?;
+        permit.add_body(&facts)?;
         // A peer never forwards a request again. If the version is not loaded here, the sender has to find
         // another node.
         let Some(version) = self.local.get(id) else {
@@ -153,8 +153,8 @@ impl Backend {
         let run =
             RunContext { request_id: &forwarded.request_id, trace, ..RunContext::new(&facts, deadline) };
         // The error keeps its quoted request data separate, because the sender decides who may read that.
-        let (mut answer, account) = version.infer_timed(request, &run).await?;
-        drop(account);
+        let (mut answer, timer) = version.infer_timed(request, &run).await?;
+        drop(timer);
         if let Some(span) = span {
             span.add_run(&answer);
         }
@@ -178,7 +178,7 @@ impl Backend {
         Ok(answer)
     }
 
-    /// A copy yields to requests here as it does on the node that made it.
+    /// Runs a request's copy for a shadow version. Refuses it while live requests are waiting on this node.
     async fn run_copy(
         &self,
         version: &LoadedVersion,
@@ -266,8 +266,8 @@ impl PeerInference for PeerInferenceService {
         let windows = reports.traffic.windows_of_nodes();
         let windows_ms = windows.iter().map(|over| over.as_secs() * 1_000).collect();
         let scale = reports.scale_as_leader();
-        let notified = reports.notified.answer();
-        Ok(Response::new(NodeReportResponse { boot, windows_ms, scale, accepts_changes, ..notified }))
+        let webhook_progress = reports.notified.answer();
+        Ok(Response::new(NodeReportResponse { boot, windows_ms, scale, accepts_changes, ..webhook_progress }))
     }
 
     async fn copy_counts(

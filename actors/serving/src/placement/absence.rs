@@ -56,17 +56,17 @@ fn for_model(
         let failure = view.node(node_id).and_then(|readiness| readiness.failed.get(&id));
         failure.map(|failure| failure.reason.clone()).unwrap_or_default()
     };
-    let of = |ordinal: Ordinal| {
+    let version_absences = |ordinal: Ordinal| {
         let id = VersionId { model_id: model.id, ordinal };
         let mut placed = assignments.nodes(model, ordinal, &nodes);
         placed.sort_unstable();
-        let has_given_way = |node_id| {
+        let is_evicted = |node_id| {
             view.node(node_id).is_some_and(|it| it.displaced.contains(&id) && !it.failed.contains_key(&id))
         };
-        let missing = placed.iter().filter(|node_id| !view.has(**node_id, id) && !has_given_way(**node_id));
+        let missing = placed.iter().filter(|node_id| !view.has(**node_id, id) && !is_evicted(**node_id));
         missing.map(|node_id| Absence { node_id: *node_id, reason: reason(*node_id, id) }).collect()
     };
-    wanted.into_iter().map(|ordinal| (ordinal, of(ordinal))).collect()
+    wanted.into_iter().map(|ordinal| (ordinal, version_absences(ordinal))).collect()
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ fn publishing(state: &State) -> Vec<&Member> {
     if all_do { state.members.iter().map(|member| -> &Member { member }).collect() } else { Vec::new() }
 }
 
-/// Empty unless every candidate has published one.
+/// The memory budget of each candidate node, in bytes. Empty unless every candidate has published one.
 pub(super) fn budgets(state: &State, candidates: &[NodeId]) -> BTreeMap<NodeId, u64> {
     let budget = |member: &Member| Some((member.node_id, member.labels.get(MEMORY_LABEL)?.parse().ok()?));
     let members = publishing(state).into_iter().filter(|member| candidates.contains(&member.node_id));

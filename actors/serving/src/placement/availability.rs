@@ -24,7 +24,7 @@ pub enum Availability {
     Loaded,
     /// At least one of the version's nodes has not failed to load it.
     Loadable,
-    /// Only memory is short, and the versions that lose all traffic free enough.
+    /// The version fits into memory only by replacing the versions that lose all traffic.
     InPlace,
     /// The version cannot serve. Holds the nodes' reasons.
     Lost(String),
@@ -71,7 +71,7 @@ impl TrafficChange {
     }
 }
 
-/// The weight that a version has once a prepared split is in force.
+/// The weight that a version has once a pending atomic switch (fence) has taken effect.
 pub fn coming_weight(route: &Route, ordinal: Ordinal) -> u32 {
     match route.fence.as_ref().and_then(|fence| fence.prepared.as_ref()) {
         Some(next) => {
@@ -207,7 +207,7 @@ impl<'a> PlacementView<'a> {
 
     fn rooms(&self) -> &BTreeMap<NodeId, Capacity> {
         self.rooms.get_or_init(|| {
-            let mut rooms = BTreeMap::new();
+            let mut capacities = BTreeMap::new();
             for (node, budget) in budgets(self.state, &self.placement().0) {
                 let Some(report) = self.view.node(node).filter(|report| report.has_strict_budget) else {
                     continue;
@@ -222,9 +222,9 @@ impl<'a> PlacementView<'a> {
                         }
                     }
                 }
-                rooms.insert(node, Capacity { budget, residents });
+                capacities.insert(node, Capacity { budget, residents });
             }
-            rooms
+            capacities
         })
     }
 }

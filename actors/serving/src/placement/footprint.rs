@@ -19,7 +19,7 @@ impl Footprint {
     }
 }
 
-/// A node passes its latest measurement. Placement passes none, so that all nodes agree.
+/// Estimates a version's memory. A node passes its latest measurement. Placement passes none, so that all nodes agree.
 pub(super) fn footprint(version: &Version, measured: Option<u64>) -> Footprint {
     let recorded = version.memory_bytes().unwrap_or(version.size_bytes);
     Footprint {

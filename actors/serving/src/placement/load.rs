@@ -80,6 +80,7 @@ pub(super) async fn prepare(
     }
 }
 
+/// A failure that may be temporary, so the load is retried.
 fn again(reason: String) -> LoadFailure {
     LoadFailure::new(reason, false)
 }
@@ -116,8 +117,8 @@ async fn sound_file(
     };
     match checked.map_err(|panic| format!("checking its file panicked: {panic}"))? {
         Ok(()) => Ok(file),
-        Err(damaged @ ArtifactError::Damaged { .. }) => {
-            tracing::error!(model = %key.model, version = %version.label, %damaged, "the file of a version is fetched again from a peer");
+        Err(corruption @ ArtifactError::Damaged { .. }) => {
+            tracing::error!(model = %key.model, version = %version.label, damaged = %corruption, "the file of a version is fetched again from a peer");
             ensure().await.map_err(|error| error.to_string())
         }
         Err(error) => Err(error.to_string()),

@@ -66,10 +66,10 @@ pub(super) fn claim(
     budget: u64,
     mut residents: Residents,
     mut waiting: Vec<(MemoryPriority, Footprint)>,
-    (turn, footprint): (MemoryPriority, Footprint),
+    (priority, footprint): (MemoryPriority, Footprint),
 ) -> Result<(), u64> {
-    waiting.retain(|(other, _)| *other < turn);
-    waiting.sort_unstable_by_key(|(turn, _)| *turn);
+    waiting.retain(|(other, _)| *other < priority);
+    waiting.sort_unstable_by_key(|(priority, _)| *priority);
     for (_, earlier) in waiting {
         if residents.fit_with(earlier, budget) {
             residents.add(earlier);
@@ -88,6 +88,7 @@ pub(super) enum Hold {
     Unloading,
     /// The version is being loaded, or a push or a request waits for it.
     Busy,
+    /// The version is never evicted.
     Fixed,
 }
 
@@ -104,12 +105,12 @@ pub(super) fn free_capacity(budget: u64, needed: u64, held: &[(VersionId, u64, H
     if held.iter().all(|(_, _, hold)| *hold == Hold::Fixed) {
         return Capacity::Exhausted;
     }
-    let mut may_go: Vec<_> = held.iter().filter(|(_, _, hold)| *hold < Hold::Unloading).collect();
-    may_go.sort_unstable_by_key(|(id, _, hold)| (*hold, *id));
+    let mut evictable: Vec<_> = held.iter().filter(|(_, _, hold)| *hold < Hold::Unloading).collect();
+    evictable.sort_unstable_by_key(|(id, _, hold)| (*hold, *id));
     let staying = held.iter().filter(|(_, _, hold)| *hold != Hold::Unloading).map(|(_, bytes, _)| *bytes);
     let mut excess = staying.fold(needed, u64::saturating_add).saturating_sub(budget);
     let mut unloads = Vec::new();
-    for (id, bytes, _) in may_go {
+    for (id, bytes, _) in evictable {
         if excess > 0 {
             unloads.push(*id);
             excess = excess.saturating_sub(*bytes);

@@ -58,14 +58,14 @@ pub(crate) struct NodeReady {
 
 impl NodeReady {
     /// Whether the node is ready now. Checks only the models that have changed.
-    pub(crate) fn judge(&mut self, outlook: &ReadinessInput<'_>) -> bool {
-        let known_for = outlook.now.duration_since(*self.known_since.get_or_insert(outlook.now));
+    pub(crate) fn judge(&mut self, input: &ReadinessInput<'_>) -> bool {
+        let known_for = input.now.duration_since(*self.known_since.get_or_insert(input.now));
         let was_ready = self.was_ready;
         let is_nowhere = |version: &RoutedVersion| {
-            if was_ready { outlook.has_quorum } else { outlook.has_been_given_up(version, known_for) }
+            if was_ready { input.has_quorum } else { input.has_been_given_up(version, known_for) }
         };
         // An older node reports a failure only between two attempts, so it is noted as soon as it appears.
-        for version in self.update(outlook.table, outlook.view) {
+        for version in self.update(input.table, input.view) {
             if is_nowhere(&version) {
                 self.awaited.remove(&version.id);
             }
@@ -74,17 +74,17 @@ impl NodeReady {
             self.awaited.pop_first();
         }
         self.loading_here = None;
-        let has_loaded = was_ready || known_for >= outlook.load_timeout || self.has_loaded(outlook);
+        let has_loaded = was_ready || known_for >= input.load_timeout || self.has_loaded(input);
         let is_ready = has_loaded && self.awaited.is_empty();
         self.was_ready |= is_ready;
         is_ready
     }
 
     /// Whether this node has loaded the routed versions that are placed on it, or has failed to.
-    fn has_loaded(&mut self, outlook: &ReadinessInput<'_>) -> bool {
-        let Some(own) = outlook.own else { return false };
+    fn has_loaded(&mut self, input: &ReadinessInput<'_>) -> bool {
+        let Some(own) = input.own else { return false };
         self.failed_here.extend(own.failed.keys());
-        let mut routed = outlook.table.models().flat_map(|model| model.versions_in_route());
+        let mut routed = input.table.models().flat_map(|model| model.versions_in_route());
         let is_awaited = |id: &VersionId| own.loading.contains(id) && !self.failed_here.contains(id);
         self.loading_here = routed.find(|version| is_awaited(&version.id)).cloned();
         self.loading_here.is_none()

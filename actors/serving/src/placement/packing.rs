@@ -80,6 +80,7 @@ fn bytes_for_everything(state: &State) -> u64 {
 
 /// A version that is to be placed.
 struct Claim<'a> {
+    /// The order in which versions get memory.
     turn: MemoryPriority,
     model: &'a Model,
     version: &'a Version,
@@ -153,7 +154,7 @@ pub(super) fn pack(
     if budgets.values().min().is_none_or(|least| surely_fits(state, *least)) {
         return packing;
     }
-    let mut rooms: BTreeMap<NodeId, Capacity> =
+    let mut capacities: BTreeMap<NodeId, Capacity> =
         budgets.iter().map(|(node, budget)| (*node, Capacity::new(state, *budget))).collect();
     let mut new_node = Capacity::new(state, budgets.values().copied().max().unwrap_or(0));
     for claim in in_turn(state) {
@@ -162,7 +163,7 @@ pub(super) fn pack(
         let preferred = order(model, version.ordinal);
         let count =
             if model.replicas == 0 { preferred.len() } else { preferred.len().min(model.replicas as usize) };
-        let is_full = |node: &NodeId| rooms.get(node).is_none_or(|capacity| !capacity.takes(footprint));
+        let is_full = |node: &NodeId| capacities.get(node).is_none_or(|capacity| !capacity.takes(footprint));
         let mut nodes = preferred.clone();
         if count < nodes.len() {
             nodes.sort_by_cached_key(is_full);
@@ -179,13 +180,13 @@ pub(super) fn pack(
                 label: version.label.to_string(),
                 loading_bytes: footprint.while_loading(),
                 node,
-                left_bytes: rooms.get(&node).map_or(0, Capacity::left),
+                left_bytes: capacities.get(&node).map_or(0, Capacity::left),
             });
         }
         if claim.stays() {
             // A version that does not fit must not block smaller versions after it.
             for node in free {
-                rooms.entry(node).and_modify(|capacity| capacity.residents.add(footprint));
+                capacities.entry(node).and_modify(|capacity| capacity.residents.add(footprint));
             }
             if model.replicas == 0 {
                 new_node.residents.add(footprint);
@@ -206,8 +207,8 @@ pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u3
         return 0;
     }
     let mut capacity = largest;
-    let mut before = 0_u64;
-    let mut copies_before = 0_u64;
+    let mut placed_bytes = 0_u64;
+    let mut placed_replicas = 0_u64;
     let mut enough = 0;
     for claim in in_turn(state).into_iter().filter(|claim| claim.turn.rank != Rank::Spare) {
         let replicas = u64::from(claim.model.replicas);
@@ -216,10 +217,11 @@ pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u3
             capacity = capacity.saturating_sub(claim.footprint.stays * is_fixed);
         } else if let Some(spare) = capacity.checked_sub(claim.footprint.while_loading()) {
             // A node is too full for this version only if it holds more than `spare`.
-            let full = (before / spare.saturating_add(1)).min(copies_before);
+            let full = (placed_bytes / spare.saturating_add(1)).min(placed_replicas);
             enough = enough.max(if full > 0 { full + replicas } else { 0 });
-            before = before.saturating_add(claim.footprint.stays.saturating_mul(replicas * is_fixed));
-            copies_before += replicas * is_fixed;
+            placed_bytes =
+                placed_bytes.saturating_add(claim.footprint.stays.saturating_mul(replicas * is_fixed));
+            placed_replicas += replicas * is_fixed;
         }
     }
     let smaller = budgets.values().filter(|budget| enough > 0 && **budget < largest / 10 * 9).count();

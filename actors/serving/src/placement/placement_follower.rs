@@ -62,7 +62,7 @@ const RELEASE_GRACE: Duration = Duration::from_secs(3);
 const QUIESCE: Duration = Duration::from_millis(250);
 /// Longest time that an unload is waited for.
 const UNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Longest wait for the peers of earlier waves.
+/// Replicas load a version in successive groups (waves). This is the longest wait for the earlier groups.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Longest wait of a starting node for the cluster's health, and for the log while it has a quorum.
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -211,7 +211,7 @@ impl PlacementFollower {
         let mut view = self.board.watch_view();
         let mut version_health = self.local.watch_health();
         let mut changes = ModelChanges::default();
-        let mut silences = NodeWatch::default();
+        let mut node_watch = NodeWatch::default();
         let mut work = Work::default();
         let mut known_nodes = PlacementNodes::default();
         work.report.installs_nothing = !self.host.installs_packages;
@@ -219,13 +219,14 @@ impl PlacementFollower {
         loop {
             let now = Instant::now();
             let state = Arc::clone(&applied.borrow_and_update().state);
-            let known = Arc::clone(&view.borrow_and_update());
-            let nodes = silences.nodes(self.this_node, &state, &health.borrow_and_update(), &known, now);
+            let current_view = Arc::clone(&view.borrow_and_update());
+            let nodes =
+                node_watch.nodes(self.this_node, &state, &health.borrow_and_update(), &current_view, now);
             if nodes != known_nodes {
                 work.changed.extend(state.models.iter().map(|model| model.name.clone()));
                 known_nodes = nodes;
             }
-            work.changed.extend(changes.take(&state, &known));
+            work.changed.extend(changes.take(&state, &current_view));
             work.changed.extend(work.timers.take_due(now));
             // The plan learns of these from this node's report, in the next round.
             for (model, id) in self.usage.take_added() {
@@ -236,7 +237,7 @@ impl PlacementFollower {
                 this_node: self.this_node,
                 state: &state,
                 nodes: &known_nodes,
-                view: &known,
+                view: &current_view,
             };
             self.refuse_oversized_pushes(&mut work, &input);
             while let Some(model) = work.changed.pop_first() {
@@ -263,7 +264,7 @@ impl PlacementFollower {
             if !known_nodes.is_stopping {
                 self.board.mark_planned();
             }
-            let next_due = work.timers.next().into_iter().chain(silences.next_due(now)).min();
+            let next_due = work.timers.next().into_iter().chain(node_watch.next_due(now)).min();
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
                 changed = health.changed() => if changed.is_err() { return },
@@ -340,7 +341,8 @@ impl PlacementFollower {
         self.carry_out(work, input, &mut model, plan(input, name, &local), now);
         for (id, entry) in &model.entries {
             entry.add_to(&mut work.report, *id);
-            // Without an idle time, only this tells requests that the version is worth waiting for.
+            // For a model without an idle time, only `displaced` shows requests that an evicted version can be
+            // reloaded.
             if entry.has_given_way && idle.is_zero() && !matches!(entry.phase, Phase::Failed { .. }) {
                 work.report.displaced.insert(*id);
             }
@@ -401,13 +403,13 @@ impl PlacementFollower {
         let number = if let Phase::Queued(ticket) = entry.phase {
             work.queue.remove(&ticket);
             ticket.number
-        } else if let Some(rest) = self.crashes.cooldown(&order.key, std::time::Instant::now()) {
-            tracing::warn!(model = %order.key.model, version = %order.version.label, reason = rest.reason, "version is not loaded");
+        } else if let Some(cooldown) = self.crashes.cooldown(&order.key, std::time::Instant::now()) {
+            tracing::warn!(model = %order.key.model, version = %order.version.label, reason = cooldown.reason, "version is not loaded");
             entry.try_again(demand, now);
             entry.has_given_way = false;
             entry.fail(
-                work.attempt(LoadFailure::new(rest.reason.clone(), false)),
-                Some(rest.until.into()),
+                work.attempt(LoadFailure::new(cooldown.reason.clone(), false)),
+                Some(cooldown.until.into()),
                 now,
             );
             return;

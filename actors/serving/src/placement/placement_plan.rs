@@ -72,6 +72,7 @@ pub struct LoadOrder {
     /// The version as stored in the Raft log.
     pub version: Arc<Version>,
     pub urgency: Urgency,
+    /// The version's priority for memory.
     pub turn: MemoryPriority,
     /// Whether a Python model may run with other packages if those that its files ask for fail.
     pub may_fall_back: bool,

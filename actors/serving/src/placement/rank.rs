@@ -1,4 +1,5 @@
-//! Orders versions by their priority for memory, from the replicated state alone. Pure.
+//! Orders versions by their priority for memory, from the replicated state alone. Pure. A version is unloaded after its
+//! idle time without requests.
 
 use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_domain::{Model, Phase, State, Version};
@@ -26,7 +27,7 @@ pub(super) enum Rank {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemoryPriority {
     pub(super) rank: Rank,
-    /// A model that every node loads has no choice, and so comes first.
+    /// False for a model that every node must load, which therefore comes first.
     has_choice: bool,
     /// The number of older versions of the model with this rank.
     age: usize,

@@ -29,6 +29,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct ReadinessBoard {
     this_node: NodeId,
+    /// Whether this node has announced that it is leaving.
     left: AtomicBool,
     has_plan: AtomicBool,
     own: watch::Sender<Arc<NodeReadiness>>,

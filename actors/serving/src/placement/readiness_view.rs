@@ -1,5 +1,5 @@
-//! Holds the reports of all nodes about the versions that they have loaded, and chooses the node that gets a
-//! request.
+//! Holds the reports of all nodes about the versions that they have loaded, and chooses the node that gets a request. A
+//! holder is a node that has the version loaded. A version is unloaded after its idle time without requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

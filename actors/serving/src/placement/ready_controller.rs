@@ -1,7 +1,7 @@
 //! On the leader, records in the log whether a version is ready. It is ready when every healthy node on which it
 //! is placed has loaded it, and failed when the runtime has refused it on all of them. If some nodes have loaded
 //! it and the others refuse it or take too long, it is ready as well; those others forward requests, and keep
-//! trying. Before that, it stores the classes that the nodes report.
+//! trying. Before that, it stores the class labels that the nodes report for a classifier.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -47,8 +47,8 @@ pub async fn run(consensus: Consensus, peers: Peers, board: Arc<ReadinessBoard>)
         }
         let state = Arc::clone(&applied.borrow_and_update().state);
         let available = health.borrow_and_update().available();
-        let known = Arc::clone(&view.borrow_and_update());
-        for command in pending.proposals(&state, &available, &known, Instant::now()) {
+        let current_view = Arc::clone(&view.borrow_and_update());
+        for command in pending.proposals(&state, &available, &current_view, Instant::now()) {
             let request_id = RequestId::new(Uuid::now_v7());
             match &command {
                 ModelCommand::SetClasses { model, ordinal, .. } => {

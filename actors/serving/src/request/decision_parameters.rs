@@ -1,4 +1,5 @@
-//! Writes the routing decision as parameters of the response.
+//! Writes the routing decision as parameters of the response. They include the prediction id (`starling_decision`) and
+//! the route revision (`starling_epoch`).
 
 use std::sync::Arc;
 
@@ -66,26 +67,26 @@ impl DecisionParameters {
         self.each(|name, parameter| append_entry(name, parameter, message));
     }
 
-    fn each(&self, mut see: impl FnMut(&'static str, ParamValue<'_>)) {
+    fn each(&self, mut visit: impl FnMut(&'static str, ParamValue<'_>)) {
         let routed = &self.routed;
         let answered = self.retried_on.as_ref().unwrap_or(&routed.version);
-        see("starling_decision", ParamValue::Text(&routed.decision.to_string()));
-        see("starling_epoch", ParamValue::Number(routed.decision.epoch.get()));
-        see("starling_version", ParamValue::Text(answered.version.label.as_str()));
+        visit("starling_decision", ParamValue::Text(&routed.decision.to_string()));
+        visit("starling_epoch", ParamValue::Number(routed.decision.epoch.get()));
+        visit("starling_version", ParamValue::Text(answered.version.label.as_str()));
         if let Some(rollout) = routed.rollout() {
-            see("starling_rollout", ParamValue::Text(rollout.name.as_str()));
+            visit("starling_rollout", ParamValue::Text(rollout.name.as_str()));
         }
         if let Some(arm) = routed.arm_name() {
-            see("starling_arm", ParamValue::Text(arm));
+            visit("starling_arm", ParamValue::Text(arm));
         }
-        see("starling_propensity", ParamValue::Probability(routed.propensity));
-        see("starling_sticky", ParamValue::Flag(routed.sticky));
-        see("starling_node", ParamValue::Number(self.answered_by.get()));
+        visit("starling_propensity", ParamValue::Probability(routed.propensity));
+        visit("starling_sticky", ParamValue::Flag(routed.sticky));
+        visit("starling_node", ParamValue::Number(self.answered_by.get()));
         if self.retried_on.is_some() {
-            see("starling_retried", ParamValue::Flag(true));
+            visit("starling_retried", ParamValue::Flag(true));
         }
         if routed.cut_off {
-            see("starling_cut_off", ParamValue::Flag(true));
+            visit("starling_cut_off", ParamValue::Flag(true));
         }
     }
 }

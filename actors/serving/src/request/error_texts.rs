@@ -28,7 +28,7 @@ const LOGGED_PER_SECOND_MAX: u32 = 5;
 #[derive(Debug, Default)]
 pub(crate) struct ErrorTexts {
     by_version: Mutex<HashMap<VersionId, Vec<ErrorText>>>,
-    /// Keyed by model id.
+    /// Rate limiters for logging, by model id.
     paces: Mutex<HashMap<u64, Pace>>,
 }
 
@@ -38,7 +38,7 @@ pub struct ErrorText {
     /// See [`reason_of`].
     reason: u64,
     model: ModelName,
-    /// The text and the traceback of the newest request, its `x-request-id`, and its decision.
+    /// The text and the traceback of the newest request. The next fields are its `x-request-id` and its prediction id.
     pub text: Reason,
     pub request_id: String,
     pub(super) decision: Decision,

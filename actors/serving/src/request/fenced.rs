@@ -1,5 +1,6 @@
-//! Handles requests for a fenced model on a node without a lease. The request waits while the node asks for a
-//! lease. If the node cannot get one, the fence decides what happens.
+//! Handles requests for a fenced model on a node without a lease. The request waits while the node asks for a lease. If
+//! the node cannot get one, the fence decides what happens. A fence makes a route's traffic switch atomic across nodes.
+//! The lease, from the leader, lets a node use that route for a limited time.
 
 use std::time::{Duration, Instant};
 

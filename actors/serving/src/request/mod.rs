@@ -4,7 +4,7 @@
 //! route → prepare → run → record → respond
 //! ```
 //!
-//! A feature is one file and one field of `Prepared`.
+//! Each optional step, such as ranking, has its own file and one field of `Prepared`.
 #![warn(clippy::match_bool)]
 
 pub mod decision_parameters;

@@ -1,4 +1,5 @@
-//! Queries for model metadata: signatures, configuration, statistics and readiness.
+//! Queries for model metadata: signatures, configuration, statistics and readiness. An ordinal is a version's number
+//! within its model.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,10 +42,10 @@ impl Inference {
                 let version = find_version(model, version)?;
                 return Ok(version.version.phase == Phase::Ready && view.can_serve(version));
             }
-            let all_held = model.versions_in_route().all(|version| view.can_serve(version));
+            let all_servable = model.versions_in_route().all(|version| view.can_serve(version));
             let refuses = model.fence.as_ref().is_some_and(|fence| fence.when_cut_off == WhenCutOff::Refuse);
             let may_answer = !refuses || table.lease.covers(Instant::now());
-            Ok(model.route.is_some() && all_held && may_answer)
+            Ok(model.route.is_some() && all_servable && may_answer)
         })
     }
 
@@ -83,7 +84,7 @@ impl Inference {
         }
     }
 
-    /// Number of decisions that this node has made since its start.
+    /// Number of prediction ids that this node has issued since its start.
     pub fn decisions_made(&self) -> u64 {
         self.inner.decisions.issued()
     }
@@ -179,7 +180,7 @@ impl Inference {
         version: &str,
     ) -> Result<ModelStatisticsResponse, InferError> {
         let inner = &*self.inner;
-        let of = |version: &Arc<RoutedVersion>| match inner.local.get(version.id) {
+        let version_statistics = |version: &Arc<RoutedVersion>| match inner.local.get(version.id) {
             Some(loaded) => loaded.statistics(),
             None => statistics_of_none(version),
         };
@@ -189,14 +190,14 @@ impl Inference {
                 let models = table.models_by_name();
                 return Ok(models
                     .iter()
-                    .flat_map(|model| model.versions().filter(is_loaded).map(of))
+                    .flat_map(|model| model.versions().filter(is_loaded).map(version_statistics))
                     .collect());
             }
             let model = find_model(table, model)?;
             if version.is_empty() {
-                return Ok(model.versions().filter(is_loaded).map(of).collect());
+                return Ok(model.versions().filter(is_loaded).map(version_statistics).collect());
             }
-            Ok(vec![of(find_version(model, version)?)])
+            Ok(vec![version_statistics(find_version(model, version)?)])
         })?;
         Ok(ModelStatisticsResponse { model_stats })
     }

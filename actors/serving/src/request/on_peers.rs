@@ -39,8 +39,8 @@ impl InferenceInner {
         let is_serving = |node_id: NodeId| !self.routing.is_draining(node_id);
         let mut holders = self.forwarder.candidates(version, is_serving);
         holders.retain(|holder| is_serving(holder.node_id));
-        let inside = self.admission.inside();
-        let chosen = self.overflow.choose(holders, version.id, inside, Instant::now(), rand::random());
+        let in_flight = self.admission.inside();
+        let chosen = self.overflow.choose(holders, version.id, in_flight, Instant::now(), rand::random());
         let Some(peer) = chosen else { return Err(error) };
         let request = loaded.restore(&overflow);
         match self.forwarder.request(attempt.forwarded(&request, &attempt.decision.to_string()), &peer).await
@@ -50,7 +50,7 @@ impl InferenceInner {
                 Err(error)
             }
             Err(InferError::Unavailable(_)) => Err(error),
-            its_own => its_own,
+            peer_result => peer_result,
         }
     }
 
@@ -109,8 +109,8 @@ impl InferenceInner {
                 {
                     return Err(refused);
                 }
-                let (answer, account) = here.infer_timed(*request, run).await?;
-                return Ok(self.own_answer(answer, account, run));
+                let (answer, timer) = here.infer_timed(*request, run).await?;
+                return Ok(self.own_answer(answer, timer, run));
             }
             if waiter.is_none() {
                 let permit = self.waiters.try_acquire().map_err(|_| no_replica(version))?;
@@ -126,8 +126,8 @@ impl InferenceInner {
             waits_in_place = is_on_demand && !version.loads_on_demand && request.model_version.is_empty();
             let longest = if is_on_demand { self.config.load_timeout } else { time_limit };
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
-            let left = bounded_by(run.deadline, longest.saturating_sub(waited));
-            if !matches!(tokio::time::timeout(left, view.changed()).await, Ok(Ok(()))) {
+            let remaining = bounded_by(run.deadline, longest.saturating_sub(waited));
+            if !matches!(tokio::time::timeout(remaining, view.changed()).await, Ok(Ok(()))) {
                 return Err(if is_on_demand { not_loaded_in_time(version, run.deadline) } else { refusal });
             }
         }

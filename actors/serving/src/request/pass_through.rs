@@ -1,5 +1,6 @@
 //! Returns the pass-through fields of a request with its response. The node that received the request holds them
-//! meanwhile, so they enter no queue, batch or peer.
+//! meanwhile, so they enter no queue, batch or peer. These fields, also called kept fields, are values such as a
+//! customer id that the caller gets back unchanged.
 
 use bytes::Bytes;
 use starling_domain::models::{DataType, TensorSpec};

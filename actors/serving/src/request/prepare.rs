@@ -1,4 +1,5 @@
-//! The second stage: preprocessing, before the model runs. A refusal here counts against no version.
+//! The second stage: preprocessing, before the model runs. A refusal here counts against no version. A feature here is
+//! an optional step of serving, such as ranking or explanations, and not a model input.
 
 use std::time::Duration;
 
@@ -186,6 +187,7 @@ impl Prepared {
         self.lookups.as_ref().map(|lookups| lookups.record()).unwrap_or_default()
     }
 
+    /// The routing to the stable version, if a feature store outage keeps the assigned version from running.
     pub fn stand_in(&self) -> Option<&Routed> {
         self.lookups.as_ref()?.stand_in.as_ref()
     }

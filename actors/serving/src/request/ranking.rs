@@ -32,7 +32,8 @@ pub(crate) struct Candidates {
 }
 
 impl Candidates {
-    /// Comes before all other checks of lengths, whose errors would hide the cause.
+    /// Refuses a request without candidates. Runs before all other checks of lengths, whose errors would hide the
+    /// cause.
     pub(crate) fn refuse_none(
         schema: &RequestSchema,
         context: &RequestContext<'_>,
@@ -117,10 +118,10 @@ impl Candidates {
         let Some(field) = schema.ranking.as_ref().and_then(|rules| schema.field(&rules.items)) else {
             return;
         };
-        let is_complete = |input: &InferInputTensor| {
+        let has_integer_ids = |input: &InferInputTensor| {
             input.name == field.name && DataType::from_name(&input.datatype).is_some_and(is_integer)
         };
-        if let Some((index, to)) = request.inputs.iter().position(is_complete).zip(field.data_type) {
+        if let Some((index, to)) = request.inputs.iter().position(has_integer_ids).zip(field.data_type) {
             message_tensors::round_to_floats(request, index, to, &self.missing_ids);
         }
     }

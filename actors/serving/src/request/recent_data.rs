@@ -1,4 +1,5 @@
-//! Erases and expires the request data that a node holds in memory.
+//! Erases and expires the request data that a node holds in memory. A decision is the routing of one request; its id is
+//! the prediction id. A quotation is request data that an error message contains.
 
 use std::collections::HashSet;
 

@@ -1,5 +1,6 @@
-//! Records the decision for each request, with the parameters that the request had before a model saw it.
-//! Each node keeps its newest records in memory, where clients can query them.
+//! Records the decision for each request, with the parameters that the request had before a model saw it. Each node
+//! keeps its newest records in memory, where clients can query them. A decision is the routing of one request; its id
+//! is the prediction id.
 //!
 //! A request pays only for the copies in its record, and for a short lock on a part of the ring that its
 //! thread uses alone. The sequence number of the decision shows which records are no longer among the newest
@@ -281,9 +282,9 @@ impl ThreadRecords {
     /// long pause of its thread.
     fn add(&mut self, record: DecisionRecord, records_max: usize) -> [Option<DecisionRecord>; 2] {
         self.newest = self.newest.max(record.decision.sequence);
-        let gone = [self.forget(records_max), self.forget(records_max)];
+        let evicted = [self.forget(records_max), self.forget(records_max)];
         self.records.push_back((self.newest, record));
-        gone
+        evicted
     }
 
     /// Removes the oldest record if there are enough newer ones, in this list or in all threads together.
@@ -333,9 +334,9 @@ impl DecisionRing {
         let mut removed = Vec::new();
         for thread in &self.threads {
             thread.lock().records.retain(|(_, record)| {
-                let goes = is_unwanted(record);
-                removed.extend(goes.then_some(record.decision));
-                !goes
+                let is_removed = is_unwanted(record);
+                removed.extend(is_removed.then_some(record.decision));
+                !is_removed
             });
         }
         removed
@@ -345,9 +346,9 @@ impl DecisionRing {
 impl DecisionSink for DecisionRing {
     fn take(&self, record: DecisionRecord) {
         let Some(thread) = self.threads.get(number_of_this_thread() % self.threads.len()) else { return };
-        let gone = thread.lock().add(record, self.records);
+        let evicted = thread.lock().add(record, self.records);
         // The records are freed after the lock is released.
-        drop(gone);
+        drop(evicted);
     }
 }
 

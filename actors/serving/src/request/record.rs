@@ -1,5 +1,6 @@
-//! The fourth stage: adds a request or a row to the counts, the recent decisions, the recent fields, the served
-//! lists and the inference log.
+//! The fourth stage: adds a request or a row to the counts, the recent decisions, the recent fields, the served lists
+//! and the inference log. A decision is the routing of one request; its id is the prediction id. A served list is the
+//! items that a ranking returned.
 
 use std::time::Duration;
 
@@ -39,6 +40,7 @@ pub(super) struct OpenRecord<'a> {
     log_entry: Option<Box<PendingLogEntry<'a>>>,
     lists: &'a ServedLists,
     facts: RequestFacts<'a>,
+    /// Whether the request named its version or a rule chose it.
     is_directed: bool,
 }
 
@@ -74,8 +76,9 @@ impl OpenRecord<'_> {
     ) -> Result<(), InferError> {
         let Self { mut count, decision, log_entry, lists, facts, is_directed } = self;
         // The next attempt replaces this one.
-        let comes_again = |error: &InferError| facts.context.group.is_some() && is_retried(grpc_code(error));
-        if answer.is_err_and(comes_again) {
+        let will_be_retried =
+            |error: &InferError| facts.context.group.is_some() && is_retried(grpc_code(error));
+        if answer.is_err_and(will_be_retried) {
             count.discard();
             decision.into_iter().for_each(PendingRecord::discard);
             log_entry.into_iter().for_each(|entry| entry.discard());
@@ -83,7 +86,7 @@ impl OpenRecord<'_> {
         }
         count.end(latency, answer.err());
         let logged = PendingLogEntry::end(log_entry, latency, answer).await;
-        if logged.as_ref().is_err_and(comes_again) {
+        if logged.as_ref().is_err_and(will_be_retried) {
             count.discard();
         }
         let answer = logged.as_ref().and(answer);

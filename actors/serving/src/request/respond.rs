@@ -46,9 +46,9 @@ impl InferenceInner {
         if facts.body.is_some_and(|body| body.is_partial && (reply.is_some() || !body.unread.is_empty())) {
             self.underived.count_request(model);
         }
-        let underived =
+        let conversion_problem =
             reply.as_ref().map(|reply| reply.underived.as_str()).filter(|reason| !reason.is_empty());
-        if let Some(problem) = underived {
+        if let Some(problem) = conversion_problem {
             self.underived.count_reply(model, problem);
             copies.take().into_iter().for_each(|copies| copies.count_as_incomparable(&routed.decision));
         }

@@ -1,4 +1,5 @@
-//! The first stage: admits a request, and chooses its version. A refusal here counts against no version.
+//! The first stage: admits a request, and chooses its version. A refusal here counts against no version. An epoch is a
+//! revision of the route. A fence makes a route's traffic switch atomic across nodes.
 
 use std::time::{Duration, Instant};
 
@@ -29,9 +30,9 @@ impl InferenceInner {
         drawn: Option<&Routed>,
     ) -> Result<(AdmissionPermit, Routed), InferError> {
         parameters::remove_internal(request);
-        let admitted = self.admission.enter(request)?;
+        let permit = self.admission.enter(request)?;
         if let Some(routed) = drawn {
-            return Ok((admitted, routed.clone()));
+            return Ok((permit, routed.clone()));
         }
         if let Some(epoch) = context.min_epoch {
             Box::pin(self.wait_for_epoch(epoch, context.deadline)).await?;
@@ -46,10 +47,10 @@ impl InferenceInner {
             Ok(routed) => routed,
         };
         if may_rely {
-            return Ok((admitted, routed));
+            return Ok((permit, routed));
         }
         let routed = Box::pin(self.route_without_lease(request, context)).await?;
-        Ok((admitted, routed))
+        Ok((permit, routed))
     }
 
     /// Routes by the current table. Also returns whether the result is reliable for a request that arrived at
@@ -110,9 +111,9 @@ impl InferenceInner {
         find: impl FnOnce(&RoutingTable) -> Result<T, InferError>,
     ) -> Result<T, InferError> {
         // This is read first, so that the table is at least as new.
-        let is_level = self.catching_up.is_over();
+        let has_caught_up = self.catching_up.is_over();
         match find(&self.routing.table()) {
-            Err(InferError::NotFound(_)) if !is_level => Err(still_behind()),
+            Err(InferError::NotFound(_)) if !has_caught_up => Err(still_behind()),
             found => found,
         }
     }

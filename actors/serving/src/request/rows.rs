@@ -123,7 +123,7 @@ impl<'a> Call<'a> {
         routed: Option<&Routed>,
         fetched: Option<FetchedRow<'_>>,
     ) {
-        let _turn = self.alone.acquire().await;
+        let _permit = self.alone.acquire().await;
         let mut request = Box::new(self.request.take(&[index]));
         set_routing_key(&mut request.parameters, key_of(context));
         // Time spent waiting for earlier rows must not count as the version's latency.
@@ -172,7 +172,7 @@ impl<'a> Call<'a> {
             _ => None,
         };
         // For each row: `None` once it has an outcome, otherwise whether its lookup has already been counted.
-        let mut left = vec![Some(false); rows.len()];
+        let mut pending = vec![Some(false); rows.len()];
         if let (Some(prepared), Some(mut permit)) = (prepared, permit) {
             let groups = match &fetched {
                 Some(fetched) => {
@@ -196,11 +196,11 @@ impl<'a> Call<'a> {
             }
             let mut runs = stream::iter(runs).buffer_unordered(RUNS_AT_ONCE);
             while let Some((indexes, outcomes)) = runs.next().await {
-                indexes.iter().for_each(|index| left[*index] = outcomes.is_none().then_some(true));
+                indexes.iter().for_each(|index| pending[*index] = outcomes.is_none().then_some(true));
                 outcomes.into_iter().flatten().for_each(self.emit);
             }
         }
-        let alone = rows.iter().zip(left).enumerate().filter_map(|(index, (row, is_counted))| {
+        let alone = rows.iter().zip(pending).enumerate().filter_map(|(index, (row, is_counted))| {
             let is_counted = is_counted?;
             let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: index, is_counted });
             Some(self.answer_alone(row.index, row.context, Some(&row.routed), fetched))
@@ -255,7 +255,7 @@ impl Batch<'_> {
         by_row: &ResponseRows,
     ) -> Vec<(usize, Result<(), InferError>)> {
         let mut recorded = Vec::with_capacity(self.rows.len());
-        let mut audited = Vec::new();
+        let mut awaiting_disk = Vec::new();
         for (index, (Row { routed, context, .. }, index_in_group)) in
             self.rows.iter().zip(self.range.clone()).enumerate()
         {
@@ -276,12 +276,12 @@ impl Batch<'_> {
             };
             // Only rows whose logging is required wait for the disk. They wait together, to share its syncs.
             if rules.is_some_and(|rules| rules.is_required) {
-                audited.push(outcome);
+                awaiting_disk.push(outcome);
             } else {
                 recorded.push(outcome.await);
             }
         }
-        recorded.extend(join_all(audited).await);
+        recorded.extend(join_all(awaiting_disk).await);
         recorded
     }
 

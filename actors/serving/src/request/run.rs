@@ -54,9 +54,9 @@ impl InferenceInner {
     ) -> Result<NodeResponse, InferError> {
         let routed = facts.counted();
         // The tensors are shared, not copied.
-        let spare = routed.retried_on().map(|stable| (stable, request.clone()));
+        let fallback = routed.retried_on().map(|stable| (stable, request.clone()));
         // If another version can answer, there is no wait for a node that has this one.
-        let attempt = Attempt::new(facts, if spare.is_some() { Duration::ZERO } else { HOLDER_WAIT_MAX });
+        let attempt = Attempt::new(facts, if fallback.is_some() { Duration::ZERO } else { HOLDER_WAIT_MAX });
         let error = match facts.prepared.lacking_input() {
             Some(error) => error.clone(),
             None => match self.answer(request, &attempt).await {
@@ -66,7 +66,7 @@ impl InferenceInner {
         };
         count.end(facts.run.arrived.elapsed(), Some(&error));
         self.error_texts.record(routed, facts.run.request_id, &error);
-        let Some((stable, request)) = spare else {
+        let Some((stable, request)) = fallback else {
             return Err(error);
         };
         if !is_worth_a_retry(&error, facts.run.deadline) {
@@ -108,7 +108,7 @@ impl InferenceInner {
         Ok(answer)
     }
 
-    /// A draining node asks its peers first.
+    /// Runs the request on this node or on a peer. A draining node tries its peers first.
     pub(super) async fn answer(
         &self,
         mut request: Box<ModelInferRequest>,

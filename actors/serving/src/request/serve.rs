@@ -135,6 +135,7 @@ pub(crate) struct InferenceInner {
     pub(crate) feature_stores: Arc<FeatureStores>,
     pub(crate) error_texts: ErrorTexts,
     pub(crate) memory_pressure: Arc<MemoryPressure>,
+    /// Limits the requests that wait for this node to catch up, or for a version to load.
     pub(crate) waiters: Semaphore,
     pub(crate) catching_up: Arc<CatchingUp>,
     pub(crate) node_ready: Mutex<NodeReady>,

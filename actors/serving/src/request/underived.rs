@@ -1,5 +1,5 @@
-//! Counts the relayed requests and replies that cannot be fully converted to tensors, and remembers the recent
-//! ones for `status`.
+//! Counts the requests to remote model services, and their replies, that cannot be fully converted to tensors
+//! ("underived"). Remembers the recent ones for `starling status`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ const VISIBLE_FOR: Duration = Duration::from_mins(10);
 const DISPLAYED_MAX: usize = 64;
 const REQUEST: &str = "request";
 const RESPONSE: &str = "response";
-/// The metric has no such side, because no value is lost.
+/// Unlike `REQUEST` and `RESPONSE`, this is not a value of the metric's label `side`, because no value is lost.
 const FRACTION: &str = "fraction";
 
 type ModelSide = (String, &'static str);

@@ -1,5 +1,5 @@
 //! Reads from the replicated state which inputs of a model come from which lookup. The documents were checked before
-//! they entered the Raft log.
+//! they entered the Raft log. A lookup reads model inputs from a feature store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,9 +32,9 @@ pub struct BoundLookup {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BoundInput {
     pub name: String,
-    /// In the form of a stored value.
+    /// The default value, encoded like a value from the store.
     pub default: Option<Vec<u8>>,
-    /// Set by `default: null`.
+    /// Whether the default is a missing value (`default: null` in the manifest).
     pub defaults_to_gap: bool,
     pub max_age: Option<Duration>,
     pub is_overridable: bool,

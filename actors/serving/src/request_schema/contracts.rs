@@ -1,4 +1,6 @@
-//! Adapts requests in a remote service's format for a version that has inherited the service's contract.
+//! Adapts requests in a remote service's format for a version that has inherited the service's contract. A contract
+//! records the request and response format of a service, so that a local version can replace it for the same callers.
+//! The main version has the most traffic, or is the one that the request names.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

@@ -32,7 +32,7 @@ pub struct DeclaredFields {
     pub kept: Vec<String>,
     /// The lookups, with their key fields and the inputs that they provide.
     pub lookups: Vec<BoundLookup>,
-    /// Its items are among the pass-through fields.
+    /// The ranking rules. The field with the item ids is also a pass-through field.
     pub ranking: Option<RankRules>,
     /// See [`super::RequestSchema::has_service`].
     pub has_service: bool,

@@ -24,10 +24,10 @@ impl RequestSchema {
                 continue;
             }
             let Some(matching) = self.resolve_name(name) else { continue };
-            let means_it = |(at, other): (usize, &InferInputTensor)| {
+            let matches_same_field = |(at, other): (usize, &InferInputTensor)| {
                 at != index && self.resolve_name(&other.name) == Some(matching)
             };
-            if !is_known || !request.inputs.iter().enumerate().any(means_it) {
+            if !is_known || !request.inputs.iter().enumerate().any(matches_same_field) {
                 request.inputs[index].name.clone_from(&self.fields[matching].name);
             }
         }

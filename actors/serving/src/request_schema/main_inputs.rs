@@ -1,5 +1,6 @@
 //! The inputs of a model's main version. They decide how a body is read where it has several possible meanings, because
-//! the version that answers is chosen only afterwards.
+//! the version that answers is chosen only afterwards. The main version has the most traffic, or is the one that the
+//! request names.
 
 use starling_domain::Version;
 use starling_domain::models::TensorSpec;

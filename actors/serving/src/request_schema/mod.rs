@@ -1,5 +1,6 @@
-//! Describes the fields that a caller may send to a model: the inputs of all its versions, its pass-through fields
-//! and the keys of its lookups. A schema is a function of the replicated state.
+//! Describes the fields that a caller may send to a model: the inputs of all its versions, its pass-through fields and
+//! the keys of its lookups. A schema is a function of the replicated state. A lookup reads model inputs from a feature
+//! store. A matrix is one input tensor whose columns are named features.
 
 pub mod bindings;
 mod contracts;
@@ -113,7 +114,8 @@ pub struct RequestSchema {
     /// One for each version with a contract.
     adapters: BTreeMap<Ordinal, Adapter>,
     by_name: HashMap<String, usize>,
-    /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
+    /// Matches names regardless of case and punctuation. Leaves out the fields that only idle versions take, so that a
+    /// push does not change what a name means.
     similar: NameIndex,
     /// Like `similar`, but only for the inputs of the main version and the declared fields, which take
     /// precedence when names are matched.

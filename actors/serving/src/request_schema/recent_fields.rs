@@ -79,7 +79,9 @@ struct Counts {
 struct Slot {
     ends: Instant,
     schema: Arc<RequestSchema>,
+    /// Requests that the traffic split assigned.
     drawn: Counts,
+    /// Requests that named their version or matched a rule.
     directed: Counts,
 }
 

@@ -1,5 +1,6 @@
-//! Numbers the decisions of this node. The combination of node, boot and number is never reused, so a
-//! decision id is unique without coordination.
+//! Numbers the decisions of this node. The combination of node, boot and number is never reused, so a decision id is
+//! unique without coordination. A decision is the routing of one request; its id is the prediction id. A boot is one
+//! start of the node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,5 @@
-//! A rollout that owns a route, prepared for requests: the enrollment, the salts for assigning arms, and the
-//! names of the arms. Pure.
+//! A rollout that owns a route, prepared for requests: the enrollment, the salts for assigning arms, and the names of
+//! the arms. Pure. A unit is what an experiment assigns to an arm, such as a user.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

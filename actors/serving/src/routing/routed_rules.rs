@@ -1,5 +1,5 @@
-//! The rules and shadows of a route, prepared for requests: conditions compiled, versions looked up, portions
-//! sampled by hash. Pure.
+//! The rules and shadows of a route, prepared for requests: conditions compiled, versions looked up, portions sampled
+//! by hash. Pure. A portion is the share of the matching requests that a rule or a shadow takes.
 
 use std::sync::Arc;
 
@@ -142,7 +142,7 @@ impl<'a> KnownConditions<'a> {
         Self { rules, shadows }
     }
 
-    /// Returns the known conditions made from `source`, or compiles new ones.
+    /// Reuses the compiled conditions for `source`, or compiles them. `whose` names the rule or shadow for the log.
     pub(crate) fn take(&self, source: &[Condition], model: &ModelName, whose: &str) -> Arc<Conditions> {
         let of_rules = self.rules.iter().map(|rule| &rule.conditions);
         let of_shadows = self.shadows.iter().map(|shadow| &shadow.conditions);

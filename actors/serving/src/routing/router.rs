@@ -1,5 +1,6 @@
-//! Chooses the version for a request: a pure function of the table, the key and the number of the decision.
-//! No clock, no random number, no I/O.
+//! Chooses the version for a request: a pure function of the table, the key and the number of the decision. No clock,
+//! no random number, no I/O. A decision is the routing of one request; its id is the prediction id. An epoch is a
+//! revision of the route.
 
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ pub struct Routed {
     pub is_crowded: bool,
 }
 
-/// Chooses a version. Takes a `ticket` only if the route has to decide.
+/// Chooses a version. Calls `ticket` for the serial number of the decision, once a version or a route is found.
 pub fn route(
     table: &RoutingTable,
     request: RouteRequest<'_>,

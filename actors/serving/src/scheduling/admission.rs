@@ -21,10 +21,12 @@ const SHARE_DIVISOR: u64 = 4;
 #[derive(Debug)]
 pub struct Admission {
     closed: AtomicBool,
+    /// Number of admitted requests that have not ended.
     inside: IntGauge,
     max_bytes: u64,
     bytes: AtomicU64,
     refused: IntCounter,
+    /// Notified when a request ends after the admission was closed.
     left: Notify,
 }
 
@@ -161,13 +163,13 @@ impl Admission {
     pub async fn wait_until_empty(&self, timeout: Duration) -> bool {
         let empty = async {
             loop {
-                let left = self.left.notified();
-                tokio::pin!(left);
-                left.as_mut().enable();
+                let request_ended = self.left.notified();
+                tokio::pin!(request_ended);
+                request_ended.as_mut().enable();
                 if self.inside() == 0 {
                     return;
                 }
-                left.await;
+                request_ended.await;
             }
         };
         tokio::time::timeout(timeout, empty).await.is_ok()

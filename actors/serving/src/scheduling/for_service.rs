@@ -1,4 +1,4 @@
-//! The data that a request of a remote version takes through the queue, besides its tensors.
+//! The data other than tensors that a request carries through the queue if a remote service runs its version.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! The bounded queue of one version. It is separate from the actors' mailboxes, which are unbounded, and
-//! outlives the instances that take requests from it.
+//! The bounded queue of one version. It is separate from the actors' mailboxes, which are unbounded, and outlives the
+//! instances that take requests from it. A class is a priority level, and a copy is a request duplicated for a shadow
+//! version. An instance is one loaded copy of a version's model.
 
 mod parking;
 mod refusals;
@@ -77,7 +78,7 @@ pub(crate) struct QueuedRequest {
     id: u64,
     pub request: Arc<CheckedRequest>,
     pub reply: oneshot::Sender<Result<TimedResponse, InferError>>,
-    /// The core that waits for the response, if it is one.
+    /// The data-plane core that waits for the response; `None` if the request came from another thread.
     pub home: Option<usize>,
     /// Time that checking the request took.
     pub check: Duration,
@@ -328,9 +329,9 @@ impl RequestQueue {
         });
         state.present.record(self.ticketed.load(Relaxed) + 1);
         let free = state.idle + state.parked.len();
-        let call = match state.present.call(state.waiting.len(), free, state.parallelism.instances) {
+        let wakeup = match state.present.call(state.waiting.len(), free, state.parallelism.instances) {
             Wakeup::Later if self.wakes_at_once => Wakeup::Now,
-            call => call,
+            wakeup => wakeup,
         };
         let needs_thread = state.idle == 0;
         let retry_after = displaced.is_some().then(|| self.retry_after(&state, queued_at));
@@ -338,7 +339,7 @@ impl RequestQueue {
         if let (Some(displaced), Some(retry_after)) = (displaced, retry_after) {
             let _ = displaced.reply.send(Err(refusals::displaced(&self.model, retry_after)));
         }
-        Ok(Queued { sort_key: (class, id), limits, call, needs_thread })
+        Ok(Queued { sort_key: (class, id), limits, call: wakeup, needs_thread })
     }
 
     fn check_open(&self, open: &Open, kind: ArrivalKind) -> Result<(), InferError> {
@@ -376,10 +377,11 @@ impl RequestQueue {
             1 => wait,
             _ => state.pace.wait(Backlog { requests: requests / assumed_rows, rows }, parallelism, now),
         };
-        let assumed_crew = Parallelism { max_rows: parallelism.max_rows.max(assumed_rows), ..parallelism };
+        let assumed_parallelism =
+            Parallelism { max_rows: parallelism.max_rows.max(assumed_rows), ..parallelism };
         if let (Some(wait), Some(assumed_wait), Some(full_run)) = (wait, assumed_wait, full_run)
             && let Err(WaitTooLong { bound, .. }) =
-                state.gate.admit(assumed_wait, full_run, assumed_crew, now)
+                state.gate.admit(assumed_wait, full_run, assumed_parallelism, now)
         {
             let too_long = WaitTooLong { wait, bound: bound.saturating_mul(self.assumed_rows).min(wait) };
             return Err(refusals::waits_too_long(&self.model, too_long, self.retry_after(state, now)));
@@ -579,11 +581,11 @@ impl RequestQueue {
         let full_run = state.pace.for_run(state.parallelism.max_rows)?;
         let (requests, rows) = state.waiting.all();
         let wait = state.pace.wait(Backlog { requests, rows }, state.parallelism, Instant::now())?;
-        let assumed_crew = Parallelism {
+        let assumed_parallelism = Parallelism {
             max_rows: state.parallelism.max_rows.max(self.assumed_rows as usize),
             ..state.parallelism
         };
-        let longest = state.gate.longest(full_run, assumed_crew).unwrap_or_default();
+        let longest = state.gate.longest(full_run, assumed_parallelism).unwrap_or_default();
         // Estimates are occasionally wrong by a factor of two.
         Some(longest.saturating_mul(self.assumed_rows).max(wait * 2))
     }

@@ -95,9 +95,9 @@ impl RunCost {
         let trusted = (self.largest_measured.max(self.largest_real) * GROWTH_MAX).min(MAX_BATCH_MAX as usize);
         // The cast saturates if rows cost nothing.
         let rows = ((time / per_row) as usize).min(trusted).max(1);
-        let complete = (1 << rows.ilog2()).max(self.measured_rows);
-        let joined = (self.largest_real * 2).next_power_of_two().clamp(self.measured_rows, complete);
-        RowLimits { joined, complete }
+        let unsplit_rows = (1 << rows.ilog2()).max(self.measured_rows);
+        let joined = (self.largest_real * 2).next_power_of_two().clamp(self.measured_rows, unsplit_rows);
+        RowLimits { joined, complete: unsplit_rows }
     }
 }
 

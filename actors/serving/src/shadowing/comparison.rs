@@ -173,7 +173,7 @@ fn difference(
     let shadow_elements = Elements::new(data_type, shadow_raw);
     let pair = Pair { data_type, live: live_elements, shadow: shadow_elements };
     let rank = live.shape.len();
-    let row = row_length(live.shape);
+    let row_len = row_length(live.shape);
     match rule {
         Agreement::Ignore => None,
         // Equal bytes agree under every rule, unless they contain a NaN or a row that is not a distribution.
@@ -184,9 +184,9 @@ fn difference(
             let relative = relative_nano as f64 * NANO;
             pair.first_beyond(absolute, relative)
         }
-        Agreement::TopOne if rank < 2 || row == 1 => pair.first_other_value(),
-        Agreement::TopOne => pair.first_other_top(row),
-        Agreement::Distance { max } => pair.first_distant(row, f64::from(max.get()) / 1e6),
+        Agreement::TopOne if rank < 2 || row_len == 1 => pair.first_other_value(),
+        Agreement::TopOne => pair.first_other_top(row_len),
+        Agreement::Distance { max } => pair.first_distant(row_len, f64::from(max.get()) / 1e6),
     }
 }
 
@@ -234,16 +234,16 @@ impl Pair<'_> {
     }
 
     fn first_beyond(&self, absolute: f64, relative: f64) -> Option<OutputMismatch> {
-        let of = self.data_type;
+        let data_type = self.data_type;
         self.first("beyond the tolerance", |live, shadow| {
-            let integers = (integer(of, live), integer(of, shadow));
-            let (error, scale) = match (integers, float(of, live), float(of, shadow)) {
+            let integers = (integer(data_type, live), integer(data_type, shadow));
+            let (error, scale) = match (integers, float(data_type, live), float(data_type, shadow)) {
                 ((Some(live), Some(shadow)), ..) => ((live - shadow).abs() as f64, live.abs() as f64),
                 (_, Some(live), Some(shadow)) if live == shadow => return true,
                 // Relative to an infinity, every number would be close.
                 (_, Some(live), Some(shadow)) if live.is_finite() => ((live - shadow).abs(), live.abs()),
                 (_, Some(_), Some(_)) => return false,
-                _ if of == DataType::Bytes => return strings_agree(live, shadow, absolute, relative),
+                _ if data_type == DataType::Bytes => return strings_agree(live, shadow, absolute, relative),
                 _ => return live == shadow,
             };
             error <= absolute.max(relative * scale)
@@ -252,19 +252,19 @@ impl Pair<'_> {
 
     /// Compares numbers by value: `0.0` equals `-0.0`, and NaN equals nothing.
     fn first_other_value(&self) -> Option<OutputMismatch> {
-        let of = self.data_type;
-        self.first("another value", |live, shadow| match (float(of, live), float(of, shadow)) {
+        let data_type = self.data_type;
+        self.first("another value", |live, shadow| match (float(data_type, live), float(data_type, shadow)) {
             (Some(live), Some(shadow)) => live == shadow,
-            _ if of == DataType::Bytes => strings_agree(live, shadow, 0.0, 0.0),
+            _ if data_type == DataType::Bytes => strings_agree(live, shadow, 0.0, 0.0),
             _ => live == shadow,
         })
     }
 
-    fn first_other_top(&self, row: usize) -> Option<OutputMismatch> {
+    fn first_other_top(&self, row_len: usize) -> Option<OutputMismatch> {
         if matches!(self.data_type, DataType::Bool | DataType::Bytes) {
             return self.first_other_value();
         }
-        for range in self.rows(row) {
+        for range in self.rows(row_len) {
             match (self.top(&self.live, &range), self.top(&self.shadow, &range)) {
                 (Some(live), Some(shadow)) if live == shadow => {}
                 (Some(live), Some(_)) => {
@@ -285,11 +285,11 @@ impl Pair<'_> {
         first_greatest(&row.clone().map(integer).collect::<Option<Vec<i128>>>()?)
     }
 
-    fn first_distant(&self, row: usize, max: f64) -> Option<OutputMismatch> {
+    fn first_distant(&self, row_len: usize, max: f64) -> Option<OutputMismatch> {
         if !self.data_type.is_float() {
             return self.first_other_value();
         }
-        for range in self.rows(row) {
+        for range in self.rows(row_len) {
             let (Some(live), Some(shadow)) =
                 (self.distribution(&self.live, &range), self.distribution(&self.shadow, &range))
             else {
@@ -308,8 +308,9 @@ impl Pair<'_> {
     fn distribution(&self, elements: &Elements<'_>, row: &Range<usize>) -> Option<Vec<f64>> {
         let numbers = self.numbers(elements, row)?;
         let sum: f64 = numbers.iter().sum();
-        let is_one = numbers.iter().all(|number| *number >= 0.0) && (sum - 1.0).abs() <= SUM_TOLERANCE;
-        is_one.then_some(numbers)
+        let is_distribution =
+            numbers.iter().all(|number| *number >= 0.0) && (sum - 1.0).abs() <= SUM_TOLERANCE;
+        is_distribution.then_some(numbers)
     }
 
     fn numbers(&self, elements: &Elements<'_>, row: &Range<usize>) -> Option<Vec<f64>> {
@@ -317,9 +318,9 @@ impl Pair<'_> {
     }
 
     /// Ranges of the elements of each row.
-    fn rows(&self, row: usize) -> impl Iterator<Item = Range<usize>> + use<> {
-        let row = row.max(1);
-        (0..self.live.len() / row).map(move |index| index * row..(index + 1) * row)
+    fn rows(&self, row_len: usize) -> impl Iterator<Item = Range<usize>> + use<> {
+        let row_len = row_len.max(1);
+        (0..self.live.len() / row_len).map(move |index| index * row_len..(index + 1) * row_len)
     }
 }
 

@@ -86,40 +86,40 @@ impl Copier {
     }
 
     async fn run(self: Rc<Self>, stop: CancellationToken) {
-        let mut lines = ShadowQueues::new(Arc::clone(&self.inbox));
+        let mut queues = ShadowQueues::new(Arc::clone(&self.inbox));
         let running = Rc::new(Running::default());
         while !stop.is_cancelled() {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = self.turn(&mut lines, &running) => {}
+                () = self.turn(&mut queues, &running) => {}
             }
         }
-        lines.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::Stopped));
-        while let Some(copy) = lines.next(|_| true) {
+        queues.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::Stopped));
+        while let Some(copy) = queues.next(|_| true) {
             self.drop_copy(&copy, DropReason::Stopped);
         }
     }
 
     /// Starts the copies that may run, then waits until there may be more.
-    async fn turn(self: &Rc<Self>, lines: &mut ShadowQueues<PendingCopy>, running: &Rc<Running>) {
+    async fn turn(self: &Rc<Self>, queues: &mut ShadowQueues<PendingCopy>, running: &Rc<Running>) {
         let busy = self.local.requests_wait();
         self.node_is_busy.store(busy, Relaxed);
         if busy {
             return tokio::time::sleep(POLL_INTERVAL).await;
         }
-        lines.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::QueueFull));
+        queues.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::QueueFull));
         let mut started = false;
-        while let Some(copy) = lines.next(|shadow| running.get(shadow) < self.concurrency) {
+        while let Some(copy) = queues.next(|shadow| running.get(shadow) < self.concurrency) {
             if copy.original.answered_at.elapsed() > self.deadline {
                 self.drop_copy(&copy, DropReason::TooLate);
                 continue;
             }
             started = true;
-            let started_at = running.begin(copy.shadow());
+            let running_guard = running.begin(copy.shadow());
             let copier = Rc::clone(self);
             tokio::task::spawn_local(async move {
                 copier.run_copy(copy).await;
-                drop(started_at);
+                drop(running_guard);
             });
         }
         if started {
@@ -128,7 +128,7 @@ impl Copier {
         }
         tokio::select! {
             () = self.gather() => {}
-            () = running.ended.notified(), if !lines.is_empty() => {}
+            () = running.ended.notified(), if !queues.is_empty() => {}
         }
     }
 
@@ -230,10 +230,10 @@ impl Copier {
         self.recorder.count(key_of(copy), |cell| cell.compared(&outputs, latency, original.latency));
         if let Some(rules) = self.inference_logger.rules_for(&original.decision) {
             let joined = |describe: fn(&OutputMismatch) -> String| {
-                let of = |it: &OutputVerdict| {
+                let describe_output = |it: &OutputVerdict| {
                     Some(format!("{}: {}", it.output, describe(it.difference.as_ref()?)))
                 };
-                verdicts.iter().filter_map(of).collect::<Vec<_>>().join("; ")
+                verdicts.iter().filter_map(describe_output).collect::<Vec<_>>().join("; ")
             };
             self.inference_logger.record(CaptureEntry::Shadow(Box::new(CapturedShadow {
                 rules,

@@ -168,7 +168,7 @@ impl ShadowExamples {
 
 fn example_of(disagreement: &Disagreement<'_>) -> ShadowExample {
     let differing = disagreement.verdicts.iter().filter(|verdict| verdict.difference.is_some());
-    let of = |tensors: Vec<(&str, MessageTensor<'_>)>| -> Vec<Excerpt> {
+    let excerpts = |tensors: Vec<(&str, MessageTensor<'_>)>| -> Vec<Excerpt> {
         tensors.iter().take(TENSORS_MAX).map(|(name, tensor)| excerpt(name, tensor)).collect()
     };
     let since_1970 = starling_timing::since_epoch();
@@ -179,9 +179,9 @@ fn example_of(disagreement: &Disagreement<'_>) -> ShadowExample {
         shadow: Arc::clone(disagreement.shadow),
         compared_unix_micros: starling_timing::as_micros(since_1970),
         differences: differing.take(DIFFERENCES_MAX).cloned().collect(),
-        inputs: of(inputs(disagreement.request)),
-        live_outputs: of(outputs(disagreement.live_answer).into_iter().collect()),
-        shadow_outputs: of(outputs(disagreement.shadow_answer).into_iter().collect()),
+        inputs: excerpts(inputs(disagreement.request)),
+        live_outputs: excerpts(outputs(disagreement.live_answer).into_iter().collect()),
+        shadow_outputs: excerpts(outputs(disagreement.shadow_answer).into_iter().collect()),
     }
 }
 

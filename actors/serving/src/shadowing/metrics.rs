@@ -57,14 +57,14 @@ impl ShadowCollector {
             let labels = labels.iter().map(|label| (*label).to_owned()).collect();
             Desc::new(name.to_owned(), help.to_owned(), labels, HashMap::new())
         };
-        let of_version = ["model", "version"];
+        let version_labels = ["model", "version"];
         let descriptions = vec![
-            describe(COPIES, &of_version)?,
-            describe(COMPARED, &of_version)?,
-            describe(AGREED, &of_version)?,
-            describe(ERRORS, &of_version)?,
+            describe(COPIES, &version_labels)?,
+            describe(COMPARED, &version_labels)?,
+            describe(AGREED, &version_labels)?,
+            describe(ERRORS, &version_labels)?,
             describe(DROPPED, &["model", "version", "reason"])?,
-            describe(SECONDS, &of_version)?,
+            describe(SECONDS, &version_labels)?,
         ];
         Ok(Self {
             recorder: Arc::clone(recorder),
@@ -74,7 +74,7 @@ impl ShadowCollector {
         })
     }
 
-    /// Counts over all epochs of a version, by the names of model and version. Leaves out series that have ended.
+    /// Counts over all route revisions (epochs), by the names of model and version. Leaves out series that have ended.
     fn by_version(&self) -> BTreeMap<(String, String), ShadowCell> {
         let table = self.routing.table();
         let models: HashMap<u64, _> = table.models().map(|model| (model.model.id, model)).collect();
@@ -111,10 +111,10 @@ impl Collector for ShadowCollector {
             family(what, MetricType::COUNTER, series.collect())
         };
         let dropped = cells.iter().flat_map(|(name, cell)| {
-            let of_reason = |(reason, copies): (&crate::traffic::shadow_cells::DropReason, &u64)| {
+            let reason_counter = |(reason, copies): (&crate::traffic::shadow_cells::DropReason, &u64)| {
                 counter(labels(name, Some(reason.as_str())), *copies)
             };
-            cell.dropped.iter().map(of_reason).collect::<Vec<Metric>>()
+            cell.dropped.iter().map(reason_counter).collect::<Vec<Metric>>()
         });
         let seconds = cells.iter().map(|(name, cell)| histogram(labels(name, None), &cell.latency));
         let mut families = vec![

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! request → answer → out
-//!        ↘ (pending) ↘ inbox → lines → copier → version → comparison → cells, examples
+//!        ↘ (pending) ↘ inbox → per-shadow queues → copier thread → version → comparison → counts, examples
 //! ```
 //!
 //! *Invariant:* no request waits for this module. *Invariant:* if a limit is reached, copies are dropped and
@@ -93,15 +93,15 @@ impl Shadowing {
     /// Starts the copier. Fails if its thread or its metrics cannot be created.
     pub(super) fn start(
         limits: ShadowLimits,
-        site: ShadowDeps,
+        deps: ShadowDeps,
         registry: &prometheus::Registry,
     ) -> Result<Self, InferError> {
-        let cannot = |error: &dyn std::fmt::Display| {
+        let start_error = |error: &dyn std::fmt::Display| {
             InferError::Internal(format!("copies for shadows cannot be made: {error}"))
         };
-        let ShadowDeps { inference_logger, recorder, local, routing, forwarder, cores } = site;
-        let collector = ShadowCollector::new(&recorder, &routing).map_err(|error| cannot(&error))?;
-        registry.register(Box::new(collector)).map_err(|error| cannot(&error))?;
+        let ShadowDeps { inference_logger, recorder, local, routing, forwarder, cores } = deps;
+        let collector = ShadowCollector::new(&recorder, &routing).map_err(|error| start_error(&error))?;
+        registry.register(Box::new(collector)).map_err(|error| start_error(&error))?;
         let inbox = Arc::new(Inbox::new(limits.queue_max, limits.queue_bytes_max));
         let examples = Arc::new(ShadowExamples::new(limits.examples_max));
         let node_is_busy = Arc::new(AtomicBool::new(false));
@@ -119,7 +119,7 @@ impl Shadowing {
             deadline: limits.deadline,
             cores,
         };
-        copier.start(stop.clone()).map_err(|error| cannot(&error))?;
+        copier.start(stop.clone()).map_err(|error| start_error(&error))?;
         Ok(Self { sink: Arc::new(CopySink { inbox, recorder }), examples, node_is_busy, routing, stop })
     }
 
@@ -143,12 +143,12 @@ impl Shadowing {
         });
         let mut shadows: Vec<_> = picked.cloned().collect();
         shadows.retain(|shadow| {
-            let gaps = || lacking.iter().filter(|gap| gap.version == shadow.version.id);
-            if gaps().any(|gap| !gap.is_outage) {
+            let missing_inputs = || lacking.iter().filter(|gap| gap.version == shadow.version.id);
+            if missing_inputs().any(|gap| !gap.is_outage) {
                 let key = CellKey { version: shadow.version.id, epoch: routed.decision.epoch.get() };
                 self.sink.recorder.count(key, ShadowCell::failed);
             }
-            gaps().next().is_none()
+            missing_inputs().next().is_none()
         });
         if shadows.is_empty() {
             return None;

@@ -1,5 +1,5 @@
-//! A request that will be copied to shadows. It is kept while it is answered, and handed to the copier after
-//! the response has been encoded.
+//! A request that will be copied to shadows. It is kept while it is answered, and handed to the copier after the
+//! response has been encoded. The copier is the thread that runs shadow requests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

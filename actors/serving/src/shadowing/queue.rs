@@ -1,5 +1,6 @@
-//! The bounded queue of a node's copies. Requests put copies into an inbox, which they lock only briefly. The
-//! copier sorts them into one queue per shadow, so that a slow shadow does not delay the others.
+//! The bounded queue of the request copies for shadow versions. Requests put copies into an inbox, which they lock only
+//! briefly. The thread that runs them (the copier) sorts them into one queue per shadow, so that a slow shadow does not
+//! delay the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -139,9 +140,9 @@ impl<T: QueuedCopy> ShadowQueues<T> {
             let shadow = copy.shadow();
             let others = self.by_shadow.keys().filter(|known| **known != shadow).count();
             let share = (self.inbox.max_copies / (others + 1)).max(1);
-            let line = self.by_shadow.entry(shadow).or_default();
-            if line.len() < share {
-                line.push_back(copy);
+            let queue = self.by_shadow.entry(shadow).or_default();
+            if queue.len() < share {
+                queue.push_back(copy);
                 continue;
             }
             self.inbox.release(1, copy.bytes());
@@ -152,13 +153,13 @@ impl<T: QueuedCopy> ShadowQueues<T> {
 
     /// The next copy of a shadow that `may_run` accepts. The shadows take turns.
     pub(super) fn next(&mut self, may_run: impl Fn(VersionId) -> bool) -> Option<T> {
-        let behind = self.by_shadow.keys().filter(|shadow| self.last.is_none_or(|last| **shadow > last));
+        let after_last = self.by_shadow.keys().filter(|shadow| self.last.is_none_or(|last| **shadow > last));
         let from_the_first = self.by_shadow.keys();
-        let shadow = *behind.chain(from_the_first).find(|shadow| may_run(**shadow))?;
+        let shadow = *after_last.chain(from_the_first).find(|shadow| may_run(**shadow))?;
         self.last = Some(shadow);
-        let line = self.by_shadow.get_mut(&shadow)?;
-        let copy = line.pop_front()?;
-        if line.is_empty() {
+        let queue = self.by_shadow.get_mut(&shadow)?;
+        let copy = queue.pop_front()?;
+        if queue.is_empty() {
             self.by_shadow.remove(&shadow);
         }
         self.inbox.release(1, copy.bytes());

@@ -1,5 +1,5 @@
-//! Keeps a copy of the cluster's counts in a file: a snapshot, followed by updates. Each message has its length and
-//! a CRC32C before it, so a torn tail is noticed and left out. Blocks.
+//! Saves this node's copy of the cluster's traffic counts (`Holder`) in a file: a snapshot, followed by updates. Each
+//! message has its length and a CRC32C before it, so a torn tail is noticed and left out. All calls block.
 //!
 //! The file is synced only when it is rewritten and at a stop. Any copy is correct, however old.
 

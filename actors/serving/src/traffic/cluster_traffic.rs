@@ -1,5 +1,6 @@
 //! The counts of the whole cluster, on which gates and alerts decide. Reports may be lost, repeated or overtaken, but
-//! each request is counted once. Times are on the clock of [`super::holder`]. Pure.
+//! each request is counted once. Times are on the clock of [`super::holder`]. Pure. A boot is one run of a node's
+//! process. A gate is a condition on a metric that a rollout checks.
 //!
 //! Counts are cumulative since the node's boot. When a node restarts or is removed, its counts are added to those
 //! of all boots that have ended. Windows get the difference between a node's new and previous counts. So any copy is
@@ -49,7 +50,7 @@ pub struct ClusterTraffic {
     ended: Ledgers,
     ended_freed_for: FreedFor,
     windows: ClusterWindows,
-    /// Units of all nodes together, since a unit may send requests to any node.
+    /// The A/B test units (such as users) of all nodes together, since a unit may send requests to any node.
     exposures: Exposures,
     /// See [`Drops::through_index`].
     dropped_through: u64,

@@ -27,14 +27,14 @@ pub(super) struct ClusterWindows {
 
 impl ClusterWindows {
     /// Adds the requests that a node received `at` a time in the past.
-    pub(super) fn add(&mut self, node: NodeId, at: Duration, now: Duration, came: &ByVersion) {
-        if came.is_empty() {
+    pub(super) fn add(&mut self, node: NodeId, at: Duration, now: Duration, new_counts: &ByVersion) {
+        if new_counts.is_empty() {
             return;
         }
-        let mut of_node = WindowCounts::default();
-        came.values().for_each(|counts| of_node.merge(counts));
-        self.by_version.add(at, now, came);
-        self.by_node.add(at, now, &BTreeMap::from([(node, of_node)]));
+        let mut node_total = WindowCounts::default();
+        new_counts.values().for_each(|counts| node_total.merge(counts));
+        self.by_version.add(at, now, new_counts);
+        self.by_node.add(at, now, &BTreeMap::from([(node, node_total)]));
     }
 
     /// One window. `members` has the nodes that are listed, each with the time since which it is known. With
@@ -51,7 +51,7 @@ impl ClusterWindows {
         let by_version = self.by_version.counts_of(first..=last, now, over);
         let by_node = self.by_node.counts_in(now, over);
         let start = by_version.start.max(self.started.unwrap_or(now));
-        let of_node = |(node, since): &(NodeId, Duration)| Node {
+        let node_to_wire = |(node, since): &(NodeId, Duration)| Node {
             node_id: node.get(),
             seen_ms: as_millis(now.saturating_sub(start.max(*since))),
             counts: by_node.counts.get(node).map(|counts| to_wire(None, counts, over)),
@@ -61,7 +61,7 @@ impl ClusterWindows {
         });
         ClusterWindow {
             by_version: Some(window_to_wire(over, now.saturating_sub(start), &by_version.counts)),
-            nodes: members.iter().map(of_node).collect(),
+            nodes: members.iter().map(node_to_wire).collect(),
             missing: missing.unwrap_or_default(),
         }
     }
@@ -99,8 +99,9 @@ impl ClusterWindows {
             let counts = interval.versions.iter().map(from_wire).collect();
             self.by_version.restore(interval.tier, TimeBucket { first, counts });
         } else {
-            let of_node = |node: &Node| Some((NodeId::new(node.node_id), from_wire(node.counts.as_ref()?).1));
-            let counts = interval.nodes.iter().filter_map(of_node).collect();
+            let node_from_wire =
+                |node: &Node| Some((NodeId::new(node.node_id), from_wire(node.counts.as_ref()?).1));
+            let counts = interval.nodes.iter().filter_map(node_from_wire).collect();
             self.by_node.restore(interval.tier, TimeBucket { first, counts });
         }
     }

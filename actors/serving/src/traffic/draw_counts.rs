@@ -1,5 +1,5 @@
 //! Counts the requests that an A/B test has assigned, at the same granularity as their rewards. The difference between
-//! the two is the number of requests without a reward.
+//! the two is the number of requests without a reward. A draw is one such assignment.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +13,7 @@ use crate::sharded::Sharded;
 /// whichever their arm.
 const CELLS_MAX: usize = 1 << 17;
 
+/// The key by which assignments are counted. `epoch` is the revision of the route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DrawCell {
     pub model_id: u64,
@@ -20,6 +21,7 @@ pub struct DrawCell {
     pub arm: Ordinal,
     /// The time of the assignment, rounded down to a second.
     pub at: LogTime,
+    /// One of 256 groups of routing keys; unrelated to the cluster of nodes.
     pub cluster: u8,
 }
 

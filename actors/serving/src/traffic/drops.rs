@@ -1,4 +1,5 @@
-//! Detects that a full table has dropped counts, so that no decision is based on incomplete data. Pure.
+//! Detects that a full table has dropped traffic counts, so that rollouts and alerts do not act on incomplete data.
+//! Pure.
 
 use std::time::{Duration, Instant};
 

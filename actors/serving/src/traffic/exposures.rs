@@ -1,5 +1,5 @@
-//! The units of A/B tests that have had a response from their arm, used to check that every arm gets its
-//! share of them. A unit is the bucket that it falls into. So sets of units merge exactly, and a unit with a
+//! Tracks the units of A/B tests (such as users) that have had a response from their arm, to check that every arm gets
+//! its share of them. A unit is identified by its hash bucket. So sets of units merge exactly, and a unit with a
 //! hundred requests is counted once.
 //!
 //! A unit without a response is not counted, whatever the reason. The check is meant to find an arm that
@@ -88,7 +88,7 @@ impl Exposures {
 
     /// The sets that have units missing in `reported`, as many as fit into a report.
     pub fn beyond(&self, reported: &Self, bytes_max: usize) -> Vec<WireExposures> {
-        let mut left = bytes_max;
+        let mut remaining_bytes = bytes_max;
         let mut beyond = Vec::new();
         for (route, units) in &self.sets {
             let known = reported.at(*route);
@@ -97,10 +97,10 @@ impl Exposures {
             }
             let updates = known.map_or_else(|| RoaringBitmap::clone(units), |known| &**units - known);
             let bytes = updates.serialized_size();
-            if bytes > left {
+            if bytes > remaining_bytes {
                 break;
             }
-            left -= bytes;
+            remaining_bytes -= bytes;
             beyond.push(to_wire(*route, &updates));
         }
         beyond

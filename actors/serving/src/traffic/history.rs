@@ -1,5 +1,6 @@
-//! This node's counts and metrics of the last three days, for plots. Time buckets are one minute long, and are
-//! merged into ten minutes once they are old. They are aligned across nodes, and survive restarts. Pure.
+//! This node's counts and metrics of the last three days, for plots. Time buckets are one minute long, and are merged
+//! into ten minutes once they are old. They are aligned across nodes, and survive restarts. Pure. A `Piece` is one time
+//! bucket.
 //!
 //! Alerts use [`super::windows`] instead, which use a monotonic clock.
 
@@ -31,6 +32,7 @@ const POINTS_MAX: u64 = 720;
 pub(crate) struct TrafficHistory {
     /// Keyed by start time.
     minutes: BTreeMap<u64, Piece>,
+    /// Ten-minute buckets, keyed by start time.
     tens: BTreeMap<u64, Piece>,
     open: Open,
 }
@@ -39,7 +41,9 @@ pub(crate) struct TrafficHistory {
 #[derive(Debug, Default)]
 struct Open {
     start_s: u64,
+    /// How much of the minute has been observed.
     seen: Duration,
+    /// The requests received in that time.
     came: ByVersion,
     machine: Option<Machine>,
     streams: Vec<Stream>,
@@ -86,7 +90,7 @@ impl PlotSteps {
 
 impl TrafficHistory {
     /// Adds the requests of the time that has just passed.
-    fn add(&mut self, now_s: u64, passed: Duration, came: &ByVersion) {
+    fn add(&mut self, now_s: u64, passed: Duration, new_counts: &ByVersion) {
         let start_s = begin_of(now_s, MINUTE_S);
         if start_s != self.open.start_s {
             self.close();
@@ -94,7 +98,7 @@ impl TrafficHistory {
             self.open.start_s = start_s;
         }
         self.open.seen += passed;
-        for (version, counts) in came {
+        for (version, counts) in new_counts {
             self.open.came.entry(*version).or_default().merge(counts);
         }
     }

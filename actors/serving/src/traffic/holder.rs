@@ -165,6 +165,7 @@ impl Holder {
         self.traffic.free(state, index);
     }
 
+    /// Stamps an update with the current position and time, and applies it as the leader.
     fn make(&mut self, update: CountsUpdate, log_index: u64, now: Instant) {
         let after = Some(self.position.into());
         let at_ms = as_millis(self.time(now));

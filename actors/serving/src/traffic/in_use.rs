@@ -1,4 +1,5 @@
-//! The versions whose counts are still needed. Pure.
+//! Decides which versions' traffic counts are still needed. Pure. A cell holds a version's counts at one route
+//! revision, and its merged cell those of all older revisions.
 //!
 //! All cells of a deleted version are freed. So is the merged cell of a version that has no newer cell, and that no
 //! route, shadow or active rollout names.

@@ -1,4 +1,5 @@
-//! All counts of one node, and their encoding in a report: complete, or as changes since an earlier report.
+//! All counts of one node, and their encoding in a report: complete, or as changes since an earlier report. A ledger
+//! has one cell of counts for each version and epoch (route revision).
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,9 @@ use crate::routing::routing_table::VersionId;
 /// Cheap to clone.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Ledgers {
+    /// Requests whose version was assigned by the route's weights.
     pub drawn: Ledger<TrafficCell>,
+    /// Requests that named their version, matched a rule or took no part in the rollout.
     pub directed: Ledger<TrafficCell>,
     pub shadows: Ledger<ShadowCell>,
     /// Only windows need these.
@@ -82,8 +85,9 @@ impl Ledgers {
             newer.queued = is.queued;
             newer.queue_micros = is.micros;
         }
-        let came = changed.into_iter().map(|(version, (older, newer))| (version, newer.without(&older)));
-        came.filter(|(_, came)| came.requests > 0 || came.queued > 0).collect()
+        let increments =
+            changed.into_iter().map(|(version, (older, newer))| (version, newer.without(&older)));
+        increments.filter(|(_, increments)| increments.requests > 0 || increments.queued > 0).collect()
     }
 
     pub(crate) fn apply_changes(&mut self, report: &NodeReport) {

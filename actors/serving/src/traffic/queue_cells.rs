@@ -1,4 +1,5 @@
-//! The time that requests have waited for each version on this node, as a ledger without epochs.
+//! Counts the time that requests have waited for each version on this node. Unlike other traffic counts, these are not
+//! split by epoch (route revision).
 
 use starling_domain::Ordinal;
 use starling_proto::peer::node_report::Queue as WireCell;

@@ -28,6 +28,7 @@ pub struct RequestCounts {
     pub exposures: ExposureRecorder,
     /// Request counts for A/B tests that have a default reward (the `missing` option).
     pub draws: DrawCounts,
+    /// Ended requests that are counted once their stream transaction (group) commits.
     held: DeferredCounts<Ended, HELD_MAX>,
 }
 
@@ -41,18 +42,18 @@ struct Ended {
 }
 
 impl RequestCounts {
-    pub fn count(&self, routed: &Routed, ending: RequestOutcome) {
-        self.count_with(routed, ending, LookupOutcome::Complete);
+    pub fn count(&self, routed: &Routed, outcome: RequestOutcome) {
+        self.count_with(routed, outcome, LookupOutcome::Complete);
     }
 
-    fn count_with(&self, routed: &Routed, ending: RequestOutcome, lookups: LookupOutcome) {
+    fn count_with(&self, routed: &Routed, outcome: RequestOutcome, lookups: LookupOutcome) {
         let version = routed.version.id;
         let epoch = routed.decision.epoch.get();
         let key = CellKey { version, epoch };
         let Some(unit) = routed.decision.arm else {
-            return self.directed.record_with(key, ending, lookups, false);
+            return self.directed.record_with(key, outcome, lookups, false);
         };
-        self.drawn.record_with(key, ending, lookups, routed.is_crowded);
+        self.drawn.record_with(key, outcome, lookups, routed.is_crowded);
         // A failed request counts too, as a request that earned no reward.
         if routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_draws) {
             self.draws.record(&routed.decision);
@@ -61,7 +62,7 @@ impl RequestCounts {
         // Requests with missing features count too. An arm that dropped those users would look better than it
         // is.
         if counts_units
-            && (matches!(ending, RequestOutcome::Answered(_)) || lookups == LookupOutcome::Lacking)
+            && (matches!(outcome, RequestOutcome::Answered(_)) || lookups == LookupOutcome::Lacking)
         {
             self.exposures.record(RouteEpoch { model_id: version.model_id, epoch }, unit);
         }
@@ -148,23 +149,23 @@ impl<'a> CountGuard<'a> {
         (RequestOutcome::Failed(fault), code_of(error))
     }
 
-    fn ended(&self, ending: RequestOutcome, code: &'static str) {
+    fn ended(&self, outcome: RequestOutcome, code: &'static str) {
         if let Some(group) = &self.group {
-            let ended = Ended { routed: self.routed.clone(), ending, lookups: self.lookups, code };
+            let ended = Ended { routed: self.routed.clone(), ending: outcome, lookups: self.lookups, code };
             if self.counts.held.hold(group, ended, 1, Instant::now()).is_none() {
                 return;
             }
         }
-        self.metrics.ended(&self.routed.version, ending, code);
-        self.counts.count_with(self.routed, ending, self.lookups);
+        self.metrics.ended(&self.routed.version, outcome, code);
+        self.counts.count_with(self.routed, outcome, self.lookups);
     }
 }
 
 impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         if !self.is_discarded {
-            let (ending, code) = self.ending.unwrap_or_else(|| self.failure(&InferError::Cancelled));
-            self.ended(ending, code);
+            let (outcome, code) = self.ending.unwrap_or_else(|| self.failure(&InferError::Cancelled));
+            self.ended(outcome, code);
         }
     }
 }

@@ -130,8 +130,8 @@ impl RequestMetrics {
     }
 
     /// Counts a routed request. `code` is the status code of its response.
-    pub fn ended(&self, version: &RoutedVersion, ending: RequestOutcome, code: &'static str) {
-        match ending {
+    pub fn ended(&self, version: &RoutedVersion, outcome: RequestOutcome, code: &'static str) {
+        match outcome {
             RequestOutcome::Answered(latency) => self.answered(version, latency),
             RequestOutcome::Failed(_) => self.failed(version, code),
         }

@@ -1,4 +1,5 @@
-//! The weights of routes, with the traffic of the whole cluster.
+//! Builds the API's description of routes: their weights, with the traffic of the whole cluster. A cell holds the
+//! counts of one version at one epoch (route revision).
 
 use std::collections::BTreeMap;
 

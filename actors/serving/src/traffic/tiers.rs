@@ -16,7 +16,9 @@ pub(super) struct Tiers<K>([Tier<K>; 3]);
 /// Counts in intervals of equal length, by their start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Tier<K> {
+    /// Length of one bucket.
     every: Duration,
+    /// How long buckets are kept.
     kept: Duration,
     latency_kept: Duration,
     buckets: BTreeMap<Duration, Arc<TimeBucket<K>>>,
@@ -52,9 +54,9 @@ impl<K> Default for Tiers<K> {
 
 impl<K: Ord + Copy> Tiers<K> {
     /// Adds requests that arrived `at` a time in the past, and frees what has become too old.
-    pub(super) fn add(&mut self, at: Duration, now: Duration, came: &BTreeMap<K, WindowCounts>) {
+    pub(super) fn add(&mut self, at: Duration, now: Duration, new_counts: &BTreeMap<K, WindowCounts>) {
         for tier in &mut self.0 {
-            tier.add(at, now, came);
+            tier.add(at, now, new_counts);
         }
     }
 
@@ -74,8 +76,8 @@ impl<K: Ord + Copy> Tiers<K> {
         let mut summed = Summed { start, first: None, counts: BTreeMap::new() };
         for (_, bucket) in tier.buckets.range(start..) {
             summed.first.get_or_insert(bucket.first);
-            for (key, came) in bucket.counts.range(keys.clone()) {
-                summed.counts.entry(*key).or_default().merge(came);
+            for (key, bucket_counts) in bucket.counts.range(keys.clone()) {
+                summed.counts.entry(*key).or_default().merge(bucket_counts);
             }
         }
         summed
@@ -102,15 +104,15 @@ impl<K: Ord + Copy> Tier<K> {
         Duration::from_secs(at.as_secs() - at.as_secs() % self.every.as_secs())
     }
 
-    fn add(&mut self, at: Duration, now: Duration, came: &BTreeMap<K, WindowCounts>) {
+    fn add(&mut self, at: Duration, now: Duration, new_counts: &BTreeMap<K, WindowCounts>) {
         let start = self.start_of(at);
         let oldest = self.start_of(now.saturating_sub(self.kept));
         if start < oldest {
             return;
         }
-        let with_latency = self.start_of(now.saturating_sub(self.latency_kept));
+        let latency_start = self.start_of(now.saturating_sub(self.latency_kept));
         if !self.buckets.contains_key(&start) {
-            self.forget(oldest, with_latency);
+            self.forget(oldest, latency_start);
         }
         let bucket = self
             .buckets
@@ -118,21 +120,21 @@ impl<K: Ord + Copy> Tier<K> {
             .or_insert_with(|| Arc::new(TimeBucket { first: at, counts: BTreeMap::new() }));
         let bucket = Arc::make_mut(bucket);
         bucket.first = bucket.first.min(at);
-        for (key, counts) in came {
+        for (key, counts) in new_counts {
             let sum = bucket.counts.entry(*key).or_default();
             sum.merge_counts(counts);
-            if !self.latency_kept.is_zero() && start >= with_latency {
+            if !self.latency_kept.is_zero() && start >= latency_start {
                 sum.latency.merge(&counts.latency);
             }
         }
     }
 
-    fn forget(&mut self, oldest: Duration, with_latency: Duration) {
+    fn forget(&mut self, oldest: Duration, latency_start: Duration) {
         self.buckets = self.buckets.split_off(&oldest);
         if self.latency_kept.is_zero() {
             return;
         }
-        for (_, bucket) in self.buckets.range_mut(..with_latency) {
+        for (_, bucket) in self.buckets.range_mut(..latency_start) {
             if bucket.counts.values().any(|counts| counts.latency.count() > 0) {
                 Arc::make_mut(bucket)
                     .counts

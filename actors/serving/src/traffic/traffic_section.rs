@@ -1,4 +1,5 @@
-//! The section of the nodes' reports about traffic: the counts of this node and, while it leads, of all nodes.
+//! The section of the nodes' reports about traffic: the counts of this node and, while it leads, of all nodes. A cell
+//! holds the counts of one version at one route revision, and a window those of a recent period.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -97,10 +98,13 @@ impl TrafficSection {
         let mut ledgers = self.read();
         let RequestCounts { exposures, draws, .. } = &self.requests;
         report.windows = self.due_windows(&mut ledgers);
-        let of_cluster = self.holder.lock().traffic().dropped();
+        let cluster_drops = self.holder.lock().traffic().dropped();
         let dropped = DropCounts {
-            of_ledgers: of_cluster.of_ledgers.saturating_add(ledgers.dropped()),
-            of_tests: of_cluster.of_tests.saturating_add(exposures.dropped()).saturating_add(draws.dropped()),
+            of_ledgers: cluster_drops.of_ledgers.saturating_add(ledgers.dropped()),
+            of_tests: cluster_drops
+                .of_tests
+                .saturating_add(exposures.dropped())
+                .saturating_add(draws.dropped()),
         };
         report.dropped =
             self.own_drop.lock().observe(dropped, self.consensus.applied().index.get(), Instant::now());
@@ -159,8 +163,8 @@ impl TrafficSection {
         ledgers.queues = Ledger::default();
         ledgers.queues.absorb(used.map(|(version, queued, micros)| QueueCell::new(version, queued, micros)));
         self.queue_cells.lock().clone_from(&ledgers.queues);
-        if let Some((passed, came)) = windows.mark(now, ledgers.clone()) {
-            self.history.add(passed, &came);
+        if let Some((passed, new_counts)) = windows.mark(now, ledgers.clone()) {
+            self.history.add(passed, &new_counts);
         }
         self.windows_of_nodes().into_iter().map(|over| windows.to_wire(now, over)).collect()
     }

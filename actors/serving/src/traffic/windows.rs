@@ -108,8 +108,8 @@ impl WindowCounts {
     }
 }
 
-fn part(part: u64, of: u64) -> Option<f64> {
-    (of > 0).then(|| part as f64 / of as f64)
+fn part(part: u64, total: u64) -> Option<f64> {
+    (total > 0).then(|| part as f64 / total as f64)
 }
 
 impl From<&TrafficCell> for WindowCounts {
@@ -134,13 +134,13 @@ impl Windows {
 
     /// Adds the difference since the last reading, and returns it with the time that has passed.
     pub fn mark(&mut self, now: Instant, ledgers: Ledgers) -> Option<(Duration, ByVersion)> {
-        let came = ledgers.since(&self.ledgers);
+        let new_counts = ledgers.since(&self.ledgers);
         let marked = self.marked.replace((self.marked.map_or(now, |(first, _)| first), now));
         self.ledgers = ledgers;
         // The time of requests before the first reading is unknown.
         let (first, last) = marked?;
-        self.tiers.add(last - first, now - first, &came);
-        Some((now - last, came))
+        self.tiers.add(last - first, now - first, &new_counts);
+        Some((now - last, new_counts))
     }
 
     /// Returns the counts in a window, and how much of the window is covered.

@@ -1,4 +1,5 @@
-//! Decides when a version needs another instance, and when it no longer does. Pure.
+//! Decides when a version needs another instance, and when it no longer does. Pure. An instance is one loaded copy of a
+//! version's model.
 
 use std::time::{Duration, Instant};
 
@@ -47,6 +48,7 @@ impl InstanceUse {
 pub(crate) struct ExtraInstances {
     /// The number that are running or loading.
     count: usize,
+    /// How long the version has lacked an instance without interruption.
     short_for: Duration,
     needed_at: Option<Instant>,
     failed_at: Option<Instant>,

@@ -27,11 +27,11 @@ impl ForService {
         }
         if let Some(body) = &parts.body {
             let fits = |spec: &TensorSpec| {
-                let holds_gaps = body.unread.is_empty()
+                let allows_missing = body.unread.is_empty()
                     && (spec.data_type.is_float() || spec.data_type == DataType::Bytes);
                 let sent = request.inputs.iter().find(|input| input.name == spec.name);
                 sent.map_or(body.unread.is_empty(), |it| {
-                    holds_gaps || !it.parameters.contains_key(NULL_PARAMETER)
+                    allows_missing || !it.parameters.contains_key(NULL_PARAMETER)
                 })
             };
             parts.lacks_inputs = !version.effective.inputs.iter().all(|spec| spec.optional || fits(spec));

@@ -1,4 +1,5 @@
-//! Sends golden samples as requests. A version takes no other requests before it has answered them.
+//! Verifies a loaded version with its golden samples, which are requests with expected responses. A version takes no
+//! other requests before it has answered them.
 
 use std::sync::Arc;
 use std::time::Instant;

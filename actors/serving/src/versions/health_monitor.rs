@@ -38,42 +38,42 @@ impl Drop for Monitored {
 
 /// Checks the versions periodically, and never returns.
 pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
-    let mut patients: HashMap<VersionId, Monitored> = HashMap::new();
+    let mut watched: HashMap<VersionId, Monitored> = HashMap::new();
     let all_ids = || local.all().into_iter().map(|(id, _)| id).collect::<Vec<_>>();
     // An earlier run of this task may have been watching any version.
-    let mut called = all_ids();
+    let mut newly_active = all_ids();
     let mut waiting_for_turn = Vec::new();
     let mut last_turn = Instant::now();
     loop {
         let now = Instant::now();
-        patients.retain(|id, patient| {
-            local.get(*id).is_some_and(|version| Arc::ptr_eq(&version, &patient.version))
+        watched.retain(|id, monitored| {
+            local.get(*id).is_some_and(|version| Arc::ptr_eq(&version, &monitored.version))
         });
-        let mut admit = |id: VersionId, ended| {
+        let mut start_watching = |id: VersionId, ended| {
             if let Some(version) = local.get(id) {
-                patients.entry(id).or_insert_with(|| Monitored { version, probe: None, ended });
+                watched.entry(id).or_insert_with(|| Monitored { version, probe: None, ended });
             }
         };
         // The requests have one interval to show that the version works.
-        called.into_iter().for_each(|id| admit(id, Some((now, Ok(())))));
+        newly_active.into_iter().for_each(|id| start_watching(id, Some((now, Ok(())))));
         if now.duration_since(last_turn) >= probe_interval {
             last_turn = now;
             if waiting_for_turn.is_empty() {
                 waiting_for_turn = all_ids();
             }
             let first = waiting_for_turn.len().saturating_sub(IDLE_PROBES_MAX);
-            waiting_for_turn.drain(first..).for_each(|id| admit(id, None));
+            waiting_for_turn.drain(first..).for_each(|id| start_watching(id, None));
         }
         let mut changed = false;
-        for patient in patients.values_mut() {
-            changed |= patient.look_after(probe_interval).await;
+        for monitored in watched.values_mut() {
+            changed |= monitored.look_after(probe_interval).await;
         }
-        patients.retain(|_, patient| patient.needs_another_look());
+        watched.retain(|_, monitored| monitored.needs_another_look());
         if changed {
             local.health_changed();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        called = local.take_unwatched();
+        newly_active = local.take_unwatched();
     }
 }
 

@@ -1,5 +1,5 @@
-//! Holds the versions that are loaded on this node, each with its bounded queue, its batcher and its
-//! supervised instances.
+//! Holds the versions that are loaded on this node, each with its bounded queue, its batcher and its supervised
+//! instances. An instance is one loaded copy of a version's model.
 
 mod explaining;
 
@@ -77,8 +77,8 @@ impl LoadedVersion {
         deadline: Option<Instant>,
     ) -> Result<TimedResponse, InferError> {
         let answer = self.infer_timed(request, &RunContext::new(&RunFacts::default(), deadline)).await;
-        let (answer, account) = answer.map_err(|refused| refused.error.into_quoting())?;
-        drop(account);
+        let (answer, timer) = answer.map_err(|refused| refused.error.into_quoting())?;
+        drop(timer);
         Ok(answer)
     }
 
@@ -97,9 +97,9 @@ impl LoadedVersion {
         let answer = self.version.infer(request, run);
         async move {
             let answer = answer.await?;
-            let account =
+            let timer =
                 RequestTimer::open(Arc::clone(&self.version), run.arrived, &answer, run.facts.is_shared);
-            Ok((answer, account))
+            Ok((answer, timer))
         }
     }
 

@@ -15,6 +15,7 @@ const STRETCHES: usize = 64;
 #[derive(Debug)]
 pub(crate) struct InFlightAges {
     started: Instant,
+    /// Length of one time bucket.
     stretch: Duration,
     counts: [AtomicU32; STRETCHES],
     /// Nanoseconds from `started` to the latest success, plus one; 0 if there was none.
@@ -37,9 +38,9 @@ impl InFlightAges {
 
     /// Counts a new request. The result must be passed to `leave`.
     pub(crate) fn enter(&self, now: Instant) -> AgeBucket {
-        let stretch = self.number(now) as usize % STRETCHES;
-        self.counts[stretch].fetch_add(1, Relaxed);
-        AgeBucket(stretch)
+        let bucket = self.number(now) as usize % STRETCHES;
+        self.counts[bucket].fetch_add(1, Relaxed);
+        AgeBucket(bucket)
     }
 
     /// Removes a request that is not in flight any more.

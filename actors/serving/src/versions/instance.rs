@@ -1,5 +1,5 @@
-//! Supervises one instance: an actor that limits the time of its runs. The actor ends with the instance, and
-//! the instance with the actor, and no request is lost by it.
+//! Supervises one instance: an actor that limits the time of its runs. The actor ends with the instance, and the
+//! instance with the actor, and no request is lost by it. An instance is one loaded copy of a version's model.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -177,7 +177,7 @@ impl Drop for InstanceState {
                 job.alone |= are_several;
             }
         }
-        let (again, lost): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
+        let (retried, lost): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
             jobs.into_iter().partition(|job| job.lost_instances < LOST_INSTANCES_MAX);
         let cause = match lifecycle.ending() {
             InstanceExit::Died(reason) if version.plan.kind.needs_python() => format!(": {reason}"),
@@ -191,8 +191,8 @@ impl Drop for InstanceState {
             );
             let _ = job.reply.send(Err(InferError::Internal(text)));
         }
-        if !again.is_empty() {
-            version.queue.requeue(again);
+        if !retried.is_empty() {
+            version.queue.requeue(retried);
         }
     }
 }

@@ -1,5 +1,6 @@
-//! The local instances of a version, one for each core of the data plane, and the reasons to close them for
-//! good.
+//! Manages the local instances of a version, which run requests on the data-plane thread (core) that received them. If
+//! they are too slow or keep breaking, they are closed for good, and instances with dedicated threads take over. The
+//! copier is the thread that runs shadow requests.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU32};

@@ -12,7 +12,9 @@ use crate::routing::routing_table::RoutedVersion;
 
 pub(crate) struct NodeResponse {
     pub(crate) response: ModelInferResponse,
+    /// How the inputs were adjusted for the run; `None` if there is nothing to note.
     pub(crate) notes: Option<Arc<RunNotes>>,
+    /// The raw response of a remote service, if the caller gets it unchanged.
     pub(crate) reply: Option<Box<RawReply>>,
     /// `None` if the request is not ranked.
     pub(crate) list: Option<Arc<ServedList>>,

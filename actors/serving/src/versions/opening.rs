@@ -1,4 +1,5 @@
-//! Opens the first sessions of a version, measures them, and chooses its mode and its batch size.
+//! Opens the first sessions of a version, measures them, and chooses its mode and its batch size. The mode is local (on
+//! the data-plane threads, or cores, that receive requests) or dedicated (on separate threads).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -97,7 +98,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         plan.warnings
             .push("maxRunTime is shorter than the service's timeout, and ends its calls first".to_owned());
     }
-    let on_a_core = local_session(&plan, &session, device);
+    let shared_session = local_session(&plan, &session, device);
     let best = times.best();
     let short = times.best_short();
     let notice = if plan.batching() {
@@ -116,7 +117,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         one_row: times.one_row(),
         full_batch: if short.is_some() { times.get(local_rows) } else { None },
         model_bytes: session.native_bytes().or_else(|| session.chain_bytes()).unwrap_or_else(file_bytes),
-        shared: on_a_core.is_some(),
+        shared: shared_session.is_some(),
         // A core would only wait for the process of a Python model, or for a service.
         cores: if plan.kind.needs_python() || plan.kind == ModelKind::Remote { 0 } else { plan.cores },
         on_gpu: !adapts_to_load,
@@ -124,11 +125,11 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let mode = choose(&plan.settings, facts);
     plan.process_bytes = session.process_bytes().unwrap_or(0);
     plan.native_bytes = session.native_bytes();
-    if on_a_core.is_none() && (!device.is_gpu() || plan.kind.needs_python()) {
+    if shared_session.is_none() && (!device.is_gpu() || plan.kind.needs_python()) {
         plan.copies = plan.instances_in_all() + if matches!(mode, Mode::Local) { plan.cores } else { 0 };
     }
     let (max_batch, local_instances) = match mode {
-        Mode::Local => (local_rows, Some(open_local_instances(&plan, on_a_core, local_rows)?)),
+        Mode::Local => (local_rows, Some(open_local_instances(&plan, shared_session, local_rows)?)),
         Mode::Dedicated => (max_batch(&plan, best.rows.min(session.rows_max().unwrap_or(usize::MAX))), None),
     };
     let may_grow = plan.batching()

@@ -48,16 +48,16 @@ impl RequestTimer {
     }
 
     /// Stops the clock when the encoder takes over, because its time does not belong to the request.
-    pub fn stop_clock(account: &mut Option<Self>) {
-        if let Some(account) = account {
-            account.encoded_from = Some(Instant::now());
+    pub fn stop_clock(timer: &mut Option<Self>) {
+        if let Some(timer) = timer {
+            timer.encoded_from = Some(Instant::now());
         }
     }
 
     /// Counts the request. If it has run, but the caller cannot get the response, it counts as a failure.
-    pub fn close<T>(account: Option<Self>, result: Result<T, InferError>) -> Result<T, InferError> {
-        if let (Some(mut account), Err(error)) = (account, &result) {
-            account.refused = Some(error.clone());
+    pub fn close<T>(timer: Option<Self>, result: Result<T, InferError>) -> Result<T, InferError> {
+        if let (Some(mut timer), Err(error)) = (timer, &result) {
+            timer.refused = Some(error.clone());
         }
         result
     }

@@ -1,5 +1,6 @@
-//! Holds the data that all users of a loaded version share: its queue, its settings with defaults, and its
-//! counters.
+//! Holds the data that all users of a loaded version share: its queue, its settings with defaults, and its counters.
+//! Local instances run on the data-plane threads (cores), and dedicated ones on threads of their own. A copy is a
+//! request duplicated for a shadow version.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -265,6 +266,7 @@ pub(crate) struct ServedVersion {
     pub extra_instances: Mutex<ExtraInstances>,
     pub statistics: RunStatistics,
     pub metrics: VersionMetrics,
+    /// Identifies this version in the crash record if its run kills the process.
     pub suspect: CrashSuspect,
     pub liveness: VersionLiveness,
     pub example_input: ExampleInput,

@@ -85,7 +85,7 @@ impl ServedVersion {
         part_rows: &[usize],
     ) -> Result<TimedResponse, InferError> {
         let lost = || InferError::Internal(format!("the request to model '{}' had no parts", self.model()));
-        let sum = |of: fn(&TimedResponse) -> Duration| answers.iter().map(of).sum::<Duration>();
+        let sum = |phase: fn(&TimedResponse) -> Duration| answers.iter().map(phase).sum::<Duration>();
         let compute_input = sum(|part| part.compute_input);
         let compute_infer = sum(|part| part.compute_infer);
         let compute_output = sum(|part| part.compute_output);

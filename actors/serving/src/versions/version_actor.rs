@@ -1,4 +1,5 @@
-//! The actor of one version. It loads the version, keeps its instances alive, and drains it.
+//! The actor of one version. It loads the version, keeps its instances alive, and drains it. Local instances run on the
+//! data-plane threads, and the others on threads of their own.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -375,9 +376,10 @@ impl VersionState {
         let Phase::Served(version) = &self.phase else { return };
         let Some(local_instances) = &version.local_instances else { return };
         for index in local_instances.watch(version) {
-            let of = Arc::clone(version);
+            let served = Arc::clone(version);
             let opened =
-                tokio::task::spawn_blocking(move || open_for_local_instance(&of.plan, of.max_batch)).await;
+                tokio::task::spawn_blocking(move || open_for_local_instance(&served.plan, served.max_batch))
+                    .await;
             match opened.unwrap_or_else(|panic| Err(panic.to_string())) {
                 Ok(session) => {
                     version.metrics.instance_restarts.inc();

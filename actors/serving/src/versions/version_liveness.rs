@@ -172,8 +172,8 @@ impl VersionLiveness {
 
     /// Returns true if the health of the version has changed.
     pub(crate) fn set_problem(&self, problem: Option<String>) -> bool {
-        let is_ill = problem.is_some();
-        self.problem.swap(problem.map(Arc::new)).is_some() != is_ill
+        let is_unhealthy = problem.is_some();
+        self.problem.swap(problem.map(Arc::new)).is_some() != is_unhealthy
     }
 }
 

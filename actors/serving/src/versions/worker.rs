@@ -1,5 +1,5 @@
-//! Runs batches, either one after another on the thread of an instance, or one at a time for a caller that
-//! has a session.
+//! Runs batches, either one after another on the thread of an instance, or one at a time for a caller that has a
+//! session. The slot holds the requests of the current run, and is closed to stop the instance.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -96,16 +96,18 @@ impl BatchWorker<'_> {
 
     /// Runs one batch and answers its requests. Blocks.
     pub(crate) fn serve(&mut self, jobs: Vec<QueuedRequest>) -> BatchOutcome {
-        let taken = Instant::now();
+        let taken_at = Instant::now();
         let requests: Vec<Arc<CheckedRequest>> = jobs.iter().map(|job| Arc::clone(&job.request)).collect();
-        self.session.set_terms(|| terms_of(&jobs, taken, self.version.plan.max_run_time()));
+        self.session.set_terms(|| terms_of(&jobs, taken_at, self.version.plan.max_run_time()));
         if let Err(jobs) = self.slot.begin(jobs) {
             return BatchOutcome::NotStarted(jobs);
         }
-        let groups = self.run(&requests, taken);
+        let groups = self.run(&requests, taken_at);
         // A retry of that request would break the next process too.
-        let is_to_blame = requests.len() == 1 && self.session.has_lost_gpu();
-        if !is_to_blame && groups.iter().any(|group| group.outcome.is_err()) && self.session.loss().is_some()
+        let caused_gpu_loss = requests.len() == 1 && self.session.has_lost_gpu();
+        if !caused_gpu_loss
+            && groups.iter().any(|group| group.outcome.is_err())
+            && self.session.loss().is_some()
         {
             // The instance ends as well, and passes the requests on.
             return BatchOutcome::Closed;
@@ -245,7 +247,7 @@ impl BatchWorker<'_> {
             metrics.compute_seconds.observe(run_phases.compute_infer.as_secs_f64());
             metrics.batch_rows.observe(rows as f64);
         }
-        let mut post = RunReplies::default();
+        let mut replies = RunReplies::default();
         for (job, response) in jobs.into_iter().zip(responses) {
             let phases = Phases {
                 queue: input_started - job.queued_at,
@@ -269,9 +271,9 @@ impl BatchWorker<'_> {
                 request_rows: job.request.rows,
                 answered_at,
             };
-            post.add(job.home, job.reply, answer);
+            replies.add(job.home, job.reply, answer);
         }
-        post.send();
+        replies.send();
     }
 
     fn responses(&self, jobs: &[QueuedRequest], ran: &RunOutput) -> Vec<ModelInferResponse> {

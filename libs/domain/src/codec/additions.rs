@@ -1,5 +1,5 @@
-//! Additions to stored types after their first version: fields of plans and steps, parts of the state, and
-//! the feature level that a member needs to read them.
+//! Additions to stored types after their first version: fields of plans and steps, parts of the state, and the feature
+//! level that a member needs to read them. A plan is a `RolloutSpec`, and `freeze` encodes a value.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -129,11 +129,11 @@ impl<V> Extended for RolloutSpec<V> {
         parts
     }
 
-    fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
-        let mut spec = self.with_additions(found.part_since(2)?);
-        spec.description = found.part_since(3)?.unwrap_or_default();
-        spec.new_inputs = found.part_since(4)?.unwrap_or_default();
-        set_missing_of_guardrails(&mut spec, found.part_since(5)?.unwrap_or_default());
+    fn with_parts(self, reader: &mut PartReader<'_>) -> Result<Self, CodecError> {
+        let mut spec = self.with_additions(reader.part_since(2)?);
+        spec.description = reader.part_since(3)?.unwrap_or_default();
+        spec.new_inputs = reader.part_since(4)?.unwrap_or_default();
+        set_missing_of_guardrails(&mut spec, reader.part_since(5)?.unwrap_or_default());
         Ok(spec)
     }
 }
@@ -297,147 +297,147 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
 }
 
 /// Reads the parts that later versions add to the state.
-pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result<(), CodecError> {
-    if found.version >= 3 {
-        for (model, rules, shadows) in found.next_of_state::<Vec<_>>()? {
+pub(super) fn add_parts(state: &mut State, reader: &mut PartReader<'_>) -> Result<(), CodecError> {
+    if reader.version >= 3 {
+        for (model, rules, shadows) in reader.next_of_state::<Vec<_>>()? {
             change_route(state, model, |route| {
                 route.rules = rules;
                 route.shadows = shadows;
             })?;
         }
     }
-    if found.version >= 4 {
-        for mut rollout in found.next_of_state::<Vec<Rollout>>()? {
+    if reader.version >= 4 {
+        for mut rollout in reader.next_of_state::<Vec<Rollout>>()? {
             rollout.spec = rollout.spec.with_additions(None);
             state.rollouts.insert(rollout);
         }
-        for (node, mark) in found.next_of_state::<Vec<_>>()? {
+        for (node, mark) in reader.next_of_state::<Vec<_>>()? {
             state.rollouts.set_feedback_mark(node, mark);
         }
     }
-    if found.version >= 5 {
-        for (model, ordinal) in found.next_of_state::<Vec<(ModelName, Ordinal)>>()? {
+    if reader.version >= 5 {
+        for (model, ordinal) in reader.next_of_state::<Vec<(ModelName, Ordinal)>>()? {
             state.models.retire_version(&model, ordinal);
         }
-        for more in found.next_of_state::<Vec<RolloutAdditions>>()? {
+        for more in reader.next_of_state::<Vec<RolloutAdditions>>()? {
             let name = more.name.clone();
             change_rollout(state, &name, |rollout| more.add_to(rollout))?;
         }
     }
-    if found.version >= 6 {
-        for (node, newest) in found.next_of_state::<Vec<_>>()? {
+    if reader.version >= 6 {
+        for (node, newest) in reader.next_of_state::<Vec<_>>()? {
             state.rollouts.set_credited(node, newest);
         }
-        let newest_delta: Option<LogIndex> = found.next_of_state()?;
+        let newest_delta: Option<LogIndex> = reader.next_of_state()?;
         newest_delta.into_iter().for_each(|index| state.rollouts.set_newest_delta(index));
-        for (model, fence) in found.next_of_state::<Vec<_>>()? {
+        for (model, fence) in reader.next_of_state::<Vec<_>>()? {
             change_route(state, model, |route| route.fence = Some(fence))?;
         }
     }
-    if found.version >= 7 {
-        for (name, cuts) in found.next_of_state::<Vec<(RolloutName, Vec<LogTime>)>>()? {
+    if reader.version >= 7 {
+        for (name, cuts) in reader.next_of_state::<Vec<(RolloutName, Vec<LogTime>)>>()? {
             change_rollout(state, &name, |rollout| {
                 cuts.into_iter().for_each(|cut| rollout.learning.cut(cut));
             })?;
         }
     }
-    if found.version >= 8 {
-        for resource in found.next_of_state::<Vec<Resource>>()? {
+    if reader.version >= 8 {
+        for resource in reader.next_of_state::<Vec<Resource>>()? {
             state.resources.insert(resource);
         }
     }
-    if found.version >= 9 {
-        for (name, description) in found.next_of_state::<Vec<_>>()? {
+    if reader.version >= 9 {
+        for (name, description) in reader.next_of_state::<Vec<_>>()? {
             change_rollout(state, &name, |rollout| rollout.spec.description = description)?;
         }
     }
-    if found.version >= 10 {
-        for (model, ordinal, bytes) in found.next_of_state::<Vec<_>>()? {
+    if reader.version >= 10 {
+        for (model, ordinal, bytes) in reader.next_of_state::<Vec<_>>()? {
             state.models.restore_setting(&model, ordinal, |settings| settings.max_memory_bytes = Some(bytes));
         }
     }
-    if found.version >= 11 {
-        for (model, ordinal, origin) in found.next_of_state::<Vec<(ModelName, Ordinal, Origin)>>()? {
+    if reader.version >= 11 {
+        for (model, ordinal, origin) in reader.next_of_state::<Vec<(ModelName, Ordinal, Origin)>>()? {
             state.models.set_origin(&model, ordinal, origin);
         }
     }
-    if found.version >= 12 {
-        for (model, idle_millis) in found.next_of_state::<Vec<(ModelName, u64)>>()? {
+    if reader.version >= 12 {
+        for (model, idle_millis) in reader.next_of_state::<Vec<(ModelName, u64)>>()? {
             state.models.set_idle_time(&model, idle_millis);
         }
     }
-    if found.version >= 13 {
-        for (model, ordinal, matrix) in found.next_of_state::<Vec<(ModelName, Ordinal, NamedMatrix)>>()? {
+    if reader.version >= 13 {
+        for (model, ordinal, matrix) in reader.next_of_state::<Vec<(ModelName, Ordinal, NamedMatrix)>>()? {
             state.models.restore_matrix(&model, ordinal, matrix);
         }
     }
-    if found.version >= 14 {
-        for (name, new_inputs) in found.next_of_state::<Vec<_>>()? {
+    if reader.version >= 14 {
+        for (name, new_inputs) in reader.next_of_state::<Vec<_>>()? {
             change_rollout(state, &name, |rollout| rollout.spec.new_inputs = new_inputs)?;
         }
     }
-    if found.version >= 15 {
-        for (model, ordinal, process_bytes) in found.next_of_state::<Vec<(ModelName, Ordinal, u64)>>()? {
+    if reader.version >= 15 {
+        for (model, ordinal, process_bytes) in reader.next_of_state::<Vec<(ModelName, Ordinal, u64)>>()? {
             state.models.set_size(&model, ordinal, process_bytes);
         }
     }
-    if found.version >= 16 {
-        for (name, verdicts) in found.next_of_state::<Vec<_>>()? {
+    if reader.version >= 16 {
+        for (name, verdicts) in reader.next_of_state::<Vec<_>>()? {
             change_rollout(state, &name, |rollout| rollout.verdicts = verdicts)?;
         }
     }
-    if found.version >= 17 {
-        for (model, ordinal, shared_bytes) in found.next_of_state::<Vec<(ModelName, Ordinal, u64)>>()? {
+    if reader.version >= 17 {
+        for (model, ordinal, shared_bytes) in reader.next_of_state::<Vec<(ModelName, Ordinal, u64)>>()? {
             state.models.set_shared_size(&model, ordinal, shared_bytes);
         }
     }
-    if found.version >= 18 {
-        for (name, gate, reason) in found.next_of_state::<Vec<(RolloutName, u32, VerdictReason)>>()? {
+    if reader.version >= 18 {
+        for (name, gate, reason) in reader.next_of_state::<Vec<(RolloutName, u32, VerdictReason)>>()? {
             change_rollout(state, &name, |rollout| {
                 let verdicts = rollout.verdicts.iter_mut().filter(|(_, verdict)| verdict.gate == gate);
                 verdicts.for_each(|(_, verdict)| verdict.reason = Some(reason));
             })?;
         }
     }
-    if found.version >= 19 {
-        for (model, ordinal, standing) in found.next_of_state::<Vec<(ModelName, Ordinal, Standing)>>()? {
+    if reader.version >= 19 {
+        for (model, ordinal, standing) in reader.next_of_state::<Vec<(ModelName, Ordinal, Standing)>>()? {
             state.models.restore_standing(&model, ordinal, Some(standing));
         }
     }
-    if found.version >= 20 {
-        for (model, declared) in found.next_of_state::<Vec<_>>()? {
+    if reader.version >= 20 {
+        for (model, declared) in reader.next_of_state::<Vec<_>>()? {
             change_route(state, model, |route| route.declared = Some(declared))?;
         }
     }
-    if found.version >= 21 {
-        for (model, ordinal, packages) in found.next_of_state::<Vec<(ModelName, Ordinal, String)>>()? {
+    if reader.version >= 21 {
+        for (model, ordinal, packages) in reader.next_of_state::<Vec<(ModelName, Ordinal, String)>>()? {
             state.models.set_packages(&model, ordinal, &packages);
         }
     }
-    if found.version >= 22 {
-        for (node_id, stamp) in found.next_of_state::<Vec<_>>()? {
+    if reader.version >= 22 {
+        for (node_id, stamp) in reader.next_of_state::<Vec<_>>()? {
             state.members.handovers.set_stamp(node_id, Some(stamp));
         }
-        for loss in found.next_of_state::<Vec<_>>()? {
+        for loss in reader.next_of_state::<Vec<_>>()? {
             state.members.handovers.add_loss(loss);
         }
-        for (model, since) in found.next_of_state::<Vec<_>>()? {
+        for (model, since) in reader.next_of_state::<Vec<_>>()? {
             state.members.handovers.note_logging(model, since);
         }
-        state.members.handovers.last_inherited = found.next_of_state()?;
+        state.members.handovers.last_inherited = reader.next_of_state()?;
     }
-    if found.version >= 23 {
+    if reader.version >= 23 {
         for (model, ordinal, classes) in
-            found.next_of_state::<Vec<(ModelName, Ordinal, Vec<OutputClasses>)>>()?
+            reader.next_of_state::<Vec<(ModelName, Ordinal, Vec<OutputClasses>)>>()?
         {
             state.models.set_classes(&model, ordinal, &classes);
         }
     }
-    if found.version >= 24 {
-        for (name, missing) in found.next_of_state::<Vec<_>>()? {
+    if reader.version >= 24 {
+        for (name, missing) in reader.next_of_state::<Vec<_>>()? {
             change_rollout(state, &name, |rollout| set_missing_of_guardrails(&mut rollout.spec, missing))?;
         }
-        for (model, ordinal, contract) in found.next_of_state::<Vec<(ModelName, Ordinal, String)>>()? {
+        for (model, ordinal, contract) in reader.next_of_state::<Vec<(ModelName, Ordinal, String)>>()? {
             state.models.set_contract(&model, ordinal, &contract);
         }
     }
@@ -509,25 +509,25 @@ fn matrices(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &NamedM
 
 impl RolloutAdditions {
     /// `None` if there is nothing to add.
-    fn new(live: &Rollout) -> Option<Self> {
-        let cells = live.learning.cells().filter(|(cell, _)| cell.metric != PRIMARY);
+    fn new(rollout: &Rollout) -> Option<Self> {
+        let cells = rollout.learning.cells().filter(|(cell, _)| cell.metric != PRIMARY);
         let cells: Vec<_> = cells.map(|(cell, totals)| (cell.metric, *cell, *totals)).collect();
-        let spec = live.spec.more();
-        let held_against = live.evidence.more();
-        if spec.is_none() && live.quarantined.is_empty() && held_against.is_none() && cells.is_empty() {
+        let spec = rollout.spec.more();
+        let thresholds = rollout.evidence.more();
+        if spec.is_none() && rollout.quarantined.is_empty() && thresholds.is_none() && cells.is_empty() {
             return None;
         }
-        let name = live.name.clone();
-        let quarantined = live.quarantined.clone();
-        Some(Self { name, spec, quarantined, held_against: held_against.unwrap_or_default(), cells })
+        let name = rollout.name.clone();
+        let quarantined = rollout.quarantined.clone();
+        Some(Self { name, spec, quarantined, held_against: thresholds.unwrap_or_default(), cells })
     }
 
-    fn add_to(self, live: &mut Rollout) {
-        live.spec = live.spec.clone().with_additions(self.spec);
-        live.quarantined = self.quarantined;
-        live.evidence = std::mem::take(&mut live.evidence).with_additions(Some(self.held_against));
+    fn add_to(self, rollout: &mut Rollout) {
+        rollout.spec = rollout.spec.clone().with_additions(self.spec);
+        rollout.quarantined = self.quarantined;
+        rollout.evidence = std::mem::take(&mut rollout.evidence).with_additions(Some(self.held_against));
         for (metric, cell, totals) in self.cells {
-            live.learning.restore(RewardCell { metric, ..cell }, totals);
+            rollout.learning.restore(RewardCell { metric, ..cell }, totals);
         }
     }
 }

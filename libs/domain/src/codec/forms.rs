@@ -1,5 +1,6 @@
-//! Types that are not stored field by field. Names are checked when they are read. Fields that were added
-//! later are stored after all others.
+//! Storage formats of the types that are not stored field by field. Names are checked when they are read. Fields that
+//! were added later are stored after all others. In `stored_as!`, the first closure encodes the in-memory value
+//! (`live`), and the second decodes the stored one (`frozen`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

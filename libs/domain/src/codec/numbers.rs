@@ -47,7 +47,7 @@ impl PartReader<'_> {
     /// Reads the entire value, which must take up all bytes.
     pub(super) fn restore<T: Numbered>(mut self) -> Result<T, CodecError> {
         let Self { what, number, version, .. } = self;
-        let Some(live) = T::restore(&mut self)? else {
+        let Some(value) = T::restore(&mut self)? else {
             let is_known = T::known().iter().any(|(known, _)| *known == number);
             return Err(if is_known {
                 CodecError::UnknownVersion { what, number, version }
@@ -56,7 +56,7 @@ impl PartReader<'_> {
             });
         };
         refuse_leftover(what, self.payload.len())?;
-        Ok(live)
+        Ok(value)
     }
 }
 
@@ -81,8 +81,8 @@ pub(super) trait Extended: Sized {
     }
 
     /// Reads the parts of version 2 and later.
-    fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
-        Ok(self.with_additions(found.part_since(2)?))
+    fn with_parts(self, reader: &mut PartReader<'_>) -> Result<Self, CodecError> {
+        Ok(self.with_additions(reader.part_since(2)?))
     }
 }
 

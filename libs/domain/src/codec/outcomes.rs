@@ -16,7 +16,7 @@ impl Numbered for Outcome {
         stored(OUTCOME, 1, self)
     }
 
-    fn restore(found: &mut PartReader<'_>) -> Result<Option<Self>, CodecError> {
-        if (found.number, found.version) == (OUTCOME, 1) { found.next().map(Some) } else { Ok(None) }
+    fn restore(reader: &mut PartReader<'_>) -> Result<Option<Self>, CodecError> {
+        if (reader.number, reader.version) == (OUTCOME, 1) { reader.next().map(Some) } else { Ok(None) }
     }
 }

@@ -1,5 +1,5 @@
-//! The storage format of the rewards that a node reports. Version 2 adds the metric of each sum, version 3
-//! the decisions that the rewards belong to.
+//! The storage format of the rewards that a node reports. Version 2 adds the metric of each sum, version 3 the
+//! decisions that the rewards belong to. A decision is the routing of one request; its id is the prediction id.
 
 use super::numbers::PartReader;
 use super::{CodecError, Decode, Encode, Stored, stored, stored_as};
@@ -7,7 +7,8 @@ use crate::decision::take_varint;
 use crate::rollouts::credits::{Credits, RangeSet};
 use crate::rollouts::learning::{PRIMARY, RewardSum};
 
-/// `more` are fields that only version 3 has.
+/// Encodes rewards in the oldest version that holds them. `before` are the leading fields, and `more` the trailing
+/// fields that only version 3 has.
 pub(super) fn store_rewards(
     number: u16,
     before: impl Encode,
@@ -27,14 +28,14 @@ pub(super) fn store_rewards(
 
 /// Reads the data that [`store_rewards`] wrote. The caller has already read the leading fields.
 pub(super) fn restore_rewards<More: Decode<()> + Default>(
-    found: &mut PartReader<'_>,
+    reader: &mut PartReader<'_>,
 ) -> Result<(Vec<RewardSum>, Vec<Credits>, More), CodecError> {
-    let mut sums: Vec<RewardSum> = found.next()?;
-    if found.version > 1 {
-        let metrics: Vec<u8> = found.next()?;
+    let mut sums: Vec<RewardSum> = reader.next()?;
+    if reader.version > 1 {
+        let metrics: Vec<u8> = reader.next()?;
         sums.iter_mut().zip(metrics).for_each(|(sum, metric)| sum.metric = metric);
     }
-    let (credits, more) = if found.version > 2 { found.next()? } else { Default::default() };
+    let (credits, more) = if reader.version > 2 { reader.next()? } else { Default::default() };
     Ok((sums, credits, more))
 }
 
@@ -42,10 +43,10 @@ pub(super) fn restore_rewards<More: Decode<()> + Default>(
 // There are thousands of runs, and most are single numbers with small gaps.
 stored_as!(RangeSet as Vec<u8>, |live| varints(live), |bytes| runs(&bytes));
 
-fn varints(live: &RangeSet) -> Vec<u8> {
+fn varints(ranges: &RangeSet) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut next = 0;
-    for (first, last) in live.iter() {
+    for (first, last) in ranges.iter() {
         push_varint(&mut bytes, first - next);
         push_varint(&mut bytes, last - first);
         next = last.saturating_add(1);

@@ -29,15 +29,15 @@ pub(super) struct SettingsV1 {
 
 /// Requires [`VersionSettings::fit_feature_level_1`], since there are no fields for other settings.
 impl From<VersionSettings> for SettingsV1 {
-    fn from(live: VersionSettings) -> Self {
+    fn from(settings: VersionSettings) -> Self {
         Self {
-            max_batch: live.max_batch,
-            max_queue_delay_micros: live.max_queue_delay_micros,
-            batching_disabled: live.batching_disabled,
-            instances: live.instances,
-            max_queue: live.max_queue,
-            max_run_time_millis: live.max_run_time_millis,
-            threads: live.threads,
+            max_batch: settings.max_batch,
+            max_queue_delay_micros: settings.max_queue_delay_micros,
+            batching_disabled: settings.batching_disabled,
+            instances: settings.instances,
+            max_queue: settings.max_queue,
+            max_run_time_millis: settings.max_run_time_millis,
+            threads: settings.threads,
         }
     }
 }
@@ -59,31 +59,33 @@ impl From<SettingsV1> for VersionSettings {
 
 pub(super) fn store_version(
     number: u16,
-    before: impl Encode,
+    leading_fields: impl Encode,
     signature: &Signature,
     settings: &VersionSettings,
 ) -> Stored {
-    let before = (before, signature);
+    let leading_fields = (leading_fields, signature);
     if let Some(matrix) = &signature.matrix {
-        return stored(number, 4, &(before, settings, settings.max_memory_bytes, matrix));
+        return stored(number, 4, &(leading_fields, settings, settings.max_memory_bytes, matrix));
     }
     match settings.max_memory_bytes {
-        Some(bytes) => stored(number, 3, &(before, settings, bytes)),
-        None if settings.fit_feature_level_1() => stored(number, 1, &(before, SettingsV1::from(*settings))),
-        None => stored(number, 2, &(before, settings)),
+        Some(bytes) => stored(number, 3, &(leading_fields, settings, bytes)),
+        None if settings.fit_feature_level_1() => {
+            stored(number, 1, &(leading_fields, SettingsV1::from(*settings)))
+        }
+        None => stored(number, 2, &(leading_fields, settings)),
     }
 }
 
 /// Reads the data that [`store_version`] wrote. The caller has already read the leading fields.
 pub(super) fn restore_version(
-    found: &mut PartReader<'_>,
+    reader: &mut PartReader<'_>,
 ) -> Result<(Signature, VersionSettings), CodecError> {
-    let mut signature: Signature = found.next()?;
-    if found.version == 1 {
-        return Ok((signature, found.next::<SettingsV1>()?.into()));
+    let mut signature: Signature = reader.next()?;
+    if reader.version == 1 {
+        return Ok((signature, reader.next::<SettingsV1>()?.into()));
     }
-    let mut settings: VersionSettings = found.next()?;
-    settings.max_memory_bytes = if found.version >= 4 { found.next()? } else { found.part_since(3)? };
-    signature.matrix = if found.version >= 5 { found.next()? } else { found.part_since(4)? };
+    let mut settings: VersionSettings = reader.next()?;
+    settings.max_memory_bytes = if reader.version >= 4 { reader.next()? } else { reader.part_since(3)? };
+    signature.matrix = if reader.version >= 5 { reader.next()? } else { reader.part_since(4)? };
     Ok((signature, settings))
 }

@@ -1,5 +1,5 @@
-//! The classes that the outputs of a version represent. The state has them, so that they are known while no
-//! node has the version loaded.
+//! The class labels that the outputs of a classifier represent. They are in the replicated state, so that they are
+//! known while no node has the version loaded.
 
 use serde::Serialize;
 

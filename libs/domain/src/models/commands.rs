@@ -1,4 +1,5 @@
-//! Commands about models, and the events that they cause.
+//! Commands about models, and the events that they cause. An ordinal is a version's number within its model. A recall
+//! loads a retired version again.
 
 use serde::Serialize;
 

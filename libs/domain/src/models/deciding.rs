@@ -126,7 +126,7 @@ fn decide_sizes(
     shared_bytes: Option<u64>,
 ) -> Result<Vec<Event>, Rejection> {
     let version = find(state, model, &VersionRef::Ordinal(ordinal))?;
-    let of_process = (version.process_bytes == 0 && process_bytes > 0).then(|| ModelEvent::SizeSet {
+    let size_event = (version.process_bytes == 0 && process_bytes > 0).then(|| ModelEvent::SizeSet {
         model: model.clone(),
         ordinal,
         process_bytes,
@@ -134,7 +134,7 @@ fn decide_sizes(
     let shared = if version.shared_bytes.is_none() { shared_bytes } else { None };
     let shared =
         shared.map(|shared_bytes| ModelEvent::MemorySet { model: model.clone(), ordinal, shared_bytes });
-    Ok(of_process.into_iter().chain(shared).map(Event::Model).collect())
+    Ok(size_event.into_iter().chain(shared).map(Event::Model).collect())
 }
 
 fn decide_placement(

@@ -1,4 +1,4 @@
-//! Folds events of models into the state.
+//! Applies events about models to the replicated state.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Models and their versions: immutable artifacts with a typed signature.
+//! Models and their versions: immutable artifacts with a typed signature. An ordinal is a version's number within its
+//! model. The cluster's feature level enables newer fields once every member supports them.
 
 mod classes;
 mod commands;
@@ -74,7 +75,8 @@ pub struct Version {
     /// The memory that the model took within the node at its push, which all its instances share. `None` if ONNX
     /// Runtime runs it, or if it was pushed below feature level 17.
     pub shared_bytes: Option<u64>,
-    /// `None` if the version has traffic, never had any, or lost it below feature level 17.
+    /// How and when the version lost its traffic. `None` if it has traffic, never had any, or lost it below feature
+    /// level 17.
     pub standing: Option<Standing>,
     /// The packages that its push has installed, with one `name==version` on each line. `None` if the push
     /// installed nothing, or happened below [`PACKAGES_SINCE`].

@@ -11,7 +11,9 @@ const SEARCHES_MAX: usize = 32;
 pub struct NameFinder<'a, T> {
     items: &'a [T],
     name_of: fn(&T) -> &str,
+    /// The position after the last match, which is tried first.
     next: Cell<usize>,
+    /// Number of linear searches so far.
     searches: Cell<usize>,
     index: OnceCell<BTreeMap<&'a str, usize>>,
 }

@@ -12,8 +12,8 @@ pub struct RollbackTarget {
 }
 
 impl State {
-    /// A running rollout's stable version, else the one that an undo would restore, else the older version that has lost
-    /// its traffic last and was not refused.
+    /// Returns the first that exists: the stable version of a running rollout, the version that an undo would restore,
+    /// or the older version that lost its traffic most recently, unless a rollout rejected it.
     pub fn rollback_target(&self, model: &Model) -> Option<RollbackTarget> {
         if model.versions.len() <= 1 {
             return None;
@@ -39,8 +39,8 @@ impl State {
         }
         let newest = route.weights.iter().map(|(ordinal, _)| *ordinal).max()?;
         let older = model.versions.range(..newest).filter_map(|(ordinal, it)| Some((it.standing?, *ordinal)));
-        let fit = older.filter(|(standing, _)| standing.loss != TrafficLoss::Refused);
-        let (_, ordinal) = fit.max_by_key(|(standing, ordinal)| (standing.since, *ordinal))?;
+        let eligible = older.filter(|(standing, _)| standing.loss != TrafficLoss::Refused);
+        let (_, ordinal) = eligible.max_by_key(|(standing, ordinal)| (standing.since, *ordinal))?;
         Some(RollbackTarget { ordinal, rollout: None })
     }
 }

@@ -22,7 +22,7 @@ pub struct VersionSettings {
     pub max_queue_delay_micros: u64,
     /// If true, each request runs alone.
     pub batching_disabled: bool,
-    /// Instances per device. 0 means two if they share one session, else for one.
+    /// Instances per device. 0 means two if they share one session, and otherwise one.
     pub instances: u32,
     /// Maximum number of requests that may wait; 0 for the node's default.
     pub max_queue: u32,

@@ -20,6 +20,7 @@ pub enum TrafficLoss {
     TakenBack,
 }
 
+/// How a version lost its traffic, and at which log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Standing {
     pub loss: TrafficLoss,

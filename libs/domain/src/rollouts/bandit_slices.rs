@@ -1,11 +1,13 @@
-//! Begins a new slice of a bandit when its weights have moved far, so that arms can be compared within times of similar weights.
+//! Begins a new slice of a bandit when its weights have moved far, so that arms are compared within periods of similar
+//! weights. A slice is a period whose rewards are summed together, and a cut ends one early. An epoch is a revision of
+//! the route.
 
 use super::spec::Strategy;
 use super::{Rollout, RolloutEpoch};
 use crate::{FeatureLevel, LogTime};
 
 const SINCE: FeatureLevel = FeatureLevel::new(19);
-/// 20 percentage points.
+/// The smallest change of an arm's weight that causes a cut: 20 percentage points.
 const MOVE_PPM_MIN: u32 = 200_000;
 /// Leaves an equal number of slice boundaries for dropping rewards.
 const CUTS_MAX: usize = 128;

@@ -1,4 +1,5 @@
-//! Checks the versions, numbers and limits of a plan. Each refusal names the path of the field.
+//! Checks the versions, numbers and limits of a rollout's plan. Each refusal names the path of the field. The option
+//! `missing` sets a default reward for predictions (decisions) that get none.
 
 use imbl::OrdMap;
 use serde::Serialize;
@@ -470,8 +471,8 @@ fn check_missing(path: &str, reward: &Reward) -> Result<(), Problem> {
         RewardKind::Unbounded => (-REWARD_MAX.0, REWARD_MAX.0),
     };
     let found = missing.value.0;
-    let is_half = reward.kind == RewardKind::Conversion && found != min && found != max;
-    if is_half || !(min..=max).contains(&found) {
+    let is_not_binary = reward.kind == RewardKind::Conversion && found != min && found != max;
+    if is_not_binary || !(min..=max).contains(&found) {
         return Err((format!("{path}.value"), SpecProblem::OutOfRange { found, min, max }));
     }
     Ok(())

@@ -1,4 +1,6 @@
-//! Commands about rollouts, from users and from the leader's controller, and the events that they cause.
+//! Commands about rollouts, from users and from the leader's controller, and the events that they cause. A gate is a
+//! condition on a metric that a rollout checks. A held rollout waits for a user. A delta is a node's batch of new
+//! rewards, and a decision is one routed request.
 
 #![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
 

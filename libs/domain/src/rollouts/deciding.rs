@@ -1,4 +1,5 @@
-//! Turns commands about rollouts into events or rejections. Pure, and the same on every node.
+//! Turns commands about rollouts into events or rejections. Pure, and the same on every node. A held rollout waits for
+//! a user. A delta is a node's batch of new rewards, and a slice is a period whose rewards are summed together.
 
 use std::sync::Arc;
 
@@ -324,14 +325,14 @@ impl Rollout {
     /// in the plan no longer exists, it is assumed to be the one that the rollout has in that role: a
     /// manifest of a finished rollout stays in git for longer than the versions that it names.
     fn was_requested(&self, model: &Model, spec: &RolloutSpec<VersionRef>) -> bool {
-        let mut in_place = Vec::new();
+        let mut known_ordinals = Vec::new();
         let collected = self.spec.resolved(|ordinal| {
-            in_place.push(*ordinal);
+            known_ordinals.push(*ordinal);
             Ok::<_, ()>(*ordinal)
         });
-        let mut in_place = in_place.into_iter();
+        let mut known_ordinals = known_ordinals.into_iter();
         let resolved = spec.resolved(|wanted| {
-            let before = in_place.next();
+            let before = known_ordinals.next();
             let gone = before.filter(|ordinal| !model.versions.contains_key(ordinal));
             model.version(wanted).map(|version| version.ordinal).or(gone).ok_or(())
         });
@@ -392,9 +393,9 @@ fn require_running(rollout: &Rollout) -> Result<(), Rejection> {
 fn require_stage_over(state: &State, rollout: &Rollout) -> Result<(), Rejection> {
     require_running(rollout)?;
     let Some(stage) = rollout.current_stage() else { return Ok(()) };
-    let over = rollout.stage_since.plus_micros(stage.hold.as_micros());
+    let ends_at = rollout.stage_since.plus_micros(stage.hold.as_micros());
     let waits_for_approval = stage.until_approved && !rollout.approved;
-    if state.cluster.log_time < over || waits_for_approval || !is_settled(state, rollout) {
+    if state.cluster.log_time < ends_at || waits_for_approval || !is_settled(state, rollout) {
         return Err(Rejection::StageNotOver { rollout: rollout.name.clone(), stage: rollout.stage });
     }
     Ok(())

@@ -1,4 +1,6 @@
-//! Folds events of rollouts into the state: into the rollout, and into the weights of the route that it owns.
+//! Folds events of rollouts into the state: into the rollout, and into the weights of the route that it owns. An epoch
+//! is a revision of the route. A stratum groups the epochs with equal weights, and a slice is a period whose rewards
+//! are summed together. A fence makes a route's traffic switch atomic across nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -225,8 +227,9 @@ fn enter_stage(state: &mut State, context: &EntryContext, name: &RolloutName, we
     if has_arms || !fence::holds_back(state, &model, weights) {
         return reweigh(state, context, name, weights);
     }
-    let as_they_are = state.routes.get(model.as_str()).map(|route| route.weights.clone()).unwrap_or_default();
-    reweigh(state, context, name, &as_they_are);
+    let current_weights =
+        state.routes.get(model.as_str()).map(|route| route.weights.clone()).unwrap_or_default();
+    reweigh(state, context, name, &current_weights);
     fence::prepare(state, context, &model, weights);
 }
 
@@ -256,6 +259,7 @@ fn resumed_since(rollout: &Rollout, now: LogTime) -> LogTime {
     }
 }
 
+/// Changes a rollout, and sets its revision to this log entry.
 fn touch(state: &mut State, context: &EntryContext, name: &RolloutName, change: impl FnOnce(&mut Rollout)) {
     state.rollouts.update(name, |rollout| {
         rollout.revision = context.log_index;

@@ -1,4 +1,4 @@
-//! Writes numbers of a plan as users write them in its manifest.
+//! Formats the numbers of a rollout's plan in the units of its manifest, for error messages.
 
 pub(super) fn as_written(field: &str, number: i64) -> String {
     let name = field.rsplit('.').next().unwrap_or(field);

@@ -15,11 +15,12 @@ pub(crate) fn forget_unneeded(state: &mut State, model: &ModelName) {
     if state.cluster.feature_level < DECISIONS_KEPT_SINCE {
         return state.rollouts.remove(&name);
     }
-    let of_model = || state.rollouts.for_model(model.as_str()).filter(|rollout| rollout.is_over());
-    let old =
-        of_model().filter(|rollout| rollout.revision <= last_old).chain(state.rollouts.get(name.as_str()));
-    let oldest = if of_model().count() > FINISHED_KEPT_MAX {
-        of_model().min_by_key(|rollout| rollout.revision)
+    let finished_rollouts = || state.rollouts.for_model(model.as_str()).filter(|rollout| rollout.is_over());
+    let old = finished_rollouts()
+        .filter(|rollout| rollout.revision <= last_old)
+        .chain(state.rollouts.get(name.as_str()));
+    let oldest = if finished_rollouts().count() > FINISHED_KEPT_MAX {
+        finished_rollouts().min_by_key(|rollout| rollout.revision)
     } else {
         None
     };

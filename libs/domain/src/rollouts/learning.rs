@@ -1,5 +1,7 @@
-//! Sums of the rewards of a rollout. They are exact integers, so the order in which rewards arrive changes
-//! nothing, and the rewards of a span of time can be dropped.
+//! Sums of the rewards of a rollout. They are exact integers, so the order in which rewards arrive changes nothing, and
+//! the rewards of a span of time can be dropped. A slice is a period whose rewards are summed together. A decision is
+//! the routing of one request; its id is the prediction id. A cluster here is one of 256 hash groups of an experiment's
+//! units, such as users.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

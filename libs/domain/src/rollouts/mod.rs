@@ -1,4 +1,6 @@
-//! Rollouts: plans that change a route over time, and their progress.
+//! Rollouts: plans that change a route over time, and their progress. An epoch is a revision of the route. A decision
+//! is one routed request, a delta is a node's batch of new rewards, and a slice is a period whose rewards are summed
+//! together. Rewards may also be summed by cluster: one of 256 hash groups of units, such as users.
 //!
 //! A rollout owns the weights of one model's route from its start to its end. At both ends a single version
 //! has all traffic, so each run can use a new hash salt without moving any client to another version
@@ -129,6 +131,7 @@ pub struct Rollout {
     pub epochs: Arc<Vec<RolloutEpoch>>,
     /// Weights that the rollout has had, by stratum. A bandit keeps only the first.
     pub strata: Arc<Vec<Weights>>,
+    /// The sums of the rewards.
     pub learning: Learning,
 }
 

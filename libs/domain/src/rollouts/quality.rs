@@ -1,5 +1,5 @@
-//! The verdicts of gates on model quality. Each is made once and kept in the log, because a leader that measured
-//! again would give a bad candidate another chance.
+//! The verdicts of gates on model quality. Each is made once and kept in the log, because a leader that measured again
+//! would give a bad candidate another chance. A gate is a condition on a metric that a rollout checks.
 
 use serde::Serialize;
 

@@ -1,4 +1,5 @@
-//! Quarantines the arms of an experiment whose gates fail, and redistributes their weight.
+//! Quarantines the arms of an experiment whose gates fail, and redistributes their weight. A quarantined arm gets no
+//! more traffic. A gate is a condition on a metric that a rollout checks.
 
 use std::collections::BTreeSet;
 
@@ -20,14 +21,14 @@ pub(super) fn quarantine(state: &State, step: &StepHeader, arms: &[Ordinal]) -> 
     if arms.is_empty() {
         return Ok(vec![]);
     }
-    let left: Vec<Ordinal> =
+    let remaining: Vec<Ordinal> =
         rollout.arms_taking_part().map(|arm| arm.version).filter(|arm| !arms.contains(arm)).collect();
-    if left.iter().all(|arm| *arm == rollout.stable()) {
+    if remaining.iter().all(|arm| *arm == rollout.stable()) {
         return roll_back(state, step);
     }
     Ok(event(RolloutEvent::RolloutArmsQuarantined {
         name: step.name.clone(),
-        weights: shared_among(&left, rollout, state),
+        weights: shared_among(&remaining, rollout, state),
         arms: arms.into_iter().collect(),
         why: shortened(&step.why),
         evidence: bounded(&step.evidence),
@@ -36,18 +37,18 @@ pub(super) fn quarantine(state: &State, step: &StepHeader, arms: &[Ordinal]) -> 
 
 /// Divides 100% of the weight among the remaining arms, in their current proportions. The stable version gets
 /// the remainder of the division.
-fn shared_among(left: &[Ordinal], rollout: &Rollout, state: &State) -> Weights {
+fn shared_among(remaining: &[Ordinal], rollout: &Rollout, state: &State) -> Weights {
     let total = u64::from(PartsPerMillion::ALL.get());
     let route = state.routes.get(rollout.spec.model.as_str());
-    let now: Vec<(Ordinal, u64)> = route
+    let current_weights: Vec<(Ordinal, u64)> = route
         .iter()
         .flat_map(|route| &route.weights)
-        .filter(|(version, _)| left.contains(version))
+        .filter(|(version, _)| remaining.contains(version))
         .map(|(version, weight)| (*version, u64::from(weight.get())))
         .collect();
-    let sum: u64 = now.iter().map(|(_, weight)| weight).sum();
+    let sum: u64 = current_weights.iter().map(|(_, weight)| weight).sum();
     let mut shares: Vec<(Ordinal, u64)> =
-        now.iter().map(|(version, weight)| (*version, weight * total / sum.max(1))).collect();
+        current_weights.iter().map(|(version, weight)| (*version, weight * total / sum.max(1))).collect();
     let rest = total - shares.iter().map(|(_, share)| share).sum::<u64>();
     match shares.iter_mut().find(|(version, _)| *version == rollout.stable()) {
         Some((_, share)) => *share += rest,

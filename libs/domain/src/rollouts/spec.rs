@@ -554,7 +554,7 @@ impl<V> RolloutSpec<V> {
 
     /// Whether all fields that feature level 5 added have their defaults.
     pub(crate) fn fits_feature_level_4(&self) -> bool {
-        let extra = match &self.strategy {
+        let has_added_fields = match &self.strategy {
             Strategy::AbTest(experiment) => !experiment.guardrails.is_empty(),
             Strategy::Bandit(bandit) => {
                 bandit.stop.is_some_and(|stop| stop.expected_loss != bandit.reward.negligible())
@@ -562,7 +562,7 @@ impl<V> RolloutSpec<V> {
             Strategy::BlueGreen { .. } | Strategy::Canary { .. } | Strategy::Shadow { .. } => false,
         };
         let missing = self.reward().is_some_and(|reward| reward.missing.is_some());
-        !extra && !missing && self.gates().all(|gate| gate.window == GATE_WINDOW)
+        !has_added_fields && !missing && self.gates().all(|gate| gate.window == GATE_WINDOW)
     }
 
     pub fn strategy_name(&self) -> &'static str {

@@ -283,7 +283,7 @@ fn check_epoch(
     }
 }
 
-/// Returns the ordinal of an existing version. If it is `is_for_requests`, the version must be ready.
+/// Returns the ordinal of an existing version. With `is_for_requests`, the version must also be ready.
 pub(crate) fn resolve(
     model: &Model,
     wanted: &VersionRef,

@@ -61,7 +61,8 @@ impl Comparison {
 pub struct Shadow<V = Ordinal> {
     /// Unique among the shadows of a route.
     pub version: V,
-    /// Share of the requests matched by `when` that is copied, chosen by hash of the decision.
+    /// Share of the requests matched by `when` that is copied. Each request is sampled independently of its routing
+    /// key.
     pub portion: PartsPerMillion,
     /// Conditions that must all hold; if empty, every request matches.
     pub when: Vec<Condition>,

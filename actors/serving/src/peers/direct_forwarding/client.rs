@@ -1,4 +1,5 @@
-//! The client side of a direct connection: sends requests and passes each response to its caller.
+//! The client side of a direct connection: sends requests and passes each response to its caller. A direct connection
+//! carries forwarded requests between data-plane threads (cores) of two nodes, without gRPC.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -83,19 +84,19 @@ impl DirectClient {
             };
             match frame {
                 Ok(frame) => {
-                    if let Some(over) = self.receive(frame) {
-                        return over;
+                    if let Some(reason) = self.receive(frame) {
+                        return reason;
                     }
                 }
-                Err(over) => return over,
+                Err(reason) => return reason,
             }
         }
     }
 
     /// Fails all waiting requests, because no more responses will arrive.
-    pub(super) fn end(&self, over: &CloseReason) {
+    pub(super) fn end(&self, reason: &CloseReason) {
         let mut state = self.state.lock();
-        state.over.get_or_insert_with(|| over.to_string());
+        state.over.get_or_insert_with(|| reason.to_string());
         state.waiting.clear();
     }
 

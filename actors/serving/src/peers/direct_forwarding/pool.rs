@@ -1,5 +1,6 @@
-//! The direct connections of each core, one to each peer that the core has sent requests to. A connection is
-//! opened in the background at the first request and kept until the peer leaves or cannot be reached.
+//! The direct connections of each core, one to each peer that the core has sent requests to. A connection is opened in
+//! the background at the first request and kept until the peer leaves or cannot be reached. A core is a data-plane
+//! thread, which receives requests. A direct connection forwards them without gRPC.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -48,8 +49,8 @@ impl DirectPool {
 
     fn open_way(self: &Arc<Self>, core: usize, peer: &Replica) -> Option<Arc<DirectClient>> {
         let node_id = peer.node_id;
-        let mut ways = self.cores.get(core)?.lock();
-        match ways.get(&node_id) {
+        let mut slots = self.cores.get(core)?.lock();
+        match slots.get(&node_id) {
             Some(PoolSlot::Open(client)) if !client.is_over() => return Some(Arc::clone(client)),
             // The task that keeps the connection will close it in a moment.
             Some(PoolSlot::Opening | PoolSlot::Open(_)) => return None,
@@ -59,7 +60,7 @@ impl DirectPool {
         if !self.peers.accepts_direct(node_id) {
             return None;
         }
-        ways.insert(node_id, PoolSlot::Opening);
+        slots.insert(node_id, PoolSlot::Opening);
         // The task runs on this core's own runtime and is aborted with it.
         tokio::spawn(Arc::clone(self).keep(core, peer.clone()));
         None
@@ -68,13 +69,13 @@ impl DirectPool {
     /// Opens a connection and runs it until it ends.
     async fn keep(self: Arc<Self>, core: usize, peer: Replica) {
         let node_id = peer.node_id;
-        let over = self.open_and_run(core, &peer).await;
-        tracing::debug!(peer = %node_id, %over, "requests are forwarded to this peer over gRPC for now");
-        let Some(ways) = self.cores.get(core) else { return };
+        let close_reason = self.open_and_run(core, &peer).await;
+        tracing::debug!(peer = %node_id, over = %close_reason, "requests are forwarded to this peer over gRPC for now");
+        let Some(slots) = self.cores.get(core) else { return };
         if peer.load.lost.is_cancelled() {
-            ways.lock().remove(&node_id)
+            slots.lock().remove(&node_id)
         } else {
-            ways.lock().insert(node_id, PoolSlot::Closed { until: Instant::now() + REDIAL_PAUSE })
+            slots.lock().insert(node_id, PoolSlot::Closed { until: Instant::now() + REDIAL_PAUSE })
         };
     }
 
@@ -86,8 +87,8 @@ impl DirectPool {
                 Ok(opened) => opened,
                 Err(over) => return over,
             };
-        if let Some(ways) = self.cores.get(core) {
-            ways.lock().insert(node_id, PoolSlot::Open(Arc::clone(&client)));
+        if let Some(slots) = self.cores.get(core) {
+            slots.lock().insert(node_id, PoolSlot::Open(Arc::clone(&client)));
         }
         let over = tokio::select! {
             biased;

@@ -1,5 +1,6 @@
-//! The server side of a direct connection: reads requests on a core, runs each one there as a separate task,
-//! and sends back the outcome.
+//! The server side of a direct connection: reads requests on a core, runs each one there as a separate task, and sends
+//! back the outcome. A direct connection carries forwarded requests between data-plane threads (cores) of two nodes,
+//! without gRPC.
 
 use std::collections::HashMap;
 use std::sync::Arc;

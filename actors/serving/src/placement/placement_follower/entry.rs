@@ -1,4 +1,5 @@
-//! The state of one version on this node, with the times at which it needs attention and its part of the report.
+//! The state of one version on this node, with the times at which it needs attention and its part of the report. The
+//! report tells peers which versions this node has loaded. A version is unloaded after its idle time without requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +60,7 @@ pub(super) struct Entry {
     pub(super) measured_bytes: Option<u64>,
     /// The version's priority when it was last queued.
     pub(super) turn: MemoryPriority,
-    /// Whether memory was short for it, and it has not been loaded since.
+    /// Whether the version was evicted or skipped for lack of memory, and has not been loaded since.
     pub(super) has_given_way: bool,
     /// The end of its last unload, if that was an eviction.
     pub(super) displaced_at: Option<Instant>,

@@ -1,4 +1,5 @@
-//! Keeps the versions that the placement follower loads within the node's memory budget.
+//! Keeps the versions that the placement follower loads within the node's memory budget. To displace a version is to
+//! evict it. A version is unloaded after its idle time without requests.
 
 use starling_domain::{ModelName, Version};
 
@@ -27,6 +28,7 @@ fn ranked<'a>(input: &PlacementInput<'a>, name: &ModelName, id: VersionId) -> Op
     Some((rank(input.state, model, version), version))
 }
 
+/// Whether a version is loaded here, but no longer placed on this node.
 fn is_leaving(input: &PlacementInput<'_>, (id, entry): (&VersionId, &Entry)) -> bool {
     let model = input.state.models.get(entry.key.model.as_str());
     matches!(entry.phase, Phase::Loaded { .. })
@@ -54,6 +56,7 @@ pub(super) fn demand(input: &PlacementInput<'_>, name: &ModelName, id: VersionId
     }
 }
 
+/// Whether all members are new enough to support memory budgets.
 fn has_budget(input: &PlacementInput<'_>) -> bool {
     input.state.members.iter().all(|member| member.max_feature_level >= BUDGET_SINCE)
 }
@@ -93,10 +96,10 @@ impl PlacementFollower {
             return if work.loads_running > 0 { Admission::Wait } else { Admission::LeaveOut };
         }
         // A version that fits now may still take memory that a queued version with a higher priority needs.
-        let lack = (budget.is_strict && !work.has_capacity_for_queue(budget.bytes, needed) || !fits_now)
+        let shortage = (budget.is_strict && !work.has_capacity_for_queue(budget.bytes, needed) || !fits_now)
             .then(|| self.memory_shortage(work, input, &order.key.model, order.id, order.turn))
             .flatten();
-        if let Some(failure) = lack.clone()
+        if let Some(failure) = shortage.clone()
             && budget.is_strict
         {
             return Admission::Refuse(failure);
@@ -107,7 +110,7 @@ impl PlacementFollower {
             unloads.into_iter().for_each(|id| self.displace(work, input, id));
             return Admission::Wait;
         }
-        if let Some(LoadFailure { reason, .. }) = lack {
+        if let Some(LoadFailure { reason, .. }) = shortage {
             tracing::warn!(model = %order.key.model, version = %order.version.label, reason, "a version is loaded although memory is short");
         }
         Admission::Start
@@ -121,7 +124,7 @@ impl PlacementFollower {
         input: &PlacementInput<'_>,
         name: &ModelName,
         id: VersionId,
-        turn: MemoryPriority,
+        priority: MemoryPriority,
     ) -> Option<LoadFailure> {
         let (own_rank, own) = ranked(input, name, id)?;
         let size = |version: &Version, measured: Option<u64>| match own_rank {
@@ -145,7 +148,7 @@ impl PlacementFollower {
         }
         let budget = self.model_memory.bytes;
         let own = size(own, work.measured_bytes(name, id));
-        let fixed = claim(budget, residents, waiting, (turn, own)).err()?;
+        let fixed = claim(budget, residents, waiting, (priority, own)).err()?;
         let [needed, fixed, all] = [own.while_loading(), fixed, budget].map(|bytes| bytes.div_ceil(1 << 20));
         let reason = format!(
             "loading it takes about {needed} MiB, and versions that cannot be unloaded take {fixed} of the {all} MiB for models on node {} (config key `model_memory`); give models an idle time or fewer replicas, or add memory",
@@ -160,11 +163,14 @@ impl PlacementFollower {
     /// has been measured, before any node learns that it is loaded.
     pub(super) fn refuse_oversized_pushes(&self, work: &mut Work, input: &PlacementInput<'_>) {
         for (name, id) in std::mem::take(&mut work.just_loaded) {
-            let turn = work.entry(&name, id).map(|entry| entry.turn).filter(|turn| turn.rank == Rank::Pushed);
-            if let Some(turn) = turn
+            let priority = work
+                .entry(&name, id)
+                .map(|entry| entry.turn)
+                .filter(|priority| priority.rank == Rank::Pushed);
+            if let Some(priority) = priority
                 && self.model_memory.is_strict
                 && has_budget(input)
-                && let Some(failure) = self.memory_shortage(work, input, &name, id, turn)
+                && let Some(failure) = self.memory_shortage(work, input, &name, id, priority)
             {
                 self.unload_to_free_memory(work, input, &name, id, Done::Load(Err(failure)));
             }
@@ -182,6 +188,7 @@ impl PlacementFollower {
         }
     }
 
+    /// The versions that use memory, each with its bytes and its eviction order.
     fn held(&self, work: &Work, input: &PlacementInput<'_>) -> Vec<(VersionId, u64, Hold)> {
         work.entries()
             .filter_map(|(id, entry)| Some((*id, work.memory.get(*id), self.hold(input, *id, entry)?)))

@@ -1,4 +1,4 @@
-//! Measures the loaded Python models periodically, because they may grow or start workers.
+//! Periodically measures the memory of the loaded Python models, because they may grow or start workers.
 
 use std::collections::HashMap;
 use std::time::Duration;

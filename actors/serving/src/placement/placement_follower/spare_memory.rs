@@ -31,9 +31,9 @@ impl Work {
             let present = version.extra_instances();
             reserved = reserved.saturating_sub(present as u64 * bytes);
             let fitting = |free: u64| usize::try_from(free / bytes).unwrap_or(usize::MAX);
-            let most =
+            let max_instances =
                 fitting(spare - lent).min(present).max(fitting((spare - lent).saturating_sub(reserved)));
-            lent += version.adjust_extra_instances(most) as u64 * bytes;
+            lent += version.adjust_extra_instances(max_instances) as u64 * bytes;
         }
         self.lent_bytes = lent;
     }

@@ -8,8 +8,8 @@ thread_local! {
     static REQUESTS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Makes the calling thread core `index` of the data plane. Cores count from 0. The copier has the index
-/// after the last core.
+/// Makes the calling thread core `index` of the data plane. Cores count from 0. The thread that runs shadow requests
+/// (the copier) has the index after the last core.
 pub fn enter(index: usize) {
     INDEX.set(Some(index));
 }

@@ -1,6 +1,6 @@
-//! Decides once, when a version is loaded, whether it runs locally or on dedicated instances, from the times
-//! measured then. Pure. A moving average of runs would make the decision flip, because the same model takes
-//! ten times as long for a large batch as for one row.
+//! Decides once, at load, whether a version runs locally (on the thread that received the request) or on dedicated
+//! threads, from the times measured then. Pure. A moving average of runs would make the decision flip, because the same
+//! model takes ten times as long for a large batch as for one row.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Delivers all responses of a run on another thread to their core at once. One by one, each would wake the
-//! core and a single client, which would then send its next request alone, so later batches would have only a
-//! row or two.
+//! Delivers all responses of a run on another thread to their core at once. One by one, each would wake the core and a
+//! single client, which would then send its next request alone, so later batches would have only a row or two. A core
+//! is a data-plane thread, which receives requests.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -69,8 +69,8 @@ impl Served {
 
 impl Drop for Served {
     fn drop(&mut self) {
-        let left = self.0.replies.lock().take();
-        left.into_iter().flatten().for_each(Reply::send);
+        let unsent = self.0.replies.lock().take();
+        unsent.into_iter().flatten().for_each(Reply::send);
     }
 }
 
@@ -115,8 +115,8 @@ impl RunReplies {
     pub(crate) fn send(mut self) {
         while let Some((home, _)) = self.replies.first() {
             let home = *home;
-            let of_home = self.replies.extract_if(.., |(other, _)| *other == home);
-            QUEUES[home].put(of_home.map(|(_, reply)| reply));
+            let core_replies = self.replies.extract_if(.., |(other, _)| *other == home);
+            QUEUES[home].put(core_replies.map(|(_, reply)| reply));
         }
     }
 }

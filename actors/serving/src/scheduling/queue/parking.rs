@@ -41,8 +41,8 @@ impl RequestQueue {
         if may_park {
             state.parked.push(instance);
         }
-        let another_will_look = is_open && state.parked.len() < state.parallelism.instances;
-        let refused = if another_will_look { Vec::new() } else { state.waiting.take_all() };
+        let another_will_poll = is_open && state.parked.len() < state.parallelism.instances;
+        let refused = if another_will_poll { Vec::new() } else { state.waiting.take_all() };
         drop(state);
         refuse_all(refused, reason);
         may_park

@@ -1,4 +1,5 @@
-//! The waiting requests: the most urgent class first, and within a class in order of arrival.
+//! The waiting requests: the most urgent class first, and within a class in order of arrival. A class is a priority
+//! level, and a copy is a request duplicated for a shadow version.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! A snapshot of the cluster's counts as a sequence of messages, for the file and for peers.
+//! A snapshot of the cluster's counts as a sequence of messages, for the file and for peers. A boot is one run of a
+//! node's process, and units are the users or other subjects of A/B tests.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Merges the time buckets of one node. Pure.
+//! Merges the time buckets (`Piece`) of one node's traffic history. Pure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

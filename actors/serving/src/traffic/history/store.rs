@@ -1,4 +1,4 @@
-//! The history of this node and its file. Without the file, plots begin with the process.
+//! Keeps this node's traffic history in memory and in a file. Without the file, plots begin at the process's start.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -29,8 +29,8 @@ impl TrafficStore {
     }
 
     /// Adds the requests of the time that has just passed.
-    pub(crate) fn add(&self, passed: Duration, came: &ByVersion) {
-        self.history.lock().add(now_s(), passed, came);
+    pub(crate) fn add(&self, passed: Duration, new_counts: &ByVersion) {
+        self.history.lock().add(now_s(), passed, new_counts);
     }
 
     /// Records the state of the machine and of streams.

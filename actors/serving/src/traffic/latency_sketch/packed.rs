@@ -30,8 +30,8 @@ impl LatencySketch {
     pub(crate) fn unpack(mut bytes: &[u8]) -> Self {
         let mut sketch = Self::default();
         let mut index = 0_usize;
-        while let (Ok(further), Ok(count)) = (decode_varint(&mut bytes), decode_varint(&mut bytes)) {
-            index = index.saturating_add(further as usize).min(BUCKETS_MAX / JOINED);
+        while let (Ok(index_delta), Ok(count)) = (decode_varint(&mut bytes), decode_varint(&mut bytes)) {
+            index = index.saturating_add(index_delta as usize).min(BUCKETS_MAX / JOINED);
             sketch.add((index * JOINED + JOINED / 2).min(BUCKETS_MAX - 1), count);
         }
         sketch

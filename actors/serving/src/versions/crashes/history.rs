@@ -14,7 +14,9 @@ use starling_raft::atomic_file;
 const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of crashes that are remembered. Older ones are forgotten.
 const CRASHES_MAX: usize = 1_000;
+/// Number of crashes that cause no cooldown.
 const FORGIVEN: usize = 1;
+/// The first cooldown. Each further crash doubles it, up to `LONGEST_REST`.
 const FIRST_REST: Duration = Duration::from_secs(30);
 const LONGEST_REST: Duration = Duration::from_secs(60 * 60);
 
@@ -102,17 +104,17 @@ fn rests(crashes: &[Crash], now: Duration, instant: Instant) -> BTreeMap<Version
     for crash in crashes {
         by_version.entry(&crash.version).or_default().push(crash);
     }
-    let rest_of = |(version, crashes): (&VersionKey, Vec<&Crash>)| {
+    let cooldown_of = |(version, crashes): (&VersionKey, Vec<&Crash>)| {
         let last = crashes.last()?;
-        let left = rest_after(crashes.len()).checked_sub(now.saturating_sub(last.at))?;
+        let remaining = rest_after(crashes.len()).checked_sub(now.saturating_sub(last.at))?;
         let reason = format!(
             "it has ended the process of this node {} times within a day, the last time by {}; it is tried again later",
             crashes.len(),
             signal_name(last.signal)
         );
-        Some((version.clone(), Cooldown { until: instant + left, reason }))
+        Some((version.clone(), Cooldown { until: instant + remaining, reason }))
     };
-    by_version.into_iter().filter_map(rest_of).collect()
+    by_version.into_iter().filter_map(cooldown_of).collect()
 }
 
 fn rest_after(crashes: usize) -> Duration {

@@ -42,8 +42,8 @@ impl CrashSuspect {
     pub(crate) fn new(version: &VersionKey) -> Self {
         let line = format!("{} {}\n", version.model, version.ordinal);
         let mut suspect = Self::NOBODY;
-        if let Some(index) = suspect.bytes.get_mut(..line.len()) {
-            index.copy_from_slice(line.as_bytes());
+        if let Some(prefix) = suspect.bytes.get_mut(..line.len()) {
+            prefix.copy_from_slice(line.as_bytes());
             suspect.length = line.len();
         }
         suspect

@@ -32,7 +32,7 @@ const TRY_AGAIN: Duration = Duration::from_millis(2);
 static TURNS: Semaphore = Semaphore::const_new(EXPLAINED_AT_ONCE_MAX);
 
 impl LoadedVersion {
-    /// Prepares explanations against a background. Takes as long as opening the model.
+    /// Prepares SHAP explanations against background data. Takes as long as opening the model.
     pub async fn explainer(
         &self,
         background: ModelInferRequest,
@@ -62,9 +62,9 @@ impl LoadedVersion {
         let version = Arc::clone(&self.version);
         let explained = async move {
             // The thread keeps the permit, even if the caller has stopped waiting.
-            let turn = TURNS.acquire().await;
+            let permit = TURNS.acquire().await;
             let explain = move || {
-                let _turn = turn;
+                let _permit = permit;
                 explain_here(&version, &explainer, request, seed, deadline)
             };
             at_low_priority(explain).await
