@@ -1,4 +1,5 @@
 //! Resolves an address into a table and a partition. Reading and writing share these rules.
+//! An address is a local path or a bucket URL, which may end in Hive-style segments such as `dt=2026-12-26`.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -91,7 +92,7 @@ impl EnclosingTable {
         Self::within_levels(address, kinds, usize::MAX).await
     }
 
-    /// Like [`Self::new`]. In a bucket it skips the folders that are `checked`, and adds the others at once.
+    /// Like [`Self::new`]. In a bucket, skips the folders in `checked`, and adds the others to it before returning.
     pub(crate) fn from_unchecked<'a>(
         address: &'a str,
         kinds: &'a [TableKind],
@@ -116,8 +117,8 @@ impl EnclosingTable {
             .rev()
             .take(levels)
             .flat_map(|depth| kinds.iter().map(move |kind| (depth, *kind)));
-        let requested = candidates.clone().map(|(depth, kind)| kind.is_in(&bucket, &segments[..depth]));
-        let found = futures::future::try_join_all(requested).await?;
+        let checks = candidates.clone().map(|(depth, kind)| kind.is_in(&bucket, &segments[..depth]));
+        let found = futures::future::try_join_all(checks).await?;
         Ok(candidates.zip(found).find(|(_, is_table)| *is_table).map(|((depth, kind), _)| Self {
             kind,
             root: format!("{}{}", bucket.url, segments[..depth].join("/")),
@@ -142,7 +143,7 @@ impl EnclosingTable {
     }
 }
 
-/// The end of the path need not exist.
+/// Returns the absolute path with links resolved. The end of the path need not exist.
 fn real_path(written: &Path) -> Option<PathBuf> {
     let path = std::path::absolute(written).ok()?;
     let (mut real, rest) =
@@ -171,7 +172,7 @@ pub(crate) fn partition_value(segment: &str) -> Option<PartitionValue> {
     Some((decoded(name), (value != MISSING_PARTITION).then(|| decoded(value))))
 }
 
-/// Readers ignore the case of a column, and infer integers.
+/// Whether readers see the same partition in both values. They ignore the case of a column, and infer integers.
 pub(crate) fn parse_equal((column, value): &PartitionValue, (other_column, other): &PartitionValue) -> bool {
     let number = |value: &Option<String>| value.as_ref()?.parse::<i64>().ok();
     column.eq_ignore_ascii_case(other_column)
@@ -205,6 +206,7 @@ impl Partition {
         }
     }
 
+    /// Whether this is the entire table.
     pub(crate) fn is_complete(&self) -> bool {
         self.0.is_empty()
     }
@@ -226,11 +228,12 @@ impl Partition {
 
     /// An SQL condition; `None` for all rows.
     pub(crate) fn condition(&self, quoted: impl Fn(&str) -> String) -> Option<String> {
-        let one = |(name, value): &PartitionValue| match value.as_deref().filter(|text| !text.is_empty()) {
-            Some(text) => format!("{} = {}", quoted(name), literal(text)),
-            None => format!("{} IS NULL", quoted(name)),
-        };
-        (!self.is_complete()).then(|| Vec::from_iter(self.0.iter().map(one)).join(" AND "))
+        let comparison =
+            |(name, value): &PartitionValue| match value.as_deref().filter(|text| !text.is_empty()) {
+                Some(text) => format!("{} = {}", quoted(name), literal(text)),
+                None => format!("{} IS NULL", quoted(name)),
+            };
+        (!self.is_complete()).then(|| Vec::from_iter(self.0.iter().map(comparison)).join(" AND "))
     }
 }
 

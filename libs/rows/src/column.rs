@@ -27,7 +27,7 @@ pub(crate) struct Traits {
     pub unclear_value: Option<String>,
     /// The first file that does not have the column.
     pub absent_in: Option<String>,
-    /// No row shows that the column follows the one before it.
+    /// The column's position is unknown: no JSON row shows that it follows the column before it.
     pub has_open_order: bool,
 }
 

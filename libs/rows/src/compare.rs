@@ -17,6 +17,7 @@ use crate::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use crate::scoring::RowReceiver;
 use crate::sink::as_json;
 
+/// Prefixes for the output names of the first and the second model.
 const ONE: &str = "one_";
 const OTHER: &str = "other_";
 /// Suffix for the name of an input that only the second model of a pair gets.
@@ -94,7 +95,7 @@ impl ModelPair {
         if shared.contains(&false) || (shared.is_empty() && !one.inputs().is_empty()) {
             return Err(different_inputs(&one, &other));
         }
-        let of_both = |ours: &ColumnSpec| {
+        let merge_specs = |ours: &ColumnSpec| {
             let Some(theirs) = of_other.get(ours.name.as_str()).copied() else {
                 return ours.clone();
             };
@@ -123,7 +124,7 @@ impl ModelPair {
             .iter()
             .filter(|input| !input.optional || input.name == PARAMETERS_INPUT)
             .filter(|input| !of_one.contains_key(input.name.as_str()));
-        let inputs = one.inputs().iter().map(of_both).chain(added.cloned()).collect();
+        let inputs = one.inputs().iter().map(merge_specs).chain(added.cloned()).collect();
         Ok(Self { outputs: outputs_of(&one, &other), one, other, inputs, is_separate: false })
     }
 }
@@ -222,7 +223,7 @@ impl RowReceiver for Differences {
         let mut by_row = vec![0.0_f64; rows.num_rows()];
         for field in rows.schema_ref().fields() {
             let Some(name) = field.name().strip_prefix(ONE) else { continue };
-            let of = self.outputs.entry(name.to_owned()).or_default();
+            let totals = self.outputs.entry(name.to_owned()).or_default();
             let one = rows.column_by_name(field.name());
             let other = rows.column_by_name(&format!("{OTHER}{name}"));
             let differences = match one.zip(other) {
@@ -231,9 +232,9 @@ impl RowReceiver for Differences {
                 None => vec![1.0; rows.num_rows()],
             };
             for (row, difference) in differences.into_iter().enumerate() {
-                of.rows += u64::from(difference > TOLERANCE);
-                of.sum += difference;
-                of.largest = of.largest.max(difference);
+                totals.rows += u64::from(difference > TOLERANCE);
+                totals.sum += difference;
+                totals.largest = totals.largest.max(difference);
                 by_row[row] = by_row[row].max(difference);
             }
         }
@@ -257,14 +258,14 @@ fn differences(one: &ArrayRef, other: &ArrayRef) -> Result<Vec<f64>, RowsError> 
         && one.len().is_multiple_of(rows.max(1))
     {
         let per_row = (one.len() / rows.max(1)).max(1);
-        let off = |(one, other): (&f64, &f64)| match (one.is_nan(), other.is_nan()) {
+        let distance = |(one, other): (&f64, &f64)| match (one.is_nan(), other.is_nan()) {
             (true, true) => 0.0,
             (false, false) if one == other => 0.0,
             (false, false) => (one - other).abs(),
             // Only one of them is a number.
             _ => f64::INFINITY,
         };
-        let pairs: Vec<f64> = one.iter().zip(&other).map(off).collect();
+        let pairs: Vec<f64> = one.iter().zip(&other).map(distance).collect();
         let largest = |row: &[f64]| row.iter().copied().fold(0.0, f64::max);
         return Ok(pairs.chunks(per_row).map(largest).collect());
     }

@@ -10,7 +10,7 @@ use starling_reason::Reason;
 
 use crate::unknown_names;
 
-/// Path for errors of the engine, which do not name the file.
+/// Path for errors of DataFusion, which do not name the file.
 const FILES: &str = "the files";
 /// Parts of the object store's messages when a bucket is overloaded or restarting.
 const BUSY: [&str; 4] = ["status code: 408", "status code: 429", "status code: 5", "returned error response"];
@@ -37,7 +37,7 @@ const CAUSES: [(&str, &str); 16] = [
 
 /// A failure that ends the entire run. Problems with a single row go to the [quarantine](crate::quarantine).
 ///
-/// `Display` includes quotations, for the terminal. Use [`RowsError::reason`] for everything else.
+/// `Display` may quote the user's data, and is meant for the terminal. Use [`RowsError::reason`] for everything else.
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
     /// The request does not fit the rows, the model or the target. The text has no value of a row, and lists no columns of a table: without a header, their names are values.
@@ -155,7 +155,7 @@ impl RowsError {
         Self::Unusable(quoting("the rows cannot be read, converted or written", message.to_string()))
     }
 
-    /// Recovers an error of this crate that the engine has wrapped.
+    /// Recovers an error of this crate that DataFusion or Arrow has wrapped.
     fn unwrapped(error: Box<dyn Error + Send + Sync>) -> Self {
         match error.downcast::<Self>() {
             Ok(ours) => *ours,

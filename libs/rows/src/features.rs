@@ -1,5 +1,5 @@
-//! Reads columns as features, to compare their distributions: as numbers, as categories with their counts, or
-//! by measurements.
+//! Reads columns as features for drift detection, which compares current rows with a baseline. A feature holds
+//! numbers, counts of categories, or measurements such as the length of a text.
 
 pub(crate) mod files;
 pub mod inputs;
@@ -113,8 +113,8 @@ pub async fn text_rows(path: String) -> Result<Vec<Vec<String>>, RowsError> {
 }
 
 async fn open(path: String) -> Result<Source, RowsError> {
-    let nobody = Arc::new(Quarantine::new(None, u64::MAX));
-    Source::open(&Selection { from: vec![path], ..Selection::default() }, nobody).await
+    let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+    Source::open(&Selection { from: vec![path], ..Selection::default() }, quarantine).await
 }
 
 async fn for_each_column(
@@ -172,14 +172,14 @@ impl FeatureSet {
             return Ok(());
         }
         let texts = cast(column, &DataType::Utf8)?;
-        let known = self
+        let feature = self
             .by_name
             .entry(name.to_owned())
             .or_insert_with(|| Feature::new(ColumnValues::Categories(BTreeMap::new())));
         // Models without missing values get an empty string for one, and the inference log may have either.
         let present = || texts.as_string::<i32>().iter().flatten().filter(|text| !text.is_empty());
-        known.missing += (texts.len() - present().count()) as u64;
-        if let ColumnValues::Categories(words) = &mut known.values {
+        feature.missing += (texts.len() - present().count()) as u64;
+        if let ColumnValues::Categories(words) = &mut feature.values {
             for text in present() {
                 let word = match text {
                     _ if words.len() <= WORDS_MAX => text,
@@ -197,8 +197,8 @@ impl FeatureSet {
     /// Makes the decisions that need all rows of a baseline.
     fn settle(&mut self) {
         self.by_name.values_mut().flat_map(|feature| &mut feature.measured).for_each(Measured::settle_files);
-        let has_names = |values: &ColumnValues| matches!(values, ColumnValues::Categories(words) if words.len() > WORDS_MAX);
-        for (name, _) in self.by_name.extract_if(.., |_, feature| has_names(&feature.values)) {
+        let is_identifier = |values: &ColumnValues| matches!(values, ColumnValues::Categories(words) if words.len() > WORDS_MAX);
+        for (name, _) in self.by_name.extract_if(.., |_, feature| is_identifier(&feature.values)) {
             let reason =
                 format!("it has more than {WORDS_MAX} distinct values, so it looks like an identifier");
             self.left_out.insert(name, reason);
@@ -208,10 +208,10 @@ impl FeatureSet {
 
 fn push(features: &mut BTreeMap<String, Feature>, name: String, number: Option<f64>) {
     let nothing = || Feature::new(ColumnValues::Numbers(Vec::new()));
-    let known = features.entry(name).or_insert_with(nothing);
-    match (&mut known.values, number.filter(|number| number.is_finite())) {
+    let feature = features.entry(name).or_insert_with(nothing);
+    match (&mut feature.values, number.filter(|number| number.is_finite())) {
         (ColumnValues::Numbers(numbers), Some(number)) => numbers.push(number),
-        _ => known.missing += 1,
+        _ => feature.missing += 1,
     }
 }
 

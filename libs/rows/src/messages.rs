@@ -1,4 +1,4 @@
-//! Finds the row in a message that is a JSON object, and writes the model's prediction as such an object.
+//! Finds the row in a Kafka message that is a JSON object, and writes the model's prediction as such an object.
 
 mod output;
 

@@ -33,9 +33,9 @@ pub(crate) struct Picture {
 }
 
 impl Picture {
-    /// `None` if its pixels are too many, incomplete, or fail their checksum.
+    /// Returns `None` if the image has too many pixels, is truncated, or fails its checksum.
     pub(crate) fn read(format: ImageFormat, file: &[u8]) -> Option<Self> {
-        let _turn = ONE_AT_A_TIME.lock();
+        let _guard = ONE_AT_A_TIME.lock();
         catch_unwind(|| {
             let Decoded { size, values, exif } = decode(format, file)?;
             Some(Self::reduced(size, &values)?.turned(exif.as_deref().and_then(orientation).unwrap_or(1)))
@@ -203,8 +203,8 @@ fn orientation(exif: &[u8]) -> Option<u16> {
     number(entry + 8, if number(entry + 2, 2)? == SHORT { 2 } else { 4 })?.try_into().ok()
 }
 
-/// `None` if rows are missing, which the decoder overlooks. Nor does it skip the padding of rows with less than a byte for
-/// each pixel, so that is removed.
+/// Works around two faults of the BMP decoder. Returns `None` if rows are missing, and removes the padding of
+/// rows with less than a byte for each pixel.
 fn bitmap_for_decoder(file: &[u8]) -> Option<Cow<'_, [u8]>> {
     const OLDEST_HEADER_BYTES: usize = 12;
     const RUN_LENGTH_CODES: [usize; 2] = [1, 2];

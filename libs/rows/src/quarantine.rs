@@ -94,12 +94,12 @@ impl RowWarnings {
 
     /// One sentence for each count that is not 0.
     pub fn notes(&self) -> Vec<String> {
-        let message = [
+        let counters = [
             (&self.empty_rows, "rows without any value, skipped"),
             (&self.short_rows, "rows that end early; their last columns are missing"),
             (&self.missing, "values such as '?' or '-', read as missing numbers"),
         ];
-        let counted = message.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
+        let counted = counters.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
         let counts = counted.filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}"));
         let keys = Vec::from_iter(self.lost_keys.lock().iter().cloned());
         let lost = (!keys.is_empty()).then(|| {

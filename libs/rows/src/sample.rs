@@ -1,4 +1,4 @@
-//! Reads the sample of a Python model as `starling run` reads a table.
+//! Reads the file of example inputs for a Python model, by the same rules as `starling run` reads a table.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -1,5 +1,6 @@
-//! Scores rows with a model. Several batches run at the same time, and the predictions keep the order of the
-//! rows.
+//! Scores rows with a model. Several batches are scored at the same time, and the predictions (answers) keep
+//! the order of the rows. A run is one call of the model, and kept columns are copied from the input to the
+//! output.
 //!
 //! ```text
 //! read ──(batches)──► score, on several threads ──(answers)──► write
@@ -151,23 +152,23 @@ impl RowScorer {
     }
 
     /// Scores a batch; `None` if none of its rows could be scored. Blocks the thread.
-    pub(crate) fn answer(&self, placed: &LocatedBatch) -> Result<Option<RecordBatch>, RowsError> {
+    pub(crate) fn answer(&self, batch: &LocatedBatch) -> Result<Option<RecordBatch>, RowsError> {
         // Indexes of the rows that are not rejected.
-        let mut left: Vec<u32> = (0..placed.len() as u32).collect();
-        let mut current = placed.fed()?;
+        let mut remaining: Vec<u32> = (0..batch.len() as u32).collect();
+        let mut current = batch.fed()?;
         let inputs = self.model.inputs();
         let feeds = &self.mapping.feeds;
-        let (kept, mut invalid) = placed.output_types().convert_kept(placed.kept()?)?;
+        let (kept, mut invalid) = batch.output_types().convert_kept(batch.kept()?)?;
         let converted = loop {
             if !invalid.is_empty() {
                 for (row, (column, reason)) in &invalid {
-                    self.reject(placed, left[*row] as usize, Some(column.clone()), reason.clone())?;
+                    self.reject(batch, remaining[*row] as usize, Some(column.clone()), reason.clone())?;
                 }
                 let fits: BooleanArray =
                     (0..current.num_rows()).map(|row| Some(!invalid.contains_key(&row))).collect();
                 current = filter_record_batch(&current, &fits)?;
                 let mut fits = fits.iter();
-                left.retain(|_| fits.next().flatten().unwrap_or(false));
+                remaining.retain(|_| fits.next().flatten().unwrap_or(false));
             }
             let mut missing = 0;
             match to_tensors::convert(&current, inputs, feeds, &mut missing)? {
@@ -185,15 +186,15 @@ impl RowScorer {
             converted.iter().map(|values| values.tensor(from..from + count)).collect()
         };
         let mut answers = Answers::new(&self.mapping.kept, self.lists());
-        let mut answered = Vec::with_capacity(left.len());
+        let mut answered = Vec::with_capacity(remaining.len());
         let mut begin = 0;
         let mut end = 0;
         let mut row_bytes = 0;
-        while begin < left.len() {
+        while begin < remaining.len() {
             if begin == end {
                 // The rows from here to `end` can share their tensors.
                 let same_shape =
-                    converted.iter().map(|values| values.same_shape_from(begin, left.len())).min();
+                    converted.iter().map(|values| values.same_shape_from(begin, remaining.len())).min();
                 end = begin + same_shape.unwrap_or(1);
                 row_bytes = tensors(begin, 1).iter().map(|tensor| tensor.raw.len()).sum();
             }
@@ -201,7 +202,7 @@ impl RowScorer {
             let mut spans = vec![(begin, count)];
             while let Some((from, count)) = spans.pop() {
                 if let Some(watch) = &self.watch {
-                    let position = |index: usize| placed.position(left[index] as usize);
+                    let position = |index: usize| batch.position(remaining[index] as usize);
                     watch(position(from)..position(from + count - 1) + 1);
                 }
                 let columns = to_tensors::float_columns(&converted, from..from + count);
@@ -210,12 +211,12 @@ impl RowScorer {
                 match outputs.unwrap_or_else(|| self.model.run(tensors(from, count))) {
                     Ok(outputs) => {
                         answers.add(&outputs, count)?;
-                        answered.extend_from_slice(&left[from..from + count]);
+                        answered.extend_from_slice(&remaining[from..from + count]);
                         if let Some(log) = &self.log {
                             log_run(
                                 &**log,
-                                placed,
-                                &left[from..from + count],
+                                batch,
+                                &remaining[from..from + count],
                                 tensors(from, count),
                                 &outputs,
                             )?;
@@ -223,7 +224,7 @@ impl RowScorer {
                     }
                     Err(RunFailure::Model(reason)) => return Err(RowsError::Model(reason)),
                     Err(RunFailure::Rows(reason)) if count == 1 => {
-                        self.reject(placed, left[from] as usize, None, reason)?;
+                        self.reject(batch, remaining[from] as usize, None, reason)?;
                     }
                     // One of the rows is at fault. The halves are scored separately to find it.
                     Err(RunFailure::Rows(_)) => {
@@ -238,7 +239,7 @@ impl RowScorer {
         if answered.is_empty() {
             return Ok(None);
         }
-        let is_complete = answered.len() == placed.len() || kept.num_columns() == 0;
+        let is_complete = answered.len() == batch.len() || kept.num_columns() == 0;
         let kept = if is_complete { kept } else { take_record_batch(&kept, &UInt32Array::from(answered))? };
         answers.with_columns(kept).map(Some)
     }
@@ -251,14 +252,14 @@ impl RowScorer {
         let count = rows.num_rows();
         let refused = |reason| Ok(Err(RequestFailure::Refused(reason)));
         // If the inputs of a request differ in length, the log has each complete input in a single row.
-        let is_complete = |(input, feed): (&ColumnSpec, &InputColumns)| {
+        let is_in_one_row = |(input, feed): (&ColumnSpec, &InputColumns)| {
             let column = feed.columns().first().and_then(|name| rows.column_by_name(name));
             count == 1
                 && input.shape.first() == Some(&-1)
                 && column.is_some_and(|it| depth(it.data_type()) == input.shape.len())
         };
-        let are_integers =
-            Vec::from_iter(self.model.inputs().iter().zip(&self.mapping.feeds).map(is_complete));
+        let are_in_one_row =
+            Vec::from_iter(self.model.inputs().iter().zip(&self.mapping.feeds).map(is_in_one_row));
         // A ranker's input with a fixed number of candidates is logged with a row for each.
         let is_by_item = |input: &ColumnSpec, feed: &InputColumns| {
             let column = feed.columns().first().and_then(|name| rows.column_by_name(name));
@@ -266,16 +267,16 @@ impl RowScorer {
             let lists = if inner == [1] { 0 } else { inner.len() };
             count > 1 && *first == count as i64 && column.is_some_and(|it| depth(it.data_type()) == lists)
         };
-        let as_logged = |((input, feed), is_complete): ((&ColumnSpec, &InputColumns), &bool)| {
+        let as_logged = |((input, feed), is_in_one_row): ((&ColumnSpec, &InputColumns), &bool)| {
             let shape = if is_by_item(input, feed) {
                 [&[-1], &input.shape[1..]].concat()
             } else {
-                [&[1][..usize::from(*is_complete)], &input.shape].concat()
+                [&[1][..usize::from(*is_in_one_row)], &input.shape].concat()
             };
             ColumnSpec { shape, ..input.clone() }
         };
         let inputs = Vec::from_iter(
-            self.model.inputs().iter().zip(&self.mapping.feeds).zip(&are_integers).map(as_logged),
+            self.model.inputs().iter().zip(&self.mapping.feeds).zip(&are_in_one_row).map(as_logged),
         );
         let converted = match to_tensors::convert(rows, &inputs, &self.mapping.feeds, &mut 0)? {
             Ok(converted) => converted,
@@ -292,8 +293,8 @@ impl RowScorer {
             let mut first = values.tensor(0..1);
             if inputs
                 .iter()
-                .zip(&are_integers)
-                .any(|(input, is_complete)| *is_complete && input.name == first.name)
+                .zip(&are_in_one_row)
+                .any(|(input, is_in_one_row)| *is_in_one_row && input.name == first.name)
             {
                 first.shape.remove(0);
             }
@@ -311,8 +312,8 @@ impl RowScorer {
         answers.with_columns(RecordBatch::new_empty(Arc::new(Schema::empty()))).map(Ok)
     }
 
-    /// Number of rows for a run, if each has this size. The runtime plans its memory once for each number, so
-    /// that there are few: all are powers of two, or the model's own limit.
+    /// Number of rows for a run, if each has this size. The runtime plans its memory once for each batch size,
+    /// so only powers of two and the model's own limit are used.
     fn rows_at_once(&self, row_bytes: usize) -> usize {
         if !self.model.takes_many_rows() {
             return 1;
@@ -322,6 +323,7 @@ impl RowScorer {
         self.model.rows_max().min(1 << rows.max(1).ilog2())
     }
 
+    /// Builds a batch without rows that has the columns of the output.
     fn answer_to_nothing(&self, kept: Vec<FieldRef>) -> Result<RecordBatch, RowsError> {
         let kept = RecordBatch::new_empty(Arc::new(Schema::new(kept)));
         let output = |spec: &ColumnSpec| Tensor {
@@ -341,25 +343,20 @@ impl RowScorer {
     /// that the model wants as lists.
     fn lists(&self) -> Vec<String> {
         let varies = |spec: &&ColumnSpec| spec.row_axes().contains(&-1);
-        let do_inputs = self.model.inputs().iter().any(|input| varies(&input));
+        let inputs_vary = self.model.inputs().iter().any(|input| varies(&input));
         let is_kept = |spec: &&ColumnSpec| self.model.keeps_lists() && !matches!(spec.row_axes(), [] | [1]);
-        let outputs = self.model.outputs().iter().filter(|spec| do_inputs && varies(spec) || is_kept(spec));
+        let outputs = self.model.outputs().iter().filter(|spec| inputs_vary && varies(spec) || is_kept(spec));
         outputs.map(|output| output.name.clone()).collect()
     }
 
     fn reject(
         &self,
-        placed: &LocatedBatch,
+        batch: &LocatedBatch,
         row: usize,
         column: Option<String>,
         reason: String,
     ) -> Result<(), RowsError> {
-        self.quarantine.take(BadRow {
-            origin: placed.origin(row),
-            column,
-            reason,
-            values: placed.values(row),
-        })
+        self.quarantine.take(BadRow { origin: batch.origin(row), column, reason, values: batch.values(row) })
     }
 }
 

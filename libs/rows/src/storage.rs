@@ -229,7 +229,7 @@ impl FileHandle {
         }
     }
 
-    /// Store and path where the engine finds the file.
+    /// Store and path where DataFusion finds the file.
     pub(crate) fn in_store(&self) -> Result<(ObjectBucket, StorePath), RowsError> {
         match self {
             Self::Remote { bucket, path, .. } => Ok((bucket.clone(), path.clone())),
@@ -311,8 +311,7 @@ impl Folder {
         (is_in_bucket(address) || Path::new(address).is_dir()).then(|| Self::open(address)).transpose()
     }
 
-    /// Address of a file in the form that the engine needs. A Delta table may name files outside of its
-    /// folder.
+    /// Address of a file in the form that DataFusion needs. A Delta table may name files outside of its folder.
     pub(crate) fn address_of(&self, name: &str) -> Result<String, RowsError> {
         let url = self.url.join(name).map_err(|error| self.error(name, &error))?;
         Ok(url.to_string())

@@ -10,8 +10,8 @@ pub(crate) use starling_tensors::table_cells::is_missing_number;
 /// Number of digits of the largest integer.
 const INTEGER_DIGITS_MAX: usize = 19;
 
-/// Types from narrow to wide. A value that fits one type also fits the wider ones, except for flags among
-/// numbers.
+/// Types from narrow to wide. A value that fits one type also fits the wider ones, except that a boolean is not
+/// a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ColumnType {
     Boolean,

@@ -1,4 +1,4 @@
-//! Finds unknown names in SQL. The engine's own messages recommend settings that users do not have.
+//! Finds unknown names in SQL. DataFusion's own messages recommend settings that users do not have.
 
 use datafusion::common::{Column, SchemaError};
 use datafusion::error::DataFusionError;

@@ -1,4 +1,4 @@
-//! Writes strings that are numbers or flags as JSON values, with all the digits that the file has.
+//! Writes numbers and booleans that were kept as the text of an input file as JSON values, with all their digits.
 
 use datafusion::arrow::array::{Array, AsArray, StringArray};
 use datafusion::arrow::datatypes::FieldRef;
@@ -55,8 +55,8 @@ fn in_json(text: &str, kind: ColumnType) -> Option<String> {
         return Some(text.to_owned());
     }
     // `.5` can only be a number, but `+49301234567` may be a telephone number.
-    let is_name = text.starts_with('+') || is_name_in_digits(text);
-    if is_name {
+    let is_identifier = text.starts_with('+') || is_name_in_digits(text);
+    if is_identifier {
         return None;
     }
     let number = text.parse::<f64>().ok()?;

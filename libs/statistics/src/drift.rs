@@ -195,12 +195,12 @@ fn shares(
     reference: &BTreeMap<String, u64>,
     current: &BTreeMap<String, u64>,
 ) -> impl Iterator<Item = (f64, f64)> {
-    let total = |words: &BTreeMap<String, u64>| words.values().sum::<u64>() as f64;
+    let total = |counts: &BTreeMap<String, u64>| counts.values().sum::<u64>() as f64;
     let before = total(reference);
     let now = total(current);
     let known: std::collections::BTreeSet<&String> = reference.keys().chain(current.keys()).collect();
-    let share = |words: &BTreeMap<String, u64>, word: &String, total: f64| {
-        words.get(word).copied().unwrap_or_default() as f64 / total
+    let share = |counts: &BTreeMap<String, u64>, word: &String, total: f64| {
+        counts.get(word).copied().unwrap_or_default() as f64 / total
     };
     let shares: Vec<(f64, f64)> =
         known.into_iter().map(|word| (share(reference, word, before), share(current, word, now))).collect();
@@ -225,8 +225,8 @@ fn homogeneity(
 ) -> Result<f64, InferenceError> {
     let count = |words: &BTreeMap<String, u64>, word: &String| words.get(word).copied().unwrap_or_default();
     let (before, now) = divisors.apply(reference.values().sum(), current.values().sum());
-    let part = before.min(now) / (before + now);
-    let is_frequent = |(one, other): &(f64, f64)| (one + other) * part >= EXPECTED_MIN;
+    let smaller_share = before.min(now) / (before + now);
+    let is_frequent = |(one, other): &(f64, f64)| (one + other) * smaller_share >= EXPECTED_MIN;
     let known: std::collections::BTreeSet<&String> = reference.keys().chain(current.keys()).collect();
     let counts = known.into_iter().map(|word| divisors.apply(count(reference, word), count(current, word)));
     let (mut frequent, rare): (Vec<_>, Vec<_>) = counts.partition(is_frequent);
@@ -236,7 +236,7 @@ fn homogeneity(
         return Ok(1.0);
     }
     let total = frequent.iter().fold((0.0, 0.0), |sum, (one, other)| (sum.0 + one, sum.1 + other));
-    let off = |(one, other): &(f64, f64)| {
+    let term = |(one, other): &(f64, f64)| {
         let expected = (one + other) * total.0 / (total.0 + total.1);
         let expected_other = one + other - expected;
         let distance = (one - expected).powi(2);
@@ -246,7 +246,7 @@ fn homogeneity(
     if total.0 == 0.0 || total.1 == 0.0 {
         return Ok(0.0);
     }
-    chi_squared_upper_tail(frequent.iter().map(off).sum(), frequent.len() as f64 - 1.0)
+    chi_squared_upper_tail(frequent.iter().map(term).sum(), frequent.len() as f64 - 1.0)
 }
 
 #[cfg(test)]

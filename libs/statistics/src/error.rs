@@ -1,4 +1,4 @@
-//! Errors of the inference. Each one names the invalid number, its value, and the valid range.
+//! Errors of statistical inference. Each one names the invalid number, its value, and the valid range.
 
 use thiserror::Error;
 
@@ -43,7 +43,7 @@ pub enum InferenceError {
         have: u64,
         need: u64,
     },
-    /// There are enough observations, but from too few units.
+    /// There are enough observations, but from too few independent units, such as users.
     #[error("what was seen is of about {have} units in an arm, {need} are needed")]
     TooFewUnits {
         /// Approximate number of units.

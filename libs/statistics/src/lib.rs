@@ -1,6 +1,6 @@
-//! Statistical methods for experiments, gates and bandits. They are pure functions of sums, without clock,
-//! random numbers or I/O. The caller writes the results to the log. They are never recomputed when the log is
-//! applied, because floating-point functions may differ between platforms.
+//! Statistical methods for experiments, rollout gates and bandits. They are pure functions of sums, without
+//! clock, random numbers or I/O. The caller writes the results to the Raft log. They are never recomputed when
+//! the log is applied, because floating-point functions may differ between platforms.
 //!
 //! Every formula names its paper, and is tested against results of other implementations (`tests/oracles/`).
 

@@ -1,4 +1,4 @@
-//! Number types for inference that refuse invalid values.
+//! Number types for statistical inference that refuse invalid values.
 
 use std::fmt;
 

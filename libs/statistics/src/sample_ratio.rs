@@ -1,8 +1,8 @@
-//! Checks whether each arm got its intended share of the units. If not, units are lost or duplicated, and no
-//! comparison of the arms is valid.
+//! Checks whether each arm of an experiment got its intended share of the units, such as users. If not, units
+//! are lost or duplicated, and no comparison of the arms is valid.
 //!
-//! All checks are made per stratum: the counts of each stratum are compared with its own weights. Counts are
-//! distinct units (or buckets), never requests.
+//! All checks are made per stratum, a period with one traffic split: its counts are compared with its own
+//! weights. Counts are distinct units (or their hash buckets), never requests.
 //!
 //! - [`SequentialSampleRatio`]: valid at every evaluation. Lindon & Malek, NeurIPS 2022, arXiv:2011.03567. If
 //!   it counts errors instead of units, it tests whether an arm has more errors than its share of the

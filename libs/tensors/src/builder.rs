@@ -1,4 +1,5 @@
-//! Builds the raw contents of a tensor from single values. All entry points use it.
+//! Builds the raw contents (little-endian bytes) of a tensor from single values. The readers of all request
+//! formats, called entry points here, use it.
 
 use half::{bf16, f16};
 use serde_json::Value;
@@ -74,7 +75,7 @@ pub struct Contents {
     pub raw: Vec<u8>,
     /// Positions of the nulls that `raw` does not show as NaN.
     pub missing: Vec<usize>,
-    /// Set if this is a packed column, whose `data_type` is BYTES.
+    /// Set if this is a packed column (see the module `packed`), whose `data_type` is BYTES.
     pub packing: Option<Packing>,
 }
 

@@ -1,5 +1,5 @@
-//! Reads and writes BYTES contents. Each element follows its length in four bytes, little-endian. Elements
-//! may hold any byte, including NUL.
+//! Reads and writes the raw contents of BYTES tensors. Each element is prefixed with its length in four bytes,
+//! little-endian. Elements may hold any byte, including NUL.
 
 use bytes::{BufMut, Bytes};
 

@@ -1,6 +1,6 @@
-//! The one rule for values: a conversion that loses nothing and has one meaning is accepted, and any other is refused.
-//! Floats may be rounded. Tables keep Arrow's vectorised conversion in `rows`, and `tests/interop/test_value_rules.py`
-//! compares all entry points.
+//! The rule for converting a value to a tensor's type: a lossless and unambiguous conversion is accepted, and
+//! any other is refused. Floats may be rounded. The crate `rows` converts tables with Arrow instead, and
+//! `tests/interop/test_value_rules.py` checks that all input formats agree.
 
 /// Values of another kind are always converted: `true` and 1, `41.0`, `"1.5"`, and an integer or a boolean for a string.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +22,7 @@ pub(crate) enum Nulls {
     Recorded,
 }
 
+/// The default: a fraction for an integer type is refused, and so is an overflow.
 pub const VALUES: Coercion = Coercion { keeps_fractions: false, overflows: false, nulls: Nulls::Widen };
 
 /// Rows of plain JSON have no types, so the serving version decides whether it takes fractions for integers.

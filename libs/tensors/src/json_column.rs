@@ -1,5 +1,6 @@
-//! Collects the values of one input as the raw contents of a tensor. The signature gives the type. Errors
-//! describe what was expected and never repeat a value.
+//! Collects the JSON values of one model input, row by row, as the raw contents of a tensor. The model's
+//! signature gives the type. A gap is a missing value. Errors describe what was expected and never repeat a
+//! value.
 
 use std::borrow::Cow;
 
@@ -154,7 +155,7 @@ impl<'s> JsonColumn<'s> {
         self.expected == [-1, -1] && self.lengths.len() == self.rows
     }
 
-    /// Whether the rows make no tensor, but a packed column.
+    /// Whether the rows have different lengths, and so need a packed column (see the module `packed`).
     fn is_ragged(&self) -> bool {
         self.lengths.iter().any(|length| *length != self.lengths[0])
     }
@@ -182,7 +183,7 @@ impl<'s> JsonColumn<'s> {
     fn push_value_gaps(&mut self) {
         if self.lengths.iter().all(Option::is_none) {
             let gaps = std::mem::take(&mut self.lengths).len();
-            // The rule for rows takes every null.
+            // This cannot fail, because `coercion::ROWS` accepts every null.
             let _ = (0..gaps).try_for_each(|_| self.builder.push(Scalar::Null));
             if gaps > 0 && !self.builder.nulls.is_empty() {
                 self.first_null_row = 1;
@@ -212,7 +213,7 @@ impl<'s> JsonColumn<'s> {
                 shape[0] = self.rows as i64;
                 Some(shape)
             }
-            complete if !self.has_row_axis() && self.rows == 1 && fits(given, complete) => {
+            full_shape if !self.has_row_axis() && self.rows == 1 && fits(given, full_shape) => {
                 Some(given.to_vec())
             }
             _ => None,
@@ -450,7 +451,7 @@ pub fn untyped(values: &[Json<'_>], is_key: bool) -> Result<Option<Contents>, Co
             JsonKind::Null => builder.push(Scalar::Null),
             JsonKind::String => builder.push(Scalar::Text(&string(*value)?)),
             _ => match integer_with_point(*value) {
-                Some(complete) if is_key => builder.push(Scalar::Integer(complete.into())),
+                Some(integer) if is_key => builder.push(Scalar::Integer(integer.into())),
                 _ => builder.push(Scalar::Text(value.text())),
             },
         };

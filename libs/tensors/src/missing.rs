@@ -36,7 +36,7 @@ pub const STRINGS_PARAMETER: &str = "starling_mlflow_strings";
 pub const NULL_REFUSED: &str =
     "data has a null; a missing value is NaN in floats, and other types cannot represent one";
 
-/// The value that means the same to a model of records as a key that is left out.
+/// For a model that takes records (dictionaries): the value that has the same effect as leaving a key out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Substitute {

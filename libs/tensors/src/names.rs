@@ -1,5 +1,5 @@
-//! The rule by which every entry point matches names: the exact name, else the only name that matches apart from
-//! upper and lower case, else the only one with the same letters and digits.
+//! The rule for matching the names of fields and columns with a model's inputs: the exact name, else the only
+//! name that matches apart from upper and lower case, else the only one with the same letters and digits.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Converts stored values to the contents of an input tensor.
+//! Converts values that were looked up in a feature store, and are stored as text, to the contents of an input tensor.
 
 use serde_json::Value;
 

@@ -1,5 +1,5 @@
-//! Extra value formats that tables and messages accept but requests do not, because their producers cannot
-//! correct and resend them.
+//! Extra value formats that batch tables and Kafka messages accept but requests do not, because their producers
+//! cannot correct and resend them.
 
 /// Further words for a missing number: PostgreSQL, MySQL and Hive write `\N`, offices a dash, SAS a point.
 const MISSING_NUMBERS: [&str; 6] = ["\\N", "?", "-", ".", "n.a.", "#DIV/0!"];
@@ -23,7 +23,7 @@ pub fn written_list(text: &str) -> Option<Vec<f64>> {
 pub fn row_axes(shape: &[i64]) -> &[i64] {
     match shape {
         [-1 | 1, inner @ ..] => inner,
-        complete => complete,
+        all_axes => all_axes,
     }
 }
 

@@ -78,7 +78,7 @@ pub(crate) fn convert_all(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, 
     if invalid.is_empty() { Ok(values) } else { Err(Lossy) }
 }
 
-/// A slice of lists still has the items of the other rows.
+/// Returns only the items that `offsets` covers, because a sliced list array still has those of the other rows.
 fn used_items(offsets: &OffsetBuffer<i32>, items: &dyn Array) -> (OffsetBuffer<i32>, ArrayRef) {
     let items = items.slice(offsets[0] as usize, offsets.lengths().sum());
     (OffsetBuffer::from_lengths(offsets.lengths()), items)

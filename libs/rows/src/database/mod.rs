@@ -66,11 +66,11 @@ impl DatabaseAddress {
             )));
         };
         let (table, partition) = Partition::at_end_of(table, |_| true);
-        let is_fit = |text: &str, marks: &str| {
+        let is_valid = |text: &str, marks: &str| {
             !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it))
         };
         let is_pair = |(name, value): &PartitionValue| {
-            is_fit(name, "_") && value.as_ref().is_some_and(|it| is_fit(it, "_.:-"))
+            is_valid(name, "_") && value.as_ref().is_some_and(|it| is_valid(it, "_.:-"))
         };
         if !partition.0.iter().all(is_pair) || table == "." {
             let reason = "a partition follows its table, as in db://NAME/TABLE/dt=2026-12-26, and its value has letters, digits and `_.:-`";
@@ -101,7 +101,7 @@ impl DatabaseAddress {
 
     /// The clause that follows the table name in a statement.
     fn where_clause(&self, session: &DbSession) -> String {
-        let one = |column: &PartitionValue| {
+        let comparison = |column: &PartitionValue| {
             let exact = Partition(vec![column.clone()]).condition(sql::quoted).unwrap_or_default();
             let name = sql::quoted(&column.0);
             let text = column.1.as_deref().unwrap_or_default();
@@ -120,7 +120,7 @@ impl DatabaseAddress {
                 _ => exact,
             }
         };
-        let conditions = Vec::from_iter(self.partition.0.iter().map(one));
+        let conditions = Vec::from_iter(self.partition.0.iter().map(comparison));
         if conditions.is_empty() { String::new() } else { format!(" WHERE {}", conditions.join(" AND ")) }
     }
 
@@ -172,7 +172,7 @@ impl DatabaseAddress {
         }
     }
 
-    /// Writes the rows of the query to a Parquet file, without the first `samples`.
+    /// Writes the rows of the query to a Parquet file. Skips the first `samples` rows, which `with_types` has added.
     fn copy(
         &self,
         session: &mut DbSession,

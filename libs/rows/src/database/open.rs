@@ -1,4 +1,4 @@
-//! Opens a database with the driver and the options that its file names.
+//! Connects to a database, with the ADBC driver and the options from the database's TOML file.
 
 use std::collections::HashSet;
 
@@ -79,8 +79,8 @@ impl DatabaseAddress {
 
 /// `None` if the driver does not name its database.
 fn vendor(connection: &ManagedConnection) -> Option<Vendor> {
-    let requested = HashSet::from([InfoCode::VendorName]);
-    let reply = connection.get_info(Some(requested)).ok()?.next()?.ok()?;
+    let info_codes = HashSet::from([InfoCode::VendorName]);
+    let reply = connection.get_info(Some(info_codes)).ok()?.next()?.ok()?;
     if reply.num_rows() == 0 {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Writes rows to a database. Each chunk waits in a table of its own until one transaction adds all of them
-//! to the target.
+//! Writes the output of a batch run to a database. Each chunk of the run (`part`) is written to its own staging
+//! table, and one transaction then adds all of them to the target.
 
 use std::sync::{Arc, OnceLock};
 
@@ -64,19 +64,19 @@ impl DatabaseAddress {
             }
         };
         let flat = Arc::new(Schema::new(schema.fields().iter().map(flat).collect::<Vec<_>>()));
-        let taken = Arc::clone(&flat);
+        let staged_schema = Arc::clone(&flat);
         let rows = rows.map(move |rows| {
-            let fields = schema.fields().iter().zip(taken.fields());
-            let columns = fields.zip(rows.columns()).map(|((field, taken), column)| {
+            let fields = schema.fields().iter().zip(staged_schema.fields());
+            let columns = fields.zip(rows.columns()).map(|((field, staged_schema), column)| {
                 if is_nested(field) {
                     as_json(field, column)
                 } else if is_postgresql {
-                    postgresql::as_storable(column, taken)
+                    postgresql::as_storable(column, staged_schema)
                 } else {
                     Ok(Arc::clone(column))
                 }
             });
-            Ok(RecordBatch::try_new(Arc::clone(&taken), columns.collect::<Result<_, _>>()?)?)
+            Ok(RecordBatch::try_new(Arc::clone(&staged_schema), columns.collect::<Result<_, _>>()?)?)
         });
         let rows = rows.map(|rows: Result<RecordBatch, RowsError>| {
             rows.map_err(|error| ArrowError::ExternalError(Box::new(error)))
@@ -278,10 +278,10 @@ impl DatabaseAddress {
             statements.push(format!("INSERT INTO {table} ({names}) SELECT {values} FROM {from}"));
         }
         statements.extend(self.bad_rows_statements(session, target, &parts));
-        let manual = |on: &str| OptionValue::String(on.to_owned());
+        let option_value = |on: &str| OptionValue::String(on.to_owned());
         session
             .connection
-            .set_option(OptionConnection::AutoCommit, manual("false"))
+            .set_option(OptionConnection::AutoCommit, option_value("false"))
             .map_err(|error| self.error(&error))?;
         let done = statements.iter().try_for_each(|statement| self.execute(session, statement));
         let done = match done {
@@ -291,7 +291,7 @@ impl DatabaseAddress {
                 Err(error)
             }
         };
-        let _ = session.connection.set_option(OptionConnection::AutoCommit, manual("true"));
+        let _ = session.connection.set_option(OptionConnection::AutoCommit, option_value("true"));
         done
     }
 
@@ -341,12 +341,12 @@ impl DatabaseAddress {
 
     /// Tables that earlier runs of the job have staged but not committed.
     fn left_behind(&self, session: &DbSession, run: &RunKey) -> Option<Vec<String>> {
-        let begin = format!("sl_{}_", run.job).replace('-', "_");
-        let pattern = format!("{begin}%");
+        let prefix = format!("sl_{}_", run.job).replace('-', "_");
+        let pattern = format!("{prefix}%");
         let objects =
             session.connection.get_objects(ObjectDepth::Tables, None, None, Some(&pattern), None, None);
         let is_earlier = |name: &&str| {
-            let number = name.strip_prefix(&begin).and_then(|rest| rest.split('_').next());
+            let number = name.strip_prefix(&prefix).and_then(|rest| rest.split('_').next());
             number
                 .and_then(|number| number.parse::<i64>().ok())
                 .is_some_and(|number| run.has_outlived(number))

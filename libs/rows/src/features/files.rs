@@ -91,12 +91,12 @@ fn thumbnails(column: &ArrayRef) -> Result<ArrayRef> {
     }
     let files = cast(column, &DataType::LargeBinary)?;
     let files = || files.as_binary::<i64>().iter().map(Option::unwrap_or_default);
-    let formatted = |file: &[u8]| {
+    let to_thumbnail = |file: &[u8]| {
         let (format, picture) = read(file);
         let png = picture.and_then(|picture| picture.thumbnail_png().ok());
         (format, png.map(|png| format!("data:image/png;base64,{}", STANDARD.encode(png))))
     };
-    let (formats, pictures): (Vec<&str>, Vec<Option<String>>) = files().map(formatted).unzip();
+    let (formats, pictures): (Vec<&str>, Vec<Option<String>>) = files().map(to_thumbnail).unzip();
     let fields: [(&str, ArrayRef); 3] = [
         (FORMAT, Arc::new(StringArray::from(formats))),
         (LENGTH, Arc::new(Int64Array::from_iter_values(files().map(|file| file.len() as i64)))),

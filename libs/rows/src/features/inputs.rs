@@ -1,4 +1,4 @@
-//! Reads a table as the inputs of a model, in the form that the inference log gives them.
+//! Samples a table as a drift baseline. Converts its rows to model inputs, as the inference log would store them.
 
 use std::collections::BTreeMap;
 
@@ -100,13 +100,13 @@ pub async fn read(
 
 /// Converts the rows whose random number is at most the limit. Each part has rows of one shape.
 fn convert(
-    placed: &LocatedBatch,
+    located: &LocatedBatch,
     draws: &[u64],
     limit: u64,
     (inputs, feeds): (&[ColumnSpec], &[InputColumns]),
     quarantine: &Quarantine,
 ) -> Result<Vec<Part>, RowsError> {
-    let all = placed.fed()?;
+    let all = located.fed()?;
     let mut is_kept = draws.iter().map(|draw| *draw <= limit).collect::<Vec<bool>>();
     loop {
         let kept: Vec<usize> = (0..is_kept.len()).filter(|row| is_kept[*row]).collect();
@@ -121,8 +121,8 @@ fn convert(
             Err(invalid) => {
                 for (row, (column, reason)) in invalid {
                     let row = kept[row];
-                    let origin = placed.origin(row);
-                    let values = placed.values(row);
+                    let origin = located.origin(row);
+                    let values = located.values(row);
                     quarantine.take(BadRow { origin, column: Some(column), reason, values })?;
                     is_kept[row] = false;
                 }

@@ -1,5 +1,5 @@
-//! Texts, files and embeddings are compared by measurements, and not by their values. The baseline decides which columns
-//! are of these kinds.
+//! Drift detection compares texts, files and embeddings by measurements such as length, brightness or norm. The
+//! baseline rows decide which columns are of these kinds.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -23,7 +23,7 @@ const DIMENSIONS_MIN: usize = 32;
 /// Lists with fewer distinct vectors than this are also compared element by element. Their measurements would
 /// not fill two bins.
 const DIFFERENT_VECTORS_MIN: u64 = 2 * GROUP_ROWS_MIN;
-/// The vocabularies of all columns must fit into a reference.
+/// The vocabularies of all columns must fit into a reference, which is the stored summary of a baseline.
 const VOCABULARIES_BYTES_MAX: usize = 24 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,7 +124,8 @@ impl Survey {
         })
     }
 
-    /// The lists of `tables` have an element for each column of a table, and stay so unless they are declared.
+    /// Decides which columns are texts or embeddings. `tables` names the lists that were built from several
+    /// columns of a table. They count as embeddings only if the user declares that.
     pub(super) fn kinds(
         &self,
         DeclaredColumns { categorical, embeddings }: &DeclaredColumns,

@@ -1,4 +1,5 @@
 //! Recognizes free text, and measures its length, its script and its share of unknown words. Pure.
+//! Drift detection compares these measurements with those of a baseline, whose stored summary is called a reference.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};

@@ -26,7 +26,7 @@ use crate::model::{ColumnSpec, Tensor};
 pub struct Cases {
     /// The rows as Parquet, with all their columns.
     pub rows: Vec<u8>,
-    /// The decision of each row.
+    /// The prediction id of each row.
     pub decisions: Vec<String>,
     /// The version that served each row.
     pub versions: Vec<String>,
@@ -61,10 +61,10 @@ pub async fn take(
         .unzip();
     let options = MapOptions { maps: Vec::new(), keep: Some(Vec::new()) };
     let feeds = plan::plan(&fields, inputs, &options)?.feeds;
-    let mut requested = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
+    let mut input_rows = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
     let mut incompatible = None;
     while rows.num_rows() > 0 {
-        let invalid = match to_tensors::convert(&requested, inputs, &feeds, &mut 0)? {
+        let invalid = match to_tensors::convert(&input_rows, inputs, &feeds, &mut 0)? {
             Err(invalid) => invalid,
             Ok(values) => {
                 if values.iter().any(|values| values.same_shape_from(0, rows.num_rows()) < rows.num_rows()) {
@@ -83,12 +83,12 @@ pub async fn take(
         incompatible = incompatible.or(first);
         let fits: BooleanArray = (0..rows.num_rows()).map(|row| Some(!invalid.contains_key(&row))).collect();
         rows = filter_record_batch(&rows, &fits)?;
-        requested = filter_record_batch(&requested, &fits)?;
+        input_rows = filter_record_batch(&input_rows, &fits)?;
     }
     Ok(Cases { incompatible, ..Cases::default() })
 }
 
-/// Gives each input one column, from all that have held its name. The logged columns that feed none keep their names.
+/// Merges the logged columns of each input, in all spellings of its name, into one. Other columns keep their names.
 fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<String, ArrayRef>, RowsError> {
     let named = given.fields().iter().map(|field| field.name().clone());
     let mut others = named.zip(given.columns().iter().cloned()).collect::<IndexMap<_, _>>();
@@ -99,11 +99,12 @@ fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<S
         let respelled = respelled
             .into_iter()
             .filter(|it| inputs.iter().all(|other| folded(&other.name) != folded(it.name())));
-        let held = Vec::from_iter(own.into_iter().chain(respelled));
-        held.iter().for_each(|field| drop(others.shift_remove(field.name())));
-        let mut held = Vec::from_iter(held.iter().filter_map(|field| given.column_by_name(field.name())));
-        held.sort_by_key(|values| values.null_count() == values.len());
-        let Some((first, later)) = held.split_first() else { continue };
+        let sources = Vec::from_iter(own.into_iter().chain(respelled));
+        sources.iter().for_each(|field| drop(others.shift_remove(field.name())));
+        let mut sources =
+            Vec::from_iter(sources.iter().filter_map(|field| given.column_by_name(field.name())));
+        sources.sort_by_key(|values| values.null_count() == values.len());
+        let Some((first, later)) = sources.split_first() else { continue };
         let mut all = Arc::clone(first);
         for values in later.iter().filter(|values| values.data_type() == first.data_type()) {
             all = zip(&is_not_null(&all)?, &all, values)?;

@@ -90,6 +90,7 @@ pub(super) struct Holding<'a> {
     pub respelled: Vec<&'a FieldRef>,
 }
 
+/// Finds the columns that store the values logged under `name`.
 pub(super) fn holding<'a>(fields: &'a [FieldRef], name: &str) -> Holding<'a> {
     // Without a column of exactly this name, all that collide with it match.
     let own = suffixed(name);

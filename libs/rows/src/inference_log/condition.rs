@@ -1,5 +1,5 @@
-//! Translates the condition of `starling forget` to SQL. `inputs.customer = 'c-17'` also finds rows that
-//! store the value as a hash or in a column of another type.
+//! Translates the condition of `starling forget`, which erases logged rows, to SQL. `inputs.customer = 'c-17'`
+//! also finds rows that store the value as a hash or in a column of another type.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -454,6 +454,7 @@ struct Others<'a> {
 }
 
 impl Others<'_> {
+    /// Refuses a field that is stored in several columns, and notes a text column that may contain hashes.
     fn look(&mut self, path: &[Ident]) -> Result<(), RowsError> {
         let columns = columns(self.table, path);
         if columns.len() > 1 {

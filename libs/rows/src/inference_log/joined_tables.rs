@@ -1,6 +1,6 @@
-//! Several tables with the same columns, read one after the other. The engine's own UNION fails if a query
-//! needs a field that only some of them have ("UNION field 0 have different type"), so each table is planned
-//! by itself.
+//! Several tables with the same columns, read one after the other. DataFusion's own UNION fails if a query
+//! needs a field that only some of them have ("UNION field 0 have different type"), so each table is planned by
+//! itself.
 
 use std::sync::Arc;
 

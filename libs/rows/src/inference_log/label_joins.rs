@@ -1,5 +1,6 @@
 //! Adds `row` to a join of `labels` with predictions that names only `decision`. Both tables have a row for each row
 //! of a request, so such a join would pair every prediction with the labels of all other rows in its request.
+//! The column `decision` is the prediction id of a request, and `row` is the index within the request.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;

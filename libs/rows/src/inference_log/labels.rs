@@ -57,7 +57,7 @@ async fn select(
     planned(context, std::slice::from_ref(recording), predictions, wanted).await
 }
 
-/// The columns of a model's predictions by which labels find their rows.
+/// Selects the columns by which labels are matched with a model's predictions. `decision` is the prediction id.
 pub(super) fn logged(model: &str, predictions: DataFrame) -> Result<DataFrame, RowsError> {
     let columns = ["time", "decision", "row", "request_id", "outcome", "arm"].map(ident);
     let of_rankings =
@@ -110,9 +110,9 @@ async fn planned(
     let mut labels = Vec::new();
     let mut feedback = BTreeSet::new();
     for LoggedTables { model, tables } in recordings {
-        for (index, _) in tables.iter().filter_map(|table| table.rsplit_once('/')) {
-            labels.push(format!("{index}/{LABELS_FOLDER}/{model}"));
-            feedback.insert(format!("{index}/{FEEDBACK_TABLE}"));
+        for (folder, _) in tables.iter().filter_map(|table| table.rsplit_once('/')) {
+            labels.push(format!("{folder}/{LABELS_FOLDER}/{model}"));
+            feedback.insert(format!("{folder}/{FEEDBACK_TABLE}"));
         }
     }
     let labels = joined_or_empty(context, &labels, &InferenceLogRows::Labels(Vec::new()), &[]).await?;

@@ -46,6 +46,7 @@ fn values(tables: &[Schema], column: &str, data_type: &DataType) -> Result<Vec<E
     tables.iter().map(value).collect()
 }
 
+/// For each table, an expression that builds the struct `column` with the fields of all tables.
 fn objects(tables: &[Schema], column: &str) -> Result<Vec<Expr>, RowsError> {
     let tables: Vec<PhysicalColumns<'_>> = tables.iter().map(|table| held(table, column)).collect();
     let names = names(&tables);
@@ -54,11 +55,11 @@ fn objects(tables: &[Schema], column: &str) -> Result<Vec<Expr>, RowsError> {
     let mut objects = Vec::with_capacity(tables.len());
     for table in &tables {
         let mut fields = Vec::with_capacity(2 * in_order.len());
-        for known in &in_order {
-            fields.push(lit(names[known].as_str()));
-            fields.push(match table.get(known) {
+        for logical in &in_order {
+            fields.push(lit(names[logical].as_str()));
+            fields.push(match table.get(logical) {
                 Some(field) => get_field(ident(column), *field),
-                None => nothing(known.1)?,
+                None => nothing(logical.1)?,
             });
         }
         objects.push(named_struct(fields));

@@ -1,5 +1,6 @@
 //! Removes feedback and labels whose prediction has expired. They have no timestamp that shows this: the
 //! sender chooses `observed_at`, and they may arrive at any node, long after their prediction.
+//! An outcome is one row of feedback or one label, and a decision is a prediction id.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -121,7 +122,7 @@ impl InferenceLogTable {
         complete_until: Option<i64>,
     ) -> Result<(), RowsError> {
         let written = file.modification_time().saturating_mul(1_000);
-        let goes = |outcome: &Outcome| {
+        let is_removed = |outcome: &Outcome| {
             let found = index.get(&outcome.model)?.get(&outcome.id)?;
             let is_overdue = complete_until.is_some_and(|until| match outcome.id {
                 Id::Decision(_) => written < until,
@@ -132,7 +133,7 @@ impl InferenceLogTable {
             Some(found.takes_along(outcome, is_overdue))
         };
         let staying = |batch: &RecordBatch| -> Result<BooleanArray, RowsError> {
-            let stays = |outcome: &Option<Outcome>| Some(outcome.as_ref().and_then(goes) != Some(true));
+            let stays = |outcome: &Option<Outcome>| Some(outcome.as_ref().and_then(is_removed) != Some(true));
             Ok(outcomes(batch)?.iter().map(stays).collect())
         };
         let rows = self.read(files).await?;
@@ -144,11 +145,11 @@ impl InferenceLogTable {
         if !has_expired {
             return Ok(());
         }
-        let left = rows.execute_stream().await?.err_into::<RowsError>().map(|batch| {
+        let remaining = rows.execute_stream().await?.err_into::<RowsError>().map(|batch| {
             let batch = batch?;
             Ok(filter_record_batch(&batch, &staying(&batch)?)?)
         });
-        self.replace(files, left, true).await.map(drop)
+        self.replace(files, remaining, true).await.map(drop)
     }
 }
 

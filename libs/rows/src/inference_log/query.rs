@@ -407,10 +407,10 @@ impl Writer {
     fn write(&mut self, batch: RecordBatch) -> Result<(), RowsError> {
         match self {
             Self::Preview { rows, count, .. } => {
-                let left = DISPLAYED_MAX.saturating_sub(*count as usize).min(batch.num_rows());
+                let preview_rows = DISPLAYED_MAX.saturating_sub(*count as usize).min(batch.num_rows());
                 *count += batch.num_rows() as u64;
-                if left > 0 {
-                    rows.push(batch.slice(0, left));
+                if preview_rows > 0 {
+                    rows.push(batch.slice(0, preview_rows));
                 }
                 Ok(())
             }
@@ -459,12 +459,12 @@ fn as_array(path: &Path) -> Result<(), RowsError> {
     let lines = BufReader::new(File::open(path)?).lines();
     let temp_path = path.with_extension("array");
     let mut out = BufWriter::new(File::create(&temp_path)?);
-    let mut before = "[";
+    let mut separator = "[";
     for line in lines {
-        write!(out, "{before}{}", line?)?;
-        before = ",\n";
+        write!(out, "{separator}{}", line?)?;
+        separator = ",\n";
     }
-    writeln!(out, "{}]", if before == "[" { "[" } else { "" })?;
+    writeln!(out, "{}]", if separator == "[" { "[" } else { "" })?;
     out.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     Ok(std::fs::rename(temp_path, path)?)
 }

@@ -1,4 +1,6 @@
 //! Converts requests and their responses to a table, with one row for each row that the model scored.
+//! A decision is a prediction id, an epoch is a revision of the traffic split, and the propensity is the
+//! probability with which the request was assigned to its version.
 
 use std::collections::{HashMap, HashSet};
 use std::iter::repeat_n;
@@ -507,10 +509,10 @@ struct Gathered {
 
 impl Gathered {
     fn add(&mut self, before: usize, rows: usize, value: &LoggedValue, lengths: &[usize]) {
-        let is_of_all = value.shape.is_empty();
-        let own = if is_of_all { 1 } else { rows as u32 };
+        let is_shared = value.shape.is_empty();
+        let value_count = if is_shared { 1 } else { rows as u32 };
         self.lengths.resize(lengths.len(), Vec::new());
-        let mut lists = own as usize;
+        let mut lists = value_count as usize;
         for (known, length) in self.lengths.iter_mut().zip(lengths) {
             if value.lengths.is_empty() {
                 known.extend(repeat_n(*length, lists));
@@ -527,14 +529,15 @@ impl Gathered {
             self.gaps[first + position] = true;
         }
         self.indexes.resize(before, None);
-        let stands_once = value.raw.len().saturating_mul(rows) > REPEATED_BYTES_MAX;
+        let is_stored_once = value.raw.len().saturating_mul(rows) > REPEATED_BYTES_MAX;
         let index = |row: usize| {
-            let position = if is_of_all { 0 } else { row as u32 };
-            let is_left_out = (is_of_all && row > 0 && stands_once) || value.lengths.get(row) == Some(&None);
+            let position = if is_shared { 0 } else { row as u32 };
+            let is_left_out =
+                (is_shared && row > 0 && is_stored_once) || value.lengths.get(row) == Some(&None);
             (!is_left_out).then_some(self.values + position)
         };
         self.indexes.extend((0..rows).map(index));
-        self.values += own;
+        self.values += value_count;
     }
 
     fn finish(mut self, element: Element, depth: usize, rows: usize) -> Result<ArrayRef, RowsError> {

@@ -1,5 +1,5 @@
-//! Hands the tensors of each call of a model to the inference log, with the columns that are logged with
-//! them.
+//! Lets batch scoring write to the inference log: passes on the tensors of each model call, together with the
+//! pass-through columns (`kept`).
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, UInt32Array};
 use datafusion::arrow::compute::{cast, take};

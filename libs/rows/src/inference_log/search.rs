@@ -1,4 +1,5 @@
 //! Finds the rows that a condition matches, before they are erased.
+//! The journal buffers logged requests in segments until they are added to a table. A decision is a prediction id.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
-//! In logs of earlier releases, a rejected request could take an input's column with a value of the wrong
-//! shape. The served rows then went into a column such as `amount_float64`, to which queries for
-//! `inputs.amount` are redirected.
+//! Redirects queries away from spoiled columns. In logs of earlier releases, a rejected request could spoil an
+//! input's column by creating it with the wrong shape. The served rows then went into a column such as
+//! `amount_float64`, which queries for `inputs.amount` read instead.
 
 use std::collections::HashMap;
 use std::sync::Arc;

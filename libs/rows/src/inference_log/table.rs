@@ -1,5 +1,6 @@
 //! A Delta table of the inference log. Each segment of the journal is added only once, small files are
 //! merged, and old rows are removed.
+//! The journal is a node's buffer of logged requests. A file is "named" if a commit of the table refers to it.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -190,14 +191,14 @@ impl InferenceLogTable {
         rows: &mut InferenceLogRows,
         left_out: &mut usize,
     ) -> Result<(), RowsError> {
-        let invalid = |error| self.error(&error);
+        let to_error = |error| self.error(&error);
         let table = self.open().await?;
         if let Some(table) = &table
-            && has(table, segment).await.map_err(invalid)?
+            && has(table, segment).await.map_err(to_error)?
         {
             return Ok(());
         }
-        let known = table.as_ref().map(schema_of).transpose().map_err(invalid)?;
+        let known = table.as_ref().map(schema_of).transpose().map_err(to_error)?;
         let known = known.unwrap_or_else(|| Arc::new(Schema::empty()));
         rows.leave_out_stray_bytes(&known);
         *left_out += rows.limit_parameters(&known);
@@ -205,13 +206,13 @@ impl InferenceLogTable {
         let mut table = match table {
             Some(table) => table,
             None => {
-                let columns = columns(&rows.schema()).map_err(invalid)?;
+                let columns = columns(&rows.schema()).map_err(to_error)?;
                 let made = CreateBuilder::new()
                     .with_location(self.folder.url.as_str())
                     .with_columns(columns)
                     .with_configuration(self.properties())
                     .with_save_mode(SaveMode::ErrorIfExists);
-                made.await.map_err(invalid)?
+                made.await.map_err(to_error)?
             }
         };
         let _lock = self.lock(APPENDING, File::lock_shared).await?;
@@ -219,11 +220,11 @@ impl InferenceLogTable {
         let transaction = Transaction::new_with_last_update(&segment.job, segment.number, now);
         let properties = CommitProperties::default().with_application_transaction(transaction);
         let mut writer =
-            RecordBatchWriter::for_table(&table).map_err(invalid)?.with_commit_properties(properties);
-        writer.write_with_mode(rows, WriteMode::MergeSchema).await.map_err(invalid)?;
+            RecordBatchWriter::for_table(&table).map_err(to_error)?.with_commit_properties(properties);
+        writer.write_with_mode(rows, WriteMode::MergeSchema).await.map_err(to_error)?;
         let Err(error) = writer.flush_and_commit(&mut table).await else { return Ok(()) };
         self.remove_uncommitted(&writer.flush().await.unwrap_or_default(), &error).await?;
-        Err(invalid(error))
+        Err(to_error(error))
     }
 
     /// Deletes the files of a commit that has lost against another writer. `forget` would have to wait for them.
@@ -260,7 +261,7 @@ impl InferenceLogTable {
         self.sweep(VacuumMode::Full, READ_TIME_MAX.max(COMMIT_TIME_MAX) / self.speedup.get()).await
     }
 
-    /// Tables of earlier releases do not have the property.
+    /// Sets `MARKERS_KEPT` on a table of an earlier release, which does not have this property.
     async fn limit_markers(&self) -> Result<(), RowsError> {
         let (Some(table), invalid) = (self.open().await?, |error| self.error(&error)) else { return Ok(()) };
         if table.snapshot().map_err(invalid)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
@@ -312,14 +313,14 @@ impl InferenceLogTable {
             self.sweep(VacuumMode::Full, unnamed_for).await?;
             self.remove_torn(unnamed_for)?;
         }
-        let left = self.folder.answers().await?;
+        let remaining_files = self.folder.answers().await?;
         // The files were listed before the log is read, so the log names those that were committed in
         // between.
         let Some(table) = self.open().await? else { return Ok(true) };
         let files = table.snapshot().map_err(|error| self.error(&error))?.log_data();
         let named: HashSet<String> = files.iter().map(|file| file.path().into_owned()).collect();
         let is_unnamed = |name: &String| name.ends_with(".parquet") && !named.contains(name);
-        for name in left.into_iter().filter(is_unnamed) {
+        for name in remaining_files.into_iter().filter(is_unnamed) {
             let context = super::query::context(&self.folder)?;
             let rows = context.read_parquet(self.folder.address_of(&name)?, ParquetReadOptions::default());
             let rows = rows.await?;
@@ -392,20 +393,20 @@ impl InferenceLogTable {
         changes: bool,
     ) -> Result<bool, RowsError> {
         let table = self.existing().await?;
-        let invalid = |error| self.error(&error);
+        let to_error = |error| self.error(&error);
         // A commit notices only the changes after this moment.
-        if !names_all(&table, files).map_err(invalid)? {
+        if !names_all(&table, files).map_err(to_error)? {
             return Ok(false);
         }
-        let mut writer = RecordBatchWriter::for_table(&table).map_err(invalid)?;
+        let mut writer = RecordBatchWriter::for_table(&table).map_err(to_error)?;
         while let Some(batch) = rows.next().await {
             let batch = batch?;
             (self.on_progress)();
             if batch.num_rows() > 0 {
-                writer.write(batch).await.map_err(invalid)?;
+                writer.write(batch).await.map_err(to_error)?;
             }
         }
-        let written = writer.flush().await.map_err(invalid)?;
+        let written = writer.flush().await.map_err(to_error)?;
         let added = written.iter().cloned().map(|mut add| {
             add.data_change = changes;
             Action::Add(add)
@@ -417,14 +418,14 @@ impl InferenceLogTable {
         } else {
             DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX }
         };
-        let snapshot = table.snapshot().map_err(invalid)?.snapshot();
+        let snapshot = table.snapshot().map_err(to_error)?.snapshot();
         let commit =
             CommitBuilder::from(CommitProperties::default()).with_actions(removed.chain(added).collect());
         let Err(error) = commit.build(Some(snapshot), table.log_store(), operation).await else {
             return Ok(true);
         };
         self.remove_uncommitted(&written, &error).await?;
-        if is_conflict(&error) { Ok(false) } else { Err(invalid(error)) }
+        if is_conflict(&error) { Ok(false) } else { Err(to_error(error)) }
     }
 
     /// Deletes files that the table has not used for this long. Full mode also deletes files that were never

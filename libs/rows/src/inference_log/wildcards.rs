@@ -40,7 +40,7 @@ struct StructColumn<'a> {
 }
 
 impl<'a> StructColumn<'a> {
-    /// The fields that replace a spoiled one; `None` for any other.
+    /// The fields that replace a spoiled one (see the module `spoiled_columns`); `None` for any other.
     fn replacements(&self, field: &FieldRef) -> Option<Vec<&'a FieldRef>> {
         let names = self.spoiled?.get(field.name())?;
         Some(self.fields.iter().filter(|field| names.contains(field.name())).collect())
@@ -170,17 +170,19 @@ impl WildcardExpander<'_> {
 
     /// Fields of a struct column, which `parts` names with or without its table.
     fn fields(&self, select: &Select, parts: &[Ident]) -> Option<StructColumn<'_>> {
-        let (column, of) = parts.split_last()?;
+        let (column, qualifier) = parts.split_last()?;
         let joined = select.from.iter().flat_map(|from| {
             std::iter::once(&from.relation).chain(from.joins.iter().map(|join| &join.relation))
         });
         let named: Vec<(String, &String, &SchemaRef)> =
             joined.filter_map(|table| self.named(table)).collect();
         // This is the star of a table.
-        if of.is_empty() && named.iter().any(|(name, ..)| *name == column.value) {
+        if qualifier.is_empty() && named.iter().any(|(name, ..)| *name == column.value) {
             return None;
         }
-        let mut matching = named.iter().filter(|(name, ..)| of.last().is_none_or(|of| of.value == *name));
+        let mut matching = named
+            .iter()
+            .filter(|(name, ..)| qualifier.last().is_none_or(|qualifier| qualifier.value == *name));
         matching.find_map(|(_, table, schema)| {
             match schema.field_with_name(&column.value).ok()?.data_type() {
                 DataType::Struct(fields) => Some(StructColumn {

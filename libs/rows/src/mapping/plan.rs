@@ -72,7 +72,7 @@ impl Mapping {
         same.into_iter().chain(others.into_iter().map(words)).collect::<Vec<_>>().join("; ")
     }
 
-    /// Names the keys of a model of records for which the table has no column.
+    /// Warns of inputs that have no column, if the model takes records (dictionaries) whose keys may be absent.
     pub fn warning(&self, inputs: &[ColumnSpec]) -> Option<String> {
         let fed = inputs.iter().zip(&self.feeds);
         let lacking =
@@ -84,9 +84,9 @@ impl Mapping {
     /// Like [`Self::describe`], for a text that is stored. A column of text that feeds an input of another name is not
     /// named unless the user has chosen it, because in a file without a header its name is the first value.
     pub fn describe_without_values(&self, inputs: &[ColumnSpec], options: &MapOptions) -> String {
-        let mut formatted = self.clone();
+        let mut redacted = self.clone();
         for (feed, input) in
-            formatted.feeds.iter_mut().zip(inputs).filter(|(_, input)| input.element == Element::Bytes)
+            redacted.feeds.iter_mut().zip(inputs).filter(|(_, input)| input.element == Element::Bytes)
         {
             let is_chosen =
                 similar_names(&input.name, options.maps.iter().map(|(_, to)| to.as_str())).is_some();
@@ -95,7 +95,7 @@ impl Mapping {
                 *feed = InputColumns::Column("the remaining text of each row".to_owned());
             }
         }
-        formatted.describe(inputs)
+        redacted.describe(inputs)
     }
 
     /// The columns that feed the model, each once.
@@ -184,9 +184,9 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
             kept
         }
     };
-    let open: Vec<usize> = (0..inputs.len()).filter(|index| feeds[*index].is_none()).collect();
-    let matches = names.assign(open.iter().map(|index| inputs[*index].name.as_str()));
-    for (input, found) in open.into_iter().zip(matches) {
+    let unassigned: Vec<usize> = (0..inputs.len()).filter(|index| feeds[*index].is_none()).collect();
+    let matches = names.assign(unassigned.iter().map(|index| inputs[*index].name.as_str()));
+    for (input, found) in unassigned.into_iter().zip(matches) {
         let spec = &inputs[input];
         let found = found.filter(|index| can_fill(&columns[*index], spec));
         let by_own_name = found.map(|index| InputColumns::Column(names.list[index].to_owned()));
@@ -467,20 +467,20 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
         Vec::new()
     };
     let sure = of_kind(wanted);
-    let mut there = match &sure[..] {
+    let mut available = match &sure[..] {
         [] => format!("there are none of {kind}"),
         _ => format!("there are {} of {kind}: {}", sure.len(), listed(sure.iter().map(String::as_str))),
     };
     if !doubtful.is_empty() {
         let doubtful = listed(doubtful.iter().map(String::as_str));
-        there.push_str(&format!("; these may be numbers or not: {doubtful}"));
+        available.push_str(&format!("; these may be numbers or not: {doubtful}"));
     }
     let takes = values.map_or_else(|| "some".to_owned(), |values| values.to_string());
     // Identifiers usually come before the features.
     let wanted = usize::try_from(values.unwrap_or(1)).unwrap_or(1);
     let (others, features) = matching.split_at(matching.len().saturating_sub(wanted));
     let name = &input.name;
-    let such = match others {
+    let advice = match others {
         [] => format!("--map COLUMN,COLUMN,…={name} names the columns that feed it"),
         _ if features.len() > NAMES_DISPLAYED => {
             format!("--keep names the columns that are not features, such as --keep {}", others.join(","))
@@ -494,7 +494,7 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
     let description = format!(
         "no column name matches the input '{name}', which takes {takes} values of {kind} from each row"
     );
-    Err(RowsError::quoting(&description, format!("{description}; {there}. {such}")))
+    Err(RowsError::quoting(&description, format!("{description}; {available}. {advice}")))
 }
 
 /// A value that is not a number, from a column that may hold numbers; empty if the column has no values.

@@ -296,13 +296,13 @@ fn fit(spec: &ColumnSpec, count: usize, nesting: &[usize]) -> Result<Vec<i64>, S
 
 pub(super) type Reasons = Vec<(usize, String)>;
 
-/// Converts one column. `kind` is the type of the values, if the column holds the text of a file. `extra` is
-/// the number of columns that feed the input together.
+/// Converts one column. `kind` is the type of the values, if the column holds the text of a file.
+/// `column_count` is the number of columns that feed the input together.
 fn column_values(
     column: &ArrayRef,
     kind: Option<ColumnType>,
     spec: &ColumnSpec,
-    extra: usize,
+    column_count: usize,
     missing: &mut usize,
 ) -> Result<(ColumnValues, Reasons), String> {
     let kind = kind.unwrap_or(ColumnType::Text);
@@ -312,7 +312,7 @@ fn column_values(
     if column.data_type() == &DataType::Utf8
         && spec.element != Element::Bytes
         && kind == ColumnType::Text
-        && extra == 1
+        && column_count == 1
         && values_wanted != 1
     {
         // In a CSV file, a list can only be written as text.
@@ -321,10 +321,10 @@ fn column_values(
         invalid = reasons;
     }
     let mut levels = Vec::new();
-    let is_complete =
+    let is_single_element =
         |column: &ArrayRef| spec.element == Element::Bytes && column.data_type() == &DataType::Binary;
-    while let Some((offsets, values)) = if is_complete(&column) { None } else { lists(&column) } {
-        if extra > 1 {
+    while let Some((offsets, values)) = if is_single_element(&column) { None } else { lists(&column) } {
+        if column_count > 1 {
             return Err("it has lists, and feeds an input together with other columns".to_owned());
         }
         let missing = (0..column.len()).filter(|row| column.is_null(*row));
@@ -443,8 +443,8 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         // ONNX has no missing text. The imputers of scikit-learn look for an empty one.
         let bytes = bytes.as_binary::<i32>();
         let gap = if spec.takes_gaps { MISSING_TEXT } else { &[] };
-        let complete = BinaryArray::from_iter_values(bytes.iter().map(|text| text.unwrap_or(gap)));
-        return Ok((Arc::new(complete), Vec::new()));
+        let filled = BinaryArray::from_iter_values(bytes.iter().map(|text| text.unwrap_or(gap)));
+        return Ok((Arc::new(filled), Vec::new()));
     }
     let (column, mut invalid) = match source {
         DataType::Utf8 => {
@@ -564,6 +564,7 @@ fn has_infinities(values: &ArrayRef) -> bool {
     }
 }
 
+/// Replaces nulls by NaN.
 fn without_gaps(values: &ArrayRef) -> ArrayRef {
     fn filled<T: ArrowPrimitiveType>(values: &ArrayRef, gap: T::Native) -> ArrayRef {
         let values = values.as_primitive::<T>().iter().map(|value| value.unwrap_or(gap));

@@ -31,7 +31,7 @@ impl<Class: Clone + PartialEq> ScoresByClass<Class> {
     }
 }
 
-/// The lowest and the highest score, without the rows that may be missed.
+/// The lowest and the highest score, after trimming one in `MISS_AMONG` scores from each end.
 fn bulk(mut scores: Vec<f64>) -> (f64, f64) {
     let missed = scores.len() / MISS_AMONG;
     let last = scores.len() - 1;
@@ -39,7 +39,7 @@ fn bulk(mut scores: Vec<f64>) -> (f64, f64) {
     (at(missed), at(last - missed))
 }
 
-/// `setting` names the score.
+/// Builds the error message. `setting` is the flag or setting with which the user can choose another score.
 pub(super) fn contradiction(name: &str, setting: &str) -> String {
     format!(
         "'{name}' does not follow the predicted class, so it may be the confidence in the winning class; name the output with the probability of one class in {setting}"

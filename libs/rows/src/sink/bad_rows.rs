@@ -1,4 +1,5 @@
-//! The files with the bad rows of a job. They are replaced together with the rows of their partition.
+//! Names and lists the files with the rows that a job could not score. They are replaced together with the
+//! output of their partition.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 

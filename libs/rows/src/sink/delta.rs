@@ -54,9 +54,9 @@ impl DeltaSink {
         rows: SchemaRef,
     ) -> Result<Self, RowsError> {
         let table = writable(&folder, target).await?;
-        let kept = table.as_ref().and_then(schema_of).unwrap_or_else(|| Arc::new(Schema::empty()));
-        let binding = PartitionBinding::for_table(target.partition(), &rows, &kept);
-        let (own, made) = own_columns(&folder, &binding.schema_with_columns())?;
+        let table_schema = table.as_ref().and_then(schema_of).unwrap_or_else(|| Arc::new(Schema::empty()));
+        let binding = PartitionBinding::for_table(target.partition(), &rows, &table_schema);
+        let (own, delta_columns) = own_columns(&folder, &binding.schema_with_columns())?;
         let invalid = |error: DeltaTableError| RowsError::storage(&folder.name, error);
         let incompatible = |reason: String| other_columns(&folder.name, reason);
         let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(invalid)?;
@@ -64,7 +64,7 @@ impl DeltaSink {
             snapshot.map_or(&target.partition_by[..], |it| it.metadata().partition_columns()).to_vec();
         let (writer, indexes, columns) = match (
             table.as_ref().zip(snapshot),
-            indexes_of(&folder.name, &kept, &own),
+            indexes_of(&folder.name, &table_schema, &own),
         ) {
             (Some((table, snapshot)), Ok(indexes)) => {
                 let columns = snapshot.schema().fields().cloned().collect();
@@ -74,7 +74,7 @@ impl DeltaSink {
             _ => {
                 // A column that can stay keeps its comment and its constraints.
                 let stays = |field: &FieldRef| {
-                    let is_fit = kept
+                    let is_fit = table_schema
                         .field_with_name(field.name())
                         .is_ok_and(|it| fits(field.data_type(), it.data_type()));
                     if !is_fit {
@@ -91,7 +91,10 @@ impl DeltaSink {
                     )));
                 }
                 let columns = Vec::from_iter(
-                    own.fields().iter().zip(made).map(|(field, made)| stays(field).unwrap_or(made)),
+                    own.fields()
+                        .iter()
+                        .zip(delta_columns)
+                        .map(|(field, delta_columns)| stays(field).unwrap_or(delta_columns)),
                 );
                 let all =
                     StructType::try_new(columns.clone()).map_err(|error| incompatible(error.to_string()))?;
@@ -164,10 +167,10 @@ fn own_columns(folder: &Folder, rows: &Schema) -> Result<(SchemaRef, Vec<StructF
     let fields =
         rows.fields().iter().map(|field| (**field).clone().with_data_type(storable(field.data_type())));
     let schema = normalize_for_delta(&Arc::new(Schema::new(fields.collect::<Vec<_>>())));
-    let mut made = Vec::with_capacity(schema.fields().len());
+    let mut delta_columns = Vec::with_capacity(schema.fields().len());
     for field in schema.fields() {
         let one = Schema::new(vec![Arc::clone(field)]);
-        made.extend(columns(&one).map_err(|error| {
+        delta_columns.extend(columns(&one).map_err(|error| {
             let reason = format!("Delta tables have no such column as '{}': {error}", field.name());
             RowsError::file(
                 &folder.name,
@@ -175,7 +178,7 @@ fn own_columns(folder: &Folder, rows: &Schema) -> Result<(SchemaRef, Vec<StructF
             )
         })?);
     }
-    Ok((schema, made))
+    Ok((schema, delta_columns))
 }
 
 /// `None` if the folder has no table.
@@ -350,6 +353,7 @@ pub(crate) fn columns(schema: &Schema) -> Result<Vec<StructField>, DeltaTableErr
     Ok(fields.collect::<Result<_, _>>()?)
 }
 
+/// Whether the table has committed this run, or a later run of the same job.
 pub(crate) async fn has(table: &DeltaTable, run: &RunKey) -> Result<bool, DeltaTableError> {
     let last = table.snapshot()?.snapshot().transaction_version(table.log_store().as_ref(), &run.job).await?;
     Ok(last.is_some_and(|last| last >= run.number))

@@ -1,4 +1,4 @@
-//! Finds the folders of a destination's other dates.
+//! For a job that writes one folder per date, finds the output folders of the other dates.
 
 use glob::Pattern;
 use object_store::ListResult;

@@ -38,12 +38,12 @@ pub(super) async fn any_has_rows(folder: &Folder, files: &[String]) -> Result<bo
 }
 
 async fn is_empty(folder: &Folder, file: &str) -> Result<bool, RowsError> {
-    let ending = file.rsplit('.').next();
-    if ending == Some("parquet") {
+    let extension = file.rsplit('.').next();
+    if extension == Some("parquet") {
         return Ok(parquet_footer(folder, file).await?.is_some_and(|it| it.file_metadata().num_rows() == 0));
     }
     let bytes = folder.tail(file, HEADER_BYTES_MAX).await?;
-    Ok(match (ending, bytes.split_last_chunk::<AVRO_MARKER_BYTES>()) {
+    Ok(match (extension, bytes.split_last_chunk::<AVRO_MARKER_BYTES>()) {
         _ if bytes.len() as u64 == HEADER_BYTES_MAX => false,
         (Some("csv"), _) => bytes.split_inclusive(|byte| *byte == b'\n').count() <= 1,
         (Some("avro"), Some((before, marker))) => before.windows(AVRO_MARKER_BYTES).all(|it| it != marker),

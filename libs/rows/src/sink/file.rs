@@ -72,9 +72,9 @@ impl FileSink {
         let persist = |temp_file: NamedTempFile| {
             if is_once { temp_file.persist_noclobber(&address) } else { temp_file.persist(&address) }
         };
-        let kept =
+        let persisted =
             temp_file.as_file().sync_all().and_then(|()| persist(temp_file).map_err(|error| error.error));
-        kept.map(drop).map_err(|error| RowsError::file(address, error))
+        persisted.map(drop).map_err(|error| RowsError::file(address, error))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds rows that another program has laid out differently, and that an output would double or hide.
+//! Finds existing files, written by another program in another layout, that a new output would duplicate or hide.
 
 use super::SinkFormat;
 use super::existing_rows::parquet_footer;

@@ -20,26 +20,26 @@ impl SinkTarget {
             // These targets delete no files.
             Destination::Folder(_) | Destination::Stdout | Destination::Table(_) => return Ok(()),
         };
-        let may_be = |address: &&String| {
+        let may_overlap = |address: &&String| {
             *address != "-"
                 && database::DatabaseAddress::parse(address).is_none()
                 && is_in_bucket(address) == is_in_bucket(to)
         };
-        let from: Vec<String> = from.iter().filter(may_be).cloned().collect();
+        let from: Vec<String> = from.iter().filter(may_overlap).cloned().collect();
         // Missing files are reported when they are read.
         let mut read = files_behind(&from).await.unwrap_or_default();
         if self.format == Some(SinkFormat::Delta) && !self.partition().is_complete() {
             let replaced = self.replaced_file_names(to).await?;
             read.retain(|file| replaced.contains(file_name(file)));
         }
-        let is_taken = |file: &&String| {
+        let is_overwritten = |file: &&String| {
             if is_in_bucket(to) {
                 is_same_address(to, file, is_folder)
             } else {
                 is_same_file(Path::new(to), Path::new(file), is_folder)
             }
         };
-        match read.iter().find(is_taken) {
+        match read.iter().find(is_overwritten) {
             None => Ok(()),
             Some(file) => Err(RowsError::file(
                 to,
@@ -62,11 +62,11 @@ fn file_name(path: &str) -> &str {
 }
 
 fn is_same_address(to: &str, read: &str, is_folder: bool) -> bool {
-    let complete = |address: &str| {
+    let normalize = |address: &str| {
         let (bucket, path) = ObjectBucket::new(address).ok()?;
         Some(format!("{}{}", bucket.url, path.trim_matches('/')))
     };
-    match (complete(to), complete(read)) {
+    match (normalize(to), normalize(read)) {
         (Some(to), Some(read)) if is_folder => read.starts_with(&format!("{}/", to.trim_end_matches('/'))),
         (Some(to), Some(read)) => to == read,
         _ => false,

@@ -1,5 +1,6 @@
-//! Binds rows to the partition that their destination names. If they have its column, every value must be the
-//! address's. If they do not have it, the address supplies it.
+//! Checks output rows against the partition in the destination's address, such as `dt=2026-12-26`. If the rows
+//! have the partition column, every value must equal the one in the address. Otherwise the address supplies the
+//! column.
 
 use std::sync::Arc;
 

@@ -19,7 +19,8 @@ pub struct PlannedTarget {
     existing: Option<IfExists>,
     partition_by: Vec<String>,
     partition: Partition,
-    /// `None` if a node that would ignore them may score a part, or if only the part sees the input.
+    /// The output types. `None` if an older node, which would ignore them, may score a part of the run, or if
+    /// the input is not read until the part is scored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub types: Option<OutputTypes>,
 }
@@ -49,6 +50,7 @@ impl SinkTarget {
         Ok(self)
     }
 
+    /// Redirects the target to the existing table that contains its address.
     fn enter(&mut self, name: &str, table: EnclosingTable, is_folder: bool) -> Result<(), RowsError> {
         let EnclosingTable { kind, root, inside } = table;
         let refused = |reason: String| Err(RowsError::file(name, reason));
@@ -126,7 +128,7 @@ impl SinkTarget {
                 columns_below(Folder::existing(root).ok().flatten()).await.ok().flatten().unwrap_or_default()
             }
         };
-        let holder = |column: &String| {
+        let reason_to_keep = |column: &String| {
             if kept.iter().any(|it| it.eq_ignore_ascii_case(column)) {
                 Some("`keep` names it")
             } else {
@@ -134,9 +136,9 @@ impl SinkTarget {
             }
         };
         self.placement.warning = partition.0.iter().find_map(|(column, _)| {
-            Some(format!("the files have the column '{column}' because {}, so pandas cannot read all partitions together", holder(column)?))
+            Some(format!("the files have the column '{column}' because {}, so pandas cannot read all partitions together", reason_to_keep(column)?))
         });
-        partition.0.retain(|(column, _)| holder(column).is_none());
+        partition.0.retain(|(column, _)| reason_to_keep(column).is_none());
         self.placement.partition = partition;
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Output that several processes write in chunks and one process commits. The rows appear exactly once, even
 //! if chunks or the commit are repeated or come late.
+//! A receipt is an empty file that marks a run as committed to a folder.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -109,10 +110,10 @@ impl StagedSink {
             let table = table.clone();
             let of_run = run.clone();
             let name = part.to_owned();
-            let taken = spawn_blocking(move || table.stage(&of_run, &name, schema, receiver.into_iter()));
+            let staging = spawn_blocking(move || table.stage(&of_run, &name, schema, receiver.into_iter()));
             let run = run.clone();
             let part = part.to_owned();
-            let kind = Kind::Table(sender, taken);
+            let kind = Kind::Table(sender, staging);
             return Ok(Self { folder: None, destination, binding, run, part, kind });
         }
         let (folder, format) = target.shared_folder()?;
@@ -138,7 +139,7 @@ impl StagedSink {
 
     pub async fn write(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         match &mut self.kind {
-            Kind::Table(sender, taken) => {
+            Kind::Table(sender, staging) => {
                 self.binding.require_same(&self.destination, &rows)?;
                 if block_in_place(|| sender.send(rows)).is_ok() {
                     return Ok(());
@@ -146,8 +147,8 @@ impl StagedSink {
                 // The thread has failed. Its error ends the run now, and not after all rows are scored.
                 let ended =
                     spawn_blocking(|| Err(RowsError::Refused("the database takes no more rows".to_owned())));
-                let taken = std::mem::replace(taken, ended);
-                taken.await.unwrap_or_else(|error| Err(RowsError::unusable(error)))
+                let staging = std::mem::replace(staging, ended);
+                staging.await.unwrap_or_else(|error| Err(RowsError::unusable(error)))
             }
             Kind::File(file) => {
                 self.binding.require_same(&self.destination, &rows)?;
@@ -161,9 +162,9 @@ impl StagedSink {
     pub async fn finish(self) -> Result<(), RowsError> {
         let Self { folder, run, part, kind, .. } = self;
         match (kind, folder) {
-            (Kind::Table(sender, taken), _) => {
+            (Kind::Table(sender, staging), _) => {
                 drop(sender);
-                taken.await.unwrap_or_else(|error| Err(RowsError::unusable(error)))
+                staging.await.unwrap_or_else(|error| Err(RowsError::unusable(error)))
             }
             (Kind::File(file), Some(folder)) => {
                 let (name, temp_file) = block_in_place(|| file.end())?;
@@ -423,9 +424,9 @@ async fn commit_files(
 
 /// Removes the output of earlier runs that stopped in the middle of their commit.
 async fn remove_half_published(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
-    let begin = format!("{STAGING}/{}-", run.job);
+    let prefix = format!("{STAGING}/{}-", run.job);
     // Committed runs have no folder here any more.
-    let number = |name: String| name.strip_prefix(&begin)?.split_once('/')?.0.parse::<i64>().ok();
+    let number = |name: String| name.strip_prefix(&prefix)?.split_once('/')?.0.parse::<i64>().ok();
     let unfinished: BTreeSet<i64> = folder.below(STAGING).await?.into_iter().filter_map(number).collect();
     for number in unfinished.into_iter().filter(|number| *number < run.number) {
         let earlier = RunKey { job: run.job.clone(), number };
@@ -441,23 +442,23 @@ async fn remove_half_published(folder: &Folder, run: &RunKey) -> Result<(), Rows
 
 /// Removes the temporary files of this run and earlier ones of the job, and old receipts.
 async fn tidy(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
-    let begin = format!("{STAGING}/{}-", run.job);
+    let prefix = format!("{STAGING}/{}-", run.job);
     // The folder of this run is empty by now, but on a local disk it still exists.
-    let mut left = BTreeSet::from([run.number]);
+    let mut staged_runs = BTreeSet::from([run.number]);
     let mut marks = Vec::new();
     for name in folder.below(STAGING).await? {
-        let Some(rest) = name.strip_prefix(&begin) else { continue };
+        let Some(rest) = name.strip_prefix(&prefix) else { continue };
         let number = rest.split(['/', '.']).next().and_then(|number| number.parse::<i64>().ok());
         match number {
             Some(number) if number <= run.number && rest.contains('/') => {
-                left.insert(number);
+                staged_runs.insert(number);
             }
             Some(number) if number < run.number => marks.push((number, name)),
             _ => {}
         }
     }
-    for number in left {
-        folder.remove_folder(&format!("{begin}{number}")).await?;
+    for number in staged_runs {
+        folder.remove_folder(&format!("{prefix}{number}")).await?;
     }
     marks.sort();
     marks.truncate(marks.len().saturating_sub(2 * RECEIPTS_KEPT));

@@ -57,7 +57,7 @@ pub(super) struct ResolvedTarget {
     pub is_resolved: bool,
     /// Whether a node of an earlier release may write a chunk or commit them.
     pub is_shared_with_older_nodes: bool,
-    /// Whether a node that knows no partitions of bad rows may commit a later run.
+    /// Whether a later run may be committed by an older node, which does not record the partition of bad rows.
     pub has_plain_bad_rows: bool,
     /// The rows that the run writes: a partition of a table, or the columns that Parquet files leave to their folders.
     pub partition: Partition,

@@ -47,8 +47,9 @@ impl TextFile {
         let rows = unmarked_text::render(rows)?;
         let lines = self.lines;
         let count = rows.num_rows();
-        let share = rows.num_rows().div_ceil(cores::count()).max(SHARED_ROWS);
-        let parts = (0..count).step_by(share).map(|begin| rows.slice(begin, share.min(count - begin)));
+        let chunk_rows = rows.num_rows().div_ceil(cores::count()).max(SHARED_ROWS);
+        let parts =
+            (0..count).step_by(chunk_rows).map(|begin| rows.slice(begin, chunk_rows.min(count - begin)));
         for text in cores::on_all(parts.collect(), |part: RecordBatch| lines.formatted(&part, false)) {
             self.out.write_all(&text?)?;
         }
@@ -125,9 +126,9 @@ enum Packed {
 
 impl Packed {
     fn new(name: &Path, out: FileWriter) -> io::Result<Self> {
-        let ending = name.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+        let extension = name.extension().unwrap_or_default().to_string_lossy().to_lowercase();
         let out = BufWriter::with_capacity(1 << 16, out);
-        Ok(match ending.as_str() {
+        Ok(match extension.as_str() {
             "gz" => Self::Gzip(flate2::write::GzEncoder::new(out, flate2::Compression::default())),
             "zst" => Self::Zstd(zstd::Encoder::new(out, 0)?),
             _ => Self::Plain(out),

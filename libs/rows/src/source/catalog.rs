@@ -1,5 +1,5 @@
-//! The files of a run: their format, columns and sizes, found before any row is read. A [`Plan`] carries them
-//! to the nodes that read the parts.
+//! The input files of a batch run: their format, columns and sizes, found before any row is read. A [`Plan`]
+//! divides them into parts, which different nodes can read.
 
 use std::io::Cursor;
 use std::path::Path;

@@ -13,7 +13,7 @@ use super::{Source, hidden_columns};
 use crate::column::only_declared;
 use crate::convert::{is_same, plain};
 
-/// The facts that decide the type of a kept column in the output.
+/// The facts that decide the output type of a column that is copied from the input.
 pub(crate) struct SourceColumn<'a> {
     pub name: &'a String,
     pub data_type: &'a DataType,

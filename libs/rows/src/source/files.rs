@@ -157,11 +157,11 @@ async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError
     };
     let table =
         EnclosingTable::new(if folder.is_empty() { "." } else { folder }, &[TableKind::Delta]).await?;
-    let complete = |mut table: EnclosingTable| {
+    let with_pattern = |mut table: EnclosingTable| {
         table.inside.extend(pattern.split('/').filter(|it| !it.is_empty()).map(str::to_owned));
         table
     };
-    Ok(table.map(complete).filter(|table| is_in_log(table, Path::new(address))))
+    Ok(table.map(with_pattern).filter(|table| is_in_log(table, Path::new(address))))
 }
 
 /// A table's data files are Parquet, so a file that is named with another extension is not part of the table.
@@ -193,9 +193,10 @@ async fn find_in_bucket(
     let listed = storage::list(&bucket, &prefix, usize::MAX).await;
     let listed = listed.map_err(|error| RowsError::storage(address, error))?;
     let table = |name: &str| Some(name.split_once(&format!("/{DELTA_LOG}/"))?.0.to_owned());
-    let in_tables: BTreeSet<String> = listed.iter().filter_map(|one| table(one.location.as_ref())).collect();
-    for one in listed {
-        let name = one.location.to_string();
+    let in_tables: BTreeSet<String> =
+        listed.iter().filter_map(|object| table(object.location.as_ref())).collect();
+    for object in listed {
+        let name = object.location.to_string();
         // A pattern may match a folder. Then all files below it are read.
         let ends = name.match_indices('/').map(|(end, _)| end).chain([name.len()]);
         let matching = match &pattern {
@@ -217,9 +218,10 @@ async fn find_in_bucket(
             name[..name.len().min(matching + 1)].rsplit_once('/').map_or("", |(folder, _)| folder);
         let is_hidden =
             name[matching..].split('/').any(is_hidden) || has_matched_hidden(path, matched_folder);
-        if one.size > 0 && !is_hidden {
+        if object.size > 0 && !is_hidden {
             let full = format!("{}{name}", bucket.url);
-            let file = FileHandle::Remote { bucket: bucket.clone(), path: one.location, size: one.size };
+            let file =
+                FileHandle::Remote { bucket: bucket.clone(), path: object.location, size: object.size };
             found.push(InputFile::new(full, file));
         }
     }

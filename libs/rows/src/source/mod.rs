@@ -1,4 +1,5 @@
 //! Reads rows from files of several formats, standard input or a database, as one table that SQL can filter.
+//! Fed columns are the inputs of the model, and kept columns are copied to the output.
 
 mod catalog;
 mod csv;
@@ -175,14 +176,14 @@ impl Source {
                 "a database must be the only source of a run; remove the other sources",
             ));
         }
-        let kept = NamedTempFile::new()?;
-        tokio::task::block_in_place(|| address.export(selection.query.as_deref(), kept.path()))?;
-        let files = vec![InputFile::exported(address.to_string(), kept.path().to_owned())];
+        let export_file = NamedTempFile::new()?;
+        tokio::task::block_in_place(|| address.export(selection.query.as_deref(), export_file.path()))?;
+        let files = vec![InputFile::exported(address.to_string(), export_file.path().to_owned())];
         let catalog = Catalog::inspect(files, &TextOptions::default()).await?;
         let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
         // The database has already run the query.
         let selection = Selection { query: None, ..selection.clone() };
-        Ok(Self { _spooled: Some(kept), ..Self::over(opened, &selection, range).await? })
+        Ok(Self { _spooled: Some(export_file), ..Self::over(opened, &selection, range).await? })
     }
 
     async fn piped(

@@ -37,18 +37,18 @@ pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(Stri
             None => return Ok(None),
         },
     };
-    let of = name.clone();
+    let source_name = name.clone();
     let form = form.clone();
     // While this waits for the first rows, Ctrl-C must still end the command.
-    let started = tokio::task::spawn_blocking(move || {
+    let opened = tokio::task::spawn_blocking(move || {
         let source: ByteSource = match pipe {
             Some(pipe) => pipe.open()?,
             None => Box::new(io::stdin()),
         };
-        begin(source, &form, &of)
+        begin(source, &form, &source_name)
     });
-    let started = started.await.unwrap_or_else(|error| Err(RowsError::unusable(error)));
-    Ok(Some((name, started?)))
+    let opened = opened.await.unwrap_or_else(|error| Err(RowsError::unusable(error)));
+    Ok(Some((name, opened?)))
 }
 
 fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<PipedInput, RowsError> {
@@ -56,9 +56,9 @@ fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<PipedInput, R
         format::recognise_source(source, form).map_err(|reason| RowsError::file(name, reason))?;
     let RecognisedSource { format, mut source, note } = recognised;
     let Some(format) = text_format(format) else {
-        let mut kept = NamedTempFile::new()?;
-        io::copy(&mut source, &mut kept)?;
-        return Ok(PipedInput::Copy(kept));
+        let mut temp_file = NamedTempFile::new()?;
+        io::copy(&mut source, &mut temp_file)?;
+        return Ok(PipedInput::Copy(temp_file));
     };
     // The source is UTF-8 by now.
     let mut text = OpenedText::new(source, &CsvForm::default())?;

@@ -1,4 +1,4 @@
-//! Divides the rows of all files into parts. Pure.
+//! Divides the rows of a batch run's input files into parts, which nodes score independently. Does no I/O.
 
 use std::ops::Range;
 
@@ -22,7 +22,7 @@ pub(super) fn by_rows(rows: &[u64], rows_max: u64) -> Vec<Vec<Slice>> {
     let all: u64 = rows.iter().sum();
     let parts = all.div_ceil(rows_max.max(1)).max(1);
     let each = all.div_ceil(parts).max(1);
-    let mut cut = Vec::new();
+    let mut divided = Vec::new();
     let mut part = Vec::new();
     let mut remaining = each;
     for (file, rows) in rows.iter().copied().enumerate() {
@@ -33,33 +33,33 @@ pub(super) fn by_rows(rows: &[u64], rows_max: u64) -> Vec<Vec<Slice>> {
             from += count;
             remaining -= count;
             if remaining == 0 {
-                cut.push(std::mem::take(&mut part));
+                divided.push(std::mem::take(&mut part));
                 remaining = each;
             }
         }
     }
-    if !part.is_empty() || cut.is_empty() {
-        cut.push(part);
+    if !part.is_empty() || divided.is_empty() {
+        divided.push(part);
     }
-    cut
+    divided
 }
 
 /// Groups whole files into parts of at most `bytes_max` bytes. A larger file gets a part of its own.
 pub(super) fn by_bytes(sizes: &[u64], bytes_max: u64) -> Vec<Vec<Slice>> {
-    let mut cut: Vec<Vec<Slice>> = Vec::new();
+    let mut parts: Vec<Vec<Slice>> = Vec::new();
     let mut bytes = 0;
     for (file, size) in sizes.iter().copied().enumerate() {
         bytes += size;
         let slice = Slice { file, rows: 0..0 };
-        match cut.last_mut() {
+        match parts.last_mut() {
             Some(part) if bytes <= bytes_max => part.push(slice),
             _ => {
-                cut.push(vec![slice]);
+                parts.push(vec![slice]);
                 bytes = size;
             }
         }
     }
-    cut
+    parts
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
 //! Sets up Kafka's clients, and collects what they report in callbacks: rebalances and delivered messages.
+//! The reader is the Kafka consumer, and the writer is the producer.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -71,7 +72,8 @@ pub(super) struct ReaderContext {
 impl ClientContext for ReaderContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
-    /// Gaps between offsets would prove nothing, because transaction markers and compaction cause them too.
+    /// Detects offset resets from the client's log. Gaps between offsets would prove nothing, because
+    /// transaction markers and compaction cause them too.
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         if facility == "OFFSET" && matches!(level, RDKafkaLogLevel::Warning) {
             self.resets.note(text);
@@ -190,7 +192,8 @@ impl<'a> Setup<'a> {
         config
     }
 
-    /// Opens a reader for the topic, which shares the partitions with its group. Also returns the name of that.
+    /// Opens a reader for the topic, which shares the partitions with its consumer group. Also returns the
+    /// group's name.
     pub(super) fn reader(
         &self,
         brokers: &str,

@@ -1,5 +1,6 @@
-//! Passes messages from the reader of a stream to the scorer, and the predictions to the writer, in one
-//! transaction. While more messages wait, a batch is scored while the last is committed and the next is read.
+//! Passes messages from a stream's Kafka consumer (`reader`) to the scorer, and the predictions to its producer
+//! (`writer`), in one transaction. With a backlog, a batch is scored while the last is committed and the next
+//! is read.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -53,6 +54,7 @@ pub(super) struct Exchange<'a> {
     watchdog: &'a ClientWatchdog,
     reader: KafkaConsumer,
     writer: KafkaProducer,
+    /// The current batch size, in messages.
     at_once: usize,
     tried: &'a mut SendAttempts,
     /// The age of the oldest message since the status was last requested.
@@ -69,6 +71,7 @@ pub(super) struct Exchange<'a> {
 struct Scored {
     /// `None` for a deletion, and if the broker already has the prediction.
     answers: Vec<Option<Outgoing>>,
+    /// The number of messages that go to the dead letter topic.
     dead: usize,
     before_commit: Vec<BeforeCommit>,
 }
@@ -214,7 +217,7 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Also returns the time that it took. It calls no client of Kafka, so a transaction may be under way.
+    /// Scores the messages, and returns how long that took. Calls no Kafka client, so a transaction may be under way.
     fn score(
         &self,
         scorer: &mut dyn MessageScorer,
@@ -339,6 +342,7 @@ impl<'a> Exchange<'a> {
         self.watchdog.watch(|| flush(&self.writer))
     }
 
+    /// Aborts a failed batch, records which predictions the brokers have accepted or refused, and decides how to retry.
     fn undo(&mut self, messages: &[OwnedMessage], error: &CommitError) -> BatchError {
         self.existing_topics.clear();
         let is_exactly_once = self.stream.is_exactly_once;
@@ -352,9 +356,9 @@ impl<'a> Exchange<'a> {
             self.watchdog.watch(|| self.writer.purge(PurgeConfig::default().queue().inflight()));
             let _ = self.flush();
         }
-        let spoiled = if is_exactly_once { None } else { self.writer.client().fatal_error() };
-        let is_spoiled = has_unsent || spoiled.is_some();
-        let reason = missing.or_else(|| spoiled.map(|(_, result)| result)).unwrap_or(reason);
+        let fatal_error = if is_exactly_once { None } else { self.writer.client().fatal_error() };
+        let is_writer_broken = has_unsent || fatal_error.is_some();
+        let reason = missing.or_else(|| fatal_error.map(|(_, result)| result)).unwrap_or(reason);
         if self.tried.len() > TRIED_MAX {
             self.tried.clear();
         }
@@ -383,7 +387,7 @@ impl<'a> Exchange<'a> {
                 && self.watchdog.watch(|| self.writer.abort_transaction(BROKER_TIMEOUT)).is_ok()
         } else {
             // Purged messages leave a gap in the writer's sequence numbers, which brokers refuse.
-            !is_spoiled
+            !is_writer_broken
         };
         if is_undone {
             match self.go_back(messages, reason) {
@@ -494,9 +498,9 @@ fn age_ms(messages: &[OwnedMessage]) -> i64 {
     first.map_or(0, |first| Timestamp::now().to_millis().unwrap_or_default() - first)
 }
 
-fn offsets(of: HashMap<(&str, i32), i64>) -> Result<TopicPartitionList, KafkaError> {
+fn offsets(by_partition: HashMap<(&str, i32), i64>) -> Result<TopicPartitionList, KafkaError> {
     let mut offsets = TopicPartitionList::new();
-    for ((topic, partition), offset) in of {
+    for ((topic, partition), offset) in by_partition {
         offsets.add_partition_offset(topic, partition, Offset::Offset(offset))?;
     }
     Ok(offsets)

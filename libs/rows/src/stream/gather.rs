@@ -1,4 +1,4 @@
-//! Takes the next batch of messages from the reader, and leaves out those of partitions that it has lost meanwhile.
+//! Takes the next batch of messages from the Kafka consumer, without those of partitions that were revoked meanwhile.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,9 @@ use super::clients::KafkaConsumer;
 use super::headers::without_own_headers;
 
 const BYTES_MAX: usize = 16 << 20;
-/// Longest wait for further messages, counted from the first of a batch. Later, it only takes those that have arrived.
+/// Longest wait for further messages, counted from the first of a batch. After it, only buffered messages are added.
 const GATHER: Duration = Duration::from_millis(5);
+/// Longest wait for the first message of a batch.
 const IDLE: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -31,20 +32,20 @@ impl Gathered {
         at_most: usize,
         has_work: bool,
     ) -> Self {
-        let mut first_came = (has_work || !messages.is_empty()).then(Instant::now);
+        let mut first_received_at = (has_work || !messages.is_empty()).then(Instant::now);
         let mut bytes: usize = messages.iter().map(size).sum();
         let mut batch = Self { messages, ..Self::default() };
         let rebalances = &reader.context().rebalances;
         while batch.messages.len() < at_most && bytes < BYTES_MAX && batch.error.is_none() {
             // A message that has arrived needs no clock read.
-            let timeout = || first_came.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
+            let timeout = || first_received_at.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
             let wait = || if rebalances.has_offer() { None } else { reader.poll(timeout()) };
             let polled = reader.poll(Duration::ZERO).or_else(wait);
             batch.revoke(rebalances.take_revoked());
             match polled {
                 None => break,
                 Some(Ok(message)) => {
-                    first_came.get_or_insert_with(Instant::now);
+                    first_received_at.get_or_insert_with(Instant::now);
                     let message = without_own_headers(message);
                     bytes += size(&message);
                     batch.messages.push(message);

@@ -1,4 +1,4 @@
-//! Removes the headers that another stream has written, since they describe only its own output.
+//! Removes the Kafka headers that an upstream Starling stream has added, since they describe only that stream's output.
 
 // The binding can neither remove a header, nor copy one whose name is not UTF-8.
 #![allow(unsafe_code)]

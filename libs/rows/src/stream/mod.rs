@@ -134,7 +134,7 @@ pub enum Outgoing {
     TooLarge,
 }
 
-/// An error explains why the predictions must not be committed.
+/// Counts and logs predictions just before their commit. An error explains why they must not be committed.
 pub type BeforeCommit = Box<dyn FnOnce() -> Result<(), String> + Send>;
 
 /// Scores messages in their order. After an error, the same messages are tried again later. Messages without

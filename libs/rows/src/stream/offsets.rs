@@ -36,7 +36,7 @@ pub(super) fn positions(
     reader: &KafkaConsumer,
     partitions: TopicPartitionList,
 ) -> Result<TopicPartitionList, String> {
-    let wait = |error: KafkaError| {
+    let to_reason = |error: KafkaError| {
         match error.rdkafka_error_code() {
         Some(RDKafkaErrorCode::OperationTimedOut | RDKafkaErrorCode::UnstableOffsetCommit) => {
             "the group's offsets cannot be read yet: an earlier transaction is still open, or the broker does not respond"
@@ -45,11 +45,11 @@ pub(super) fn positions(
         _ => format!("the group's offsets cannot be read: {}", describe_error(&error)),
     }
     };
-    let positions = committed(reader, partitions, COMMITTED_TIMEOUT).map_err(wait)?;
-    for mut one in positions.elements() {
+    let positions = committed(reader, partitions, COMMITTED_TIMEOUT).map_err(to_reason)?;
+    for mut partition in positions.elements() {
         // The start position was committed before. A partition that is added later holds only new messages.
-        if one.offset() == Offset::Invalid {
-            one.set_offset(Offset::Beginning).map_err(wait)?;
+        if partition.offset() == Offset::Invalid {
+            partition.set_offset(Offset::Beginning).map_err(to_reason)?;
         }
     }
     Ok(positions)
@@ -115,13 +115,13 @@ pub(super) fn begin(
     // The start is the current end of the partition for `Start::Latest`, and if no message is as new as the
     // start time.
     let mut found = TopicPartitionList::new();
-    for one in partitions.elements() {
-        let end = || reader.fetch_watermarks(one.topic(), one.partition(), BROKER_TIMEOUT);
-        let offset = match one.offset() {
+    for partition in partitions.elements() {
+        let end = || reader.fetch_watermarks(partition.topic(), partition.partition(), BROKER_TIMEOUT);
+        let offset = match partition.offset() {
             at @ Offset::Offset(_) => at,
             _ => Offset::Offset(watchdog.watch(end)?.1),
         };
-        found.add_partition_offset(one.topic(), one.partition(), offset)?;
+        found.add_partition_offset(partition.topic(), partition.partition(), offset)?;
     }
     match watchdog.watch(|| reader.commit(&found, CommitMode::Sync)) {
         // Other members of the group are active already, and commit the start position.

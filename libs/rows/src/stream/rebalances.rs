@@ -1,5 +1,5 @@
-//! Holds the partitions that the group has offered to a reader, until their offsets are known, and collects those
-//! that it has taken away.
+//! Tracks the rebalances of a Kafka consumer (the reader). Newly assigned partitions remain an open offer until
+//! their offsets are known, and revoked partitions are collected.
 //!
 //! While an offer is open, the client sends heartbeats and pauses the reader's other partitions.
 

@@ -1,4 +1,4 @@
-//! Builds the output record for a message, and hands it to the writer.
+//! Builds the output record for a Kafka message, and hands it to the producer (the writer).
 
 use std::time::{Duration, Instant};
 

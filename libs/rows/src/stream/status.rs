@@ -14,7 +14,7 @@ use super::retention::Retention;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The position of a reader.
+/// The position of the stream's Kafka consumer, from which the lag is measured.
 pub(super) struct Progress {
     pub group: String,
     pub positions: TopicPartitionList,
@@ -101,19 +101,21 @@ fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) ->
         observer.offsets_for_times(wanted, CHECK_TIMEOUT)
     };
     // A partition has no position before its first message.
-    let committed = if positions.elements().iter().all(|one| matches!(one.offset(), Offset::Offset(_))) {
-        TopicPartitionList::new()
-    } else {
-        observer.committed_offsets(positions.clone(), CHECK_TIMEOUT)?
-    };
+    let committed =
+        if positions.elements().iter().all(|position| matches!(position.offset(), Offset::Offset(_))) {
+            TopicPartitionList::new()
+        } else {
+            observer.committed_offsets(positions.clone(), CHECK_TIMEOUT)?
+        };
     let ends = offsets_of(Offset::End)?;
     let begins = offsets_of(Offset::Beginning)?;
-    let of_partition = |one: &rdkafka::topic_partition_list::TopicPartitionListElem<'_>| {
-        let find =
-            |list: &TopicPartitionList| list.find_partition(topic, one.partition()).map(|it| it.offset());
+    let of_partition = |position: &rdkafka::topic_partition_list::TopicPartitionListElem<'_>| {
+        let find = |list: &TopicPartitionList| {
+            list.find_partition(topic, position.partition()).map(|it| it.offset())
+        };
         match (find(&begins), find(&ends)) {
             (Some(Offset::Offset(begin)), Some(Offset::Offset(end))) => {
-                Ok(behind(one.offset(), find(&committed), (begin, end)))
+                Ok(behind(position.offset(), find(&committed), (begin, end)))
             }
             _ => Err(KafkaError::NoMessageReceived),
         }

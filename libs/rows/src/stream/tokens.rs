@@ -100,15 +100,15 @@ impl TokenProvider {
             .timeout(TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .build()?;
-        let call = client
+        let response = client
             .post(needed("token.endpoint.url")?)
             .basic_auth(id, Some(secret))
             .form(&form)
             .send()
             // The address may contain credentials.
             .map_err(reqwest::Error::without_url)?;
-        let status = call.status();
-        let text = call.text().map_err(reqwest::Error::without_url)?;
+        let status = response.status();
+        let text = response.text().map_err(reqwest::Error::without_url)?;
         if !status.is_success() {
             let secrets = [secret.to_owned(), STANDARD.encode(format!("{id}:{secret}"))];
             let message: String = redacted(&text, &secrets).chars().take(REFUSAL_CHARACTERS_MAX).collect();

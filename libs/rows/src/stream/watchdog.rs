@@ -34,8 +34,7 @@ impl ClientWatchdog {
         watchdog
     }
 
-    /// Watches `call` and returns its result. A call within another one has the entire time for itself, and
-    /// so has the rest of the outer call.
+    /// Watches `call` and returns its result. A nested call restarts the timer, both when it begins and when it ends.
     pub(super) fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
         let outer = self.set(Some(Instant::now()));
         let result = call();

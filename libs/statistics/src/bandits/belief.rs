@@ -1,5 +1,6 @@
 //! Posterior distributions (beliefs) of the mean reward of an arm. A belief is a distribution, with its
 //! density on a scale on which it is smooth, and the points at which that density changes.
+//! Numerical integration works on panels: the intervals between these points.
 
 use super::error::{BanditError, finite, positive};
 use super::quadrature::{PanelValues, RULE};

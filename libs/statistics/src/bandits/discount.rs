@@ -1,5 +1,5 @@
-//! Weights rewards by their age, so that a bandit adapts to changes. The result does not depend on the order
-//! in which rewards arrive.
+//! Weights rewards by their age, so that a bandit adapts to changes. The result does not depend on the order in
+//! which rewards arrive. A decision is the choice of an arm for one request, and a batch is a period of time.
 //!
 //! Discounted Thompson sampling (Raj, Kalyani 2017, arXiv:1707.09727) multiplies its sums by γ once per
 //! batch. With such sums, a late reward would have to know how often they were multiplied since its decision.
@@ -20,9 +20,8 @@ const POWER_BITS: u32 = 62;
 /// into its integer.
 const WEIGHT_BITS: u32 = 40;
 
-/// Number of a batch. It must grow with time, such as the number of evaluation intervals in log time. A log
-/// index is unsuitable, because it also grows with unrelated entries, and the discount applies once per
-/// batch.
+/// Number of a batch. It must grow with time, such as the number of elapsed evaluation intervals. A Raft log
+/// index is unsuitable, because it also grows with unrelated entries, and the discount applies once per batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchNumber(pub u64);
 

@@ -2,7 +2,7 @@
 
 use super::error::{BanditError, positive, share};
 
-/// The share of decisions that explore, which decreases with experience.
+/// The share of requests that explore, which decreases with the number of pulls.
 ///
 /// After n pulls of all arms together, the share is `max(least, initial · halfway / (halfway + n))`. It has
 /// halved after `halfway` pulls, and then falls as 1/n, the rate at which regret stays logarithmic (Auer,
@@ -28,7 +28,7 @@ impl Epsilon {
         Ok(Self { initial, least, halfway: Some(halfway) })
     }
 
-    /// Share of exploring decisions after this number of pulls.
+    /// Share of exploring requests after this number of pulls.
     #[must_use]
     pub fn after(&self, pulls: f64) -> f64 {
         let Some(halfway) = self.halfway else { return self.initial };

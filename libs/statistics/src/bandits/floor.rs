@@ -1,7 +1,7 @@
 //! Limits the smallest and largest probability of each arm, by scaling the probabilities until they fit
 //! between floor and ceiling (water-filling).
 //!
-//! With a floor, every arm gets data, and the weight of one decision in an off-policy estimate is at most 1 /
+//! With a floor, every arm gets data, and the weight of one request in an off-policy estimate is at most 1 /
 //! floor. With a ceiling, no arm gets all the traffic.
 
 use super::error::{BanditError, share};
@@ -59,10 +59,10 @@ impl Bounds {
     /// Quarantined arms are `None`. They get 0 and need no floor. The others keep their proportions as far as
     /// the bounds permit: the result is `clamp(scale · p)`, with the scale for which it sums to 1.
     pub fn apply(&self, probabilities: &[Option<f64>]) -> Result<Vec<f64>, BanditError> {
-        let part: Vec<usize> =
+        let active_arms: Vec<usize> =
             (0..probabilities.len()).filter(|position| probabilities[*position].is_some()).collect();
-        self.fit(part.len())?;
-        let mut weights = Vec::with_capacity(part.len());
+        self.fit(active_arms.len())?;
+        let mut weights = Vec::with_capacity(active_arms.len());
         for probability in probabilities.iter().flatten() {
             if !(probability.is_finite() && *probability >= 0.0) {
                 return Err(BanditError::OutOfRange {
@@ -74,7 +74,7 @@ impl Bounds {
             weights.push(*probability);
         }
         let mut bounded = vec![0.0; probabilities.len()];
-        for (position, share) in part.into_iter().zip(self.fill(&weights)) {
+        for (position, share) in active_arms.into_iter().zip(self.fill(&weights)) {
             bounded[position] = share;
         }
         Ok(bounded)
@@ -86,8 +86,8 @@ impl Bounds {
     fn fill(&self, weights: &[f64]) -> Vec<f64> {
         let mut fixed: Vec<Option<f64>> = vec![None; weights.len()];
         loop {
-            let left = 1.0 - fixed.iter().flatten().sum::<f64>();
-            let scaled = scaled_to(left, weights, &fixed);
+            let remaining = 1.0 - fixed.iter().flatten().sum::<f64>();
+            let scaled = scaled_to(remaining, weights, &fixed);
             let mut under = 0.0;
             let mut over = 0.0;
             for (share, _) in scaled.iter().zip(&fixed).filter(|(_, fixed)| fixed.is_none()) {

@@ -1,9 +1,9 @@
 //! Bandits send more traffic to the arms that perform better.
 //!
-//! A controller keeps [`ArmRewards`] for each arm, and regularly requests an [`Allocation`] from a
-//! [`Policy`]. It writes the new parts per million to the log if they [differ enough](should_publish) from
-//! the last ones, and ends the bandit when its [`StopCriteria`] names a winner. This module draws no random
-//! numbers. Decisions are assigned by a hash from the published probabilities, so every propensity is exact.
+//! A controller keeps [`ArmRewards`] for each arm, and regularly requests an [`Allocation`] from a [`Policy`].
+//! It writes the new traffic shares to the Raft log if they [differ enough](should_publish) from the last ones,
+//! and ends the bandit when its [`StopCriteria`] names a winner. This module draws no random numbers. Requests
+//! are assigned by a hash from the published probabilities, so every propensity is exact.
 //!
 //! - [`bounds`](Bounds): floor and ceiling for each arm.
 //! - [`epsilon`], [`ucb`]: the policies that need only means and counts.

@@ -36,7 +36,8 @@ pub fn by_period(arms: [&ArmRewards; 2], since: BatchNumber) -> Result<[ArmSums;
     Ok(sums)
 }
 
-/// Larger rewards must be better. A single period needs no check.
+/// Whether `winner` is probably better than `rival` within periods too. Larger rewards must be better. With
+/// fewer than two periods, returns true.
 pub fn leads_within_periods(
     winner: &ArmRewards,
     rival: &ArmRewards,

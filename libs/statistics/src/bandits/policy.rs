@@ -1,5 +1,5 @@
-//! Computes the probabilities for the next batch from each arm's rewards, with an estimate of each arm's
-//! value. The controller of a bandit calls it.
+//! Computes a bandit's traffic split for the next batch (period of time) from each arm's rewards, with an
+//! estimate of each arm's value. The controller of a bandit calls it.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::thompson::{standings, top_two_led};
 use super::ucb::{ArmTotals, highest_takes_all, ucb1};
 use crate::apportion::{PARTS_PER_MILLION, apportion};
 
-/// Change of a probability that justifies a new epoch: 1 %.
+/// Change of a probability that justifies publishing a new traffic split: 1 %.
 pub const MOVED_PPM_MIN: u32 = 10_000;
 
 /// Method by which traffic is divided among the arms.
@@ -58,7 +58,7 @@ pub struct ArmEstimate {
     pub posterior_deviation: f64,
     /// Probability that the arm is the best of those taking part; `None` if it does not take part.
     pub probability_best: Option<f64>,
-    /// Expected loss per decision if this arm were always chosen; `None` if it does not take part.
+    /// Expected loss per request if this arm were always chosen; `None` if it does not take part.
     pub expected_loss: Option<f64>,
     /// Number of rewards so far, without the discount.
     pub samples: u64,
@@ -72,7 +72,7 @@ pub struct Allocation {
 
 impl Allocation {
     pub fn probabilities_ppm(&self) -> impl Iterator<Item = (ArmId, u32)> {
-        self.arms.iter().map(|outlook| (outlook.arm, outlook.probability_ppm))
+        self.arms.iter().map(|estimate| (estimate.arm, estimate.probability_ppm))
     }
 }
 
@@ -173,9 +173,8 @@ impl Policy {
         }
     }
 
-    /// Gives every arm its floor first and then divides the rest, so that rounding never takes an arm below
-    /// the ceilings floor. Parts that exceed the ceiling through rounding go to the first arms that are below
-    /// it.
+    /// Gives every arm its floor first and then divides the rest, so that rounding never takes an arm below the
+    /// floor. Parts that exceed the ceiling through rounding go to the first arms that are below it.
     fn parts_per_million(&self, wanted: &[f64]) -> Result<Vec<u32>, BanditError> {
         let wrapped: Vec<Option<f64>> = wanted.iter().copied().map(Some).collect();
         let bounded = self.bounds.apply(&wrapped)?;
@@ -209,7 +208,7 @@ impl Policy {
     }
 }
 
-/// Whether new probabilities justify a new epoch. One of them must have changed by at least
+/// Whether new probabilities justify a new traffic split. One of them must have changed by at least
 /// [`MOVED_PPM_MIN`], or the set of arms with traffic must be different. A quarantined arm must lose its
 /// traffic at once, even if that was only its floor.
 #[must_use]

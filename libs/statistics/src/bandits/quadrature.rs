@@ -1,5 +1,5 @@
-//! Gauss-Legendre quadrature on panels. It also computes the integral up to each node, so a single pass over
-//! a density gives its distribution function too.
+//! Gauss-Legendre quadrature on panels (subintervals). It also computes the integral up to each node, so a
+//! single pass over a density gives its distribution function too.
 
 use std::sync::LazyLock;
 

@@ -1,5 +1,5 @@
-//! Decides when a bandit has a winner. It must be probable enough, cheap enough if it is wrong, and based on
-//! enough rewards.
+//! Decides when a bandit has a winner. The leading arm needs a high probability of being the best and a low
+//! expected loss, and every arm that takes part needs enough rewards.
 //!
 //! The winner is then promoted by an ordinary rollout, not given all the traffic at once.
 
@@ -56,7 +56,7 @@ pub enum UnmetCondition {
 
 impl StopCriteria {
     /// `probability_best` is the required probability in 0 to 1, usually 0.95. `expected_loss` is the upper
-    /// limit of the lost reward per decision. `samples_min` is the number of rewards that every arm taking
+    /// limit of the lost reward per request. `samples_min` is the number of rewards that every arm taking
     /// part needs.
     pub fn new(probability_best: f64, expected_loss: f64, samples_min: u64) -> Result<Self, BanditError> {
         Ok(Self {
@@ -68,17 +68,17 @@ impl StopCriteria {
 
     /// Evaluates the arm that is most probably the best, or the first of them if several are equal.
     #[must_use]
-    pub fn judge(&self, publication: &Allocation) -> StopVerdict {
-        let mut waiting = Vec::new();
+    pub fn judge(&self, allocation: &Allocation) -> StopVerdict {
+        let mut unmet = Vec::new();
         let mut leading: Option<(&ArmEstimate, f64, f64)> = None;
-        for outlook in &publication.arms {
+        for outlook in &allocation.arms {
             let (Some(best), Some(loss)) = (outlook.probability_best, outlook.expected_loss) else {
                 continue;
             };
             if outlook.samples < self.samples_min {
                 let arm = outlook.arm;
                 let have = outlook.samples;
-                waiting.push(UnmetCondition::Samples { arm, have, need: self.samples_min });
+                unmet.push(UnmetCondition::Samples { arm, have, need: self.samples_min });
             }
             if leading.is_none_or(|(_, highest, _)| best > highest) {
                 leading = Some((outlook, best, loss));
@@ -89,12 +89,12 @@ impl StopCriteria {
         };
         let arm = leader.arm;
         if best < self.probability_best {
-            waiting.push(UnmetCondition::ProbabilityBest { arm, have: best, need: self.probability_best });
+            unmet.push(UnmetCondition::ProbabilityBest { arm, have: best, need: self.probability_best });
         }
         if loss >= self.expected_loss {
-            waiting.push(UnmetCondition::ExpectedLoss { arm, have: loss, below: self.expected_loss });
+            unmet.push(UnmetCondition::ExpectedLoss { arm, have: loss, below: self.expected_loss });
         }
-        if waiting.is_empty() { StopVerdict::Winner(*leader) } else { StopVerdict::Wait(waiting) }
+        if unmet.is_empty() { StopVerdict::Winner(*leader) } else { StopVerdict::Wait(unmet) }
     }
 }
 

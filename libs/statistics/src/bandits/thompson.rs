@@ -22,7 +22,7 @@ const PANEL_SPREADS_MIN: f64 = 0.4;
 pub struct ArmRanking {
     /// Probability that the arm has the highest mean reward.
     pub probability_best: f64,
-    /// Expected loss per decision if this arm were always chosen instead of the best one, in units of the
+    /// Expected loss per request if this arm were always chosen instead of the best one, in units of the
     /// reward: `E[max_j θ_j - θ_a]`.
     pub expected_loss: f64,
 }

@@ -1,7 +1,7 @@
 //! Upper confidence bounds (UCB1: Auer, Cesa-Bianchi, Fischer 2002). They choose the arm that could still be
 //! the best.
 //!
-//! Only a single arm is chosen, so the decisions contain no data about the others. Publish them with a floor.
+//! UCB chooses a single arm, which yields no data about the others. So give each arm a minimum share of the traffic.
 
 use super::epsilon::first_highest;
 

@@ -20,9 +20,9 @@ impl AsymptoticSequence {
     /// Smallest number of observations per arm, since the sequence relies on the central limit theorem. For
     /// rare events, count the events instead.
     pub const OBSERVATIONS_MIN: u64 = 100;
-    /// Smallest number of units per arm. The variance is that between units, and cannot be estimated well
-    /// from fewer (Cameron & Miller, Journal of Human Resources 2015: "few" begins somewhere between 20 and
-    /// 50).
+    /// Smallest number of independent units, such as users, per arm. The variance is that between units, and
+    /// cannot be estimated well from fewer (Cameron & Miller, Journal of Human Resources 2015: "few" begins
+    /// somewhere between 20 and 50).
     pub const UNITS_MIN: u64 = 50;
     /// The usual tuning.
     pub const DEFAULT: Self = Self { tuned_for: 4000.0 };

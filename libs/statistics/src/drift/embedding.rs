@@ -12,7 +12,7 @@ const LEVEL_SHARE_WITH_MEAN: f64 = 0.2;
 /// Rounding moves the norm of a unit vector by less, also in half precision.
 const UNIT_TOLERANCE: f64 = 0.01;
 
-/// Returns the norm, and the projections on fixed directions. Stored references depend on these directions.
+/// Returns the norm, and the projections on fixed directions. Stored drift baselines depend on these directions.
 pub fn measure(vector: &[f64]) -> [f64; MEASUREMENTS] {
     let mut measured = [0.0; MEASUREMENTS];
     for (dimension, value) in vector.iter().enumerate() {

@@ -8,7 +8,8 @@ use super::summary::scrambled;
 use super::{Drift, DriftMethod};
 use crate::distribution::chi_squared_upper_tail;
 
-/// A longer vector is folded to this length, so that a summary stays small. Stored references depend on it.
+/// A longer vector is hashed down (folded) to this length, so that a summary stays small. Stored drift
+/// baselines depend on this value.
 pub const ELEMENTS_MAX: usize = 512;
 /// The mean of fewer vectors would reveal too much about each.
 pub const VECTORS_MIN: u64 = 50;

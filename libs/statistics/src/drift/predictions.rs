@@ -27,7 +27,7 @@ impl Sums {
 
 #[derive(Debug, Clone, Copy)]
 pub struct Change {
-    /// For a rise and for a fall; 1 if chance explains the difference.
+    /// The size of the rise or fall, as a factor of at least 1. It is 1 if chance explains the difference.
     pub factor: f64,
     pub current: Sums,
     pub baseline: Sums,

@@ -1,4 +1,4 @@
-//! Puts a summary and current values into the same bins or categories, to draw them side by side.
+//! Puts the summary of the reference data and the current values into the same bins or categories, for a drift chart.
 
 use super::summary::{Bin, Summary, category_counts, total};
 use super::{ColumnValues, sorted};

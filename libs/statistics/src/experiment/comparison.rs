@@ -1,4 +1,5 @@
-//! Compares one metric of an arm with that of the control.
+//! Compares one metric of an experiment's arm with that of the control. A unit is the entity that is
+//! randomized, such as a user, and a stratum is a period with one traffic split.
 //!
 //! One asymptotic confidence sequence serves all sizes. Few events show too small a variance, so until there
 //! are enough, the interval of a bounded metric has a minimum width. Only events of independent units count

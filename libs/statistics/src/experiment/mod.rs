@@ -1,5 +1,6 @@
 //! Evaluates an A/B experiment with any number of arms from its sums. The first arm is the control, and each
-//! other arm is compared with it.
+//! other arm is compared with it. A unit is the entity that is randomized, such as a user, and a stratum is a
+//! period with one traffic split.
 //!
 //! The checks are made in this order. If units are missing or in the wrong arm
 //! ([`sample_ratio`](crate::sample_ratio)), nothing else counts. Next comes a winner: better on the primary
@@ -79,9 +80,9 @@ impl GuardrailSpec {
     ) -> Result<TestResult, InferenceError> {
         self.check()?;
         let samples = shared_samples(control, arm)?;
-        let bar = TestSettings { alpha: self.alpha, samples_min, demand: RequiredEvidence::Proven };
+        let settings = TestSettings { alpha: self.alpha, samples_min, demand: RequiredEvidence::Proven };
         Ok(match compare(&self.metric, control, arm, self.alpha, sequence) {
-            Ok(seen) => non_inferior(seen.advantage, seen.interval, self.margin, samples, &bar),
+            Ok(seen) => non_inferior(seen.advantage, seen.interval, self.margin, samples, &settings),
             Err(error) => TestResult::open(-self.margin, samples, error),
         })
     }
@@ -258,14 +259,14 @@ fn check(plan: &Design, arms: &[ArmData<'_>], exposures: &[StratumCounts]) -> Re
 
 fn compare_all(plan: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, InferenceError> {
     let control = &arms[0];
-    let bar =
+    let settings =
         TestSettings { alpha: plan.alpha, samples_min: plan.samples_min, demand: RequiredEvidence::Proven };
     let mut results = Vec::with_capacity(arms.len() - 1);
     for (index, arm) in arms.iter().enumerate().skip(1) {
         let comparison = compare(&plan.primary, control.primary, arm.primary, plan.alpha, &plan.sequence);
         let samples = shared_samples(control.primary, arm.primary)?;
         let better = match &comparison {
-            Ok(seen) => superior(seen.advantage, seen.interval, 0.0, samples, &bar),
+            Ok(seen) => superior(seen.advantage, seen.interval, 0.0, samples, &settings),
             Err(error) => TestResult::open(0.0, samples, error.clone()),
         };
         let p_now = comparison.as_ref().map_or(1.0, |comparison| comparison.p_value);

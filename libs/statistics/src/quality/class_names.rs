@@ -21,8 +21,9 @@ pub fn are_same(one: &str, other: &str) -> bool {
         || as_flag(one).is_some_and(|flag| as_flag(other) == Some(flag))
 }
 
-/// The column of the default positive class, given the class of the second. Users report the event, so the `missing` label is not
-/// positive merely because it sorts last.
+/// The column of the default positive class: 1, unless the `second` class is a word that equals `missing`, the
+/// default label of unlabelled predictions. Users report the event of interest, so the other class is positive
+/// then.
 #[must_use]
 pub fn positive_column(second: Option<&str>, missing: Option<&str>) -> usize {
     usize::from(

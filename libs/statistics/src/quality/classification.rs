@@ -1,4 +1,5 @@
 //! The metrics of a classifier, with the same definitions as in scikit-learn.
+//! A unit is a group of correlated rows, such as those of one customer. Confidence intervals account for units.
 
 use std::cell::OnceCell;
 use std::sync::Arc;

@@ -48,7 +48,8 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// Describes a clear and significant difference. Rows of one unit count as one.
+    /// Describes a clear and significant difference. The rows of one unit, such as a customer, count as one
+    /// observation.
     #[must_use]
     pub fn unevenness(&self, rows_per_unit: f64) -> Option<String> {
         let errors_min = ERRORS_MIN * rows_per_unit.max(1.0).sqrt();

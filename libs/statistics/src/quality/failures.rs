@@ -29,8 +29,9 @@ impl DrawnRequests {
     }
 }
 
-/// Marks further rows in the order of their hashes, until this share has failed. A replay may succeed where the live call
-/// did not, and a failed request may have no label. Returns the number of these rows.
+/// Marks further rows as failed, in the order of their hashes, until this share has failed, and returns how
+/// many it has marked. A replay may succeed where the live call did not, and a failed request may have no
+/// label.
 pub fn add_failures(failed: &mut [bool], share: f64, hash_of: impl Fn(usize) -> u64) -> u64 {
     let mut others = Vec::from_iter((0..failed.len()).filter(|row| !failed[*row]));
     let lacking = ((share * failed.len() as f64) as usize).saturating_sub(failed.len() - others.len());

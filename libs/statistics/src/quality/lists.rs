@@ -1,4 +1,5 @@
 //! The metrics of rankings. They use only the items that were returned, in their order, with linear gains.
+//! An item's gain is its relevance label. A unit is the entity, such as a user, whose requests are correlated.
 
 use super::sample::Linearized;
 use super::units::bessel;
@@ -27,7 +28,7 @@ pub struct DrawnList {
     pub scores: Option<ListScores>,
     /// The version failed to serve the request, so it has no gain even if another version served it.
     pub has_failed: bool,
-    /// Requests of one epoch were assigned with the same weights.
+    /// The revision of the traffic split. Requests of one epoch were assigned with the same weights.
     pub epoch: u64,
     /// A hash of the request's unit.
     pub unit: u64,

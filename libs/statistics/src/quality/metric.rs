@@ -74,7 +74,7 @@ pub enum Metric {
     Mape,
     /// 1 minus the squared errors as a share of those of always predicting the mean label.
     R2,
-    /// The report has its name.
+    /// A user-defined metric, whose name is in the report's `custom_names`.
     #[serde(untagged)]
     Custom(CustomMetric),
 }

@@ -56,11 +56,11 @@ impl NumberSample {
                 .zip(&self.labels)
                 .map(|(prediction, label)| parts(prediction - label, *label))
         };
-        let (above, below) = rows().fold((0.0, 0.0), |sums, row| (sums.0 + row.0, sums.1 + row.1));
-        let value = above / below;
+        let (numerator, denominator) = rows().fold((0.0, 0.0), |sums, row| (sums.0 + row.0, sums.1 + row.1));
+        let value = numerator / denominator;
         Linearized {
             value,
-            terms: rows().map(|row| (row.0 - value * row.1) / below).collect(),
+            terms: rows().map(|row| (row.0 - value * row.1) / denominator).collect(),
             rare_variance: 0.0,
         }
     }

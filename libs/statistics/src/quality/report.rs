@@ -1,4 +1,6 @@
-//! The result of a quality query.
+//! The result of a quality query, which measures logged predictions against their labels. `after` is the
+//! query's label window, and `missing` its default label. A unit is a group of correlated rows, such as those
+//! of one user.
 
 use std::collections::BTreeMap;
 
@@ -204,7 +206,7 @@ pub struct PairedComparison {
     pub left_out_rows: u64,
     /// `None` if the candidate has no failures.
     pub with_failures: Option<MetricsWithFailures>,
-    /// Measured rows that count as failures there, because the candidate has failed more of its live requests.
+    /// Measured rows that count as failures in `with_failures`, because the candidate has failed more live requests.
     pub live_failures: u64,
     pub lost_classes: super::LostClasses,
     /// For rankers, the number of units in the version that has fewer.

@@ -1,8 +1,8 @@
 //! Turns labelled predictions into estimates, for one version or for the difference of two on the same rows.
 //!
 //! The sampling error of every metric is approximately a sum with one term for each row (the delta method). The
-//! variance follows from the sums of these terms for each unit, and that of a difference from the differences of two
-//! versions' terms.
+//! variance follows from the sums of these terms for each independent unit, such as a customer. The variance of
+//! a difference follows from the differences of two versions' terms.
 
 use super::classification::{LostClasses, MeanOver, SharedRanking};
 use super::units::bessel;

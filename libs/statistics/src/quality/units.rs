@@ -66,7 +66,7 @@ impl Units {
     }
 }
 
-/// Turns a sum of squares of this many values into one of sample variances.
+/// Bessel's correction, n / (n - 1), for the sample variance of this many values.
 pub(super) fn bessel(values: usize) -> f64 {
     values as f64 / (values as f64 - 1.0).max(1.0)
 }

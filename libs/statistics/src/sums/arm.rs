@@ -1,9 +1,9 @@
 //! Sums of one metric of one arm, by stratum and cluster.
 //!
-//! A stratum is the time during which the weights did not change, so that the steps of a ramp are never
-//! pooled. Epochs with equal weights share a stratum. A cluster is the unit's hash modulo 256. All
-//! observations of a unit are in the same cluster, so the spread between clusters is a valid variance however
-//! many requests a unit sends.
+//! A stratum is all the time with the same traffic weights, so that the steps of a ramp are never pooled. A
+//! unit is the entity that is randomized, such as a user, and its cluster is its hash modulo 256. All
+//! observations of a unit are in one cluster, so the spread between clusters is a valid variance however many
+//! requests it sends.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
 //! Sums that are computed on many nodes and can be merged by any node. They consist of integers only, so
-//! every order of merging gives the same result.
+//! every order of merging gives the same result. A unit is the entity that is randomized, such as a user, and
+//! an epoch is a revision of the traffic split.
 //!
 //! - [`Fixed`]: one observation as a multiple of 2⁻²⁴.
 //! - [`Moments`]: count, sum and sum of squares of one cell.

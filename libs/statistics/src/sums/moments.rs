@@ -1,4 +1,4 @@
-//! Exact count, sum and sum of squares of one cell.
+//! Exact count, sum and sum of squares of a group of observations.
 
 use super::fixed::Fixed;
 use crate::error::InferenceError;

@@ -1,4 +1,4 @@
-//! Estimates how much evidence the rewards contain if units send many of them.
+//! Estimates how much evidence an experiment's rewards contain if each unit, such as a user, sends many of them.
 //!
 //! A unit that always converts and sends a hundred requests leaves a hundred successes, but is only one piece
 //! of evidence. Therefore counts are divided by their design effect: the variance between clusters, divided

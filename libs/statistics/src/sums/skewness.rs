@@ -12,6 +12,7 @@
 //!
 //! The third moment is estimated from the covariance between the clusters' sums and their sums of squares.
 //! Both arms are used together, since a small one may not contain any value of the tail yet.
+//! Clusters, strata and units are defined in the module `arm`.
 
 use super::arm::{ArmSums, CLUSTERS};
 use super::moments::Moments;
@@ -62,12 +63,12 @@ pub fn observations_needed(control: &ArmSums, arm: &ArmSums) -> Result<u64, Infe
         return Ok(0);
     }
     // Number of observations with the evidence of one independent observation.
-    let repeated = (between / squares).max(1.0);
+    let design_effect = (between / squares).max(1.0);
     let all = n_a + n_b;
-    let of_one = cubes.abs() / (all * repeated) / (squares / all).powf(1.5);
+    let value_skewness = cubes.abs() / (all * design_effect) / (squares / all).powf(1.5);
     let imbalance = (n_a.powi(-2) - n_b.powi(-2)).abs() / (n_a.recip() + n_b.recip()).powf(1.5);
-    let of_difference = of_one * imbalance * repeated.sqrt();
-    Ok((n_a.min(n_b) * (of_difference / SKEWNESS_MAX).powi(2)).ceil() as u64)
+    let difference_skewness = value_skewness * imbalance * design_effect.sqrt();
+    Ok((n_a.min(n_b) * (difference_skewness / SKEWNESS_MAX).powi(2)).ceil() as u64)
 }
 
 fn squares_around(point: f64, sums: &Moments) -> f64 {

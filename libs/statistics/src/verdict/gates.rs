@@ -1,7 +1,7 @@
-//! Gates on rates and on differences.
+//! Gates on rates and on differences. A gate is a test that a candidate version must pass during a rollout.
 //!
 //! Rates are evaluated by the beta-binomial sequence, which is exact from the first request on. It assumes
-//! independent requests. If few units send very many of them, count units instead, or use a smaller level.
+//! independent requests. If a few users send very many of them, count users instead, or use a smaller level.
 
 use super::{Reason, TestResult, TestSettings, Verdict};
 use crate::confidence::BernoulliSequence;
@@ -10,37 +10,37 @@ use crate::quantity::{Interval, Probability};
 
 /// Passes if at most `max` of the requests are errors.
 #[must_use]
-pub fn error_rate(errors: u64, requests: u64, max: Probability, bar: &TestSettings) -> TestResult {
-    let judged = rate(errors, requests, bar)
-        .map(|(estimate, interval)| TestResult::at_most(max.get(), estimate, interval, requests, bar));
+pub fn error_rate(errors: u64, requests: u64, max: Probability, settings: &TestSettings) -> TestResult {
+    let judged = rate(errors, requests, settings)
+        .map(|(estimate, interval)| TestResult::at_most(max.get(), estimate, interval, requests, settings));
     judged.unwrap_or_else(|error| TestResult::open(max.get(), requests, error))
 }
 
 /// Passes if at least `min` of the compared responses agree.
 #[must_use]
-pub fn agreement(agreed: u64, compared: u64, min: Probability, bar: &TestSettings) -> TestResult {
-    let judged = rate(agreed, compared, bar)
-        .map(|(estimate, interval)| TestResult::at_least(min.get(), estimate, interval, compared, bar));
+pub fn agreement(agreed: u64, compared: u64, min: Probability, settings: &TestSettings) -> TestResult {
+    let judged = rate(agreed, compared, settings)
+        .map(|(estimate, interval)| TestResult::at_least(min.get(), estimate, interval, compared, settings));
     judged.unwrap_or_else(|error| TestResult::open(min.get(), compared, error))
 }
 
 /// Passes if the candidate's rate of bad events exceeds the stable version's by at most `margin`. Counts are
 /// (events, requests). The test is exact for few events, and uses half of the level for each side. Both
-/// counts must come from the same stratum.
+/// counts must come from the same stratum, a period with one traffic split.
 #[must_use]
 pub fn rate_difference(
     stable: (u64, u64),
     candidate: (u64, u64),
     margin: f64,
-    bar: &TestSettings,
+    settings: &TestSettings,
 ) -> TestResult {
     let samples = stable.1.min(candidate.1);
-    let half = TestSettings { alpha: bar.alpha.share(0.5), ..*bar };
+    let half = TestSettings { alpha: settings.alpha.share(0.5), ..*settings };
     let judged = || {
         let (stable_rate, stable) = rate(stable.0, stable.1, &half)?;
         let (candidate_rate, candidate) = rate(candidate.0, candidate.1, &half)?;
         let interval = Interval::new(candidate.lower() - stable.upper(), candidate.upper() - stable.lower())?;
-        Ok(TestResult::at_most(margin, candidate_rate - stable_rate, interval, samples, bar))
+        Ok(TestResult::at_most(margin, candidate_rate - stable_rate, interval, samples, settings))
     };
     judged().unwrap_or_else(|error: InferenceError| TestResult::open(margin, samples, error))
 }
@@ -53,9 +53,9 @@ pub fn non_inferior(
     interval: Interval,
     margin: f64,
     samples: u64,
-    bar: &TestSettings,
+    settings: &TestSettings,
 ) -> TestResult {
-    TestResult::at_least(-margin, difference, interval, samples, bar)
+    TestResult::at_least(-margin, difference, interval, samples, settings)
 }
 
 /// Passes if the candidate is better by more than `margin`. See [`non_inferior`].
@@ -65,9 +65,9 @@ pub fn superior(
     interval: Interval,
     margin: f64,
     samples: u64,
-    bar: &TestSettings,
+    settings: &TestSettings,
 ) -> TestResult {
-    let judgement = TestResult::at_least(margin, difference, interval, samples, bar);
+    let judgement = TestResult::at_least(margin, difference, interval, samples, settings);
     // A difference that equals the margin is not better.
     if judgement.verdict == Verdict::Pass && interval.lower() <= margin && difference <= margin {
         return TestResult { verdict: Verdict::Inconclusive(Reason::StillOpen), ..judgement };
@@ -75,11 +75,11 @@ pub fn superior(
     judgement
 }
 
-fn rate(events: u64, trials: u64, bar: &TestSettings) -> Result<(f64, Interval), InferenceError> {
+fn rate(events: u64, trials: u64, settings: &TestSettings) -> Result<(f64, Interval), InferenceError> {
     if trials == 0 {
-        return Err(InferenceError::TooFew { what: "requests", have: 0, need: bar.samples_min.max(1) });
+        return Err(InferenceError::TooFew { what: "requests", have: 0, need: settings.samples_min.max(1) });
     }
-    let interval = BernoulliSequence::DEFAULT.rate(events, trials, bar.alpha)?;
+    let interval = BernoulliSequence::DEFAULT.rate(events, trials, settings.alpha)?;
     Ok((events as f64 / trials as f64, interval))
 }
 

@@ -1,4 +1,4 @@
-//! Requires several equal verdicts in a row before a step, so that a single evaluation never decides.
+//! Requires several equal gate verdicts in a row before a rollout step passes or fails.
 //!
 //! The state is two small integers, which the caller keeps between evaluations. A new leader starts without
 //! them, which only costs additional evaluations.

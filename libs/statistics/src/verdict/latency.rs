@@ -41,22 +41,22 @@ pub fn latency_ratio(
     stable: &dyn OrderStatistics,
     candidate: &dyn OrderStatistics,
     gate: &LatencyGate,
-    bar: &TestSettings,
+    settings: &TestSettings,
 ) -> TestResult {
     let samples = stable.count().min(candidate.count());
     if samples == 0 {
-        let need = bar.samples_min.max(1);
+        let need = settings.samples_min.max(1);
         return TestResult::open(gate.max_ratio, 0, Reason::TooFew { have: 0, need });
     }
     let judged = || {
-        let stable = enclose(stable, gate.quantile, bar.alpha.share(0.5))?;
-        let candidate = enclose(candidate, gate.quantile, bar.alpha.share(0.5))?;
+        let stable = enclose(stable, gate.quantile, settings.alpha.share(0.5))?;
+        let candidate = enclose(candidate, gate.quantile, settings.alpha.share(0.5))?;
         let interval = Interval::new(
             candidate.interval.lower() / stable.interval.upper(),
             candidate.interval.upper() / stable.interval.lower(),
         )?;
         let estimate = candidate.value / stable.value;
-        Ok(TestResult::at_most(gate.max_ratio, estimate, interval, samples, bar))
+        Ok(TestResult::at_most(gate.max_ratio, estimate, interval, samples, settings))
     };
     judged().unwrap_or_else(|error: InferenceError| TestResult::open(gate.max_ratio, samples, error))
 }

@@ -1,5 +1,5 @@
-//! Verdicts of gates: pass, fail, or inconclusive with a reason. Missing evidence alone never leads to a pass
-//! or a failure.
+//! Verdicts of gates, the tests that a candidate version must pass during a rollout: pass, fail, or
+//! inconclusive with a reason. Missing evidence alone never leads to a pass or a failure.
 //!
 //! - [`error_rate`], [`agreement`], [`rate_difference`]: rates, exact for few events.
 //! - [`non_inferior`], [`superior`]: compare an interval of a difference with a margin.
@@ -44,7 +44,7 @@ pub enum Reason {
         /// Required number of samples.
         need: u64,
     },
-    /// There are enough samples, but from too few units.
+    /// There are enough samples, but from too few independent units, such as users.
     TooFewUnits {
         /// Approximate number of units, in the arm that has fewer.
         have: u64,
@@ -163,15 +163,21 @@ impl TestResult {
     }
 
     /// Evaluates a quantity that should be at most `threshold`.
-    fn at_most(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &TestSettings) -> Self {
-        let good = match bar.demand {
+    fn at_most(
+        threshold: f64,
+        estimate: f64,
+        interval: Interval,
+        samples: u64,
+        settings: &TestSettings,
+    ) -> Self {
+        let good = match settings.demand {
             RequiredEvidence::Proven => interval.upper() <= threshold,
             RequiredEvidence::Plausible => estimate <= threshold,
         };
         let verdict = if interval.lower() > threshold {
             Verdict::Fail
-        } else if samples < bar.samples_min {
-            Verdict::Inconclusive(Reason::TooFew { have: samples, need: bar.samples_min })
+        } else if samples < settings.samples_min {
+            Verdict::Inconclusive(Reason::TooFew { have: samples, need: settings.samples_min })
         } else if good {
             Verdict::Pass
         } else {
@@ -181,8 +187,14 @@ impl TestResult {
     }
 
     /// Evaluates a quantity that should be at least `threshold`.
-    fn at_least(threshold: f64, estimate: f64, interval: Interval, samples: u64, bar: &TestSettings) -> Self {
-        let mirrored = Self::at_most(-threshold, -estimate, interval.negated(), samples, bar);
+    fn at_least(
+        threshold: f64,
+        estimate: f64,
+        interval: Interval,
+        samples: u64,
+        settings: &TestSettings,
+    ) -> Self {
+        let mirrored = Self::at_most(-threshold, -estimate, interval.negated(), samples, settings);
         Self { estimate: Some(estimate), interval, threshold, ..mirrored }
     }
 }

@@ -1,4 +1,6 @@
 //! Evaluates once whether a candidate's metric of model quality is within a margin of the stable version's.
+//! A prediction's own label was reported for it, while an assumed label is the configured default. Events are
+//! the independent units, such as users, that have the rarer label of a binary task.
 
 use super::{RequiredEvidence, TestResult, TestSettings, Verdict, non_inferior};
 use crate::UNITS_MIN;
@@ -47,7 +49,7 @@ pub enum Difference {
     Known(PairedAdvantage),
     UndefinedForCandidate,
     UndefinedForStable,
-    /// Both versions have the metric, and still no difference.
+    /// Both versions have the metric, but their difference could not be estimated.
     Unknown,
 }
 
@@ -185,13 +187,13 @@ pub fn quality(advantage: PairedAdvantage, margin: f64, alpha: Alpha) -> TestRes
     let PairedAdvantage { value, standard_error, labels, is_share } = advantage;
     let z = normal_upper_quantile(alpha.get() / 2.0);
     let rows = labels.max(1) as f64;
-    let for_few = if is_share {
+    let small_sample_term = if is_share {
         z * z / (2.0 * rows)
     } else {
         standard_error * (2.0 * z * z + 1.0) / (3.0 * rows.sqrt())
     };
-    let reach = z * standard_error + for_few;
-    let interval = Interval::new(value - reach, value + reach).unwrap_or(Interval::UNKNOWN);
+    let half_width = z * standard_error + small_sample_term;
+    let interval = Interval::new(value - half_width, value + half_width).unwrap_or(Interval::UNKNOWN);
     non_inferior(
         value,
         interval,

@@ -1,5 +1,6 @@
 //! Turns logged fields into a model's inputs. The log may have an input under several spellings, in several types,
 //! as a matrix or by column.
+//! A feed specifies which logged fields supply one input during a replay. A gap is a missing value.
 
 use std::collections::{HashMap, HashSet};
 use std::iter::repeat_n;
@@ -265,8 +266,8 @@ impl Feed<'_> {
     }
 }
 
-/// Merges the arrays of one input as far as their types allow. The kinds that fit the input best come first, and
-/// within a kind the first value of a row counts.
+/// Merges the arrays of one input into kinds: one array for each group of compatible types. The kinds that fit
+/// the input best come first, and within a kind the first value of a row counts.
 fn kinds(mut forms: Vec<ArrayRef>, input: &ColumnSpec) -> Result<Vec<ArrayRef>, RowsError> {
     forms.retain(|values| values.null_count() < values.len());
     let takes_lists = input.row_axes().iter().any(|length| *length != 1);

@@ -1,5 +1,5 @@
-//! Runs a model on rows of the inference log. `quality` reads them from the log's files, and `compare` and `ci` from
-//! the result of a query ([`FetchedLog`]).
+//! Runs a model on rows of the inference log. The command `quality` reads them from the log's files, and the
+//! commands `compare` and `ci` from the result of a query ([`FetchedLog`]).
 //!
 //! ```text
 //! chosen rows ──► requests ──► windows of logged fields ──► model inputs ──► predictions
@@ -66,7 +66,7 @@ impl ReplayedModel {
     }
 }
 
-/// A row whose prediction is wanted.
+/// A row whose prediction is wanted, identified by its Parquet row group and its position there.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ChosenRow {
     pub group: u32,
@@ -121,9 +121,9 @@ pub(crate) async fn replay(
     receiver: &mut impl RowReceiver,
 ) -> Result<Skipped, RowsError> {
     let feeds = Feeds::new(log, replayed)?;
-    let is_complete = replayed.needs_complete_requests();
+    let needs_all_rows = replayed.needs_complete_requests();
     let mut skipped = Skipped::default();
-    let requests = if is_complete {
+    let requests = if needs_all_rows {
         requests::complete(groups, chosen, &mut skipped).await?
     } else {
         requests::each_alone(chosen)
@@ -137,12 +137,12 @@ pub(crate) async fn replay(
             let model = Arc::clone(&replayed.model);
             let quarantine = Arc::clone(&quarantine);
             let scorer = Arc::new(RowScorer { model, mapping, quarantine, watch: None, log: None });
-            parts.extend(parts_of(&group, is_complete).map(|part| (Arc::clone(&scorer), part)));
+            parts.extend(parts_of(&group, needs_all_rows).map(|part| (Arc::clone(&scorer), part)));
         }
         let scored = futures::stream::iter(parts).map(|(scorer, (requests, rows))| async move {
             let chosen = Vec::from_iter(requests.iter().flat_map(|request| request.chosen.iter().copied()));
             let scored =
-                tokio::task::spawn_blocking(move || score(&scorer, &rows, &chosen, is_complete)).await;
+                tokio::task::spawn_blocking(move || score(&scorer, &rows, &chosen, needs_all_rows)).await;
             (requests, scored.unwrap_or_else(|error| Err(RowsError::Model(error.to_string()))))
         });
         let mut scored = std::pin::pin!(scored.buffered(cores::count()));
@@ -177,7 +177,7 @@ fn parts_of<'a>(
     })
 }
 
-/// Blocking.
+/// Scores one complete request or a batch of independent rows. Blocks the thread.
 fn score(
     scorer: &RowScorer,
     rows: &RecordBatch,

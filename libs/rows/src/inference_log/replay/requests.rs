@@ -1,4 +1,6 @@
 //! Finds the rows that a replay sends to the model together.
+//! The chosen rows are those whose predictions are wanted. A model such as a ranker also needs the other rows
+//! of their requests, which share a prediction id (the column `decision`).
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -50,7 +52,7 @@ pub(super) async fn complete(
     let fields = ["decision", "row", "time"].map(LogField::column);
     let mut order = Vec::from_iter(0..chosen.len());
     order.sort_unstable_by_key(|index| (chosen[*index].group, chosen[*index].position));
-    let mut numbers = HashMap::<String, usize>::new();
+    let mut request_indexes = HashMap::<String, usize>::new();
     let mut requests = Vec::<(i64, Request, Vec<Run>)>::new();
     for of_group in order.chunk_by(|one, other| chosen[*one].group == chosen[*other].group) {
         let positions = Vec::from_iter(of_group.iter().map(|index| chosen[*index].position));
@@ -58,7 +60,7 @@ pub(super) async fn complete(
             let batch = batch?;
             for_each_row(&batch, |at, decision, row, time| {
                 let index = of_group[batch.position + at];
-                let number = *numbers.entry(decision.to_owned()).or_insert(requests.len());
+                let number = *request_indexes.entry(decision.to_owned()).or_insert(requests.len());
                 if number == requests.len() {
                     let request = Request { sent_at: chosen[index].sent_at, ..Request::default() };
                     requests.push((time, request, Vec::new()));
@@ -71,7 +73,7 @@ pub(super) async fn complete(
         for batch in rows.read(&fields, None).await? {
             let batch = batch?;
             for_each_row(&batch, |at, decision, row, _| {
-                let Some(number) = numbers.get(decision) else { return };
+                let Some(number) = request_indexes.get(decision) else { return };
                 let runs = &mut requests[*number].2;
                 let position = (batch.position + at) as u32;
                 let goes_on = |run: &&mut Run| {

@@ -1,4 +1,4 @@
-//! Reads the rows of requests from the log, each row group once, and hands them on when a request is complete.
+//! Reads logged rows for a replay, each row group once, and returns them in windows: batches of complete requests.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -92,8 +92,9 @@ impl<'a> Windows<'a> {
         self.waiting.1.extend(others.iter().map(|at| wanted[*at as usize]));
         self.waiting.0.push(rows_at(&all, others)?);
         ready.sort_unstable_by_key(|at| (wanted[*at as usize].request, wanted[*at as usize].row));
-        let firsts = ready.iter().map(|at| wanted[*at as usize]).enumerate().filter(|(_, it)| it.row == 0);
-        let requests = firsts.map(|(first, wanted)| {
+        let first_rows =
+            ready.iter().map(|at| wanted[*at as usize]).enumerate().filter(|(_, it)| it.row == 0);
+        let requests = first_rows.map(|(first, wanted)| {
             let request = &self.requests[wanted.request as usize];
             (request, first..first + request.rows.len())
         });

@@ -1,4 +1,5 @@
 //! Divides a numeric segment field with many values into bins of about equal counts.
+//! Quality metrics are reported separately for each value or bin of a segment field, such as `age`.
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, StringArray};
 use datafusion::arrow::compute::cast;

@@ -1,5 +1,6 @@
 //! Compares two versions on the same labelled rows. A version's prediction comes from the inference log if it served
 //! the request or ran as its shadow, and otherwise from a replay.
+//! Side 0 is the baseline, and side 1 the candidate. A unit is a group of correlated rows, such as those of one user.
 
 use std::cmp::Reverse;
 
@@ -252,7 +253,7 @@ async fn add_shadows(
     })
 }
 
-/// Returns the number of labels that do not fit the model.
+/// Fills in the metrics of `comparison`. Returns the number of labels that do not fit the model.
 fn measure(
     report: &mut QualityReport,
     comparison: &mut PairedComparison,

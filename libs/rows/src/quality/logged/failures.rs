@@ -20,7 +20,7 @@ pub(super) fn count<Loader>(
     let coded = ["outcome", "version"].map(|name| LogField::column(name).with_dictionary());
     let fields = [["time", "decision"].map(LogField::column), coded].concat();
     let period = measurement.query.from_us..measurement.query.until_us;
-    let all = Mutex::new([DrawnRequests::default(); 2]);
+    let totals = Mutex::new([DrawnRequests::default(); 2]);
     for_each_batch(groups, &fields, |_, batch| {
         let [time, decision, outcome, version] = &batch.fields[..] else { return Ok(()) };
         let ([time], [decision], [outcome], [version]) =
@@ -36,17 +36,17 @@ pub(super) fn count<Loader>(
         let is_answered_by = labels.each_ref().map(|version| versions.is_any_of(&[version]));
         let is_first = |row: usize| row == 0 || ids.value(row - 1) != ids.value(row);
         let rows = (0..batch.rows).filter(|row| period.contains(&times.value(*row)) && is_first(*row));
-        let drawn = rows.filter_map(|row| {
+        let assigned = rows.filter_map(|row| {
             let ordinal = (measurement.draw_of)(ids.value(row))?.ordinal?;
             Some((row, ordinals.iter().position(|own| *own == ordinal)?))
         });
-        let drawn = Vec::from_iter(drawn);
-        let mut all = all.lock();
-        for (row, side) in drawn {
-            all[side].all += 1;
-            all[side].failed += u64::from(!(is_ok[row] && is_answered_by[side][row]));
+        let assigned = Vec::from_iter(assigned);
+        let mut totals = totals.lock();
+        for (row, side) in assigned {
+            totals[side].all += 1;
+            totals[side].failed += u64::from(!(is_ok[row] && is_answered_by[side][row]));
         }
         Ok(())
     })?;
-    Ok(all.into_inner())
+    Ok(totals.into_inner())
 }

@@ -1,4 +1,5 @@
 //! Computes the metrics of each version: in all, in each period and in each segment.
+//! A segment is the rows with one value of a field. A unit is a group of correlated rows, such as those of one user.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -105,10 +106,11 @@ pub(super) fn add_to(
         group
     };
     let mut counts = group_counts(&joined);
-    let cut = drop_small_histories(&mut counts);
+    let dropped = drop_small_histories(&mut counts);
     report.notes.extend(
-        (cut > 0)
-            .then(|| format!("The {cut} segments with the fewest labels are not measured in each period.")),
+        (dropped > 0).then(|| {
+            format!("The {dropped} segments with the fewest labels are not measured in each period.")
+        }),
     );
     let mut counts = Vec::from_iter(counts);
     // The largest groups go first, so that the cores finish together.
@@ -166,7 +168,7 @@ fn drop_small_histories(groups: &mut FastMap<GroupKey, JoinCounts>) -> usize {
 struct Version {
     number: u16,
     rows: VersionRows,
-    /// `None` if no row has a label.
+    /// Interprets the version's outputs as classes or numbers; `None` if no row has a label.
     reading: Option<Result<VersionReader, String>>,
     /// Number of labelled rows that are left out.
     unusable: usize,

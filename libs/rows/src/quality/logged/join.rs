@@ -1,5 +1,6 @@
 //! Streams the logged predictions and joins them with the labels. It counts all rows, and keeps only those
 //! with a label.
+//! Versions, classes and segment values are dictionary-encoded, and their codes are called numbers here.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,7 @@ const COUNTERS_BY_PERIOD_MAX: usize = 2_000_000;
 const WORKING_BYTES: usize = 20;
 /// The working memory for a row of a comparison.
 const COMPARING_BYTES: usize = 80;
-/// Instead of a segment field: the counter is one for a predicted class.
+/// Replaces the segment field in a `GroupKey` whose value is a predicted class.
 pub(super) const BY_CLASS: u16 = NONE - 1;
 /// A version without a class output is counted by its highest score. The column is added to this number.
 pub(super) const FIRST_COLUMN: u16 = 2 * VALUES_MAX as u16;
@@ -65,7 +66,7 @@ impl JoinCounts {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LabelledRow {
-    /// Rows of the same unit are not independent.
+    /// Fingerprint of the entity, such as a user, that the row belongs to. Rows of the same unit are not independent.
     pub unit: u64,
     /// Index into the values of the labels.
     pub label: u32,
@@ -280,24 +281,24 @@ impl Join<'_> {
                 },
                 class => class,
             };
-            let one =
+            let row_counts =
                 JoinCounts { rows: 1, labelled: u64::from(matches!(found, Some(LabelMatch::Label { .. }))) };
             if self.missing.is_none() {
                 let sums = scores.entry(versions[at]).or_default();
-                let sums = if one.labelled > 0 { &mut sums.labelled } else { &mut sums.unlabelled };
+                let sums = if row_counts.labelled > 0 { &mut sums.labelled } else { &mut sums.unlabelled };
                 sums.add(match outputs.score(row).1 {
                     [score] | [_, score] => *score,
                     all => all.iter().copied().fold(f64::NAN, f64::max),
                 });
             }
             let period = self.periods.number(times[row]);
-            counts.entry(GroupKey::new(versions[at], period, BY_CLASS, class)).or_default().add(one);
+            counts.entry(GroupKey::new(versions[at], period, BY_CLASS, class)).or_default().add(row_counts);
             let period = if self.query.has_segments_by_period { period } else { NONE };
             for (field, values) in segments.iter().enumerate() {
                 counts
                     .entry(GroupKey::new(versions[at], period, field as u16, values[at]))
                     .or_default()
-                    .add(one);
+                    .add(row_counts);
             }
         }
         let ids =

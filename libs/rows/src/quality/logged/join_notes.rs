@@ -1,5 +1,4 @@
-//! Explains predictions that have no label for another reason than that none has arrived, and labels that find no
-//! prediction.
+//! Writes the notes of a quality report that explain why predictions and labels were not matched.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +49,7 @@ pub(super) fn build(
         ));
     }
     let is_many =
-        |invalid: u64| invalid * WRONG_TIME_AMONG > counts.matched + counts.too_early + counts.too_late;
+        |mistimed: u64| mistimed * WRONG_TIME_AMONG > counts.matched + counts.too_early + counts.too_late;
     if let Some(fault) = labels.times.as_ref().and_then(TimeReader::likely_fault)
         && is_many(counts.too_early)
     {
@@ -111,7 +110,7 @@ pub(super) fn uneven_coverage(joined: &JoinedRows) -> Vec<String> {
     let note = |(name, version): (&str, u16)| {
         let mut coverage = joined.scores.get(&version)?.clone();
         coverage.classes = by_class.range((version, 0)..=(version, u16::MAX)).map(class).collect();
-        // Counting the units takes time, and can only make a difference less significant.
+        // Counting the units (groups of correlated rows) takes time, and can only make a difference less significant.
         coverage.unevenness(1.0)?;
         let rows = &joined.labelled.get(usize::from(version))?.rows;
         let mut units = Vec::from_iter(rows.iter().map(|row| row.unit));

@@ -84,12 +84,12 @@ impl<'a> JoinKey<'a> {
             let text = if is_numeric { text.trim_ascii() } else { text };
             let unsigned = text.strip_prefix(b"-").unwrap_or(text);
             let digits = unsigned.iter().take_while(|letter| letter.is_ascii_digit()).count();
-            let is_complete = match &unsigned[digits..] {
+            let is_integer = match &unsigned[digits..] {
                 [] => true,
                 [b'.', zeros @ ..] => zeros.iter().all(|digit| *digit == b'0'),
                 _ => false,
             };
-            if !is_complete || (digits > 1 && unsigned[0] == b'0' && !is_numeric) {
+            if !is_integer || (digits > 1 && unsigned[0] == b'0' && !is_numeric) {
                 return None;
             }
             str::from_utf8(&text[..text.len() - unsigned.len() + digits]).ok()?.parse().ok()

@@ -80,13 +80,13 @@ impl LabelEntries {
         let mut by_key = FastMap::default();
         let mut start = 0;
         by_key.reserve(entries.len());
-        for of_key in entries.chunk_by_mut(|one, other| one.key == other.key) {
-            for at in 1..of_key.len() {
-                let is_same = are_same(of_key[at - 1].value, of_key[at].value);
-                of_key[at].same_since = if is_same { of_key[at - 1].same_since } else { at as u32 };
+        for key_entries in entries.chunk_by_mut(|one, other| one.key == other.key) {
+            for at in 1..key_entries.len() {
+                let is_same = are_same(key_entries[at - 1].value, key_entries[at].value);
+                key_entries[at].same_since = if is_same { key_entries[at - 1].same_since } else { at as u32 };
             }
-            let end = start + of_key.len() as u32;
-            by_key.insert(of_key[0].key, start..end);
+            let end = start + key_entries.len() as u32;
+            by_key.insert(key_entries[0].key, start..end);
             start = end;
         }
         Self { entries, by_key, after, picks_first: pick == Some(Pick::First) }
@@ -142,13 +142,13 @@ impl LabelEntries {
 
     /// Adds the outcome for each label to the counts. All predictions must have been looked up.
     pub(super) fn count(&self, counts: &mut LabelCounts) {
-        for of_key in self.entries.chunk_by(|one, other| one.key == other.key) {
-            if !of_key[0].is_predicted.load(Relaxed) {
-                counts.unknown_key += of_key.len() as u64;
+        for key_entries in self.entries.chunk_by(|one, other| one.key == other.key) {
+            if !key_entries[0].is_predicted.load(Relaxed) {
+                counts.unknown_key += key_entries.len() as u64;
                 continue;
             }
             let mut reach = 0;
-            for (entry, number) in of_key.iter().zip(1_u32..) {
+            for (entry, number) in key_entries.iter().zip(1_u32..) {
                 reach = entry.reach.load(Relaxed).max(reach);
                 match reach {
                     0 => counts.too_early += 1,

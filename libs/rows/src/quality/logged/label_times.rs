@@ -1,4 +1,4 @@
-//! Reads the column with the times of the outcomes.
+//! Reads the time column of a label table, which specifies when each label was observed.
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, Int64Array};
 use datafusion::arrow::compute::cast;
@@ -68,7 +68,7 @@ impl TimeReader {
         texts.as_string::<i32>().iter().zip(&micros).map(time).collect()
     }
 
-    /// `micros` reads a time without a zone as UTC.
+    /// If the time has no zone, the caller must have parsed `micros` as UTC.
     fn time(&mut self, micros: i64, is_date: bool, has_zone: bool) -> LabelTime {
         let Ok(written) = Timestamp::from_microsecond(micros).map(|time| Offset::UTC.to_datetime(time))
         else {

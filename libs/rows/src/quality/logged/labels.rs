@@ -1,4 +1,4 @@
-//! Reads the labels into memory, as the small side of the join.
+//! Reads the ground truth labels, from a table or from feedback, into memory for the join with logged predictions.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -308,7 +308,8 @@ impl LabelIndex {
         self
     }
 
-    /// `causes` are those that only the measurement finds.
+    /// Counts the labels that cannot be used, by cause. `causes` adds the counts that the caller has found
+    /// after the join.
     pub(super) fn unusable(&self, usable: u64, causes: &[(UnusableCause, u64)]) -> UnusableLabels {
         let LabelCounts { not_served, too_late, .. } = self.counts();
         let own = [(UnusableCause::NotServed, not_served), (UnusableCause::TooLate, too_late)];

@@ -35,10 +35,12 @@ const NOT_DRAWN: &str =
 struct Request {
     time: i64,
     version: u16,
+    /// The revision of the traffic split.
     epoch: u64,
     /// The ordinal of the version that a rollout has assigned.
     drawn: Option<u64>,
     has_failed: bool,
+    /// Fingerprint of the entity, such as a user, whose requests are correlated.
     unit: u64,
     /// The segment values of the best item that the log still has, and the rank of that item.
     segments: Vec<u16>,
@@ -85,7 +87,7 @@ pub(super) async fn report(
         };
         let gains: Option<Vec<_>> = request.items.iter().map(with_gain).collect();
         report.unusable_rows += u64::from(gains.is_none() && labels().all(|label| label.is_some()));
-        // Without `missing`, nothing is known of a request whose returned items have all been erased.
+        // Without a default label, nothing is known of a request whose returned items have all been erased.
         let gains = gains.filter(|gains| !gains.is_empty() || request.has_failed || join.missing.is_some());
         request.scores = gains.map(|gains| ListScores::new(&gains, ranking.k));
     }
@@ -359,7 +361,7 @@ fn compare<Loader>(
         report.is_coverage_uneven = true;
         notes.push(format!("Label coverage differs, so the metrics may be biased: it is {of_stable:.1}% for {stable}, and {of_other:.1}% for {other}."));
     }
-    // A gate waits until each version has enough.
+    // Reports the smaller count, so that a rollout's quality gate waits until both versions have enough requests.
     let measured_rows = if is_randomized { of_baseline.min(of_candidate) } else { 0 };
     PairedComparison {
         baseline,

@@ -81,7 +81,7 @@ pub struct QualityMeasurement<'a> {
     /// Whether the inference log drops or hashes the field with this name.
     pub is_redacted: &'a (dyn Fn(&str) -> bool + Sync),
     pub names: OutputNames,
-    /// Reads a prediction id; `None` if no traffic split has chosen its version.
+    /// Decodes a prediction id; `None` if no traffic split has chosen its version.
     pub draw_of: fn(&str) -> Option<Draw>,
 }
 
@@ -195,7 +195,7 @@ impl QualityMeasurement<'_> {
             let read = (&labels, &outputs, &groups[..], &custom);
             Box::pin(comparison::add_to(&mut report, self, pair, read, joined, &causes)).await?;
         } else {
-            // The metrics need the memory.
+            // Frees the label entries, because the metrics need the memory.
             drop(std::mem::take(&mut labels.entries));
             let values = joined.labelled.iter().flat_map(|version| &version.rows).map(|row| row.label);
             let reader = QueryReader::new(

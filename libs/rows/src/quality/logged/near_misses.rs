@@ -93,7 +93,8 @@ impl KeyTexts {
     }
 }
 
-/// Returns the number of such keys, and a note for each cause. The join must have run; `key` has the fields of the key in the inference log.
+/// Returns the number of keys that nearly match, and a note for each cause. The join must have run. `key` has
+/// the fields of the key in the inference log.
 pub(super) fn find(
     labels: &LabelIndex,
     key: &[LogField],

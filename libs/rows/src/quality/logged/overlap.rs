@@ -1,5 +1,6 @@
-//! Measures how many of the items that one ranker has returned the other would have returned too. Its scores
-//! come from its shadow, or else from a replay.
+//! Measures how many of the baseline ranker's top items the candidate version would have returned too. The
+//! scores of that version come from its shadow traffic, or else from a replay. A `Candidate` here is an item to
+//! be ranked.
 
 use std::collections::BTreeMap;
 

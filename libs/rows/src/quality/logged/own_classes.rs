@@ -9,15 +9,16 @@ use crate::quality::plain;
 pub(super) struct OwnClasses {
     classes: Vec<String>,
     width: usize,
-    /// Set if the score is one element.
+    /// If the version returns only one element of its class scores, the class of that element.
     pub picked: Option<String>,
     /// The name of each predicted class in the spelling of `classes`, by its number.
     pub predicted: Vec<String>,
 }
 
 impl OwnClasses {
-    /// `None` if the query lists the classes, or the version predicts others, as a model does that renames them in its last
-    /// step. `predicted` has the name of each predicted class by its number.
+    /// Returns `None` if the query lists the classes, or if the version predicts other classes than the known
+    /// ones, for example because its last step renames them. `predicted` has the name of each predicted class
+    /// by its number.
     pub(super) fn new(
         query: &QualityQuery,
         version: &str,

@@ -1,4 +1,5 @@
 //! Decides how the outputs of a version are read, and turns its labelled rows into samples for the metrics.
+//! A reading is such an interpretation: the task, the class of each score column, and the positive class.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -264,7 +265,7 @@ impl<'a> QueryReader<'a> {
                     other.known == model.known || width > 2 && model.known.iter().all(|it| other.has(it));
                 is_inferred && has_same_classes && other.columns != model.columns
             });
-        // Columns that this version has not shown do not differ.
+        // A column whose class is unknown for this version does not count as a difference.
         let differs = |other: &ModelClasses| {
             let is_visible = model.columns.iter().any(Option::is_some);
             !is_visible

@@ -1,4 +1,4 @@
-//! Reads the predictions of a classifier for a table as if they were those of one logged version.
+//! Converts a classifier's scored table to a labelled sample, by the same rules as for the inference log.
 
 use starling_statistics::quality::{LabelledSample, QualityQuery, Task};
 
@@ -10,7 +10,7 @@ use super::outputs::Predictions;
 use super::reading::QueryReader;
 use crate::RowsError;
 
-/// The caller has chosen the outputs.
+/// Recognises no output by its name, because the caller has already chosen the outputs.
 const NO_NAMES: OutputNames =
     OutputNames { is_label: |_| false, is_probability: |_| false, score_rank: |_, _| 0 };
 

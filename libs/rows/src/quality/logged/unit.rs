@@ -1,5 +1,5 @@
-//! Chooses the unit, such as a customer, whose predictions depend on each other. It is `quality.unit`, or else the routing
-//! key, as in an A/B test.
+//! Chooses the unit for confidence intervals: the entity, such as a customer, whose predictions are correlated.
+//! The unit is the field that the setting `quality.unit` names, or else the routing key, as in an A/B test.
 
 use std::collections::HashSet;
 
@@ -25,7 +25,7 @@ pub(super) enum Unit {
     Bucket(fn(&str) -> Option<Draw>),
     /// The key of the labels.
     JoinKey,
-    /// Also the key of the labels, because so few routing keys represent something like regions.
+    /// Like `JoinKey`, chosen because there are only this many routing keys. They are probably regions and not users.
     FewKeys(usize),
 }
 

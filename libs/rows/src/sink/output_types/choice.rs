@@ -1,4 +1,4 @@
-//! Chooses the types of the kept columns before any row is scored.
+//! Chooses the types of the kept columns, which are copied from the input to the output, before any row is scored.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,8 +23,8 @@ pub struct KeptColumns<'a> {
     pub text: &'a [String],
 }
 
-/// The types of an output while they are being decided. A folder takes every row, so its types apply only to the columns in
-/// which [`Self::verify`] has converted all values.
+/// The types of an output while they are being decided. A Parquet folder must accept every row, so its existing
+/// types apply only to the columns in which [`Self::verify`] has converted all values.
 pub struct TypeChoice {
     types: OutputTypes,
     unverified: OutputTypes,

@@ -33,7 +33,7 @@ pub struct OutputLayout {
 }
 
 impl OutputLayout {
-    /// `kept` is the number of kept columns in the mapping.
+    /// `kept` is the number of columns that the mapping copies from the input. They precede the model's outputs.
     pub fn new(types: &OutputTypes, rows: &Schema, kept: usize) -> Self {
         let kept = kept.saturating_sub(types.left_out.len());
         let column = |(index, field): (usize, &FieldRef)| {

@@ -1,4 +1,5 @@
-//! Errors and warnings about the types of an output. A description names columns only if `are_named` allows it.
+//! Errors and warnings about the types of an output. The stored description names columns only if the user has
+//! listed them (`are_named`), because in a file without a header the names may be data.
 
 use datafusion::arrow::datatypes::DataType;
 use starling_reason::Reason;

@@ -1,5 +1,6 @@
-//! Determines the type of each output column: the destination's type, else the source table's, else the
-//! file's. It concerns only the output, so the model and `where` see the types of the files.
+//! Determines the type of each output column: the destination's type, else the source table's, else the file's.
+//! The model and the `where` filter still see the types of the files. Kept columns are copied from input to
+//! output.
 
 mod choice;
 mod existing;

@@ -122,12 +122,12 @@ fn assumption(column: &CsvColumn, delimiter: Option<u8>) -> Option<String> {
     Some(format!("column '{name}': {value} is read as {plain}; if that is wrong, use --csv decimal={other}"))
 }
 
-fn layout(lines: &str, specified: &CsvForm) -> Result<CsvLayout, String> {
-    let has_quotes = specified.quotes.unwrap_or(true);
+fn layout(lines: &str, form: &CsvForm) -> Result<CsvLayout, String> {
+    let has_quotes = form.quotes.unwrap_or(true);
     let style = Style { has_quotes, has_backslashes: has_quotes && are_escaped(lines)?, ..Style::PLAIN };
-    let delimiter = specified.delimiter.or_else(|| has_quoted_names_between_spaces(lines).then_some(b' '));
+    let delimiter = form.delimiter.or_else(|| has_quoted_names_between_spaces(lines).then_some(b' '));
     let layout = CsvLayout::new(lines, delimiter, style).ok_or(NO_ROWS)?;
-    let is_doubtful = specified.quotes.is_none() && !style.has_backslashes;
+    let is_doubtful = form.quotes.is_none() && !style.has_backslashes;
     if is_doubtful && lone_quotes::are_in(lines, layout.delimiter) {
         // If quotes are part of the strings, all rows have the same width once quotes are read as plain
         // characters.

@@ -10,11 +10,12 @@ use serde::de::IgnoredAny;
 
 use super::reader::as_json;
 
-/// The cells that a model gets for absent keys, by the name of the column. A scan finds them in its session.
+/// The substitute value that a model gets for an absent key, by column name. Passed to scans in DataFusion's session.
 #[derive(Debug, Default)]
 pub(in crate::source) struct AbsentCells(pub HashMap<String, String>);
 
-/// The columns that have such a cell, as the model gets them. `columns` have a row for each line.
+/// Returns each column with its substitute in the rows whose line omits the key; `None` for a column without
+/// one. `cells` has the name and the substitute of each column, and `columns` have a row for each line.
 pub(super) fn filled(
     cells: &[Option<(&str, &str)>],
     columns: &[ArrayRef],

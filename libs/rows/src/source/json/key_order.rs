@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use indexmap::IndexSet;
 
-/// A column. `is_open`: no row shows that it follows the one before it.
+/// A column. `is_open` means that its position is uncertain: no row shows that it follows the column before it.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::source) struct OrderedColumn {
     pub name: String,
@@ -26,26 +26,26 @@ pub(in crate::source) fn from_rows<'a, Names: Iterator<Item = &'a str>>(
             last = row;
         }
     }
-    let mut before = vec![0_usize; names.len()];
-    let mut after = vec![Vec::new(); names.len()];
+    let mut in_degree = vec![0_usize; names.len()];
+    let mut successors = vec![Vec::new(); names.len()];
     for (one, next) in &follows {
-        before[*next] += 1;
-        after[*one].push(*next);
+        in_degree[*next] += 1;
+        successors[*one].push(*next);
     }
-    let mut free: BTreeSet<usize> = (0..names.len()).filter(|name| before[*name] == 0).collect();
+    let mut free: BTreeSet<usize> = (0..names.len()).filter(|name| in_degree[*name] == 0).collect();
     let mut order = Vec::with_capacity(names.len());
     while let Some(next) = free.pop_first() {
         order.push(next);
-        for name in &after[next] {
-            before[*name] -= 1;
-            if before[*name] == 0 {
+        for name in &successors[next] {
+            in_degree[*name] -= 1;
+            if in_degree[*name] == 0 {
                 free.insert(*name);
             }
         }
     }
     // These columns appear in contradictory orders in different rows. Any order will do.
     let certain = order.len();
-    order.extend((0..names.len()).filter(|name| before[*name] > 0));
+    order.extend((0..names.len()).filter(|name| in_degree[*name] > 0));
     let is_open = |index: usize| {
         index > 0 && (index >= certain || !follows.contains(&(order[index - 1], order[index])))
     };

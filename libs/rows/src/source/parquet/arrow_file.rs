@@ -44,9 +44,9 @@ pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(),
         return write(StreamReader::try_new_buffered(source, None).map_err(unreadable)?, to);
     }
     // The index of the file is at its end, so the entire source is copied to a temporary file first.
-    let mut kept = tempfile::tempfile().map_err(describe)?;
-    io::copy(&mut source, &mut kept).map_err(describe)?;
-    write(FileReader::try_new_buffered(kept, None).map_err(unreadable)?, to)
+    let mut temp_file = tempfile::tempfile().map_err(describe)?;
+    io::copy(&mut source, &mut temp_file).map_err(describe)?;
+    write(FileReader::try_new_buffered(temp_file, None).map_err(unreadable)?, to)
 }
 
 /// Writes the rows to a Parquet file at `to`.

@@ -150,7 +150,7 @@ fn joined_unit(one: TimeUnit, other: TimeUnit) -> TimeUnit {
     if one == other { one } else { one.max(other).min(TimeUnit::Microsecond) }
 }
 
-/// Replaces the engine's own rule, which would round integers to 24 bits when merged with a `Float32` and
+/// Replaces DataFusion's own rule, which would round integers to 24 bits when merged with a `Float32` and
 /// truncate decimals that are too long.
 fn joined_number(one: &DataType, other: &DataType) -> Option<DataType> {
     if one.is_floating() != other.is_floating() {

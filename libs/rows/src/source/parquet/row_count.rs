@@ -1,5 +1,5 @@
 //! Counts the rows of a Parquet file by its row groups. Some writers leave the count of the entire file at 0,
-//! and the engine's reader would treat such a file as empty.
+//! and DataFusion's reader would treat such a file as empty.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,21 +21,21 @@ pub(in crate::source) fn rows(file: &ParquetMetaData) -> i64 {
     file.row_groups().iter().map(|group| group.num_rows()).sum()
 }
 
-fn with_right_count(read: Arc<ParquetMetaData>) -> Arc<ParquetMetaData> {
-    let file = read.file_metadata();
-    let rows = rows(&read);
+fn with_right_count(metadata: Arc<ParquetMetaData>) -> Arc<ParquetMetaData> {
+    let file = metadata.file_metadata();
+    let rows = rows(&metadata);
     if file.num_rows() == rows {
-        return read;
+        return metadata;
     }
     let created_by = file.created_by().map(str::to_owned);
     let notes = file.key_value_metadata().cloned();
     let schema = file.schema_descr_ptr();
     let orders = file.column_orders().cloned();
     let file = FileMetaData::new(file.version(), rows, created_by, notes, schema, orders);
-    Arc::new(ParquetMetaDataBuilder::new(file).set_row_groups(read.row_groups().to_vec()).build())
+    Arc::new(ParquetMetaDataBuilder::new(file).set_row_groups(metadata.row_groups().to_vec()).build())
 }
 
-/// Opens files like the engine's default factory, and corrects the number of rows.
+/// Opens files like DataFusion's default factory, and corrects the number of rows.
 #[derive(Debug)]
 pub(in crate::source) struct CountingReaders(pub DefaultParquetFileReaderFactory);
 

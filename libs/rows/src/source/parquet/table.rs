@@ -1,4 +1,4 @@
-//! Parquet files as a table of the engine, which reads only the columns and row groups it needs.
+//! Parquet files as a DataFusion table, which reads only the columns and row groups that a query needs.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ pub(in crate::source) struct ParquetTable {
 
 /// Reads the metadata at the end of each file.
 pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSummary, RowsError> {
-    let ends = files.iter().map(|file| async move {
+    let footers = files.iter().map(|file| async move {
         let (bucket, one) = in_store(file)?;
         let read = DFParquetMetadata::new(&*bucket.store, &one.object_meta).fetch_metadata().await;
         let read = read.map_err(|error| match RowsError::from(error) {
@@ -83,22 +83,22 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
         let read = ArrowReaderMetadata::try_new(read, Default::default());
         read.map_err(|error| RowsError::rejected(&file.name, error))
     });
-    let ends: Vec<_> = futures::stream::iter(ends).buffered(LOOKED_AT_ONCE).try_collect().await?;
+    let footers: Vec<_> = futures::stream::iter(footers).buffered(LOOKED_AT_ONCE).try_collect().await?;
     let mut schemas = Vec::with_capacity(files.len());
     let mut declared = Vec::new();
     let mut rows = Vec::with_capacity(files.len());
     let mut bytes = 0;
-    for (file, end) in files.iter().zip(ends) {
-        rows.push(row_count::rows(end.metadata()).max(0).cast_unsigned());
-        let groups = end.metadata().row_groups().iter();
+    for (file, footer) in files.iter().zip(footers) {
+        rows.push(row_count::rows(footer.metadata()).max(0).cast_unsigned());
+        let groups = footer.metadata().row_groups().iter();
         bytes += groups.map(|group| group.total_byte_size().max(0).cast_unsigned()).sum::<u64>();
         // The metadata that pandas and others add to the schema differs from file to file, so it is dropped.
-        let schema = Schema::new(end.schema().fields().clone());
-        let columns = end.metadata().file_metadata().schema_descr();
+        let schema = Schema::new(footer.schema().fields().clone());
+        let columns = footer.metadata().file_metadata().schema_descr();
         let times = Int96Coercer::new(columns, &schema, &TimeUnit::Microsecond).coerce();
         if times.is_some() {
             declared.extend(
-                with_instants(end.metadata().file_metadata(), &schema).map(|it| (file.name.as_str(), it)),
+                with_instants(footer.metadata().file_metadata(), &schema).map(|it| (file.name.as_str(), it)),
             );
         }
         schemas.push((file.name.as_str(), times.unwrap_or(schema)));
@@ -121,13 +121,14 @@ pub(crate) fn with_instants(footer: &FileMetaData, schema: &Schema) -> Option<Sc
 
 fn in_store(file: &InputFile) -> Result<(ObjectBucket, PartitionedFile), RowsError> {
     let (bucket, path) = file.file.in_store()?;
-    let mut one = PartitionedFile::new(String::new(), file.file.size());
-    one.object_meta.location = path;
-    Ok((bucket, one))
+    let mut scan_file = PartitionedFile::new(String::new(), file.file.size());
+    scan_file.object_meta.location = path;
+    Ok((bucket, scan_file))
 }
 
 impl ParquetTable {
-    /// A table of these slices of the files. Also returns the bucket that the engine must know to read them.
+    /// A table of these slices of the files. Also returns the bucket that must be registered with DataFusion to
+    /// read them.
     pub(in crate::source) fn new(
         files: &[InputFile],
         slices: &[Slice],
@@ -144,21 +145,22 @@ impl ParquetTable {
         let mut common: Option<ObjectBucket> = None;
         for slice in slices {
             let file = &files[slice.file];
-            let (bucket, mut one) = in_store(file)?;
+            let (bucket, mut scan_file) = in_store(file)?;
             if common.as_ref().is_some_and(|common| common.url != bucket.url) {
                 let reason =
                     "the file is in a different store than the files before it; a run reads from one bucket";
                 return Err(RowsError::file(&file.name, reason));
             }
             let values = partitions.iter().map(|column| column.value(file));
-            one.partition_values = values.chain([ScalarValue::Int32(Some(slice.file as i32))]).collect();
+            scan_file.partition_values =
+                values.chain([ScalarValue::Int32(Some(slice.file as i32))]).collect();
             let all = found.rows[slice.file];
             if slice.rows != (0..all) {
                 let range = slice.rows.start as usize..slice.rows.end as usize;
                 let selection = RowSelection::from_consecutive_ranges([range].into_iter(), all as usize);
-                one = one.with_extension(ParquetRowSelection::new(selection));
+                scan_file = scan_file.with_extension(ParquetRowSelection::new(selection));
             }
-            partitioned.push(one);
+            partitioned.push(scan_file);
             common.get_or_insert(bucket);
         }
         let names = files.iter().map(|file| file.name.clone()).collect();

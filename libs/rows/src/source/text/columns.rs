@@ -1,4 +1,5 @@
 //! The columns of text files, with their SQL types and traits, and how a plan stores them.
+//! A plan divides a batch run into parts for the nodes. Traits are facts that decide whether a column may feed a model.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -105,8 +105,8 @@ pub(in crate::source) fn scattered_lines(file: &FileHandle) -> io::Result<Vec<St
 pub(in crate::source) fn peek(mut source: ByteSource, bytes: u64) -> io::Result<(Vec<u8>, ByteSource)> {
     let mut head = Vec::new();
     source.by_ref().take(bytes).read_to_end(&mut head)?;
-    let complete = Cursor::new(head.clone()).chain(source);
-    Ok((head, Box::new(complete)))
+    let rewound = Cursor::new(head.clone()).chain(source);
+    Ok((head, Box::new(rewound)))
 }
 
 /// Recognises compression by the first bytes, not by the name of the file.

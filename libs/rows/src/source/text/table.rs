@@ -426,18 +426,18 @@ struct OneFile<'a> {
 }
 
 impl Scan {
-    fn read(&self, rows_max: usize, give: &mut dyn FnMut(RecordBatch) -> bool) -> Result<(), RowsError> {
+    fn read(&self, rows_max: usize, emit: &mut dyn FnMut(RecordBatch) -> bool) -> Result<(), RowsError> {
         let inner = &*self.inner;
         if let Some(stdin) = &inner.stdin {
             let text = stdin.lock().take();
             let once = "it can be read only once; save it to a file first";
             let text = text.ok_or_else(|| RowsError::file("standard input", once))?;
-            return self.read_one(0, None, text, rows_max, give).map(drop);
+            return self.read_one(0, None, text, rows_max, emit).map(drop);
         }
         for (index, file) in inner.files.iter().enumerate() {
             let text = OpenedText::open(&file.file, &inner.form, &inner.bytes_read)
                 .map_err(|error| RowsError::file(&file.name, error))?;
-            if !self.read_one(index, Some(file), text, rows_max, give)? {
+            if !self.read_one(index, Some(file), text, rows_max, emit)? {
                 break;
             }
         }
@@ -469,13 +469,13 @@ impl Scan {
         file: Option<&InputFile>,
         text: OpenedText,
         rows_max: usize,
-        give: &mut dyn FnMut(RecordBatch) -> bool,
+        emit: &mut dyn FnMut(RecordBatch) -> bool,
     ) -> Result<bool, RowsError> {
         let wanted = self.wanted();
         let formats = BTreeMap::new();
-        let one = OneFile { index, file, formats: &formats, wanted: &wanted, rows_max };
+        let current = OneFile { index, file, formats: &formats, wanted: &wanted, rows_max };
         if self.inner.format == TextFormat::Csv {
-            return self.read_csv(one, text, give);
+            return self.read_csv(current, text, emit);
         }
         let columns: Vec<&TextColumn> =
             wanted.keys().map(|position| &self.inner.columns[*position]).collect();
@@ -487,8 +487,8 @@ impl Scan {
         let mut reader =
             NdjsonReader::new(text.read(), &columns, (!inner.has_all_keys).then_some(check_keys))
                 .with_absent_cells(&self.absent_cells);
-        while let Some(batch) = self.next_batch(&mut reader, one)? {
-            if batch.num_rows() > 0 && !give(batch) {
+        while let Some(batch) = self.next_batch(&mut reader, current)? {
+            if batch.num_rows() > 0 && !emit(batch) {
                 return Ok(false);
             }
         }
@@ -498,13 +498,13 @@ impl Scan {
     /// Reads several blocks at the same time, and gives their rows in the order of the file.
     fn read_csv(
         &self,
-        one: OneFile<'_>,
+        current: OneFile<'_>,
         text: OpenedText,
-        give: &mut dyn FnMut(RecordBatch) -> bool,
+        emit: &mut dyn FnMut(RecordBatch) -> bool,
     ) -> Result<bool, RowsError> {
         let inner = &*self.inner;
-        let name = &self.inner.origins.files[one.index];
-        let dialect = match (dialect(&text, &[], &inner.form, name)?, one.file) {
+        let name = &self.inner.origins.files[current.index];
+        let dialect = match (dialect(&text, &[], &inner.form, name)?, current.file) {
             // Later values may show the decimal mark, as they did when the types were decided.
             (first, Some(file))
                 if !text.complete && first.columns.iter().any(|column| column.ambiguous.is_some()) =>
@@ -514,30 +514,31 @@ impl Scan {
             }
             (first, _) => first,
         };
-        let wanted = inner.wanted_of(&dialect, one.wanted, name)?;
-        let formats = self.number_formats(&dialect, one.wanted.keys().copied().zip(&wanted.indexes), name)?;
-        let one = OneFile { formats: &formats, ..one };
+        let wanted = inner.wanted_of(&dialect, current.wanted, name)?;
+        let formats =
+            self.number_formats(&dialect, current.wanted.keys().copied().zip(&wanted.indexes), name)?;
+        let current = OneFile { formats: &formats, ..current };
         let read = |block: Block| -> Result<Vec<RecordBatch>, RowsError> {
             let mut reader = CsvReader::new(block, &dialect, &wanted);
-            std::iter::from_fn(|| self.next_batch(&mut reader, one).transpose()).collect()
+            std::iter::from_fn(|| self.next_batch(&mut reader, current).transpose()).collect()
         };
         let mut blocks = CsvBlocks::new(text.read(), &dialect);
         // The first rows come soon, because the reader may want no others.
         let mut at_once = 1;
         loop {
-            let mut some = Vec::with_capacity(at_once);
-            while some.len() < at_once
+            let mut next_blocks = Vec::with_capacity(at_once);
+            while next_blocks.len() < at_once
                 && let Some(block) = blocks.next().map_err(|error| in_file(error, name))?
             {
-                some.push(block);
+                next_blocks.push(block);
             }
-            if some.is_empty() {
+            if next_blocks.is_empty() {
                 return Ok(true);
             }
             at_once = (2 * at_once).min(cores::count()).min(BLOCKS_AT_ONCE);
-            for batches in cores::on_all(some, read) {
+            for batches in cores::on_all(next_blocks, read) {
                 for batch in batches? {
-                    if batch.num_rows() > 0 && !give(batch) {
+                    if batch.num_rows() > 0 && !emit(batch) {
                         return Ok(false);
                     }
                 }
@@ -582,29 +583,29 @@ impl Scan {
     fn next_batch(
         &self,
         reader: &mut dyn RowReader,
-        one: OneFile<'_>,
+        current: OneFile<'_>,
     ) -> Result<Option<RecordBatch>, RowsError> {
-        let name = &self.inner.origins.files[one.index];
+        let name = &self.inner.origins.files[current.index];
         let mut reject = |line, reason, values| {
             let origin = RowOrigin { file: Some(name.clone()), unit: "line", number: line };
             self.inner.quarantine.take(BadRow { origin, column: None, reason, values })
         };
-        let rows = reader.next_rows(one.rows_max, &mut reject).map_err(|error| in_file(error, name))?;
-        rows.map(|rows| self.batch(one, rows)).transpose()
+        let rows = reader.next_rows(current.rows_max, &mut reject).map_err(|error| in_file(error, name))?;
+        rows.map(|rows| self.batch(current, rows)).transpose()
     }
 
     /// Converts the columns to their types. Rows with wrong values go to quarantine.
-    fn batch(&self, one: OneFile<'_>, read: RawRows) -> Result<RecordBatch, RowsError> {
+    fn batch(&self, current: OneFile<'_>, read: RawRows) -> Result<RecordBatch, RowsError> {
         let inner = &*self.inner;
         let rows = read.numbers.len();
         let numbers = read.numbers;
-        let fed = one.wanted.keys().zip(read.fed).filter_map(|(index, column)| Some((*index, column?)));
+        let fed = current.wanted.keys().zip(read.fed).filter_map(|(index, column)| Some((*index, column?)));
         let fed: BTreeMap<usize, ArrayRef> = fed.collect();
-        let read: BTreeMap<usize, ArrayRef> = one.wanted.keys().copied().zip(read.columns).collect();
+        let read: BTreeMap<usize, ArrayRef> = current.wanted.keys().copied().zip(read.columns).collect();
         let mut invalid: BTreeMap<usize, (String, String)> = BTreeMap::new();
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.picked.len());
         let rewritten =
-            |index: &usize, each: fn(NumberFormat, &str) -> Cow<'_, str>| match one.formats.get(index) {
+            |index: &usize, each: fn(NumberFormat, &str) -> Cow<'_, str>| match current.formats.get(index) {
                 Some(format) => Arc::new(format.rewrite(read[index].as_string::<i32>(), each)) as ArrayRef,
                 None => Arc::clone(&read[index]),
             };
@@ -646,10 +647,12 @@ impl Scan {
                 }
                 ColumnSource::Partition(index) => {
                     let value =
-                        one.file.map_or(ScalarValue::Null, |file| inner.partitions[*index].value(file));
+                        current.file.map_or(ScalarValue::Null, |file| inner.partitions[*index].value(file));
                     value.to_array_of_size(rows)?
                 }
-                ColumnSource::File => ScalarValue::Int32(Some(one.index as i32)).to_array_of_size(rows)?,
+                ColumnSource::File => {
+                    ScalarValue::Int32(Some(current.index as i32)).to_array_of_size(rows)?
+                }
                 ColumnSource::Number => Arc::new(Int64Array::from(numbers.clone())),
             });
         }
@@ -664,7 +667,7 @@ impl Scan {
         let written = RecordBatch::try_from_iter_with_nullable(written)?;
         let are_good: BooleanArray = (0..rows).map(|row| Some(!invalid.contains_key(&row))).collect();
         for (row, (column, reason)) in invalid {
-            let file = Some(inner.origins.files[one.index].clone());
+            let file = Some(inner.origins.files[current.index].clone());
             let origin = RowOrigin { file, unit: "line", number: numbers[row].cast_unsigned() };
             let values = values_of(&written, row);
             inner.quarantine.take(BadRow { origin, column: Some(column), reason, values })?;

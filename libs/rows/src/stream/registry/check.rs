@@ -1,4 +1,5 @@
-//! Runs the choice of output schemas as a dry run, for versions that a rollout would send messages to.
+//! Checks, without registering anything, whether the schema registry would accept the output schemas of the
+//! model versions that a rollout would send a stream's messages to.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -21,7 +22,7 @@ pub struct SchemaCheck {
     pub warnings: BTreeSet<String>,
 }
 
-/// An input schema, a type of row within it, and the kept fields that such a row has.
+/// An input schema, a type of row within it, and the fields of such a row that are copied to the output.
 type RowKind = (SchemaId, usize, Rc<[String]>);
 
 /// `values` are recent messages of the input topic. The error explains why the registry gave no verdict.

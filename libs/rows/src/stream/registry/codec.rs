@@ -1,4 +1,4 @@
-//! The interface that Avro, Protobuf and JSON Schema implement.
+//! The interface for decoding Kafka messages and encoding predictions, which Avro, Protobuf and JSON Schema implement.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;

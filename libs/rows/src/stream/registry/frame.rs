@@ -1,4 +1,4 @@
-//! Reads and writes the bytes that precede a value and name its schema.
+//! Reads and writes Confluent's wire format: the bytes that precede a Kafka message's value and identify its schema.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -22,7 +22,7 @@ pub(super) enum Decoded {
     Row(SchemaId, DecodedRow),
     /// The part of the message that holds the row is null.
     Deletion,
-    /// The message does not match its schema, or the registry does not have that.
+    /// The message does not match its schema, or the registry does not have the schema.
     Invalid(String),
 }
 

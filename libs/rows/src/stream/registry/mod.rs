@@ -1,5 +1,5 @@
 //! Decodes values whose schema is in a schema registry, in Avro, Protobuf or JSON, and encodes the predictions in
-//! the same format.
+//! the same format. Kept fields are copied from the input message to the output.
 //!
 //! ```text
 //! value ──► codec ──┬─► input fields, as JSON ──► model ──► outputs ──┬─► encoder ──► value
@@ -135,7 +135,7 @@ impl<'a> Translator<'a> {
 impl MessageScorer for Translator<'_> {
     fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
         let mut scored = self.decode_and_score(messages)?;
-        // The route may have moved to a version that reads fields which were not decoded.
+        // The traffic split may have moved to a version that reads fields which were not decoded.
         if self.inputs.input_fields() != self.scorer.input_fields() {
             scored = self.decode_and_score(messages)?;
         }

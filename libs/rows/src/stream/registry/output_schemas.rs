@@ -226,8 +226,8 @@ impl OutputSchemas {
 }
 
 /// Names and types the output fields, and records where the value of each comes from. A field keeps its
-/// observed form if the subject's latest schema has it only in that form, so that an upgrade changes no
-/// schema.
+/// observed name and rank (see `OutputField`) if the subject's latest schema has only those, so that an upgrade
+/// changes no schema.
 fn layout(
     codec: &dyn Codec,
     fields: &[OutputField],

@@ -1,4 +1,5 @@
 //! Derives the names and types of the output fields from a model's signature.
+//! An output message also has kept fields, which are copied from the input message.
 
 use std::collections::BTreeMap;
 

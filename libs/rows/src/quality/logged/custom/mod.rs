@@ -1,4 +1,5 @@
 //! Evaluates a model's custom metrics on its labelled rows.
+//! Each metric is a ratio of two sums. A term is one row's contribution to the numerator and the denominator.
 
 mod expression;
 mod formula;

@@ -1,4 +1,5 @@
-//! The codec for Avro. Only the input fields are decoded; kept fields are copied as bytes.
+//! The Avro codec for Kafka messages. Only the model's input fields are decoded. Kept fields, which pass
+//! through to the output message, are copied as bytes.
 
 mod json;
 mod schema;

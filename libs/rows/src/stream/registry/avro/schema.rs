@@ -1,4 +1,4 @@
-//! Rewrites Avro schemas as JSON: spells out their named types, and builds the fields of output schemas.
+//! Rewrites Avro schemas as JSON: inlines the definitions of named types, and builds the fields of output schemas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,17 +21,17 @@ const WORDS: [&str; 14] = [
 pub(super) fn define(schema: &Value, namespace: &str, known: &mut Definitions) {
     match schema {
         Value::Array(branches) => branches.iter().for_each(|branch| define(branch, namespace, known)),
-        Value::Object(one) => {
-            let named = name_of(one, namespace);
+        Value::Object(object) => {
+            let named = name_of(object, namespace);
             let namespace = named.as_ref().map_or(namespace, |named| named.namespace);
             if let Some(named) = &named {
-                let mut definition = one.clone();
+                let mut definition = object.clone();
                 definition.insert("name".to_owned(), json!(named.short));
                 definition.insert("namespace".to_owned(), json!(namespace));
                 known.insert(named.full(), definition);
             }
-            let parts = ["type", "items", "values"].into_iter().filter_map(|part| one.get(part));
-            let fields = fields(one).filter_map(|field| field.get("type"));
+            let parts = ["type", "items", "values"].into_iter().filter_map(|part| object.get(part));
+            let fields = fields(object).filter_map(|field| field.get("type"));
             parts.chain(fields).for_each(|part| define(part, namespace, known));
         }
         _ => {}
@@ -54,14 +54,14 @@ pub(super) fn full_name(namespace: &str, name: &str) -> String {
 }
 
 /// `None` for types without a name, such as arrays.
-fn name_of<'a>(one: &'a Definition, around: &'a str) -> Option<Name<'a>> {
-    let text = |key: &str| one.get(key).and_then(Value::as_str);
+fn name_of<'a>(definition: &'a Definition, enclosing: &'a str) -> Option<Name<'a>> {
+    let text = |key: &str| definition.get(key).and_then(Value::as_str);
     if !text("type").is_some_and(|kind| NAMED.contains(&kind)) {
         return None;
     }
     let name = text("name")?;
     let (namespace, short) =
-        name.rsplit_once('.').unwrap_or_else(|| (text("namespace").unwrap_or(around), name));
+        name.rsplit_once('.').unwrap_or_else(|| (text("namespace").unwrap_or(enclosing), name));
     Some(Name { namespace, short })
 }
 
@@ -104,14 +104,14 @@ pub(super) fn spelled_out(
         Value::Array(branches) => {
             branches.iter().map(|branch| spelled_out(branch, namespace, known, done)).collect()
         }
-        Value::Object(one) => {
+        Value::Object(object) => {
             // `{"type": {"type": "int"}}` is the type within.
-            if let Some(kind) = one.get("type")
+            if let Some(kind) = object.get("type")
                 && kind.as_str().is_none_or(|word| !WORDS.contains(&word))
             {
                 return spelled_out(kind, namespace, known, done);
             }
-            let named = name_of(one, namespace);
+            let named = name_of(object, namespace);
             let name = named.as_ref().map(Name::full);
             if let Some(name) = &name
                 && !done.insert(name.clone())
@@ -119,17 +119,17 @@ pub(super) fn spelled_out(
                 return Value::String(name.clone());
             }
             let namespace = named.as_ref().map_or(namespace, |named| named.namespace);
-            let mut one = name.and_then(|name| known.get(&name)).unwrap_or(one).clone();
+            let mut object = name.and_then(|name| known.get(&name)).unwrap_or(object).clone();
             for part in ["items", "values"] {
-                if let Some(part) = one.get_mut(part) {
+                if let Some(part) = object.get_mut(part) {
                     *part = spelled_out(part, namespace, known, done);
                 }
             }
-            let fields = one.get_mut("fields").and_then(Value::as_array_mut).into_iter().flatten();
+            let fields = object.get_mut("fields").and_then(Value::as_array_mut).into_iter().flatten();
             for kind in fields.filter_map(|field| field.get_mut("type")) {
                 *kind = spelled_out(kind, namespace, known, done);
             }
-            Value::Object(one)
+            Value::Object(object)
         }
         other => other.clone(),
     }
@@ -150,7 +150,7 @@ pub(super) fn named<'a>(
     Some((name, definition))
 }
 
-/// How the bytes of a kept field change when it is copied.
+/// How the bytes of a field change when it is copied from the input message to the output.
 pub(super) enum Recoding {
     Unchanged,
     /// The value becomes the second branch of a union.

@@ -1,4 +1,4 @@
-//! The codec for JSON that a JSON Schema describes.
+//! The codec for Kafka messages that a JSON Schema describes. Kept fields are copied to the output message.
 
 mod schema;
 mod validator;

@@ -1,4 +1,5 @@
-//! The codec for Protobuf. Fields that neither feed the model nor are kept are skipped.
+//! The Protobuf codec for Kafka messages. It skips fields that neither feed the model nor are kept, that is,
+//! copied to the output message.
 
 mod editions;
 mod schema;
@@ -139,8 +140,8 @@ impl Protobuf {
     }
 
     /// The field that leads one step towards the row, and its type.
-    fn step(around: &MessageDescriptor, name: &str) -> Result<(u32, MessageDescriptor), String> {
-        let field = around.get_field_by_name(name).ok_or_else(|| format!("there is no '{name}' in it"))?;
+    fn step(parent: &MessageDescriptor, name: &str) -> Result<(u32, MessageDescriptor), String> {
+        let field = parent.get_field_by_name(name).ok_or_else(|| format!("there is no '{name}' in it"))?;
         match field.kind() {
             Kind::Message(inner) if !(field.is_list() || field.is_map() || field.is_group()) => {
                 Ok((field.number(), inner))

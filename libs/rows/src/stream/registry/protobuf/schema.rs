@@ -1,5 +1,5 @@
-//! Builds the Protobuf output schema: a copy of the file with the message's type, in which that type has the
-//! fields that are kept and the outputs.
+//! Builds the Protobuf output schema: a copy of the file that defines the input message. In the copy, the
+//! message has only the pass-through fields and the model's outputs.
 
 use std::collections::BTreeSet;
 
