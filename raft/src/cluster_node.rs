@@ -281,23 +281,23 @@ impl ClusterNode {
         &self.data_dir.path
     }
 
-    /// Notifies the cluster that this node is stopping. Returns when it no longer leads and has given up its vote
-    /// if a majority would be at risk, when no other node can take them, or after `limit`. The model files go with
-    /// the vote, and the voters that stay get the events that only this node has.
+    /// Notifies the cluster that this node is stopping. Returns when the node has given up its leadership and, if a
+    /// majority would be at risk, its vote; when no other node can take over; or after `limit`. A node that gives up
+    /// its vote copies its model files to the voters. The voters also fetch the events that only this node has.
     pub async fn hand_over(&self, limit: Duration) {
-        let votes = || {
+        let is_voter = || {
             let metrics = self.consensus.raft().metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.membership().voter_ids().any(|voter| voter == metrics.id)
         };
-        let voted = votes();
+        let was_voter = is_voter();
         let deadline = Instant::now() + limit;
         let hand_over = async {
             self.health.hand_over().await;
             // The leader's permission to stop may arrive before the entry that takes the vote.
             self.consensus.wait_for_settled_membership(SETTLES_WITHIN).await;
-            if voted
-                && !votes()
+            if was_voter
+                && !is_voter()
                 && let Err(error) = model_files::copy_to_voters(&self.consensus, &self.artifacts).await
             {
                 tracing::warn!(%error, "not all model files were copied to the voters that stay");
@@ -309,9 +309,9 @@ impl ClusterNode {
                 "the cluster has not taken over this node's leadership, vote and model files in time"
             );
         }
-        let left = time_until(deadline).unwrap_or_default();
+        let remaining = time_until(deadline).unwrap_or_default();
         let LastCopy { events, .. } =
-            self.last_copies().wait_for_copies(self.consensus.node_id(), left).await;
+            self.last_copies().wait_for_copies(self.consensus.node_id(), remaining).await;
         if !events.is_empty() {
             tracing::warn!(
                 "no voter has copied {events} from this node yet; start it again before you remove it"

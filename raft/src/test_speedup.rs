@@ -1,7 +1,7 @@
 //! The hidden setting `STARLING_TEST_SPEEDUP`, with which the project's tests wait less for background work.
 //!
-//! The setting divides pauses between rounds and retries, and the times for which unused files stay. It never shortens a timeout, Raft's timers, or a
-//! duration that a user has set, so a busy machine does not look like a failure.
+//! The setting shortens the pauses between background rounds and retries, and the retention of unused files. It never
+//! shortens a timeout, Raft's timers or a duration that a user has set, so a busy machine does not look like a failure.
 
 use std::num::NonZeroU32;
 use std::sync::LazyLock;

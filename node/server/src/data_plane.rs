@@ -89,7 +89,7 @@ impl DataPlane {
         control: &Handle,
     ) -> io::Result<Self> {
         let end_connections = CancellationToken::new();
-        let mut desks = Vec::with_capacity(threads);
+        let mut queues = Vec::with_capacity(threads);
         let mut cores = Vec::with_capacity(threads);
         let mut runtimes = Vec::with_capacity(threads);
         for index in 0..threads {
@@ -97,17 +97,17 @@ impl DataPlane {
             let (core, runtime) = start_core(index, receiver, end_connections.clone())?;
             cores.push(core);
             runtimes.push(runtime);
-            desks.push(CoreQueue::new(sender));
+            queues.push(CoreQueue::new(sender));
         }
         let close_ports = CancellationToken::new();
         let mut acceptors = JoinSet::new();
-        let desks: Arc<[CoreQueue]> = desks.into();
+        let queues: Arc<[CoreQueue]> = queues.into();
         if let Some(forwarding) = forwarding {
             // Peers have a distributor of their own, so that the connections of clients are spread evenly.
-            let distributor = Distributor::new(Arc::clone(&desks));
+            let distributor = Distributor::new(Arc::clone(&queues));
             acceptors.spawn_on(take_forwarding(forwarding, distributor, close_ports.clone()), control);
         }
-        let distributor = Arc::new(Distributor::new(desks));
+        let distributor = Arc::new(Distributor::new(queues));
         let _entered = control.enter();
         for (listener, port) in ports {
             let listener = tokio::net::TcpListener::from_std(listener)?;
@@ -155,8 +155,8 @@ impl DataPlane {
     }
 }
 
-/// Resolves when all threads have ended. A separate thread waits for them, because the runtime would wait for
-/// one of its own.
+/// Resolves when all threads have ended. A plain thread joins them, because a blocking task would delay the runtime's
+/// shutdown.
 fn join(cores: Vec<JoinHandle<()>>) -> oneshot::Receiver<()> {
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(move || {
@@ -338,14 +338,14 @@ fn start_core(
 /// Serves the connections of a core. Ends once no acceptor is left and every connection has ended.
 async fn serve_core(mut connections: mpsc::Receiver<Connection>, end: CancellationToken) {
     let open = TaskTracker::new();
-    let mut watch = IdleReaper::default();
-    let mut look = tokio::time::interval(POLL_INTERVAL);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut reaper = IdleReaper::default();
+    let mut sweep_timer = tokio::time::interval(POLL_INTERVAL);
+    sweep_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let connection = tokio::select! {
             connection = connections.recv() => connection,
-            _ = look.tick() => {
-                watch.sweep();
+            _ = sweep_timer.tick() => {
+                reaper.sweep();
                 continue;
             }
         };
@@ -356,7 +356,7 @@ async fn serve_core(mut connections: mpsc::Receiver<Connection>, end: Cancellati
                 let dialled = stream.local_addr().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |own| own.ip());
                 let link = Arc::new(ConnectionState::new(port, peer, dialled));
                 let task = open.spawn(serve_connection(Arc::clone(&link), stream, permit, end.clone()));
-                watch.add(link, task.abort_handle());
+                reaper.add(link, task.abort_handle());
             }
             Some(Connection::Peer(stream, service)) => {
                 open.spawn(service.serve_forwarding(stream, end.clone()));

@@ -77,7 +77,7 @@ impl DailyWarning {
 
 /// Returns the problem that a user has to solve, if there is one. `now` is in seconds since 1970.
 fn problem(validity: Option<Validity>, refused: Option<&str>, now: u64) -> Option<String> {
-    let in_time = validity.and_then(|Validity { begins, ends }| {
+    let validity_problem = validity.and_then(|Validity { begins, ends }| {
         let is_soon = ends.saturating_sub(now) < SOON_SECONDS.min(ends.saturating_sub(begins) / 4);
         match () {
             () if now >= ends => {
@@ -91,8 +91,8 @@ fn problem(validity: Option<Validity>, refused: Option<&str>, now: u64) -> Optio
         }
     });
     let refused = refused.map(|reason| format!("its new certificate or secret cannot be used: {reason}"));
-    match (in_time, refused) {
-        (Some(in_time), Some(refused)) => Some(format!("{in_time}; {refused}")),
+    match (validity_problem, refused) {
+        (Some(validity_problem), Some(refused)) => Some(format!("{validity_problem}; {refused}")),
         (one, other) => one.or(other),
     }
 }

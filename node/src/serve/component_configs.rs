@@ -179,14 +179,14 @@ pub(super) fn runner_config(
 
 /// Address at which processes of this node reach it. The advertised name may only lead here from other
 /// machines. If the node does not listen on loopback, even its own processes have to show the secret.
-fn own_address(settings: &Settings, host: IpAddr, advertised: &str, is_locked: bool) -> String {
+fn own_address(settings: &Settings, host: IpAddr, advertised: &str, has_secret: bool) -> String {
     let port = advertised.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or_default();
     let address = match host {
         IpAddr::V4(host) if host.is_unspecified() => SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
         IpAddr::V6(host) if host.is_unspecified() => SocketAddr::from((Ipv6Addr::LOCALHOST, port)),
         host => SocketAddr::from((host, port)),
     };
-    if address.ip().is_loopback() || !is_locked {
+    if address.ip().is_loopback() || !has_secret {
         address.to_string()
     } else if settings.tls_cert.is_some() {
         // The user's certificate names the advertised address.

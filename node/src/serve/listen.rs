@@ -62,23 +62,22 @@ impl Listeners {
         let grpc = bind(host, settings.grpc_port, "grpc")?;
         let metrics = bind(host, settings.metrics_port, "metrics")?.open()?;
         let peer = bind(host, settings.peer_port, "peer")?.open()?;
-        let dialled = |listener: &TcpListener| -> Result<String, StartupError> {
+        let advertised_address = |listener: &TcpListener| -> Result<String, StartupError> {
             let port =
                 listener.local_addr().map_err(|error| StartupError::AsThingsAre(error.to_string()))?.port();
             Ok(host_and_port(&advertised, port))
         };
         let addresses = Addresses {
-            peer: dialled(&peer)?,
-            grpc: dialled(&grpc.socket)?,
-            rest: dialled(&rest.socket)?,
-            metrics: dialled(&metrics)?,
+            peer: advertised_address(&peer)?,
+            grpc: advertised_address(&grpc.socket)?,
+            rest: advertised_address(&rest.socket)?,
+            metrics: advertised_address(&metrics)?,
         };
         Ok(Self { rest, grpc, metrics, peer, addresses, host })
     }
 }
 
-/// Whether the address belongs to another machine. Only a local address can be bound. For names the response
-/// is no.
+/// Whether the address belongs to another machine. Only a local address can be bound. False for a host name.
 fn is_elsewhere(address: &str) -> bool {
     let is_ours = |host: IpAddr| host.is_loopback() || UdpSocket::bind((host, 0)).is_ok();
     address.parse::<SocketAddr>().is_ok_and(|address| !is_ours(address.ip()))

@@ -108,9 +108,9 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
     let visible = starling_engine::gpu::gpus::visible(&gpus.as_ref().map(Gpus::uuids).unwrap_or_default());
     let LoadedRuntime { onnx, unusable_gpus } = load(&settings, listeners.host, visible.len() as u32)?;
     let numbers = onnx.gpu_numbers().into_iter();
-    let numbered: Vec<_> =
+    let used_gpus: Vec<_> =
         numbers.filter_map(|number| Some((number, visible.get(number as usize)?.clone()))).collect();
-    let used: Vec<String> = numbered.iter().map(|(_, uuid)| uuid.clone()).collect();
+    let used: Vec<String> = used_gpus.iter().map(|(_, uuid)| uuid.clone()).collect();
     let gpus = gpus.map(|gpus| gpus.only(&used));
     // Logging starts only here, so that a node that cannot start prints a single line.
     let (exporter, exported_lines, wrong_variables) = Exporter::from_environment();
@@ -169,7 +169,7 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
         listeners,
         tls,
         onnx,
-        telemetry::GpuInventory { used: numbered, nvml: gpus.ok() },
+        telemetry::GpuInventory { used: used_gpus, nvml: gpus.ok() },
         large_messages.handle().clone(),
         exporter,
     ));

@@ -1,8 +1,8 @@
 //! Marks the data directory of a non-voting node, and clears it after that node was removed from its cluster.
 //!
-//! The data of an ordinary member is never deleted. The mark is created only in a directory without a node,
-//! an ordinary node does not start in a marked directory, and it names the identity whose removal was
-//! confirmed.
+//! The mark is a file. Three rules ensure that the data of an ordinary member is never deleted: the mark is created
+//! only in a directory without a node, an ordinary node does not start in a marked directory, and the mark names the
+//! identity whose removal was confirmed.
 
 use std::fs;
 use std::io::{self, Write};
@@ -46,12 +46,10 @@ pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, Startup
     if !non_voting && !mark_file.exists() {
         return Ok(false);
     }
-    let formatted = data_dir.display();
-    let unusable = |error: io::Error| {
-        StartupError::AsThingsAre(format!("data directory {formatted} cannot be used: {error}"))
-    };
-    let refuse =
-        |problem: &str| Err(StartupError::AsItIsSet(format!("data directory {formatted} {problem}")));
+    let dir = data_dir.display();
+    let unusable =
+        |error: io::Error| StartupError::AsThingsAre(format!("data directory {dir} cannot be used: {error}"));
+    let refuse = |problem: &str| Err(StartupError::AsItIsSet(format!("data directory {dir} {problem}")));
     let _lock = lock_data_dir(data_dir).map_err(|error| StartupError::AsThingsAre(error.to_string()))?;
     let mark = read::<Mark>(&mark_file).map_err(unusable)?;
     let identity = node_uuid(data_dir).map_err(unusable)?;

@@ -316,11 +316,11 @@ fn unable(error: &StartError) -> StartupError {
 }
 
 /// Waits for the first failure that prevents the node from continuing.
-async fn failure(node: &Node, plane: &mut DataPlane, sayers: &mut JoinSet<()>) -> Fatal {
+async fn failure(node: &Node, plane: &mut DataPlane, background_tasks: &mut JoinSet<()>) -> Fatal {
     let reason = tokio::select! {
         fatal = fatal(node) => return fatal,
         () = plane.has_failed() => "the node no longer accepts connections",
-        Some(_) = sayers.join_next() => "a task that reports this node's readiness has ended",
+        Some(_) = background_tasks.join_next() => "a task that reports this node's readiness has ended",
     };
     Fatal::transient(reason.to_owned())
 }

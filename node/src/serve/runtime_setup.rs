@@ -38,7 +38,7 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
     }
     let python = python.map(|python| PythonSettings { devices: python_devices, ..python });
     let custom_op_libraries = settings.custom_op_libraries.iter().map(PathBuf::from).collect();
-    let equipment = EngineOptions {
+    let options = EngineOptions {
         devices,
         cuda_tf32: settings.cuda_tf32,
         custom_op_libraries,
@@ -46,10 +46,10 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
         engine_cache: Some(settings.data_dir.join("tensorrt")),
         ..EngineOptions::default()
     };
-    let equipped = onnx.with_options(equipment).map_err(|error| {
+    let configured = onnx.with_options(options).map_err(|error| {
         StartupError::AsItIsSet(format!("{error} (config keys `devices` and `custom_op_libraries`)"))
     })?;
-    Ok(LoadedRuntime { onnx: equipped, unusable_gpus })
+    Ok(LoadedRuntime { onnx: configured, unusable_gpus })
 }
 
 /// `None` if this node runs no Python models. A node that other machines can reach must enable them

@@ -92,17 +92,17 @@ pub(super) async fn stop(
     let grace = grace(&node.settings);
     let includes_log =
         departure.zip(node.running().ok()).is_some_and(|(it, running)| it.includes_log(running));
-    let for_leaving = if includes_log { grace / 5 } else { Duration::ZERO };
+    let handover_time = if includes_log { grace / 5 } else { Duration::ZERO };
     let time_left = |reserved: Duration| {
-        let left = deadline.saturating_duration_since(Instant::now());
-        left.saturating_sub(reserved).max(STEP_TIME_MIN.min(grace))
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        remaining.saturating_sub(reserved).max(STEP_TIME_MIN.min(grace))
     };
     node.leave();
     node.stopping.cancel();
     starling_server::servers::set_not_serving(&health).await;
-    plane.stop(time_left(for_leaving)).await;
+    plane.stop(time_left(handover_time)).await;
     let Ok(running) = node.running() else { return };
-    handover::stop_serving(running, time_left(for_leaving)).await;
+    handover::stop_serving(running, time_left(handover_time)).await;
     match departure {
         Some(Departure::Leave) => non_voting::leave(node, time_left(Duration::ZERO)).await,
         Some(departure) => {

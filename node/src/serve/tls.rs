@@ -67,16 +67,17 @@ impl NodeTls {
                 return Err(StartupError::AsItIsSet(problem.to_owned()));
             }
         };
-        let as_set = |error: &dyn std::fmt::Display| StartupError::AsItIsSet(error.to_string());
+        let config_error = |error: &dyn std::fmt::Display| StartupError::AsItIsSet(error.to_string());
         let peers = if secrets.is_empty() {
             PeerTls::default()
         } else {
-            PeerTls::new(&secrets, settings.peer_tls == "require").map_err(|error| as_set(&error))?
+            PeerTls::new(&secrets, settings.peer_tls == "require").map_err(|error| config_error(&error))?
         };
-        let certified = certificate.read(&secrets).map_err(|error| as_set(&error))?;
+        let certified = certificate.read(&secrets).map_err(|error| config_error(&error))?;
         let health = CertificateHealth::default();
         health.is_valid(certificate.validity(certified.as_ref()));
-        let certificates = certified.map(Certificates::new).transpose().map_err(|error| as_set(&error))?;
+        let certificates =
+            certified.map(Certificates::new).transpose().map_err(|error| config_error(&error))?;
         let certificates = certificates.map(Arc::new);
         Ok(Self { peers, certificates, secret_file, health, secrets, certificate })
     }
@@ -97,11 +98,11 @@ impl NodeTls {
         loop {
             warning.warn(&self.health);
             tokio::time::sleep(POLL_INTERVAL).await;
-            let now = self.changed_at();
-            if now == seen && !self.health.has_refused() {
+            let modified_times = self.changed_at();
+            if modified_times == seen && !self.health.has_refused() {
                 continue;
             }
-            seen = now;
+            seen = modified_times;
             match self.read_again(&security) {
                 Ok(()) => tracing::info!("reloaded the secret and certificate; new connections use them"),
                 Err(error) if self.health.is_refused(&error) => {
@@ -165,9 +166,9 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Sta
     if let Some(given) = &settings.secret_file {
         return Ok(Some(given.clone()));
     }
-    let kept = settings.data_dir.join(SECRET_FILE);
-    if kept.exists() {
-        return Ok(Some(kept));
+    let default_path = settings.data_dir.join(SECRET_FILE);
+    if default_path.exists() {
+        return Ok(Some(default_path));
     }
     if (host.is_loopback() && settings.trust_loopback) || settings.insecure {
         return Ok(None);
@@ -184,15 +185,15 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Sta
             settings.host
         )));
     }
-    let written =
-        make_data_dir(&settings.data_dir).and_then(|()| write_secret(&kept, &ClusterSecret::generate()));
+    let written = make_data_dir(&settings.data_dir)
+        .and_then(|()| write_secret(&default_path, &ClusterSecret::generate()));
     written.map_err(|error| {
         StartupError::AsThingsAre(format!(
             "the cluster's secret cannot be written to {}: {error}",
-            kept.display()
+            default_path.display()
         ))
     })?;
-    Ok(Some(kept))
+    Ok(Some(default_path))
 }
 
 fn read_secrets(path: &Path) -> Result<Vec<ClusterSecret>, StartupError> {

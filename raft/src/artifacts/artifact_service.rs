@@ -1,5 +1,5 @@
-//! Serves the Artefacts service: names the artifacts on this node, copies artifacts on request, and streams
-//! ranges to peers no faster than they take them.
+//! Serves the `Artefacts` gRPC service to peers: reports which artifacts (model files) this node has, copies and checks
+//! them on request, and streams byte ranges with backpressure.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,6 +25,7 @@ use starling_domain::{ArtifactDigest, NodeId};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const FETCHES_AT_ONCE: usize = 32;
+/// Maximum number of digests in one `Holds` request.
 pub(super) const DIGESTS_PER_QUESTION: usize = 1024;
 const HOLDERS_MAX: usize = 64;
 /// More files would not fit into a message.

@@ -41,7 +41,7 @@ impl ArtifactStore {
         let mut checked = FilesChecked::default();
         let call = async {
             let Some(artifact_peers) =
-                self.inner.artifact_peers.get().filter(|mates| mates.this_node() != node)
+                self.inner.artifact_peers.get().filter(|peers| peers.this_node() != node)
             else {
                 let found = self.clone().check_each(files.to_vec());
                 pin_mut!(found);
@@ -83,11 +83,11 @@ impl ArtifactStore {
         })
     }
 
-    /// Returns `None` if the file is not on this node.
+    /// Returns `None` if the file is not on this node, `Some(None)` if it is intact, and otherwise its fault.
     async fn check_and_mend(&self, file: FileToCheck) -> Option<Option<String>> {
         let FileToCheck { digest, size_bytes } = file;
         self.path(digest)?;
-        let _turn = self.inner.checks.acquire().await.ok()?;
+        let _permit = self.inner.checks.acquire().await.ok()?;
         let local_store = self.inner.local_store.clone();
         let quarantined =
             match blocking(move || local_store.quarantine_if_damaged(digest, ReadSpeed::Leisurely)).await {

@@ -116,7 +116,7 @@ impl LocalStore {
 
     /// Checks the space like [`LocalStore::check_space`] and reserves it for a partial file.
     pub(super) fn reserve(&self, file: &File, bytes: u64) -> io::Result<Result<(), DiskFull>> {
-        let _taking = self.reserving_space.lock();
+        let _guard = self.reserving_space.lock();
         let free_space = self.check_space(bytes)?;
         if free_space.is_ok() {
             disk_space::allocate(file, bytes)?;
@@ -132,7 +132,7 @@ impl LocalStore {
     /// Moves a synced and verified partial file to its final path. After a crash it is there completely or
     /// not at all. It replaces an existing file, which may have been corrupt since.
     pub(super) fn put(&self, partial: PartialFile, digest: ArtifactDigest) -> io::Result<PathBuf> {
-        let _keeping = self.registered.lock();
+        let _guard = self.registered.lock();
         self.put_now(partial, digest)
     }
 
@@ -176,7 +176,7 @@ impl LocalStore {
             Err(error) if error.raw_os_error() != Some(Errno::IO.raw_os_error()) => return Err(error),
             _ => {}
         }
-        let _keeping = self.registered.lock();
+        let _guard = self.registered.lock();
         if fs::metadata(&path)?.ino() != file.metadata()?.ino() {
             // A good file has replaced it in the meantime.
             return Ok(None);

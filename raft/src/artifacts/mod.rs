@@ -34,7 +34,7 @@ use crate::artifacts::artifact_service::ArtifactService;
 use crate::peers::{PeerChannel, PeerUnavailable};
 use starling_domain::{ArtifactDigest, Models, NodeId};
 
-/// Further transfers wait for their turn.
+/// Maximum number of concurrent transfers. Further transfers wait.
 const TRANSFERS_AT_ONCE: usize = 4;
 /// An artifact is uploaded before its version is registered, and may wait this long for it.
 pub const VERSION_COMES_WITHIN: Duration = Duration::from_secs(60 * 60);
@@ -351,7 +351,7 @@ impl ArtifactStore {
         let store = self.clone();
         let artifact_peers = artifact_peers.clone();
         tokio::spawn(async move {
-            let ending = EndOfTransfer { inner: &store.inner, digest: wanted.digest };
+            let cleanup_guard = EndOfTransfer { inner: &store.inner, digest: wanted.digest };
             let digest = wanted.digest;
             let end = match timeout_at(deadline, store.inner.slots.acquire()).await {
                 Ok(_slot) => {
@@ -368,7 +368,7 @@ impl ArtifactStore {
             }
             // The transfer leaves the table before its end is announced, so that a caller that learns of a
             // failure can start a new one.
-            drop(ending);
+            drop(cleanup_guard);
             sender.send_replace(Some(end));
         });
         transfer

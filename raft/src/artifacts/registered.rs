@@ -12,6 +12,7 @@ pub(super) struct ArtifactRefs {
     models: Option<Models>,
     /// Number of versions made from each artifact.
     versions: BTreeMap<ArtifactDigest, usize>,
+    /// Artifacts for which a version was registered after their last push.
     since_their_push: HashSet<ArtifactDigest>,
 }
 
@@ -19,18 +20,19 @@ impl ArtifactRefs {
     pub(super) fn update_refs(&mut self, models: &Models) {
         let before = self.models.replace(models.clone()).unwrap_or_default();
         let changed: BTreeSet<_> = models.changed_since(&before).collect();
-        let mut gained: BTreeMap<ArtifactDigest, isize> = BTreeMap::new();
+        let mut count_change: BTreeMap<ArtifactDigest, isize> = BTreeMap::new();
         for (models, change) in [(&before, -1), (models, 1)] {
             let changed = changed.iter().filter_map(|name| models.get(name.as_str()));
             for version in changed.flat_map(|model| model.versions.values()) {
-                *gained.entry(version.digest).or_default() += change;
+                *count_change.entry(version.digest).or_default() += change;
             }
         }
-        for (digest, gained) in gained {
-            if gained > 0 {
+        for (digest, count_change) in count_change {
+            if count_change > 0 {
                 self.since_their_push.insert(digest);
             }
-            match self.versions.get(&digest).copied().unwrap_or_default().saturating_add_signed(gained) {
+            match self.versions.get(&digest).copied().unwrap_or_default().saturating_add_signed(count_change)
+            {
                 0 => self.versions.remove(&digest),
                 count => self.versions.insert(digest, count),
             };

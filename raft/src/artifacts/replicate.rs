@@ -29,15 +29,15 @@ pub(super) async fn replicate(
     deadline: Instant,
     silence_max: Duration,
 ) -> Result<(), ArtifactError> {
-    let own = artifact_peers.this_node();
+    let this_node = artifact_peers.this_node();
     let voters = artifact_peers.voters();
     let needed = voters.len() / 2 + 1;
-    let mut holders = usize::from(voters.contains(&own));
+    let mut holders = usize::from(voters.contains(&this_node));
     if !voters.is_empty() && holders >= needed {
         return Ok(());
     }
     let request = request(&**artifact_peers, digest, size_bytes);
-    let others: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != own).collect();
+    let others: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != this_node).collect();
     let mut answers: FuturesUnordered<_> =
         others.iter().map(|voter| query_until(artifact_peers, *voter, request.clone(), deadline)).collect();
     let silence = silence(artifact_peers, &others, needed - holders, silence_max);
@@ -115,14 +115,14 @@ async fn silence(
     needed: usize,
     silence_max: Duration,
 ) -> Vec<String> {
-    let mut enough_at = Instant::now();
+    let mut last_quorum_at = Instant::now();
     loop {
         let answers = join_all(voters.iter().map(|voter| roll_call(artifact_peers, *voter))).await;
-        let silent: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
-        if voters.len() - silent.len() >= needed {
-            enough_at = Instant::now();
-        } else if enough_at.elapsed() >= silence_max {
-            return silent;
+        let errors: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
+        if voters.len() - errors.len() >= needed {
+            last_quorum_at = Instant::now();
+        } else if last_quorum_at.elapsed() >= silence_max {
+            return errors;
         }
         sleep(ROLL_CALL_PAUSE.min(silence_max)).await;
     }

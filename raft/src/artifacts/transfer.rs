@@ -70,9 +70,9 @@ pub(super) async fn held_by_none_of(
     let channels = others.filter_map(|node| artifact_peers.channel(node).ok());
     let mut calls = Vec::new();
     for channel in channels {
-        for some in all.chunks(super::artifact_service::DIGESTS_PER_QUESTION) {
+        for batch in all.chunks(super::artifact_service::DIGESTS_PER_QUESTION) {
             let mut client = ArtefactsClient::new(channel.clone());
-            let request = HoldsRequest { sha256: some.to_vec() };
+            let request = HoldsRequest { sha256: batch.to_vec() };
             calls.push(async move { timeout(HOLDS_DEADLINE, client.holds(request)).await.ok()?.ok() });
         }
     }
@@ -96,7 +96,7 @@ struct Transfer {
     missing: Mutex<VecDeque<(u64, u64)>>,
     /// The newest error of each peer.
     faults: Mutex<BTreeMap<NodeId, String>>,
-    /// Peers that sent a complete file with other bytes.
+    /// Peers whose copy did not match the digest. This transfer does not use them again.
     liars: BTreeSet<NodeId>,
 }
 
@@ -112,9 +112,9 @@ impl Transfer {
         let store_for_check = local_store.clone();
         let file = blocking(move || {
             let file = File::options().read(true).write(true).create_new(true).open(path)?;
-            let taken = store_for_check.reserve(&file, size_bytes)?;
+            let reservation = store_for_check.reserve(&file, size_bytes)?;
             file.set_len(size_bytes)?;
-            Ok(taken.map(|()| file))
+            Ok(reservation.map(|()| file))
         })
         .await??;
         Ok(Self {
@@ -133,8 +133,8 @@ impl Transfer {
     /// file is complete and verified.
     async fn round(&mut self) -> io::Result<bool> {
         let holders = self.holders().await;
-        let some: Vec<_> = holders.iter().take(PEERS_AT_ONCE).collect();
-        self.fetch_missing(&some).await?;
+        let first_holders: Vec<_> = holders.iter().take(PEERS_AT_ONCE).collect();
+        self.fetch_missing(&first_holders).await?;
         if !self.is_complete() {
             return Ok(false);
         }

@@ -46,10 +46,10 @@ impl Upload {
     pub async fn expect(&mut self, size_bytes: u64) -> Result<(), ArtifactError> {
         let local_store = self.local_store.clone();
         let path = self.partial.path.clone();
-        let taken = blocking(move || {
+        let reservation = blocking(move || {
             local_store.reserve(&std::fs::File::options().write(true).open(path)?, size_bytes)
         });
-        taken.await.map_err(|error| io_error(&self.partial.path, error))??;
+        reservation.await.map_err(|error| io_error(&self.partial.path, error))??;
         self.expected_bytes = size_bytes;
         Ok(())
     }

@@ -1,4 +1,5 @@
 //! Collects a backup: the state at one log index, the events up to it, and the model files.
+//! A *gap* is a range of events that this node is missing. It is *open* while another node may still have the events.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -131,10 +132,10 @@ impl BackupSource {
         }
         let artifacts = self.artifacts.clone();
         let digests = Vec::from_iter(files.keys().copied());
-        let checking = Instant::now();
+        let check_started_at = Instant::now();
         blocking(move || quarantine_corrupt_files(&artifacts, &digests)).await?;
         // The time limit is for other nodes. The checks take as long as the files are large.
-        let deadline = deadline + checking.elapsed();
+        let deadline = deadline + check_started_at.elapsed();
         // Fetching such a file would wait for a node to come back.
         let unavailable = self.artifacts.unavailable(files.keys().copied()).await;
         for (digest, (size_bytes, names)) in files {
@@ -144,8 +145,8 @@ impl BackupSource {
                     .extend(names.iter().map(|name| format!("{name}: push it again after a restore")));
                 continue;
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            let found = self.artifacts.ensure_local(digest, size_bytes, left).await;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let found = self.artifacts.ensure_local(digest, size_bytes, remaining).await;
             let path =
                 found.map_err(|source| BackupError::ModelFile { version: names.join(", "), source })?;
             backup.files.push(BackupFile {

@@ -1,4 +1,6 @@
 //! Reads the applied events of this node's history.
+//! A *gap* is a range of events that this node is missing. It is *open* while another node may still have the events,
+//! and *lost* otherwise.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -62,8 +64,8 @@ impl EventReader {
         .await
     }
 
-    /// Rebuilds the state at an applied index. If the caller gives up, the replay continues and leaves its
-    /// checkpoints, so the next call gets further. `permit` is dropped only then.
+    /// Rebuilds the state at an applied index. If the caller gives up, the replay continues and leaves its checkpoints,
+    /// so the next call gets further. `permit` is held until the replay ends.
     pub async fn state_at(
         &self,
         index: LogIndex,

@@ -15,7 +15,7 @@ const PAGE_EVENTS: usize = 1_000;
 /// Does nothing if there is enough space. Logs a failure; the part that needs the space then reports its own
 /// error.
 pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir) {
-    let free_capacity = || {
+    let try_to_free_space = || {
         if artifacts.is_too_full_to_start()? {
             tracing::warn!(dir = %dir.display(), "the disk is full; removing artifacts that no version refers to");
             follow_history(dir, artifacts, snapshots)?;
@@ -23,7 +23,7 @@ pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshot
         }
         artifacts.is_too_full_to_start()
     };
-    match free_capacity() {
+    match try_to_free_space() {
         Ok(false) => {}
         Ok(true) => tracing::error!(
             dir = %dir.display(),

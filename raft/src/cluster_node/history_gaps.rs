@@ -1,5 +1,6 @@
-//! Fills the gaps of this node's history from the other members, in the background and the newest events first.
-//! Nothing that the cluster needs waits for this: neither votes nor readiness.
+//! Fetches the events that this node's history is missing (its *gaps*) from the other members, newest first. A gap is
+//! *open* until it is filled, or is found to be *lost* because no member has its events. This runs in the background,
+//! and neither voting nor readiness waits for it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::log::snapshots::SnapshotDir;
 use crate::test_speedup::shortened;
 use starling_domain::{EventClass, NodeId};
 
-/// A node that is not ready yet loads its models for up to this long before the history competes with that.
+/// Longest time for which fetching waits until the node is ready, so that it does not slow down the loading of models.
 const HEAD_START: Duration = Duration::from_secs(3);
 /// Shortest and longest pause after a round that has fetched nothing.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -51,12 +52,12 @@ impl GapFiller {
             loop {
                 let known = gaps.borrow().clone();
                 let wanted = Some(known.open()).filter(|open| !open.is_empty()).unwrap_or(known);
-                let mut is_shorter = false;
+                let mut made_progress = false;
                 for gap in wanted.iter().rev() {
                     // Single failures are usual, so only a series of them is logged.
-                    is_shorter |= self.query_members(gap, pause == PAUSE_MAX).await;
+                    made_progress |= self.query_members(gap, pause == PAUSE_MAX).await;
                 }
-                if is_shorter {
+                if made_progress {
                     pause = PAUSE_MIN;
                 } else if gaps.borrow().open().is_empty() {
                     break;
@@ -73,7 +74,7 @@ impl GapFiller {
         }
     }
 
-    /// Asks one member after the other until one has some of the events. Returns whether one had.
+    /// Queries one member after the other until one has some of the events. Returns whether any were fetched.
     async fn query_members(&self, gap: &HistoryGap, warns: bool) -> bool {
         let reachable = reachable_peers(&self.consensus);
         let this_gap = Gaps::from_iter([gap.clone()]);
@@ -83,10 +84,10 @@ impl GapFiller {
         for peer in reachable {
             match self.fill_from(peer, gap).await {
                 Ok(Answer::Filled) => return true,
-                Ok(Answer::Lacks(theirs)) => {
+                Ok(Answer::Lacks(peer_gaps)) => {
                     answered.insert(peer);
-                    lacked_by_all = lacked_by_all.shared_with(&theirs);
-                    theirs.lost().iter().for_each(|lost| known_as_lost.insert(lost.clone()));
+                    lacked_by_all = lacked_by_all.shared_with(&peer_gaps);
+                    peer_gaps.lost().iter().for_each(|lost| known_as_lost.insert(lost.clone()));
                 }
                 Err(error) if warns => tracing::warn!(%peer, %error, "{gap} cannot be fetched; trying again"),
                 Err(error) => tracing::debug!(%peer, %error, "{gap} cannot be fetched; trying again"),
@@ -117,7 +118,7 @@ impl GapFiller {
             }
             listed => (listed?, true),
         };
-        let Listing { indexes, segments, gaps: mut theirs } = listing;
+        let Listing { indexes, segments, gaps: mut peer_gaps } = listing;
         let listed = Gaps::from_iter([gap.clone()]).within(&indexes);
         let missing = self.history.lock().missing(&segments);
         for segment in missing.iter().rev() {
@@ -129,17 +130,17 @@ impl GapFiller {
                 Err(FetchError::Gone(_)) if !is_current && gap.class == EventClass::Telemetry => {}
                 Err(error @ FetchError::Damaged(_)) => {
                     tracing::error!(%peer, %error, "a history segment cannot be fetched from this node");
-                    theirs.insert(HistoryGap::open(gap.class, first..last + 1));
+                    peer_gaps.insert(HistoryGap::open(gap.class, first..last + 1));
                 }
                 Err(error) => return Err(error),
             }
             // The events of one entry may begin in the segment before.
-            let filled = listed.without(&theirs).within(&(first + 1..u64::MAX));
+            let filled = listed.without(&peer_gaps).within(&(first + 1..u64::MAX));
             self.change(move |history| history.close_gaps(&filled)).await?;
         }
-        let filled = listed.without(&theirs);
+        let filled = listed.without(&peer_gaps);
         if filled.is_empty() {
-            return Ok(Answer::Lacks(theirs.within(&indexes)));
+            return Ok(Answer::Lacks(peer_gaps.within(&indexes)));
         }
         self.change(move |history| history.close_gaps(&filled)).await?;
         Ok(Answer::Filled)

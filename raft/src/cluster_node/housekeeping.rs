@@ -1,5 +1,5 @@
-//! Deletes old telemetry, and artifacts to which no version refers, merges small history segments and writes
-//! checkpoints, at intervals.
+//! Periodic maintenance: deletes old telemetry events and unused artifacts, merges small history segments, and writes
+//! checkpoints (saved states from which past states are rebuilt).
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -78,10 +78,10 @@ async fn clean(now: WallTime, history: &SharedHistory, artifacts: &ArtifactStore
 pub(super) async fn compact_history(applied: Applied, history: SharedHistory, checkpoints: Checkpoints) {
     loop {
         tokio::time::sleep(shortened(COMPACT_INTERVAL)).await;
-        let mut goes_on = applied.state().state.cluster.feature_level >= RANGES_SINCE;
-        while goes_on {
+        let mut keep_merging = applied.state().state.cluster.feature_level >= RANGES_SINCE;
+        while keep_merging {
             let history = history.clone();
-            goes_on = blocking(move || merge_once(&history)).await.unwrap_or_else(|error| {
+            keep_merging = blocking(move || merge_once(&history)).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "small history segments could not be merged");
                 false
             });

@@ -1,4 +1,5 @@
 //! Finds the events and model files that the cluster would lose with one of its members.
+//! This is checked before a member stops or is removed. `Gaps` are ranges of events that a node is missing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,15 +19,15 @@ use starling_domain::{ArtifactDigest, NodeId};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Events that all other reachable voters have still to fetch.
+/// Events that may exist only on one member, because no other reachable voter has fetched them yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LastCopy {
     pub events: Gaps,
-    /// Whether the member has answered that it has them. Otherwise it may have them.
+    /// Whether the member has confirmed that it has the events. False if it did not respond.
     pub is_confirmed: bool,
 }
 
-/// Cheap to clone.
+/// Finds the data of which a member has the only copy. Cheap to clone.
 #[derive(Clone)]
 pub struct LastCopies {
     pub(super) consensus: Consensus,
@@ -40,12 +41,12 @@ impl LastCopies {
         self.artifacts.held_by_none_of(staying, files(&self.consensus).into_keys().collect()).await
     }
 
-    /// Gives the first of these members the files that this node has, and that they all lack.
+    /// Copies the model files that this node has, and that no member in `staying` has, to the first of those members.
     pub async fn copy_files(&self, staying: &[NodeId]) -> Result<(), String> {
-        let mut held = files(&self.consensus);
-        held.retain(|digest, _| self.artifacts.path(*digest).is_some());
-        let lacked = self.artifacts.held_by_none_of(staying, held.keys().copied().collect()).await;
-        for (digest, size_bytes) in held.into_iter().filter(|(digest, _)| lacked.contains(digest)) {
+        let mut local_files = files(&self.consensus);
+        local_files.retain(|digest, _| self.artifacts.path(*digest).is_some());
+        let lacked = self.artifacts.held_by_none_of(staying, local_files.keys().copied().collect()).await;
+        for (digest, size_bytes) in local_files.into_iter().filter(|(digest, _)| lacked.contains(digest)) {
             let to = *staying.first().ok_or("no other node without `non_voting` is running")?;
             let copied = self.artifacts.replicate_to(to, digest, size_bytes, copy_time(size_bytes)).await;
             copied.map_err(|reason| format!("node {to} has not copied a model file: {reason}"))?;
@@ -88,7 +89,7 @@ impl LastCopies {
         }
         let Some(lacked) = lacked.filter(|lacked| !lacked.is_empty()) else { return LastCopy::default() };
         match self.gaps_of(member).await {
-            Some(own) => LastCopy { events: lacked.without(&own), is_confirmed: true },
+            Some(member_gaps) => LastCopy { events: lacked.without(&member_gaps), is_confirmed: true },
             None => LastCopy { events: lacked, is_confirmed: false },
         }
     }

@@ -22,11 +22,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
 pub(super) async fn fetch_while_voting(consensus: Consensus, artifacts: ArtifactStore) {
     let this_node = consensus.node_id();
     let mut status = consensus.watch_status();
-    let mut done_for = vec![this_node];
+    let mut synced_voters = vec![this_node];
     loop {
         let is_due = |status: &RaftStatus| {
             let is_current = status.has_quorum && status.applied_index >= status.committed_index;
-            is_current && status.voters.contains(&this_node) && status.voters != done_for
+            is_current && status.voters.contains(&this_node) && status.voters != synced_voters
         };
         let Ok(voters) = status.wait_for(is_due).await.map(|status| status.voters.clone()) else { return };
         let mut failed = 0;
@@ -35,7 +35,7 @@ pub(super) async fn fetch_while_voting(consensus: Consensus, artifacts: Artifact
             failed += usize::from(fetched.is_err());
         }
         if failed == 0 {
-            done_for = voters;
+            synced_voters = voters;
             continue;
         }
         tracing::warn!(failed, "this voter could not copy all model files; it will try again");
@@ -49,12 +49,12 @@ pub(super) async fn copy_to_voters(
     consensus: &Consensus,
     artifacts: &ArtifactStore,
 ) -> Result<(), ArtifactError> {
-    let held: Vec<_> =
+    let local_files: Vec<_> =
         files(consensus).into_iter().filter(|(digest, _)| artifacts.path(*digest).is_some()).collect();
     let copy = |(digest, size_bytes): (ArtifactDigest, u64)| {
         artifacts.replicate_to_majority(digest, size_bytes, copy_time(size_bytes), SILENCE_MAX)
     };
-    futures::stream::iter(held).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect().await
+    futures::stream::iter(local_files).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect().await
 }
 
 /// The files of all versions, with their sizes.

@@ -40,7 +40,7 @@ pub(super) struct PeerAcceptor {
 
 /// Accepts connections until the HTTP/2 server has stopped.
 pub(super) async fn sort(listener: TcpListener, http2: Http2, acceptor: PeerAcceptor) {
-    let silent = Arc::new(Semaphore::new(SILENT_MAX));
+    let handshake_permits = Arc::new(Semaphore::new(SILENT_MAX));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted.and_then(|(stream, _)| {
@@ -57,7 +57,7 @@ pub(super) async fn sort(listener: TcpListener, http2: Http2, acceptor: PeerAcce
                 continue;
             }
         };
-        let Ok(permit) = Arc::clone(&silent).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&handshake_permits).try_acquire_owned() else {
             tracing::warn!(limit = SILENT_MAX, "too many idle connections on the peer port; one is closed");
             continue;
         };

@@ -213,9 +213,9 @@ fn found_new_cluster(
     history.seal()?;
     // The entry has term 0, so that all entries of a later leader come after it.
     let log_id = log_id_from_wire(&peer::LogId { term: 0, node_id: 0, index: founded.log_index.get() });
-    let alone = BTreeMap::from([(founded.node_id.get(), BasicNode { addr: address })]);
+    let nodes = BTreeMap::from([(founded.node_id.get(), BasicNode { addr: address })]);
     let membership =
-        Membership::new(vec![alone.keys().copied().collect()], alone).map_err(io::Error::other)?;
+        Membership::new(vec![nodes.keys().copied().collect()], nodes).map_err(io::Error::other)?;
     let last_membership = StoredMembership::new(Some(log_id), membership);
     let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership };
     let segments = history.segments_for_snapshot(founded.state.cluster.feature_level);
@@ -259,18 +259,18 @@ fn refound(
         principal: Principal::named("restore"),
         request_id: RequestId::new(Uuid::now_v7()),
     };
-    let remembering = predecessors::remember(&state);
+    let predecessor_record = predecessors::remember(&state);
     // This event is applied directly. The command would be refused, because the state already has a cluster.
     let founding = Event::Cluster(ClusterEvent::ClusterFounded { cluster_id });
     state.evolve(&context, &founding);
     let mut events = vec![HistoryRecord::new(&context, founding)];
     let mut node_id = None;
-    for command in [Command::Member(joining)].into_iter().chain(removals).chain(remembering) {
+    for command in [Command::Member(joining)].into_iter().chain(removals).chain(predecessor_record) {
         context.log_index = LogIndex::new(context.log_index.get() + 1);
         context.request_id = RequestId::new(Uuid::now_v7());
-        let (happened, outcome) = state.apply(&context, &command);
+        let (new_events, outcome) = state.apply(&context, &command);
         node_id = node_id.or(outcome?.created);
-        events.extend(happened.into_iter().map(|event| HistoryRecord::new(&context, event)));
+        events.extend(new_events.into_iter().map(|event| HistoryRecord::new(&context, event)));
     }
     let node_id = NodeId::new(node_id.unwrap_or_default());
     Ok(Founded { state, events, node_id, log_index: context.log_index })

@@ -250,8 +250,8 @@ enum Entry {
     Returning,
 }
 
-/// Founds or joins a cluster if this node belongs to none. The log's marker is durable before the identity
-/// names the cluster.
+/// Founds or joins a cluster if this node belongs to none. The cluster id is stored durably in the log (as its
+/// *marker*) before it is written to the identity file.
 async fn enter_cluster(
     config: &ClusterNodeConfig,
     storage: &Storage,
@@ -303,11 +303,11 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, membership: &Memb
     let known: BTreeSet<String> =
         config.join.iter().cloned().chain(membership.members.values().cloned()).chain(members).collect();
     let applied = storage.applied.clone();
-    let own = config.addresses.peer.clone();
-    let by_the_log = move || {
+    let own_address = config.addresses.peer.clone();
+    let member_addresses = move || {
         let members = applied.state();
         let members = members.state.members.iter().map(|member| member.addresses.peer.clone());
-        members.filter(|address| *address != own).collect()
+        members.filter(|address| *address != own_address).collect()
     };
     let applied = storage.applied.clone();
     let gossip = GossipConfig {
@@ -317,7 +317,7 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, membership: &Memb
         generation: identity.gossip_generation,
         addresses: config.addresses.clone(),
         seeds: known.into_iter().filter(|address| *address != config.addresses.peer).collect(),
-        members: Arc::new(by_the_log),
+        members: Arc::new(member_addresses),
         may_compress: Arc::new(move || applied.state().state.cluster.feature_level >= COMPRESSED_SINCE),
         interval: config.gossip_interval,
         tls: config.tls.clone(),
@@ -378,7 +378,7 @@ fn announce(
         consensus.cluster_id(),
         consensus.node_id(),
     );
-    let own = config.addresses.peer.clone();
+    let own_address = config.addresses.peer.clone();
     let seeds = config.join.clone();
     let consensus = consensus.clone();
     let live = peers.live();
@@ -395,7 +395,7 @@ fn announce(
         let applied = consensus.applied();
         let members = applied.state.members.iter().map(|member| member.addresses.peer.clone());
         // A node that has the log asks itself first, since it is the nearest member.
-        let mut addresses = vec![own.clone()];
+        let mut addresses = vec![own_address.clone()];
         addresses.extend(live.into_iter().chain(seeds.iter().cloned()).chain(members));
         let mut seen = BTreeSet::new();
         addresses.retain(|address| seen.insert(address.clone()));

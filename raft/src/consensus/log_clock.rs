@@ -1,5 +1,5 @@
-//! The log time between two log entries. It is read for every request for which a rollout assigns a version,
-//! and therefore without a lock.
+//! Estimates the current *log time*: the cluster's monotonic time, which the leader stamps on each Raft log entry.
+//! Every request for which a rollout assigns a version reads this clock, so it takes no lock.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Instant;

@@ -163,7 +163,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let limit = if request.entries.is_empty() { self.heartbeat_timeout } else { APPEND_TIMEOUT };
         let vote = request.vote;
         let previous = request.prev_log_id;
-        let before = self.acknowledged.before(self.target, &vote);
+        let last_acknowledged = self.acknowledged.before(self.target, &vote);
         let mut client = self.client()?;
         let answer = client.append_entries(peer::AppendEntriesRequest {
             lost_up_to: self.acknowledged.lost_by(self.target, &vote).as_ref().map(wire::log_id_to_wire),
@@ -176,7 +176,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             Ok(Some(last)) => self.acknowledged.record(self.target, &vote, *last),
             // After this answer openraft would send the node nothing more. So openraft gets it only once the
             // node has lost its vote.
-            Err(AppendError::Conflict { .. }) if previous <= before => {
+            Err(AppendError::Conflict { .. }) if previous <= last_acknowledged => {
                 self.acknowledged.mark_lost(self.target);
                 return Err(RPCError::Unreachable(Unreachable::new(&LostEntries)));
             }
@@ -265,17 +265,17 @@ struct Stalled(Duration);
 /// Returns the same parts, and a future that completes when their receiver has stalled.
 fn watch_progress<T>(
     parts: impl Stream<Item = T>,
-    for_a_part: Duration,
-    after_the_last: Duration,
+    chunk_timeout: Duration,
+    install_timeout: Duration,
 ) -> (impl Stream<Item = T>, impl Future<Output = Stalled>) {
-    let (progress, mut limit) = watch::channel(for_a_part);
+    let (progress, mut limit) = watch::channel(chunk_timeout);
     let at_the_end = progress.clone();
     let end = futures::stream::poll_fn(move |_| {
-        at_the_end.send_replace(after_the_last);
+        at_the_end.send_replace(install_timeout);
         Poll::Ready(None)
     });
     let parts = parts.inspect(move |_| {
-        progress.send_replace(for_a_part);
+        progress.send_replace(chunk_timeout);
     });
     let stalled = async move {
         loop {

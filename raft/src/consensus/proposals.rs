@@ -89,8 +89,8 @@ pub(crate) async fn propose(
     Err(ProposeError::Unavailable(reason))
 }
 
-/// Refuses a command above the feature level of the cluster. A member that cannot read a command would stop
-/// at it.
+/// Refuses a command above the cluster's feature level, the newest command format that all members can read. A member
+/// that cannot read a command would stop at it.
 fn require_readable(state: &State, command: &Command) -> Result<(), Rejection> {
     match state.require_feature_level(command) {
         Err(refused @ Rejection::FeatureNotEnabled { .. }) => Err(refused),

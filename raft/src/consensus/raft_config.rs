@@ -62,8 +62,8 @@ pub fn openraft_config(timing: &RaftTiming) -> Result<Arc<Config>, openraft::Con
         election_timeout_max,
         // A node that returns must not unseat a leader that works well.
         enable_pre_vote: Some(true),
-        // Without this, a leader partitioned from a quorum keeps a bridge node from electing (openraft
-        // #2080).
+        // Without this, a leader without a quorum keeps a node that reaches both sides of the partition from electing a
+        // new leader (openraft #2080).
         quorum_loss_probe_interval: Some(2 * (lease + election_timeout_max)),
         install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_every_entries),

@@ -241,7 +241,7 @@ impl Raft for RaftService {
     }
 }
 
-/// Does not wait for the events before the snapshot. The state machine notes them as a gap, which is filled later.
+/// Installs a snapshot without waiting for the events before it. Those events are fetched later in the background.
 #[allow(clippy::result_large_err)]
 async fn install(
     served: &ServiceDeps,

@@ -65,14 +65,14 @@ pub(crate) fn follow(
                 _ = clock.tick() => Ok(()),
                 () = publish.closed() => return,
             };
-            let now = read(&metrics.borrow_watched());
-            without_quorum_since =
-                (now.is_leader && !now.has_quorum).then(|| without_quorum_since.unwrap_or_else(Instant::now));
+            let current_status = read(&metrics.borrow_watched());
+            without_quorum_since = (current_status.is_leader && !current_status.has_quorum)
+                .then(|| without_quorum_since.unwrap_or_else(Instant::now));
             let is_lost = without_quorum_since.is_some_and(|since| since.elapsed() >= lease);
             lost_quorum.0.store(is_lost, Ordering::Relaxed);
             publish.send_if_modified(|known| {
-                let is_changed = *known != now;
-                *known = now;
+                let is_changed = *known != current_status;
+                *known = current_status;
                 is_changed
             });
             if changed.is_err() {

@@ -132,26 +132,26 @@ impl StaleDiskState {
     pub(crate) async fn unrecoverable(self) -> Option<String> {
         let mut state = self.0.subscribe();
         loop {
-            let now = *state.borrow_and_update();
-            let CopyState::Voter { acknowledged, since } = now else {
+            let current = *state.borrow_and_update();
+            let CopyState::Voter { acknowledged, since } = current else {
                 state.changed().await.ok()?;
                 continue;
             };
-            let left = VOTE_LOST_WITHIN.saturating_sub(since.elapsed());
-            if left.is_zero() {
+            let remaining = VOTE_LOST_WITHIN.saturating_sub(since.elapsed());
+            if remaining.is_zero() {
                 return Some(format!(
                     "the disk of this node is an older copy of itself: it lacks entries up to {} that it had acknowledged, and too few other voters can be reached to go on without its vote; start one of them first, then this node again",
                     acknowledged.index
                 ));
             }
             // A change is handled at once.
-            let _ = tokio::time::timeout(left, state.changed()).await;
+            let _ = tokio::time::timeout(remaining, state.changed()).await;
         }
     }
 }
 
-fn next_state(now: CopyState, missing: Option<LogId>, followed_to: Option<LogId>) -> CopyState {
-    match (now, missing) {
+fn next_state(current: CopyState, missing: Option<LogId>, followed_to: Option<LogId>) -> CopyState {
+    match (current, missing) {
         (CopyState::Voter { since, .. }, Some(acknowledged)) => CopyState::Voter { acknowledged, since },
         (_, Some(acknowledged)) => CopyState::Voter { acknowledged, since: Instant::now() },
         (CopyState::Complete, None) => CopyState::Complete,

@@ -26,7 +26,7 @@ use starling_domain::{ClusterCommand, Command, LogIndex, LogTime, State, codec};
 /// Maximum number of entries that are applied before the new state is published and the proposers are
 /// answered.
 const ENTRIES_PER_BATCH_MAX: usize = 256;
-/// Number of checkpoints whose digests are kept.
+/// Number of state digests that are kept. Each `Checkpoint` command records one, so that nodes can be compared.
 const DIGESTS_KEPT: usize = 64;
 
 /// SHA-256 of a state's canonical bytes.

@@ -1,4 +1,5 @@
-//! Decides which identities in a peer's digest chitchat gets to see. Pure.
+//! Filters the node identities in a peer's digest (its list of known nodes) before the gossip library, chitchat, sees
+//! them. Does no I/O.
 //!
 //! chitchat has one identity for each start of a node, lists all of them in its digest, and panics when that nears 64
 //! KiB. It learns identities only from digests, and a new node would pass the dead ones on. So an unknown identity is
@@ -23,7 +24,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 const HEADER_BYTES: usize = 4;
 /// `Syn` and `SynAck`.
 const TYPES_WITH_DIGEST: [u8; 2] = [0, 1];
-/// The longest id and address of a node need 73.
+/// Size limit of a digest entry. The longest id and address of a node need 73 bytes.
 const ENTRY_BYTES_MAX: usize = 128;
 
 #[derive(Debug, Default)]

@@ -1,5 +1,5 @@
-//! Derives [`LivePeers`] from chitchat's state: which incarnation of a node counts, and which nodes claim the
-//! id of another. Pure.
+//! Derives [`LivePeers`] from the state of the gossip library, chitchat, and detects nodes that claim the same id. An
+//! *incarnation* is one run of a node at one address. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -67,18 +67,18 @@ pub(super) fn settle(own: &Incarnation, others: impl IntoIterator<Item = Incarna
     let mut disputed = Vec::new();
     let mut duplicate_node = None;
     for other in others {
-        let Some(held) = newest.get(&other.node_id) else {
+        let Some(known) = newest.get(&other.node_id) else {
             newest.insert(other.node_id, other);
             continue;
         };
-        if held.node_uuid != other.node_uuid {
+        if known.node_uuid != other.node_uuid {
             disputed.push(format!(
                 "two nodes claim the id {}: {} at {} and {} at {}; stop the one that `starling get nodes` does not show, and start it with an empty data directory",
-                held.node_id, held.node_uuid, held.gossip_address, other.node_uuid, other.gossip_address
+                known.node_id, known.node_uuid, known.gossip_address, other.node_uuid, other.gossip_address
             ));
         }
         if other.node_id != own.node_id {
-            if other.generation > held.generation {
+            if other.generation > known.generation {
                 newest.insert(other.node_id, other);
             }
             continue;

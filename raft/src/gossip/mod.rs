@@ -24,7 +24,7 @@ use self::transport::PeerTransport;
 use crate::peers::tls::PeerTls;
 use starling_domain::{Addresses, ClusterId, FeatureLevel, NodeId, NodeUuid};
 
-/// A digest has space for three starts of each of this many nodes.
+/// Supported cluster size. A gossip packet can list three starts of each of this many nodes.
 pub const RUNNING_NODES_DESIGNED_FOR: usize = 256;
 /// From this level on, all nodes accept compressed packets.
 pub(crate) const COMPRESSED_SINCE: FeatureLevel = FeatureLevel::new(18);
@@ -104,7 +104,7 @@ impl Gossip {
         Self::start_among(Arc::new(System), config)
     }
 
-    fn start_among(surroundings: Arc<dyn HostNetwork>, config: GossipConfig) -> Self {
+    fn start_among(network: Arc<dyn HostNetwork>, config: GossipConfig) -> Self {
         let (transport, inlet) =
             PeerTransport::new(config.cluster_id, config.tls.clone(), Arc::clone(&config.may_compress));
         let left_out = Arc::clone(&transport.left_out);
@@ -113,7 +113,7 @@ impl Gossip {
         let (live_tx, live) = watch::channel(LivePeers::from([(config.node_id, own)]));
         let (fatal_tx, fatal) = watch::channel(None);
         let task = tokio::spawn(async move {
-            let reason = run(&config, &transport, &surroundings, &vitals_seen, &live_tx).await;
+            let reason = run(&config, &transport, &network, &vitals_seen, &live_tx).await;
             fatal_tx.send_replace(Some(reason));
         });
         Self { inlet, live, left_out, vitals, fatal, task }

@@ -36,11 +36,7 @@ impl HostNetwork for System {
 
 /// Waits until `name` resolves to an address other than `current`, and returns the address from which to
 /// gossip. Logs what it waits for. An IP address instead of a name is used as it is and never changes.
-pub(super) async fn next(
-    surroundings: &dyn HostNetwork,
-    name: &str,
-    current: Option<SocketAddr>,
-) -> SocketAddr {
+pub(super) async fn next(network: &dyn HostNetwork, name: &str, current: Option<SocketAddr>) -> SocketAddr {
     if let Ok(given) = name.parse() {
         match current {
             None => return given,
@@ -50,10 +46,10 @@ pub(super) async fn next(
     let mut last_logged = None;
     let mut backoff = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
     loop {
-        let is_healthy = current.is_some_and(|current| surroundings.has(current.ip()));
+        let is_healthy = current.is_some_and(|current| network.has(current.ip()));
         if !is_healthy {
-            let found = surroundings.look_up(name).await;
-            let chosen = choose(current, found.as_deref().unwrap_or_default(), |ip| surroundings.has(ip));
+            let found = network.look_up(name).await;
+            let chosen = choose(current, found.as_deref().unwrap_or_default(), |ip| network.has(ip));
             if let Some(chosen) = chosen.filter(|chosen| Some(*chosen) != current) {
                 return chosen;
             }

@@ -1,4 +1,4 @@
-//! A run of chitchat under one address of this node.
+//! Runs the gossip library, chitchat, under one address of this node. A new address needs a new session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -45,7 +45,7 @@ impl GossipSession {
         config: &GossipConfig,
         identity: SessionIdentity,
         transport: &PeerTransport,
-        surroundings: &Arc<dyn HostNetwork>,
+        network: &Arc<dyn HostNetwork>,
         vitals: watch::Receiver<Vitals>,
         live: watch::Sender<LivePeers>,
     ) -> anyhow::Result<Self> {
@@ -60,7 +60,7 @@ impl GossipSession {
             config.clone(),
             identity.own_address,
             Arc::clone(&handle),
-            Arc::clone(surroundings),
+            Arc::clone(network),
             live.subscribe(),
         ));
         tasks.spawn(publish_vitals(Arc::clone(&chitchat), vitals));
@@ -147,7 +147,7 @@ async fn seek(
     config: GossipConfig,
     own_address: SocketAddr,
     handle: Arc<ChitchatHandle>,
-    surroundings: Arc<dyn HostNetwork>,
+    network: Arc<dyn HostNetwork>,
     live: watch::Receiver<LivePeers>,
 ) {
     let mut backoff = Backoff::new(SEEK_PAUSE_MIN, SEEK_PAUSE_MAX);
@@ -157,7 +157,7 @@ async fn seek(
         let names = config.seeds.iter().filter(|seed| !is_given(seed)).cloned();
         let known: BTreeSet<String> = names.chain((config.members)()).collect();
         for name in known.difference(&live_nodes) {
-            match surroundings.look_up(name).await {
+            match network.look_up(name).await {
                 Ok(found) => {
                     for address in found.into_iter().filter(|address| *address != own_address) {
                         // An error means that chitchat has ended, and then this task ends too.
@@ -175,13 +175,13 @@ async fn seek(
 async fn publish_vitals(chitchat: Arc<Mutex<Chitchat>>, mut vitals: watch::Receiver<Vitals>) {
     let mut reported = Vitals::default();
     loop {
-        let becomes_ready = |now: &Vitals| now.ready != reported.ready;
+        let readiness_changed = |now: &Vitals| now.ready != reported.ready;
         let changed = vitals.wait_for(|now| *now != reported).await.is_ok();
         if !changed {
             return;
         }
         // Waits until the second is over, or until readiness changes.
-        let _ = timeout(PUBLISH_INTERVAL, vitals.wait_for(becomes_ready)).await;
+        let _ = timeout(PUBLISH_INTERVAL, vitals.wait_for(readiness_changed)).await;
         reported = *vitals.borrow_and_update();
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();

@@ -160,7 +160,7 @@ impl Socket for PeerSocket {
         let peer = self.peer(to)?;
         peer.last_used = Instant::now();
         let permits = (all.try_acquire_owned(), peer.in_flight.clone().try_acquire_owned());
-        let (Ok(of_all), Ok(of_peer)) = permits else {
+        let (Ok(global_permit), Ok(peer_permit)) = permits else {
             tracing::debug!(%to, "gossip packet dropped: earlier ones are still on their way");
             return Ok(());
         };
@@ -174,7 +174,7 @@ impl Socket for PeerSocket {
                 Ok(Err(status)) => tracing::debug!(%to, %status, "gossip packet not delivered"),
                 Err(_) => tracing::debug!(%to, "gossip packet not delivered in time"),
             }
-            drop((of_all, of_peer));
+            drop((global_permit, peer_permit));
         });
         Ok(())
     }

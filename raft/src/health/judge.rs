@@ -1,4 +1,4 @@
-//! Decides which members are healthy. Pure.
+//! Decides which members are healthy, from their reports and the leader's observations. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

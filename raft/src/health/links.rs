@@ -19,7 +19,7 @@ impl Links {
         }
     }
 
-    /// Forgets the failures that have another explanation than the link, so that their time starts again.
+    /// Keeps only the failures that a broken link may explain. The other nodes are timed again from their next failure.
     pub(super) fn retain(&mut self, may_be_the_link: impl Fn(NodeId) -> bool) {
         self.down_since.retain(|to, _| may_be_the_link(*to));
     }

@@ -1,5 +1,5 @@
-//! Keeps [`ClusterHealth`] up to date on this node. While the node leads, it also checks all members and sends
-//! them its verdict.
+//! Keeps [`ClusterHealth`] up to date on this node. While the node leads, it also checks all members and sends them its
+//! *verdict*: the members' problems, and which members are stopping or may stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -214,9 +214,9 @@ impl HealthMonitor {
         let mut clock = interval(CHECK_INTERVAL);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut calls = FuturesUnordered::new();
-        let mut calling = BTreeSet::new();
+        let mut in_flight = BTreeSet::new();
         let mut called = BTreeSet::new();
-        let mut last = HealthVerdict::default();
+        let mut last_verdict = HealthVerdict::default();
         let mut clocks = BTreeMap::new();
         loop {
             let mut answers = Vec::new();
@@ -224,22 +224,22 @@ impl HealthMonitor {
             tokio::select! {
                 _ = clock.tick() => called.clear(),
                 () = self.changed.notified() => {}
-                () = sleep(CATCH_UP_INTERVAL), if last.problems.values().any(|problem| *problem == NodeProblem::Behind) => {}
+                () = sleep(CATCH_UP_INTERVAL), if last_verdict.problems.values().any(|problem| *problem == NodeProblem::Behind) => {}
                 Some(answer) = calls.next() => {
                     answers.push(answer);
                     answers.extend((&mut calls).take_until(&mut pause).collect::<Vec<_>>().await);
                 }
             }
             for (node, answer) in answers {
-                calling.remove(&node);
+                in_flight.remove(&node);
                 if let Some((report, clock)) = answer {
                     observations.answered(node, report);
                     clocks.insert(node, clock);
                 }
             }
             let Some(verdict) = self.judge_members(&mut observations) else { continue };
-            if verdict != last {
-                log_changes(&last.problems, &verdict.problems);
+            if verdict != last_verdict {
+                log_changes(&last_verdict.problems, &verdict.problems);
                 called.clear();
             }
             clocks.retain(|node, _| verdict.members.contains(node));
@@ -250,8 +250,8 @@ impl HealthMonitor {
             let agreed_unix_us = agreed_time(times.collect(), verdict.members.len()).unwrap_or_default();
             self.peers().set_agreed_time(ClockReading::new(agreed_unix_us));
             for node in verdict.members.iter().copied().filter(|node| *node != leader) {
-                if !calling.contains(&node) && called.insert(node) {
-                    calling.insert(node);
+                if !in_flight.contains(&node) && called.insert(node) {
+                    in_flight.insert(node);
                     let request = CheckHealthRequest {
                         agreed_unix_us,
                         ..wire::verdict_to_wire(&verdict, leader, term)
@@ -260,7 +260,7 @@ impl HealthMonitor {
                 }
             }
             self.verdict.send_replace(Some((Instant::now(), verdict.clone())));
-            last = verdict;
+            last_verdict = verdict;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Converts verdicts and reports to and from their protobuf messages.
+//! Converts the leader's health verdicts and the members' health reports to and from their protobuf messages.
 
 use std::collections::BTreeSet;
 

@@ -19,19 +19,19 @@ use starling_domain::{EventClass, LogIndex, State};
 const INTERVAL_EVENTS: usize = 100_000;
 /// Maximum number of events that are in memory at once.
 const PAGE_EVENTS: usize = 12_500;
-/// In the folder of snapshots, so that whatever deletes those deletes these too.
+/// Subfolder of the snapshot folder, so that deleting that folder also deletes the checkpoints.
 const FOLDER: &str = "checkpoints";
 const EXTENSION: &str = "checkpoint";
 
 /// The state at an index; or the lost events without which it cannot be known.
 pub type PastState = Result<State, Gaps>;
 
-/// Cheap to clone. All functions block.
+/// The checkpoint files of this node. Cheap to clone. All functions block.
 #[derive(Debug, Clone)]
 pub struct Checkpoints {
     dir: PathBuf,
     interval_events: usize,
-    /// Two replays may reach the same index at once.
+    /// Serializes writes, because two replays may reach the same index at once.
     writing: Arc<Mutex<()>>,
 }
 
@@ -87,7 +87,7 @@ impl Checkpoints {
         }
     }
 
-    /// Writes the checkpoints that are missing up to `applied`, except behind gaps.
+    /// Writes the checkpoints that are missing up to `applied`, except those that would need missing events.
     pub fn extend(&self, history: &Mutex<History>, applied: LogIndex) -> Result<(), HistoryError> {
         let mut start = 0;
         for end in self.indexes()?.into_iter().chain([applied.get() + 1]) {
@@ -133,7 +133,7 @@ impl Checkpoints {
         write_snapshot(&self.path(index), &[], state, &[]).map(drop).map_err(io::Error::other)
     }
 
-    /// In order.
+    /// Returns the log indexes of all checkpoints, in ascending order.
     fn indexes(&self) -> io::Result<Vec<u64>> {
         let files = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -123,7 +123,7 @@ impl Default for HistoryOptions {
         Self {
             segment_bytes: 16 << 20,
             audit: SegmentLimits::default(),
-            // The history must show which decisions were rewarded for as long as rewards may arrive.
+            // The history must show which predictions were rewarded for as long as rewards may arrive.
             telemetry: SegmentLimits { max_bytes: Some(1 << 30), max_age: Some(30 * DAY) },
         }
     }
@@ -175,7 +175,8 @@ pub struct History {
 impl History {
     /// Opens the folder, or creates it. Truncates the torn tail of open segments.
     ///
-    /// # Errors The error names the path of a corrupt sealed segment, or of a file in a newer format.
+    /// # Errors
+    /// The error names the path of a corrupt sealed segment, or of a file in a newer format.
     pub fn open(dir: impl Into<PathBuf>, options: HistoryOptions) -> io::Result<Self> {
         let dir = dir.into();
         fs::create_dir_all(&dir).map_err(|error| segment::with_path(error, &dir))?;

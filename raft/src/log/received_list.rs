@@ -1,5 +1,5 @@
-//! Keeps the list of segments from the last snapshot that came with one. A sender of an older release cannot
-//! list its segments on request, so this list is used instead.
+//! Stores the list of history files (*segments*) from the last received snapshot that had such a list. A sender of an
+//! older release cannot list its segments on request, so the stored list is used instead.
 
 use std::io;
 use std::path::Path;
@@ -9,7 +9,7 @@ use super::snapshot_file::{read_snapshot, write_snapshot};
 use super::snapshots::{Snapshot, SnapshotDir};
 use starling_domain::{NodeId, State};
 
-/// In the folder of snapshots. It has their format, with an empty state.
+/// Name of the file in the snapshot folder. The file has the format of a snapshot, with an empty state.
 const FILE: &str = "received.list";
 
 /// Keeps the list of a received snapshot, if it has one. Blocks.

@@ -153,7 +153,8 @@ impl<W: Write> Write for Hashed<W> {
 
 /// Reads and verifies a whole snapshot. Needs memory for twice the state.
 ///
-/// # Errors `Damaged` if anything was changed, truncated or added since the file was written.
+/// # Errors
+/// `Damaged` if anything was changed, truncated or added since the file was written.
 pub fn read_snapshot(path: &Path) -> Result<SnapshotContents, SnapshotError> {
     let damaged = |reason: &str| SnapshotError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
     let content = |source| SnapshotError::Content { path: path.to_owned(), source };

@@ -42,7 +42,7 @@ pub struct Identity {
     /// `None` until this node belongs to a cluster.
     pub cluster_id: Option<ClusterId>,
     pub node_id: Option<NodeId>,
-    /// Rises with every start under this identity. Decision ids contain it.
+    /// Rises with every start under this identity. Prediction ids contain it.
     pub boot: u32,
     /// Orders this node's gossip across restarts. It never decreases.
     pub gossip_generation: u64,
@@ -280,7 +280,7 @@ fn write(path: &Path, identity: &Identity) -> Result<(), IdentityError> {
 }
 
 /// The boot numbers of a member rise with the clock. Otherwise an older copy of the file would lead to
-/// numbers that were used already, and two decisions would have one id.
+/// numbers that were used already, and two predictions would have one id.
 ///
 /// Clusters that were restored from one backup have the same node ids, so each node adds an offset of its own.
 fn next_boot(identity: &Identity, unix_seconds: u64) -> u32 {

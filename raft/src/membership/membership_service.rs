@@ -58,8 +58,8 @@ struct Inside {
 }
 
 impl MembershipService {
-    /// Creates the service for a node that may not belong to a cluster yet. `bound_for` is the log store's
-    /// marker, `own_address` the address that peers should dial.
+    /// Creates the service for a node that may not belong to a cluster yet. `bound_for` is the cluster id stored in the
+    /// log, `expect` is `--bootstrap-expect`, and `own_address` is the address that peers should dial.
     pub fn new(
         identity: IdentityStore,
         bound_for: Option<ClusterId>,

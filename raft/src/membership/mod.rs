@@ -156,6 +156,7 @@ struct Autopilot<SM: RaftStateMachine<TypeConfig>> {
 }
 
 impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
+    /// Records for how long each member has been unreachable.
     async fn listen(&mut self) {
         if !self.consensus.status().has_quorum {
             return self.absences.skip(Instant::now());
@@ -214,6 +215,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         }
     }
 
+    /// Collects the input of the membership plan.
     fn look(&mut self, metrics: &RaftMetrics<TypeConfig>, applied: &AppliedState) -> MembershipView {
         let membership = metrics.membership_config.membership();
         let ids = |ids: &mut dyn Iterator<Item = u64>| ids.map(NodeId::new).collect::<BTreeSet<_>>();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use starling_domain::{FeatureLevel, NodeId};
 
-/// Fewer voters survive no loss, so a vote that no other node can take over is kept at this number.
+/// Fewer voters cannot survive the loss of one. At this number, an unhealthy voter stays unless it can be replaced.
 const VOTERS_MIN: usize = 3;
 /// After an election, a node may count as unhealthy for a moment by the verdict of the former leader.
 const SURELY_UNHEALTHY_AFTER: Duration = Duration::from_secs(1);
@@ -201,9 +201,9 @@ fn resize(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChang
         return None;
     }
     let candidates: Vec<NodeId> = view.candidates().collect();
-    let aim = odd_at_most((voters.len() + candidates.len()).min(view.voters_max));
-    if aim > voters.len() {
-        let promoted = candidates.into_iter().take(aim - voters.len());
+    let target_count = odd_at_most((voters.len() + candidates.len()).min(view.voters_max));
+    if target_count > voters.len() {
+        let promoted = candidates.into_iter().take(target_count - voters.len());
         return view.set_voters_if_safe(voters, voters.iter().copied().chain(promoted).collect());
     }
     // Learners that will vote once they have caught up will make the number odd again.

@@ -1,5 +1,4 @@
-//! Opens channels to addresses whose node is not known yet: for nodes without a cluster, for seeds, and for
-//! gossip, which uses addresses.
+//! Opens gRPC channels by address. Joining and gossip use them directly, because they know no node id.
 
 use std::time::Duration;
 

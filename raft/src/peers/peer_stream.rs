@@ -27,7 +27,7 @@ impl PeerStream {
         }
     }
 
-    /// From now on the calling runtime waits for the socket, and not the one that has accepted it.
+    /// Registers the socket with the calling Tokio runtime instead of the runtime that accepted it.
     pub fn move_to_current_runtime(&mut self) -> io::Result<()> {
         let socket = self.socket();
         *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;

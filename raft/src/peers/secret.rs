@@ -1,5 +1,5 @@
-//! The secret of the cluster. A node that has it is a member. The authorities that certify peers and client
-//! ports are derived from it, and so are the same on every node.
+//! The cluster secret, which proves that a node is a member. The certificate authorities for the peer and client ports
+//! are derived from the secret, so they are the same on every node.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,7 +22,7 @@ const KEY_PREFIX: [u8; 35] = [
     0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x04, 0x27, 0x30, 0x25, 0x02, 0x01, 0x01, 0x04,
     0x20,
 ];
-/// One in four billion numbers is not a valid key of this curve.
+/// Attempts to derive a key. About one in four billion 256-bit numbers is not a valid P-256 key.
 const KEY_TRIES: u32 = 4;
 
 /// A secret of 256 random bits, written as `flock-…`.

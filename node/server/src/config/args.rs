@@ -1,4 +1,4 @@
-//! The flags of `starling serve`: one for each key of the table, and `--config`.
+//! The flags of `starling serve`: one for each configuration key, and `--config`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,10 +37,10 @@ impl Args for ServeArgs {
             .value_parser(PathBufValueParser::new())
             .help("TOML configuration file. Flags and STARLING_* variables override it");
         KEYS.iter().fold(command.arg(config), |command, key| {
-            let words = without_links(key.help);
+            let description = without_links(key.help);
             let help = match key.default {
-                "" => format!("{words} [env: {}]", key.variable()),
-                default => format!("{words} [default: {default}] [env: {}]", key.variable()),
+                "" => format!("{description} [env: {}]", key.variable()),
+                default => format!("{description} [default: {default}] [env: {}]", key.variable()),
             };
             let arg =
                 Arg::new(key.name).long(key.flag()).help(help).hide(key.hidden).help_heading(key.section);
@@ -65,20 +65,20 @@ impl Args for ServeArgs {
     }
 }
 
-/// Removes links, which the page of all keys has and a terminal cannot show.
+/// Replaces Markdown links by their text. The links are for the configuration reference, not for a terminal.
 fn without_links(help: &str) -> String {
-    let mut words = String::with_capacity(help.len());
+    let mut plain = String::with_capacity(help.len());
     let mut rest = help;
     while let Some((before, link)) = rest.split_once('[') {
         let Some((text, after)) = link.split_once("](").filter(|(text, _)| !text.contains('[')) else {
             break;
         };
         let Some((_, after)) = after.split_once(')') else { break };
-        words += before;
-        words += text;
+        plain += before;
+        plain += text;
         rest = after;
     }
-    words + rest
+    plain + rest
 }
 
 impl FromArgMatches for ServeArgs {

@@ -80,7 +80,7 @@ impl Port {
     /// Creates a port that passes its requests to `entry`, with the limits of `settings`.
     pub fn new(
         name: &'static str,
-        wire: HttpVersions,
+        versions: HttpVersions,
         entry: PortEntry,
         settings: &Settings,
         metrics: &Metrics,
@@ -90,7 +90,7 @@ impl Port {
         Arc::new(Self {
             name,
             entry,
-            builder: builder(wire, settings),
+            builder: builder(versions, settings),
             permits: Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS))),
             connections: metrics.connections.with_label_values(&[name]),
             refused: metrics.connections_refused.with_label_values(&[name]),
@@ -119,7 +119,7 @@ impl Port {
     }
 }
 
-fn builder(wire: HttpVersions, settings: &Settings) -> Builder<TokioExecutor> {
+fn builder(versions: HttpVersions, settings: &Settings) -> Builder<TokioExecutor> {
     let streams = u32::try_from(settings.max_concurrent_streams).unwrap_or(u32::MAX);
     let mut builder = Builder::new(TokioExecutor::new());
     // [`super::idle_reaper`] closes connections that send their headers too slowly.
@@ -129,7 +129,7 @@ fn builder(wire: HttpVersions, settings: &Settings) -> Builder<TokioExecutor> {
         .http2()
         // gRPC does not use the `date` header. It would also enter HPACK's table with a new value each
         // second, so that searching the table takes longer and longer.
-        .auto_date_header(wire != HttpVersions::Http2)
+        .auto_date_header(versions != HttpVersions::Http2)
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams)
         // A client may cancel all calls of a connection together, for example when their deadlines pass. By
@@ -144,7 +144,7 @@ fn builder(wire: HttpVersions, settings: &Settings) -> Builder<TokioExecutor> {
         // The sum of both is `client_timeout`, after which a connection to a lost client is closed.
         .keep_alive_interval(settings.client_timeout * 2 / 3)
         .keep_alive_timeout(settings.client_timeout / 3);
-    match wire {
+    match versions {
         HttpVersions::Http2 => builder.http2_only(),
         HttpVersions::Http1OrHttp2 => builder,
     }

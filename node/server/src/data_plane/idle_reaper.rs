@@ -17,13 +17,15 @@ const NOTHING_TAKEN_MAX_WHEN_SHORT: Duration = Duration::from_secs(5);
 pub(super) struct ClientTimeouts {
     /// Time within which a client must read something of its waiting responses.
     pub(super) write_stall: Duration,
-    /// Time within which a client must complete the head of a request that it has started.
+    /// Time within which a client must complete a request's *head* (request line and headers) once it has begun.
     pub(super) slow_head: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CloseCause {
+    /// The client has read none of its pending responses in time.
     NothingTaken,
+    /// The client has not completed a request's headers in time.
     SlowHead,
 }
 
@@ -56,15 +58,15 @@ impl Record {
         Self { taken: 0, taken_at: now, head: None }
     }
 
-    fn judge(&mut self, context: Snapshot, timeout: ClientTimeouts, now: Instant) -> Option<CloseCause> {
-        if context.unsent_bytes == 0 || context.taken != self.taken {
-            self.taken = context.taken;
+    fn judge(&mut self, snapshot: Snapshot, timeout: ClientTimeouts, now: Instant) -> Option<CloseCause> {
+        if snapshot.unsent_bytes == 0 || snapshot.taken != self.taken {
+            self.taken = snapshot.taken;
             self.taken_at = now;
         } else if now - self.taken_at >= timeout.write_stall {
             return Some(CloseCause::NothingTaken);
         }
         // While a response is being sent, the head of the next request has no time limit.
-        let awaited = if context.unsent_bytes == 0 { context.awaited_head } else { None };
+        let awaited = if snapshot.unsent_bytes == 0 { snapshot.awaited_head } else { None };
         self.head = awaited.map(|number| match self.head {
             Some((known, since)) if known == number => (known, since),
             _ => (number, now),
@@ -93,7 +95,7 @@ impl IdleReaper {
                 return false;
             }
             let unsent = &link.peer.unsent;
-            let context = Snapshot {
+            let snapshot = Snapshot {
                 unsent_bytes: unsent.bytes(),
                 taken: unsent.taken(),
                 awaited_head: link.heads.awaited(),
@@ -102,12 +104,12 @@ impl IdleReaper {
             if unsent.budget().is_short() {
                 timeout.write_stall = timeout.write_stall.min(NOTHING_TAKEN_MAX_WHEN_SHORT);
             }
-            let Some(fault) = record.judge(context, timeout, now) else { return true };
+            let Some(fault) = record.judge(snapshot, timeout, now) else { return true };
             link.port.count_closed(fault.as_str());
             let port = link.port.name;
             let peer = link.peer.address;
             let reason = fault.as_str();
-            tracing::debug!(port, %peer, reason, unsent_bytes = context.unsent_bytes, "a connection is closed");
+            tracing::debug!(port, %peer, reason, unsent_bytes = snapshot.unsent_bytes, "a connection is closed");
             task.abort();
             false
         });

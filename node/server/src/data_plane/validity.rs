@@ -18,19 +18,19 @@ impl Validity {
     /// The period in which all certificates of a chain are valid. `None` if one of them cannot be read.
     pub fn new(chain: &[CertificateDer<'_>]) -> Option<Self> {
         let all: Vec<Self> = chain.iter().map(Self::from_one).collect::<Option<_>>()?;
-        let begins = all.iter().map(|one| one.begins).max()?;
-        let ends = all.iter().map(|one| one.ends).min()?;
+        let begins = all.iter().map(|validity| validity.begins).max()?;
+        let ends = all.iter().map(|validity| validity.ends).min()?;
         Some(Self { begins, ends })
     }
 
-    /// Uses the TLS library. When it checks a certificate for the beginning of time, its error contains the
-    /// start of the validity; for the end of time, it contains the end.
+    /// Reads the period from rustls's errors: verifying at time 0 reports the start of the validity, and verifying at
+    /// the largest time reports the end.
     fn from_one(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = ParsedCertificate::try_from(certificate).ok()?;
         let refused_at = |seconds: u64| {
-            let nobody = RootCertStore::empty();
+            let empty_roots = RootCertStore::empty();
             let at = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            match verify_server_cert_signed_by_trust_anchor(&certificate, &nobody, &[], at, &[]) {
+            match verify_server_cert_signed_by_trust_anchor(&certificate, &empty_roots, &[], at, &[]) {
                 Err(Error::InvalidCertificate(reason)) => Some(reason),
                 _ => None,
             }

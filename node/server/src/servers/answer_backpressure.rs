@@ -61,7 +61,7 @@ impl ResponseBudget {
 pub(crate) struct UnsentResponses {
     budget: ResponseBudget,
     bytes: AtomicU64,
-    /// Bytes of finished responses in streams that still wait for their turn.
+    /// Bytes of finished responses in streams that wait behind earlier responses.
     unread_bytes: AtomicU64,
     /// Number of unanswered requests in streams.
     running: AtomicU64,
@@ -85,19 +85,19 @@ impl UnsentResponses {
         if answer_bytes < COUNTED_BYTES_MIN {
             return Ok(());
         }
-        let own = self.bytes.load(Relaxed) + self.unread_bytes.load(Relaxed);
-        let all = self.budget.bytes();
-        let own_max = self.max_bytes();
+        let client_bytes = self.bytes.load(Relaxed) + self.unread_bytes.load(Relaxed);
+        let total_bytes = self.budget.bytes();
+        let client_max = self.max_bytes();
         let is_over = |others: u64, max: u64| others > 0 && others + answer_bytes as u64 > max;
-        let text = if is_over(own, own_max) {
+        let text = if is_over(client_bytes, client_max) {
             format!(
-                "this client has yet to read {own} bytes of earlier responses, and may leave {own_max} \
+                "this client has yet to read {client_bytes} bytes of earlier responses, and may leave {client_max} \
                  (a quarter of config key `max_request_bytes_in_flight`); it has to read responses as \
                  they come"
             )
-        } else if is_over(all, self.budget.max_bytes) {
+        } else if is_over(total_bytes, self.budget.max_bytes) {
             format!(
-                "clients have yet to read {all} bytes of responses, and {} may wait for them (config key \
+                "clients have yet to read {total_bytes} bytes of responses, and {} may wait for them (config key \
                  `max_request_bytes_in_flight`); try again later",
                 self.budget.max_bytes
             )

@@ -1,4 +1,5 @@
 //! The type of all response bodies.
+//! `Copies` are the mirrored requests for shadow versions. Dropping them starts those requests.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -71,8 +71,8 @@ impl ModelPatterns {
         self.cover(model.as_str())
     }
 
-    /// Whether the token is for all models that a pattern matches, such as the `only` of a silence. A pattern
-    /// of the token that matches it as a text also matches all names that it represents.
+    /// Whether the token is for all models that `pattern` matches, such as the `only` field of an alert silence. If one
+    /// of the token's patterns matches `pattern` as a plain string, it also matches every name that `pattern` matches.
     pub(super) fn cover(&self, pattern: &str) -> bool {
         self.0.as_ref().is_none_or(|own| own.iter().any(|own| matches_pattern(own, pattern)))
     }

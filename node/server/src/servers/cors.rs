@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 
 use super::answer_body::ResponseBody;
 
-/// In seconds. An origin that is taken off the list is refused at once anyway.
+/// Seconds for which a browser may cache a preflight. An origin that is taken off the list is still refused at once.
 const PREFLIGHT_AGE_MAX: HeaderValue = HeaderValue::from_static("600");
 
 /// The origin of a request, in its extensions, if that origin may call the endpoint.
@@ -22,11 +22,11 @@ impl ListedOrigin {
         let origin = headers.get(ORIGIN)?;
         listed
             .iter()
-            .any(|one| origin.as_bytes().eq_ignore_ascii_case(one.as_bytes()))
+            .any(|allowed| origin.as_bytes().eq_ignore_ascii_case(allowed.as_bytes()))
             .then(|| Self(origin.clone()))
     }
 
-    /// `None` for any other request. A preflight never has a token.
+    /// Responds to a CORS preflight, which never has a token. Returns `None` for any other request.
     pub(super) fn answer_preflight<B>(request: &Request<B>) -> Option<Response<ResponseBody>> {
         if request.method() != Method::OPTIONS
             || !request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD)

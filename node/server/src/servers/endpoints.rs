@@ -171,7 +171,7 @@ pub(super) const PREDICTIONS: [&str; 7] = [
 /// Starts a run of an automation. A signature of GitHub is accepted instead of a token.
 pub(super) const SIGNED: &str = "/v1/automations/{name}";
 
-/// Paths whose clients read only errors in an object.
+/// Paths whose clients (OpenAI, Cohere) expect errors as `{"error": {"message": …}}`.
 const WITH_ERRORS_IN_OBJECTS: [&str; 6] = [
     "/v1/embeddings",
     "/v1/models",
@@ -345,12 +345,12 @@ impl Endpoint {
         self.name == GRPC_INFER || PREDICTIONS.contains(&self.name)
     }
 
-    /// Whether the web pages of `cors_origins` may call it: it takes predictions or feedback over REST.
+    /// Whether web pages listed in the setting `cors_origins` may call this endpoint: REST predictions and feedback.
     pub(super) fn is_for_other_sites(&self) -> bool {
         self.least == Predictor && self.name.starts_with("/v") && !self.name.contains("sharedmemory")
     }
 
-    /// Whether refusals have to be objects as well.
+    /// Whether errors must have the form `{"error": {"message": …}}`.
     pub(super) fn has_errors_in_objects(&self) -> bool {
         WITH_ERRORS_IN_OBJECTS.contains(&self.name)
     }

@@ -160,7 +160,7 @@ impl PortEntry {
             Span::none()
         };
         // An unknown path needs only the lowest role of an identified caller.
-        let least = endpoint.map_or(Role::Viewer, |endpoint| endpoint.least);
+        let required_role = endpoint.map_or(Role::Viewer, |endpoint| endpoint.least);
         let is_page = endpoint.is_some_and(|endpoint| endpoint.is_page);
         let is_signed = endpoint.is_some_and(|endpoint| endpoint.accepts_signature)
             && webhook::has_signature(request.headers());
@@ -175,9 +175,9 @@ impl PortEntry {
             request.extensions_mut().insert(origin.clone());
         }
         let admitted = match (is_page, is_signed) {
-            (true, _) => self.admit_to_page(peer, &mut request, least),
+            (true, _) => self.admit_to_page(peer, &mut request, required_role),
             (false, true) => self.node.security.admit_signed(peer),
-            (false, false) => self.node.security.admit(peer, &*request, least),
+            (false, false) => self.node.security.admit(peer, &*request, required_role),
         };
         let mut response = match (admitted, endpoint) {
             (Ok(auth), Some(endpoint)) => {
@@ -274,7 +274,7 @@ impl PortEntry {
     }
 
     fn nothing_there(&self, path: &str) -> Response<ResponseBody> {
-        let ports = match self.protocol {
+        let hint = match self.protocol {
             PortProtocol::Grpc => {
                 let text = "there is no such service or method here; reflection lists the available ones";
                 return Status::unimplemented(text).into_http();
@@ -291,7 +291,7 @@ impl PortEntry {
             PortProtocol::Rest => "the protocol of this port is v2, see GET /v2",
             PortProtocol::Metrics => "this port has /metrics, /livez and /readyz",
         };
-        in_json(RestError::new(StatusCode::NOT_FOUND, format!("no such path: {path}; {ports}")))
+        in_json(RestError::new(StatusCode::NOT_FOUND, format!("no such path: {path}; {hint}")))
     }
 
     async fn pass_on(
@@ -305,7 +305,7 @@ impl PortEntry {
                 let read = if endpoint.is_prediction() {
                     match grpc::infer::answer(&self.node, &mut request, &caller).await {
                         Ok(answer) => return answer,
-                        Err(not_taken) => not_taken,
+                        Err(fallback) => fallback,
                     }
                 } else {
                     grpc::infer::Fallback::default()

@@ -1,5 +1,5 @@
-//! Feedback over gRPC. Calls arrive on the data plane and run on the control runtime, so that large amounts
-//! of feedback hardly slow down predictions.
+//! Receives *feedback* over gRPC: ground-truth labels and rewards for earlier predictions. Calls arrive on the data
+//! plane and run on the control runtime, so that large amounts of feedback hardly slow down predictions.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -103,8 +103,8 @@ impl FeedbackService {
         auth(request.extensions())?;
         let requested = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
-        let ours = self.node.settings.admin_timeout;
-        Ok(requested.map_or(ours, |requested| requested.min(ours)))
+        let admin_timeout = self.node.settings.admin_timeout;
+        Ok(requested.map_or(admin_timeout, |requested| requested.min(admin_timeout)))
     }
 }
 

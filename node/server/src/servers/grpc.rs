@@ -203,17 +203,20 @@ impl InferenceService {
         let request_id = extensions.get::<RequestId>().map_or("", RequestId::as_str);
         let context = RequestContext { traced, request_id, ..context };
         let mut answer = self.inference()?.predict(Box::new(request), &context).await.map_err(refused)?;
-        let has_capacity = match extensions.get::<Peer>() {
+        let budget_check = match extensions.get::<Peer>() {
             Some(peer) => peer.unsent.check_budget(answer.response.encoded_len()),
             None => Ok(()),
         };
-        RequestTimer::close(answer.account.take(), has_capacity).map_err(refused)?;
+        RequestTimer::close(answer.account.take(), budget_check).map_err(refused)?;
         let answer = answer.into_response();
-        let mut message = HeaderMap::new();
+        let mut answer_headers = HeaderMap::new();
         if starling_headers::metadata_is_wanted(&headers) {
-            starling_headers::response_headers(starling_headers::choices(&answer.parameters), &mut message);
+            starling_headers::response_headers(
+                starling_headers::choices(&answer.parameters),
+                &mut answer_headers,
+            );
         }
-        Ok(Response::from_parts(MetadataMap::from_headers(message), answer, http::Extensions::new()))
+        Ok(Response::from_parts(MetadataMap::from_headers(answer_headers), answer, http::Extensions::new()))
     }
 
     async fn model_stream_infer(

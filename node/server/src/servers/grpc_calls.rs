@@ -1,3 +1,4 @@
+/// Implements a tonic service trait by forwarding each call to the service's inherent method of the same name.
 /// Each line names a method `async fn call(&self, Request<Question>) -> Result<Response<Answer>>`. The lines
 /// after `with caller:` name a method `async fn call(&self, Caller, Question) -> Result<Answer>`, whose first
 /// argument comes from the service's method `caller`.

@@ -45,10 +45,11 @@ impl Departure {
     }
 }
 
+/// The other members that can take over this node's data.
 fn custodians(running: &RunningNode) -> Vec<NodeId> {
-    let me = running.consensus.node_id();
+    let this_node = running.consensus.node_id();
     let health = running.peers.health().borrow().clone();
-    staying(&running.consensus.applied().state, &health, me, me)
+    staying(&running.consensus.applied().state, &health, this_node, this_node)
 }
 
 /// Copies model files and the inference log while the node still serves.
@@ -112,7 +113,7 @@ pub async fn finish(node: &Node, departure: Departure, limit: Duration) -> Resul
         if !departure.includes_log(running) {
             return Ok(());
         }
-        // A shared `record_place` can be written without a quorum.
+        // If the inference log is in shared storage (the setting `record_place`), this step needs no quorum.
         let stamp = time.repeat(|| running.inference_log.hand_over()).await?;
         if departure != Departure::Leave {
             let announce = || time.with_quorum(running.inference_log.announce_handover(stamp));

@@ -32,11 +32,11 @@ pub async fn health_service() -> (HealthReporter, HealthService) {
 pub async fn follow_readiness(reporter: HealthReporter, node: Arc<Node>) {
     let mut ready = node.watch_ready();
     loop {
-        let now = *ready.borrow_and_update();
+        let is_ready = *ready.borrow_and_update();
         if node.stopping.is_cancelled() {
             return;
         }
-        report(&reporter, now).await;
+        report(&reporter, is_ready).await;
         if ready.changed().await.is_err() {
             return;
         }

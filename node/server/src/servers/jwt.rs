@@ -134,7 +134,7 @@ impl Provider {
         })
     }
 
-    /// Fetches the keys regularly indefinitely. While the provider cannot be reached, the known keys stay
+    /// Refreshes the keys at intervals, and never returns. While the provider is unreachable, the known keys stay
     /// valid.
     pub(super) async fn follow(&self) {
         let client = Client::default();
@@ -142,7 +142,7 @@ impl Provider {
         loop {
             let fetched = tokio::time::timeout(TIMEOUT, Box::pin(self.fetch(&client))).await;
             let pause = if matches!(fetched, Ok(Ok(_))) { FETCH_EVERY } else { backoff.next_wait() };
-            let requested = match &fetched {
+            let retry_after = match &fetched {
                 Ok(Err(FetchError::Http(error))) => error.retry_after().unwrap_or_default(),
                 _ => Duration::ZERO,
             };
@@ -165,7 +165,7 @@ impl Provider {
                     )
                 }
             }
-            tokio::time::sleep(requested.clamp(FETCH_AGAIN_AFTER, FETCH_EVERY)).await;
+            tokio::time::sleep(retry_after.clamp(FETCH_AGAIN_AFTER, FETCH_EVERY)).await;
             // The wait ends early if a token names an unknown key.
             let _ = tokio::time::timeout(pause, self.unknown_key.notified()).await;
         }

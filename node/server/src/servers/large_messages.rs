@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Full};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
-/// JSON up to this size is read and written on the core itself.
+/// JSON up to this size is read and written on the connection's own thread.
 pub(super) const JSON_BYTES_MAX: usize = 64 * 1024;
 /// gRPC messages up to this size are read and written on the core itself. Their decoded size always stays
 /// within the limit of the decoder.

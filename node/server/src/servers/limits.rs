@@ -66,7 +66,7 @@ pub(super) fn check_head(headers: &HeaderMap, limit: BodyLimit) -> Result<(), Bo
     }
 }
 
-/// Reads a body up to the limit, after decompression. `terms` are the conditions for waiting for its sender.
+/// Reads a body up to the limit, after decompression. `terms` limits the time and memory spent on a slow sender.
 pub(super) async fn read<'a, B>(
     mut body: B,
     limit: BodyLimit,

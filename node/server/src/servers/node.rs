@@ -74,7 +74,7 @@ pub struct RunningNode {
     pub inference: Inference,
     /// Decides the next steps of rollouts while this node leads.
     pub rollouts: RolloutTasks,
-    /// Runs the controllers of declared documents, and notifies contacts.
+    /// Runs the controllers of declared resources, such as jobs and alerts, and sends notifications.
     pub resources: ResourceControllers,
     pub feedback: FeedbackHandle,
     /// Records requests and responses.
@@ -85,8 +85,8 @@ pub struct RunningNode {
 }
 
 impl RunningNode {
-    /// Whether a starting node still waits for the leader to call it healthy. Until then the other nodes leave it
-    /// out, for example of queries. It also waits until the Raft log knows that it logs again.
+    /// Whether a starting node still waits for the leader to report it as healthy. Until then the other nodes skip it,
+    /// for example in queries. The node also waits until the Raft log no longer shows its inference log as handed over.
     fn awaits_health(&self) -> bool {
         let is_healthy = |health: &ClusterHealth| {
             health.is_confirmed && health.healthy.contains(&self.consensus.node_id())

@@ -81,7 +81,7 @@ impl ReadTimer {
         &mut self,
         body: &mut B,
         kept_bytes: usize,
-        terms: ReadLimits<'_>,
+        limits: ReadLimits<'_>,
     ) -> Result<Option<Result<Frame<Bytes>, B::Error>>, ReadAbort>
     where
         B: HttpBody<Data = Bytes> + Unpin,
@@ -90,7 +90,7 @@ impl ReadTimer {
             if let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) {
                 return Poll::Ready(Ok(frame));
             }
-            self.poll(kept_bytes, terms, context).map(Err)
+            self.poll(kept_bytes, limits, context).map(Err)
         })
         .await
     }
@@ -99,7 +99,7 @@ impl ReadTimer {
     pub(super) fn poll(
         &mut self,
         kept_bytes: usize,
-        terms: ReadLimits<'_>,
+        limits: ReadLimits<'_>,
         context: &mut Context<'_>,
     ) -> Poll<ReadAbort> {
         // hyper delivers data that came with the head only at the second poll, so the wait begins after that.
@@ -108,15 +108,15 @@ impl ReadTimer {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if let Err(error) = self.keep(kept_bytes, terms) {
+        if let Err(error) = self.keep(kept_bytes, limits) {
             return Poll::Ready(ReadAbort::NoCapacity(error));
         }
-        let give_up_at = self.waits_since(kept_bytes, Instant::now()) + terms.timeout;
+        let give_up_at = self.waits_since(kept_bytes, Instant::now()) + limits.timeout;
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(give_up_at)));
         loop {
             ready!(timer.as_mut().poll(context));
             if timer.deadline() >= give_up_at {
-                return Poll::Ready(ReadAbort::Stalled { waited: terms.timeout });
+                return Poll::Ready(ReadAbort::Stalled { waited: limits.timeout });
             }
             timer.as_mut().reset(give_up_at);
         }
@@ -129,11 +129,11 @@ impl ReadTimer {
         }
     }
 
-    fn keep(&mut self, bytes: usize, terms: ReadLimits<'_>) -> Result<(), InferError> {
+    fn keep(&mut self, bytes: usize, limits: ReadLimits<'_>) -> Result<(), InferError> {
         if bytes == 0 {
             return Ok(());
         }
-        let Some(admission) = terms.admission else { return Ok(()) };
+        let Some(admission) = limits.admission else { return Ok(()) };
         self.permit.get_or_insert_with(|| admission.begin()).keep(bytes as u64)
     }
 }

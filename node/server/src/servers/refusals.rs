@@ -14,11 +14,11 @@ const GUESS_TIME: Duration = Duration::from_secs(1);
 /// they use no memory.
 const GUESSING_MAX: usize = 256;
 
-/// State of one node.
+/// This node's state for throttling log lines and token guesses.
 pub(super) struct Refusals {
     guessing: Semaphore,
     started: Instant,
-    /// Second after the last one in which a refusal was logged; 0 if there was none.
+    /// When a refusal was last logged, in seconds since `started` plus one; 0 if none was.
     last_logged: AtomicU64,
 }
 

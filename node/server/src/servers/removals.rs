@@ -1,4 +1,5 @@
-//! The removals of nodes that this node carries out. A handover may outlast the call that has requested it.
+//! Tracks the `starling node remove` operations that run on this node. The removed node's data transfer may outlast the
+//! call, so a retry joins the running operation.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,5 @@
-//! Triton's requests to load or unload a model. The log decides which models are loaded, so these requests
-//! change nothing.
+//! Handles Triton's requests to load or unload a model. The replicated cluster state decides which models are loaded,
+//! so these requests change nothing.
 
 use std::time::Duration;
 

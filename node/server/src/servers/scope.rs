@@ -1,5 +1,6 @@
-//! Applies the scope of a model-scoped token to resources, events, findings and metrics. Each of them
-//! declares what it is about, and anything without a declared subject is hidden. Pure.
+//! Decides what a token that is restricted to some models may see of resources, events, findings and metrics. Each of
+//! these declares its *subject* (what it is about), and anything without one is hidden. A *detail* is a named status
+//! entry of a resource. Does no I/O.
 
 use prometheus::proto::LabelPair;
 use serde_json::Value;
@@ -89,7 +90,7 @@ enum Details {
     Inherited,
     /// Each detail of an alert has the access of the object that it describes.
     PerObject,
-    /// The same, but they contain only figures, so nothing is redacted.
+    /// Like `PerObject`, but the details contain only numbers, so no text is redacted.
     FiguresPerObject,
 }
 

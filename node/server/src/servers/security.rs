@@ -276,24 +276,24 @@ impl Security {
             return known;
         }
         let (auth, role) = self.identify(peer, request)?;
-        let is_doubtful = self.trusts_blindly(&auth) && is_proxied(peer, request);
-        Ok((auth, if is_doubtful { role.min(OF_PROXIED) } else { role }))
+        let may_be_proxied = self.trusts_blindly(&auth) && is_proxied(peer, request);
+        Ok((auth, if may_be_proxied { role.min(OF_PROXIED) } else { role }))
     }
 
     /// Signs in to the web UI with a token, and returns the sealed session.
     pub(super) fn sign_in(&self, peer: &Peer, token: &str) -> Result<String, AuthError> {
         self.check_way(peer)?;
-        let last = get_current_timestamp() + session::TTL.as_secs();
+        let latest_expiry = get_current_timestamp() + session::TTL.as_secs();
         let session = match &self.provider {
             Some(provider) if !token.starts_with(tokens::PREFIX) => {
                 let (auth, role, ends_at) = provider.identify_until(token)?;
                 let name = auth.principal.as_str().to_owned();
                 let role = role.to_string();
-                Session { exp: last.min(ends_at), who: SessionUser::Person { name, role } }
+                Session { exp: latest_expiry.min(ends_at), who: SessionUser::Person { name, role } }
             }
             _ => {
                 self.tokens.identify(token)?;
-                Session { exp: last, who: SessionUser::Token(hex::encode(tokens::hash(token))) }
+                Session { exp: latest_expiry, who: SessionUser::Token(hex::encode(tokens::hash(token))) }
             }
         };
         Ok(self.sessions.seal(&session))

@@ -1,4 +1,5 @@
 //! The session of a user who has signed in. It is a signed cookie, so every node of the cluster accepts it.
+//! A *sealed* session is the cookie's value: the session as a signed JWT.
 
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ impl Sessions {
     pub(crate) fn seal(&self, session: &Session) -> String {
         let keys = self.keys.load();
         let key = keys.first().and_then(|key| EncodingKey::from_secret(key).ok());
-        // Signing fails for no key of this length, and an empty cookie is not a session.
+        // Signing cannot fail with a key of this length. If it did, the empty cookie would not be a valid session.
         key.and_then(|key| encode(&Header::default(), session, &key).ok()).unwrap_or_default()
     }
 
@@ -88,7 +89,8 @@ pub fn set(sealed: &str, is_private: bool) -> String {
     set_cookie(name, sealed, duration) + secure
 }
 
-/// Links from other sites bring the cookie along, since with `Strict` their readers would seem signed out.
+/// Builds a `Set-Cookie` value. With `SameSite=Strict`, users who follow a link from another site would seem signed
+/// out.
 pub fn set_cookie(name: &str, value: &str, duration: Duration) -> String {
     format!("{name}={value}; Path=/; Max-Age={}; HttpOnly; SameSite=Lax", duration.as_secs())
 }

@@ -17,7 +17,7 @@ pub struct SignInCodes(Mutex<VecDeque<Code>>);
 struct Code {
     text: String,
     made_at: Instant,
-    /// The sealed session that the browser gets.
+    /// The signed session cookie that the browser gets.
     session: String,
 }
 

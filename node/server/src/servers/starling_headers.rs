@@ -1,6 +1,6 @@
-//! The `x-starling-*` headers, which are the same in REST and, as metadata, in gRPC. Requests use them for
-//! options, and responses for their routing decision. A gRPC response repeats its parameters as metadata only
-//! on request, since they are as easy to read.
+//! The `x-starling-*` headers, which are the same in REST and, as metadata, in gRPC. Requests use them for options.
+//! Responses report their routing, such as the prediction id (*decision*) and the route revision (*epoch*). A gRPC
+//! response has these values as parameters, and repeats them as metadata only on request.
 
 use std::time::{Duration, Instant};
 
@@ -125,7 +125,7 @@ pub(super) fn response_headers<'a>(
     }
 }
 
-/// Parameters in the form that a message has.
+/// Returns the names and values of the parameters that have a value.
 pub(super) fn choices(parameters: &ParameterMap) -> impl Iterator<Item = (&str, &ParameterChoice)> {
     parameters
         .iter()

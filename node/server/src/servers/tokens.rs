@@ -1,4 +1,4 @@
-//! The tokens that are valid according to the log.
+//! Authenticates API tokens and enforces their rate limits, with a cache of the tokens in the replicated state.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -85,18 +85,18 @@ impl TokenCache {
         let before = self.declared.load();
         let known: HashMap<(u64, u64), ([u8; 32], Arc<KnownToken>)> =
             before.iter().map(|(hash, token)| (token.revision, (*hash, Arc::clone(token)))).collect();
-        let mut now = ByHash::new();
+        let mut current = ByHash::new();
         let mut has_changes = false;
         for resource in resources {
             if let Some((hash, token)) = known.get(&revision(resource)) {
-                now.insert(*hash, Arc::clone(token));
+                current.insert(*hash, Arc::clone(token));
             } else if let Some((hash, token)) = read(resource) {
                 has_changes = true;
-                now.insert(hash, Arc::new(token));
+                current.insert(hash, Arc::new(token));
             }
         }
-        if has_changes || now.len() != before.len() {
-            self.declared.store(Arc::new(now));
+        if has_changes || current.len() != before.len() {
+            self.declared.store(Arc::new(current));
         }
     }
 }
@@ -132,7 +132,7 @@ fn read(resource: &Resource) -> Option<([u8; 32], KnownToken)> {
     Some((hash, known))
 }
 
-/// Limits requests to a number per second, at any times within it.
+/// Limits the requests per second. A burst may use a whole second's allowance at once.
 struct RateLimiter {
     started: Instant,
     every: Duration,
@@ -154,10 +154,10 @@ impl RateLimiter {
     fn step_at(&self, now: Duration) -> Result<(), Duration> {
         let now = now.as_nanos() as u64;
         let every = self.every.as_nanos() as u64;
-        let most = now + Duration::from_secs(1).as_nanos() as u64;
-        let step = |used: u64| Some(used.max(now) + every).filter(|next| *next <= most);
+        let limit = now + Duration::from_secs(1).as_nanos() as u64;
+        let step = |used: u64| Some(used.max(now) + every).filter(|next| *next <= limit);
         let stepped = self.used_until.fetch_update(Relaxed, Relaxed, step);
-        stepped.map(drop).map_err(|used| Duration::from_nanos((used + every).saturating_sub(most)))
+        stepped.map(drop).map_err(|used| Duration::from_nanos((used + every).saturating_sub(limit)))
     }
 }
 

@@ -54,7 +54,7 @@ impl Write for LogLine {
     }
 }
 
-/// State of one reader.
+/// The state of the output to stderr.
 #[derive(Debug, Default)]
 struct Lines {
     /// Lines dropped since the last one that was written.
@@ -68,13 +68,13 @@ struct Lines {
 impl Lines {
     /// Returns the number of lines that were lost before this one.
     fn write(&mut self, out: BorrowedFd<'_>, line: &[u8]) -> io::Result<u64> {
-        let complete = if self.is_torn { &[b"\n", line].concat() } else { line };
-        let mut rest = complete;
+        let bytes = if self.is_torn { &[b"\n", line].concat() } else { line };
+        let mut rest = bytes;
         while !rest.is_empty() {
             match self.write_chunk(out, &rest[..rest.len().min(CHUNK_BYTES)]) {
                 Ok(written) => rest = &rest[written..],
                 Err(error) => {
-                    self.is_torn |= rest.len() < complete.len();
+                    self.is_torn |= rest.len() < bytes.len();
                     self.lost += 1;
                     return Err(error);
                 }
@@ -85,14 +85,14 @@ impl Lines {
     }
 
     fn write_chunk(&mut self, out: BorrowedFd<'_>, chunk: &[u8]) -> io::Result<usize> {
-        let is_patient = self.held_up.is_none_or(|at| at.elapsed() > PATIENT_AGAIN_AFTER);
-        let timeout = if is_patient { WAIT_TIMEOUT } else { Duration::ZERO };
+        let may_wait = self.held_up.is_none_or(|at| at.elapsed() > PATIENT_AGAIN_AFTER);
+        let timeout = if may_wait { WAIT_TIMEOUT } else { Duration::ZERO };
         let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(timeout.subsec_nanos()) };
-        let has_capacity = rustix::io::retry_on_intr(|| {
+        let ready_count = rustix::io::retry_on_intr(|| {
             poll(&mut [PollFd::from_borrowed_fd(out, PollFlags::OUT)], Some(&timeout))
         })?;
-        if has_capacity == 0 {
-            if is_patient {
+        if ready_count == 0 {
+            if may_wait {
                 self.held_up = Some(Instant::now());
             }
             return Err(io::ErrorKind::WouldBlock.into());

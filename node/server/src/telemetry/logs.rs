@@ -104,8 +104,9 @@ fn directives(level: &str) -> String {
         return format!("{level},{QUIET_LIBRARIES}");
     }
     let mut directives: Vec<String> = level.split(',').map(str::to_owned).collect();
-    for (former, now) in FORMER_TARGETS {
-        let renamed = |directive: &String| directive.strip_prefix(former).map(|rest| format!("{now}{rest}"));
+    for (former, current) in FORMER_TARGETS {
+        let renamed =
+            |directive: &String| directive.strip_prefix(former).map(|rest| format!("{current}{rest}"));
         directives.extend(directives.iter().filter_map(renamed).collect::<Vec<_>>());
     }
     directives.join(",")

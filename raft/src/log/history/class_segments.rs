@@ -1,4 +1,5 @@
-//! The segments of one class: the sealed ones, and the open one to which events are appended.
+//! The history files (*segments*) of one event class, audit or telemetry: the immutable *sealed* segments, and the
+//! *open* one to which events are appended.
 
 use std::ops::Range;
 use std::path::Path;

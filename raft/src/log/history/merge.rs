@@ -1,5 +1,5 @@
-//! Joins small audit segments into larger ones. Every snapshot seals a segment, and starts, reads and transfers pay
-//! for each file.
+//! Merges small files (*segments*) of the audit history into larger ones. Every snapshot ends a segment, and each
+//! additional file slows down starts, reads and transfers.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -31,9 +31,9 @@ impl Merge {
     /// Plans the oldest merge that is due. `gaps` are those of the segments' class. A segment claims all events
     /// between its ends, so none may span a gap.
     pub(super) fn plan(dir: &Path, sealed: &[SealedSegment], gaps: &Gaps) -> Option<Self> {
-        let belong_together = |one: &SealedSegment, next: &SealedSegment| {
-            let both = one.name.first_index.get()..next.last.index.get() + 1;
-            one.size_bytes.max(next.size_bytes) < LARGE_BYTES && gaps.within(&both).is_empty()
+        let belong_together = |previous: &SealedSegment, next: &SealedSegment| {
+            let both = previous.name.first_index.get()..next.last.index.get() + 1;
+            previous.size_bytes.max(next.size_bytes) < LARGE_BYTES && gaps.within(&both).is_empty()
         };
         let run = sealed.chunk_by(belong_together).find(|run| run.len() >= RUN_MIN)?;
         let mut bytes = 0;

@@ -1,4 +1,4 @@
-//! One segment file.
+//! Reads and writes a *segment*: one file of the event history. It is *open* for appends until it is *sealed*.
 //!
 //! Layout, format version 1, integers big-endian:
 //!
@@ -414,7 +414,8 @@ impl SegmentReader {
 
     /// Reads the next event's frame into `frame_bytes` and checks it. Returns `None` at the end.
     ///
-    /// # Errors `InvalidData` names the file if the frame is corrupt.
+    /// # Errors
+    /// `InvalidData` names the file if the frame is corrupt.
     pub(super) fn next(&mut self) -> io::Result<Option<EventId>> {
         Ok(self.next_with_time()?.map(|(id, _)| id))
     }
@@ -446,10 +447,10 @@ impl SegmentReader {
     }
 
     fn read_frame(&mut self) -> io::Result<Result<(EventId, WallTime), EnvelopeError>> {
-        let left = (self.end - self.offset) as usize;
+        let remaining_bytes = (self.end - self.offset) as usize;
         self.frame_bytes.resize(HEADER_BYTES, 0);
-        if left < HEADER_BYTES {
-            return Ok(Err(EnvelopeError::CutOff { needed: HEADER_BYTES, found: left }));
+        if remaining_bytes < HEADER_BYTES {
+            return Ok(Err(EnvelopeError::CutOff { needed: HEADER_BYTES, found: remaining_bytes }));
         }
         self.reader.read_exact(&mut self.frame_bytes).map_err(|error| with_path(error, &self.path))?;
         let header = match self.frame_bytes.first_chunk().map(FrameHeader::read) {
@@ -458,8 +459,8 @@ impl SegmentReader {
             None => return Ok(Err(EnvelopeError::CutOff { needed: HEADER_BYTES, found: 0 })),
         };
         let frame_bytes = HEADER_BYTES + header.payload_bytes;
-        if left < frame_bytes {
-            return Ok(Err(EnvelopeError::CutOff { needed: frame_bytes, found: left }));
+        if remaining_bytes < frame_bytes {
+            return Ok(Err(EnvelopeError::CutOff { needed: frame_bytes, found: remaining_bytes }));
         }
         self.frame_bytes.resize(frame_bytes, 0);
         self.reader

@@ -1,4 +1,5 @@
-//! Checks segment files against their descriptions. This reads whole files, so it needs no lock on the history.
+//! Verifies history files (*segments*) against their size and checksum. This reads whole files, so it is done without
+//! locking the history.
 
 use std::path::Path;
 use std::{fs, io};

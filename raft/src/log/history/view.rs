@@ -1,5 +1,6 @@
 //! Reads the history without locking it. Sealed segments never change, and an open segment is read only up to
 //! the end that it had when the view was taken.
+//! A *gap* is a range of missing events. It is *open* if a peer may still have them, and *lost* otherwise.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! The thread that owns the log's disk.
 //!
-//! The thread takes all queued operations, writes them as one group, syncs once, updates the high-water
-//! record, and only then calls back, in order. It never retries after an error: after a failed sync the
-//! content of the disk is unknown.
+//! The thread takes all queued operations, writes them as one group, syncs once, updates the high-water record (which
+//! stores how much of the log was acknowledged), and only then calls back, in order. It never retries after an error:
+//! after a failed sync the content of the disk is unknown.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -41,6 +41,7 @@ pub(super) type Completion = oneshot::Sender<io::Result<()>>;
 /// A request to the committer. Requests arrive in the order in which they changed the tail in memory.
 pub(super) enum LogOperation {
     /// Writes entries. `origin` is set if they are the first entries of a log that was never purged.
+    /// `epoch` is the number of truncations at the time of the append.
     Append { entries: Vec<LogEntry>, origin: Option<u64>, epoch: u64, callback: IOFlushed<TypeConfig> },
     /// Writes a vote, which must be durable before it is given.
     SaveVote { vote: RaftVote, done: Completion },
@@ -234,13 +235,13 @@ impl<D: Disk> Committer<D> {
             None => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected)?,
         };
         let mut size_bytes = first.operation.size_bytes();
-        let mut complete = first.operation.stands_alone();
+        let mut ends_group = first.operation.stands_alone();
         self.group.push(first);
-        while !complete && size_bytes < BATCH_BYTES_MAX && self.group.len() < GROUP_OPERATIONS_MAX {
+        while !ends_group && size_bytes < BATCH_BYTES_MAX && self.group.len() < GROUP_OPERATIONS_MAX {
             let Ok(queued) = self.queue.try_recv() else { break };
             size_bytes += queued.operation.size_bytes();
-            complete = queued.operation.stands_alone();
-            if complete {
+            ends_group = queued.operation.stands_alone();
+            if ends_group {
                 self.held_over = Some(queued);
             } else {
                 self.group.push(queued);

@@ -1,5 +1,5 @@
-//! The disk interface that the log needs: a sorted map, written in atomic batches, and a small separate
-//! record. It is implemented by sled, and by a fault-injecting disk in memory.
+//! The disk interface that the log needs: a sorted map, written in atomic batches, and a separate *high-water record*
+//! of how much of the log was acknowledged. It is implemented by sled, and by a fault-injecting disk in memory.
 
 use std::io;
 use std::sync::Arc;

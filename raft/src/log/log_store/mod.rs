@@ -3,7 +3,7 @@
 //! openraft holds a [`LogStore`]. Appended entries can be read from memory at once. One thread
 //! ([`committer`]) owns the disk, writes all queued operations as one group, and calls back once they are
 //! durable. When the log is opened, [`recovery`] compares it with the [`high_water`] record. If the log has
-//! lost acknowledged writes, opening fails with an [`OpenError`] that fences the node.
+//! lost acknowledged writes, opening fails with an [`OpenError`], and the node must not vote under its identity again.
 
 mod committer;
 pub mod disk;

@@ -1,4 +1,5 @@
 //! Reads the whole log when it is opened, and compares it with the writes that this node has acknowledged.
+//! The *high-water record*, a separate file, stores the last acknowledged vote and entry.
 
 use std::collections::VecDeque;
 use std::io;
@@ -183,9 +184,12 @@ fn read_log(reader: &dyn DiskReader, cached_bytes_max: usize) -> io::Result<Foun
         Ok(true)
     })?;
     if let Some(chunk) = chunks.first() {
-        let have = chunks.len();
-        let of = chunk.chunk_count;
-        return Err(io::Error::other(format!("entry {} has {have} of {of} chunks", chunk.log_id)));
+        let found_chunks = chunks.len();
+        let expected_chunks = chunk.chunk_count;
+        return Err(io::Error::other(format!(
+            "entry {} has {found_chunks} of {expected_chunks} chunks",
+            chunk.log_id
+        )));
     }
     found.leftovers.append(&mut headless);
     Ok(found)

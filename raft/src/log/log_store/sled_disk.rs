@@ -1,4 +1,4 @@
-//! The disk used in production: sled, and a separate high-water file.
+//! The Raft log's storage in production: sled, and a *high-water* file that records how much was acknowledged.
 //!
 //! On Linux, sled 0.34.7 calls `sync_file_range` where a disk flush is needed. Every group is therefore
 //! followed by `fdatasync` of sled's data file, through a second descriptor. sled may panic or hang on a

@@ -1,4 +1,5 @@
 //! Implements openraft's storage traits for the log.
+//! A write updates the *tail* (the log's state and newest entries in memory) and is queued for the committer thread.
 
 use std::fmt::Debug;
 use std::io;

@@ -1,7 +1,7 @@
 //! The first start of a node: it contacts other nodes, and either founds a cluster or joins one.
 //!
-//! [`decision`] is pure and holds the rules. [`begin`] asks the seeds, takes the step that follows from the
-//! rules, and repeats.
+//! [`decision`] is pure and holds the rules. [`begin`] queries the seeds (the `--join` addresses), takes the step that
+//! follows from the rules, and repeats. A *grant* is a node's vote for a candidate to found the cluster.
 
 pub mod decision;
 #[cfg(test)]
@@ -58,39 +58,39 @@ pub async fn begin(
     tls: &PeerTls,
 ) -> Result<BootstrapOutcome, StartError> {
     settings.check().map_err(StartError::Refused)?;
-    let mut meeting = Bootstrap::new(identity, settings, tls)?;
+    let mut bootstrap = Bootstrap::new(identity, settings, tls)?;
     let mut backoff = Backoff::new(ROUND_PAUSE_MIN, ROUND_PAUSE_MAX);
     loop {
-        let seen = meeting.probe_seeds().await;
-        let step = next_step(&identity.current(), bound_for, settings, &seen, &meeting.grants);
+        let seen = bootstrap.probe_seeds().await;
+        let step = next_step(&identity.current(), bound_for, settings, &seen, &bootstrap.grants);
         match step {
             BootstrapStep::Refuse { reason } => return Err(StartError::Refused(reason)),
             BootstrapStep::Found => {
-                if let Some(cluster_id) = meeting.claim().await? {
+                if let Some(cluster_id) = bootstrap.claim().await? {
                     return Ok(BootstrapOutcome::Found { cluster_id });
                 }
             }
             BootstrapStep::Join { cluster_id, addresses } => {
-                match meeting.join(cluster_id, &addresses, introduction).await {
+                match bootstrap.join(cluster_id, &addresses, introduction).await {
                     Ok(admitted) => return Ok(BootstrapOutcome::Join(admitted)),
                     Err(JoinError::Refused { reason, .. }) => return Err(StartError::Refused(reason)),
                     Err(JoinError::Unavailable(reason)) => {
-                        meeting.log_waiting(&format!("cluster {cluster_id} to let it in: {reason}"))
+                        bootstrap.log_waiting(&format!("cluster {cluster_id} to let it in: {reason}"))
                     }
                 }
             }
             BootstrapStep::Request { candidacy, addresses } => {
-                meeting.send_request(candidacy, &addresses).await?;
+                bootstrap.send_request(candidacy, &addresses).await?;
                 backoff.reset();
-                if meeting.grants.len() >= settings.expect.unwrap_or(1) as usize {
+                if bootstrap.grants.len() >= settings.expect.unwrap_or(1) as usize {
                     continue;
                 }
-                meeting.log_waiting("the other nodes to grant it the right to found the cluster");
+                bootstrap.log_waiting("the other nodes to grant it the right to found the cluster");
             }
             BootstrapStep::Renounce { in_favour_of } => {
                 tracing::info!(%in_favour_of, "renounces its own candidacy");
-                meeting.grants.clear();
-                meeting
+                bootstrap.grants.clear();
+                bootstrap
                     .update(|identity| {
                         decision::renounce(identity);
                     })
@@ -99,10 +99,10 @@ pub async fn begin(
             }
             BootstrapStep::Release { candidacy } => {
                 tracing::info!(candidate = %candidacy.node_uuid, "takes its grant back from a candidate that renounced");
-                meeting.update(move |identity| decision::release(identity, candidacy)).await?;
+                bootstrap.update(move |identity| decision::release(identity, candidacy)).await?;
                 backoff.reset();
             }
-            BootstrapStep::Wait { reason } => meeting.log_waiting(&reason),
+            BootstrapStep::Wait { reason } => bootstrap.log_waiting(&reason),
         }
         sleep(backoff.next_wait()).await;
     }

@@ -1,4 +1,5 @@
 //! `SteerAutomation` starts a run of an automation, pauses it, or resumes it. Webhooks start runs too.
+//! Runs and the pause are stored as *details*: named status entries of the automation's resource.
 
 use std::sync::Arc;
 
@@ -58,7 +59,8 @@ pub(super) async fn steer(
 }
 
 impl AdminService {
-    /// Starts a run for a webhook. Returns its id, or the reason why the call is ignored. `path` names the automations that have led to the call.
+    /// Starts a run for a webhook. Returns the run's id, or the reason why the call is ignored. `path` names the
+    /// automations that have led to the call.
     pub(in crate::servers) async fn start_by_webhook(
         &self,
         auth: &AuthContext,
@@ -117,7 +119,7 @@ fn start(automation: &Arc<Resource>, run: AutomationRun) -> Result<(String, Opti
     Ok((id, Some(update)))
 }
 
-/// Returns nothing if it is paused already.
+/// Returns `None` if the automation is already paused.
 fn pause(automation: &Arc<Resource>, caller: &Caller) -> Option<DetailUpdate> {
     let by = caller.principal.as_str().to_owned();
     let since = format_time(Timestamp::now());
@@ -126,7 +128,7 @@ fn pause(automation: &Arc<Resource>, caller: &Caller) -> Option<DetailUpdate> {
     (!is_paused).then(|| set_detail(automation, PAUSED.to_owned(), LogIndex::default(), &pause))
 }
 
-/// Returns nothing if it is not paused.
+/// Returns `None` if the automation is not paused.
 fn resume(automation: &Arc<Resource>) -> Option<DetailUpdate> {
     let paused = automation.details.get(PAUSED)?;
     let resumed = set_detail(automation, PAUSED.to_owned(), paused.index, &json!({ "state": "resumed" }));

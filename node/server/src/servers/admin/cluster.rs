@@ -48,7 +48,7 @@ fn problem(
     this_node: NodeId,
     raft: &RaftStatus,
     live: &BTreeSet<NodeId>,
-    shortcoming: Option<String>,
+    readiness_problem: Option<String>,
 ) -> String {
     if !raft.has_quorum {
         return format!(
@@ -59,7 +59,7 @@ fn problem(
     if raft.leader.is_none() {
         return "no leader is known; an election is under way".into();
     }
-    shortcoming.unwrap_or_default()
+    readiness_problem.unwrap_or_default()
 }
 
 /// Names the voters that do not respond. The quorum returns once they are back.
@@ -120,8 +120,8 @@ async fn check_files(artifacts: &ArtifactStore, models: &Models, node: &mut Node
     node.files_checked = checked.files;
     node.files_error = checked.given_up.unwrap_or_default();
     for (digest, fault) in checked.faults {
-        let made_of_it = versions().filter(|(_, version)| version.digest == digest);
-        node.file_faults.extend(made_of_it.map(|(model, version)| FileFault {
+        let affected_versions = versions().filter(|(_, version)| version.digest == digest);
+        node.file_faults.extend(affected_versions.map(|(model, version)| FileFault {
             model: model.name.to_string(),
             version: version.label.to_string(),
             sha256: digest.to_string(),

@@ -37,7 +37,7 @@ struct Outputs<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// Positions whose class the new version has elsewhere.
+    /// Errors: settings that select a column by position, although its class has moved in the new version.
     invalid: Vec<String>,
     warnings: Vec<String>,
 }
@@ -50,7 +50,7 @@ pub(super) fn check_rollout(
 ) -> Result<Option<String>, Status> {
     let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
     let findings = find(running, state, model, versions[0], &versions[1..]);
-    // Below that level, a class cannot be named.
+    // Below this feature level a setting cannot select a class by name, so the errors are only warnings.
     if !findings.invalid.is_empty() && state.cluster.feature_level >= CLASSES_SINCE {
         return Err(Status::invalid_argument(findings.invalid.join("; ")));
     }
@@ -107,7 +107,7 @@ impl<'a> Outputs<'a> {
 
     /// The columns of a table or a message, as `starling_rows` names them. A list is given with its classes.
     fn columns(&self) -> Vec<String> {
-        let of_spec =
+        let column_names =
             |spec: &TensorSpec| match for_output(self.classes, &spec.name).filter(|it| it.pick.is_none()) {
                 Some(it) if it.is_in_responses && it.is_declared => {
                     (0..it.width).map(|at| format!("{}_{at}", spec.name)).collect()
@@ -118,7 +118,7 @@ impl<'a> Outputs<'a> {
                 Some(it) => vec![format!("{} [{}]", spec.name, it.classes.join(", "))],
                 None => vec![spec.name.clone()],
             };
-        self.specs.iter().flat_map(of_spec).collect()
+        self.specs.iter().flat_map(column_names).collect()
     }
 }
 

@@ -1,7 +1,7 @@
-//! Lists the differences that callers would notice if a local version replaced their service. It calls
-//! neither of them, because the service may have side effects, and the version may not be pushed yet. The
-//! contract's blank request goes through the real reader instead, and blank outputs go through the real
-//! writer.
+//! Lists the differences that callers would notice if a local version replaced their remote service. Neither is called:
+//! the service may have side effects, and the version may not be pushed yet. Instead, *blank* data (placeholder values)
+//! goes through the real request reader and response writer, and is compared with the service's *contract*: the stored
+//! shape of its requests and responses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -146,7 +146,7 @@ fn adapted_inputs(adapter: &Adapter, version: &Version) -> Vec<String> {
     found
 }
 
-/// Adds the paths of the objects that had such keys.
+/// Removes the `OTHER_KEYS` placeholders, and adds the paths of the objects that had one to `paths`.
 fn remove_other_keys(value: &mut Value, path: &str, paths: &mut BTreeSet<String>) {
     match value {
         Value::Array(elements) => {

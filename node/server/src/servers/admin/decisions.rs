@@ -1,4 +1,5 @@
-//! `ListDecisions` returns recent decisions of this node, of another one or of all.
+//! `ListDecisions` returns recent routing *decisions*: records of which version served a request. Each node keeps its
+//! own in memory, and a call reads those of one node or of all.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -34,8 +35,9 @@ pub(super) async fn list(
         let request = request.clone();
         async move { other.list_decisions(request).await }
     };
-    let whose = (request.node_id, request.all_nodes);
-    let (answers, silent) = query_selected(running, timeout, whose, || own(running, &request), query).await?;
+    let node_selection = (request.node_id, request.all_nodes);
+    let (answers, silent) =
+        query_selected(running, timeout, node_selection, || own(running, &request), query).await?;
     let mut records: Vec<_> = answers.into_iter().flat_map(|answer| answer.records).collect();
     // Records of a deleted model can still be listed, so the model is checked only if there are none.
     if records.is_empty() && request.decision.is_empty() {

@@ -141,8 +141,9 @@ impl Deploy for Deployer {
             let (sender, receiver) = mpsc::channel(CHUNKS_WAITING_MAX);
             tokio::task::spawn_blocking(move || send(&package, header, &sender));
             let pushed = push::push(node.clone(), caller, ReceiverStream::new(receiver));
-            let late = |_| Status::deadline_exceeded(format!("it was not pushed within {timeout:?}"));
-            match tokio::time::timeout(timeout, pushed).await.map_err(late).flatten() {
+            let timeout_error =
+                |_| Status::deadline_exceeded(format!("it was not pushed within {timeout:?}"));
+            match tokio::time::timeout(timeout, pushed).await.map_err(timeout_error).flatten() {
                 Ok(pushed) => {
                     Ok(PushOutcome { label: pushed.label, ordinal: Some(Ordinal::new(pushed.ordinal)) })
                 }
@@ -262,8 +263,8 @@ async fn confirmed(
         let file = inspect::local_file(node, caller, live).await?;
         Ok::<_, Status>(inspect::own_names(node, caller, file, live.settings).await? == own)
     };
-    let holds = !options.has(OptionKey::Columns) || has_its_columns.await.map_err(step_error)?;
-    Ok(if holds { Some(options) } else { options.without(OptionKey::Columns) })
+    let columns_apply = !options.has(OptionKey::Columns) || has_its_columns.await.map_err(step_error)?;
+    Ok(if columns_apply { Some(options) } else { options.without(OptionKey::Columns) })
 }
 
 /// Unpacks the fetched files if need be, adds the options, and hashes the result. Blocking.

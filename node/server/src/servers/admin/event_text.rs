@@ -1,4 +1,5 @@
 //! Formats events as human-readable text, and lists the objects that they concern. Pure.
+//! A *fence* makes a traffic switch atomic across nodes. A *detail* is a named status entry of a resource.
 
 use std::borrow::Cow;
 
@@ -34,19 +35,19 @@ pub(super) fn describe(event: &Event, before: Option<&Weights>, label: &dyn Fn(O
 /// Names the objects that an event is about, such as `rollout/eta-v5` and `model/eta`, the closest first.
 pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
     let model = model_of(event, state).map(|model| format!("model/{model}"));
-    let things: Vec<String> = match event {
+    let objects: Vec<String> = match event {
         Event::Cluster(_) => vec!["cluster".to_owned()],
         Event::Member(event) => vec![format!("node/{}", node_of(event))],
         Event::Rollout(RolloutEvent::FeedbackRecorded { node, .. }) => vec![format!("node/{node}")],
         Event::Rollout(event) => event.rollout().map(|name| format!("rollout/{name}")).into_iter().collect(),
         Event::Resource(event) => {
-            let mut things: Vec<String> = keys(event).into_iter().map(|key| named(key, '/')).collect();
-            things.dedup();
-            things
+            let mut objects: Vec<String> = keys(event).into_iter().map(|key| named(key, '/')).collect();
+            objects.dedup();
+            objects
         }
         Event::Model(_) | Event::Route(_) => Vec::new(),
     };
-    things.into_iter().chain(model).collect()
+    objects.into_iter().chain(model).collect()
 }
 
 /// The model whose versions the event names.
@@ -290,7 +291,7 @@ fn describe_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> 
     format!("rollout {name}: {happened}{weights}{}", after_colon(reason))
 }
 
-/// The name of such a resource is generated, and means little to users.
+/// Names a drift reference by its model and version, because its generated name means little to users.
 fn drift_reference_name(key: &ResourceKey, document: &str) -> Option<String> {
     if key.kind.as_str() != DriftReference::NAME {
         return None;
@@ -339,8 +340,8 @@ fn keys(event: &ResourceEvent) -> Vec<&ResourceKey> {
 }
 
 /// Names a resource, such as `job nightly`.
-pub(super) fn named(key: &ResourceKey, between: char) -> String {
-    format!("{}{between}{}", key.kind.as_str().to_ascii_lowercase(), key.name)
+pub(super) fn named(key: &ResourceKey, separator: char) -> String {
+    format!("{}{separator}{}", key.kind.as_str().to_ascii_lowercase(), key.name)
 }
 
 /// Returns the state in a status or detail, with its reason.
@@ -363,8 +364,8 @@ fn some(parts: impl ExactSizeIterator<Item = String>) -> String {
     if more == 0 { named } else { format!("{named}; and {more} more") }
 }
 
-fn count(count: usize, one: &str) -> String {
-    if count == 1 { format!("1 {one}") } else { format!("{count} {one}s") }
+fn count(count: usize, singular: &str) -> String {
+    if count == 1 { format!("1 {singular}") } else { format!("{count} {singular}s") }
 }
 
 /// Returns a text such as `v4 gets 90%, v5 10%`.

@@ -1,5 +1,6 @@
 //! `DecisionFactors`, `ModelFactors` and `FactorBackground`: SHAP values of a model's predictions. A worker
 //! process replays the requests from the inference log.
+//! *Factors* are SHAP values, the *background* is their reference data, and a *decision* is a prediction id.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -213,7 +214,7 @@ pub(super) fn python_on_cpu(node: &Node, version: &Version) -> Option<PythonSett
 
 async fn explained(
     node: &Node,
-    of: &Model,
+    model_entry: &Model,
     version: &Version,
     background: VersionBackground,
     request: ModelInferRequest,
@@ -224,7 +225,7 @@ async fn explained(
     let python = python_on_cpu(node, version);
     let VersionBackground { factors, sha256, inputs } = background;
     let task = ExplainTask {
-        remote: super::remotes::access(node, of.name.as_str(), &model),
+        remote: super::remotes::access(node, model_entry.name.as_str(), &model),
         model,
         folder: PathBuf::new(),
         options: factors.options(),

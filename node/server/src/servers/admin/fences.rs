@@ -1,4 +1,5 @@
-//! Writes to routes with a fence. Such a write is answered once no node uses the old route any more.
+//! Writes route changes. A route with a *fence* switches traffic atomically, so a write to it returns only when no node
+//! uses the old route any more. An *epoch* is a route revision: the log index at which the route changed.
 
 use std::sync::Arc;
 

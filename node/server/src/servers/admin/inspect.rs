@@ -25,7 +25,7 @@ use crate::servers::Node;
 use crate::servers::errors::artifact_status;
 
 const FILES_KEPT_MAX: usize = 4_096;
-/// Cached, because a weekly release would otherwise hash all earlier ones again.
+/// The file hashes of each artifact. Without this cache, every release would hash all earlier versions again.
 static FILES: Mutex<BTreeMap<ArtifactDigest, Arc<ModelFiles>>> = Mutex::new(BTreeMap::new());
 
 pub(super) async fn inspect(
@@ -115,7 +115,7 @@ pub(super) async fn own_classes(
     Ok(push::inspect(node, caller, None, file, settings, prepare).await?.classes)
 }
 
-/// The classes of a version that picks elements. Its file is read only if no node knows them.
+/// The classes of a version whose outputs select single elements. Its file is read only if no node knows the classes.
 pub(super) async fn picks_of(
     node: &Node,
     caller: &Caller,
@@ -186,11 +186,11 @@ pub(super) async fn files_of(
         return Ok(known);
     }
     let files = Arc::new(read_files(local_file(node, caller, version).await?).await?);
-    let mut kept = FILES.lock();
-    if kept.len() >= FILES_KEPT_MAX {
-        kept.pop_first();
+    let mut cache = FILES.lock();
+    if cache.len() >= FILES_KEPT_MAX {
+        cache.pop_first();
     }
-    kept.insert(version.digest, Arc::clone(&files));
+    cache.insert(version.digest, Arc::clone(&files));
     Ok(files)
 }
 

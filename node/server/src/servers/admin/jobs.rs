@@ -23,7 +23,7 @@ use crate::servers::errors::propose_status;
 /// Maximum number of attempts. Each retry follows a conflict with another change of the job.
 const PASSES_MAX: usize = 100;
 
-/// Simultaneous requests to one node would only make each other start over.
+/// Serializes this node's changes to jobs. Concurrent changes would only conflict and be retried.
 static TURN: Mutex<()> = Mutex::const_new(());
 
 pub(super) async fn steer(
@@ -46,8 +46,8 @@ pub(super) async fn steer(
                 (id.clone(), vec![new_run(job, &id, now)])
             }
             Action::Cancel => {
-                let going = active_run(&runs).ok_or_else(|| refused("has no run in progress"))?;
-                return Ok((going.id.clone(), Some(cancellation(&caller, job, going))));
+                let active = active_run(&runs).ok_or_else(|| refused("has no run in progress"))?;
+                return Ok((active.id.clone(), Some(cancellation(&caller, job, active))));
             }
             Action::Resume => {
                 let last = start::resumable(job, &runs).map_err(refused)?;
@@ -135,7 +135,7 @@ async fn change<T>(
     decide: impl Fn(&Resource, &State) -> Result<(T, Option<ResourceCommand>), Status>,
 ) -> Result<(T, u64), Status> {
     let key = resources::key(Job::NAME, name)?;
-    let _turn = TURN.lock().await;
+    let _guard = TURN.lock().await;
     for _ in 0..PASSES_MAX {
         let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
         let job = resources::find(&applied.state, &key)?;

@@ -34,6 +34,7 @@ use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::{infer_status, propose_status, read_status};
 use crate::servers::node::RunningNode;
 
+/// Reads the cluster state: this node's copy if `stale` is set, and otherwise with a linearizable read.
 pub(super) async fn state(
     running: &RunningNode,
     stale: bool,
@@ -49,12 +50,12 @@ pub(super) async fn state(
 pub(super) fn selected<'a>(
     state: &'a State,
     name: &str,
-    theirs: &ModelPatterns,
+    allowed_models: &ModelPatterns,
 ) -> Result<Vec<&'a Arc<Model>>, Status> {
     if name.is_empty() {
-        return Ok(state.models.iter().filter(|model| theirs.have(model.name.as_str())).collect());
+        return Ok(state.models.iter().filter(|model| allowed_models.have(model.name.as_str())).collect());
     }
-    theirs.check(name)?;
+    allowed_models.check(name)?;
     match state.models.get(name) {
         Some(model) => Ok(vec![model]),
         None => Err(propose_status(&Rejection::UnknownModel(name.parse().map_err(invalid)?).into())),
@@ -79,11 +80,11 @@ pub(super) async fn models(
     let healthy = running.peers.health().borrow().healthy.clone();
     let view = running.inference.readiness_view();
     let absences = absences(&applied.state, &healthy, &view);
-    let outlook = PlacementView::new(&applied.state, &live, &view).with_reports(&reports);
+    let placement = PlacementView::new(&applied.state, &live, &view).with_reports(&reports);
     let models = models
         .into_iter()
         .map(|model| ModelWire {
-            rollback: rollback::describe(&outlook, model, &incompatible),
+            rollback: rollback::describe(&placement, model, &incompatible),
             name: model.name.to_string(),
             replicas: model.replicas,
             idle_ms: model.idle_millis,
@@ -134,12 +135,12 @@ pub(super) async fn versions(
 pub(super) async fn routes(
     node: Arc<Node>,
     request: ListRequest,
-    Caller { timeout, models: theirs, .. }: Caller,
+    Caller { timeout, models: allowed_models, .. }: Caller,
 ) -> Result<ListRoutesResponse, Status> {
     let running = node.running()?;
     let applied = state(running, request.stale, timeout).await?;
     if request.stale {
-        let models = selected(&applied.state, &request.model, &theirs)?;
+        let models = selected(&applied.state, &request.model, &allowed_models)?;
         let routes = models
             .into_iter()
             .filter_map(|model| Some((model, applied.state.routes.get(model.name.as_str())?)))
@@ -147,13 +148,13 @@ pub(super) async fn routes(
             .collect();
         return Ok(ListRoutesResponse { routes, applied_index: applied.index.get() });
     }
-    selected(&applied.state, &request.model, &theirs)?;
+    selected(&applied.state, &request.model, &allowed_models)?;
     let mut routes = running
         .inference
         .routes_with_traffic(&request.model, timeout)
         .await
         .map_err(|error| infer_status(&error))?;
-    routes.retain(|route| theirs.have(&route.model));
+    routes.retain(|route| allowed_models.have(&route.model));
     for wire in &mut routes {
         let model = applied.state.models.get(&wire.model);
         let route = applied.state.routes.get(&wire.model);

@@ -22,7 +22,7 @@ const LINES_WAITING_MAX: usize = 256;
 
 type Lines = Pin<Box<dyn Stream<Item = LogsResponse> + Send>>;
 
-/// A model-scoped token gets only the lines about them.
+/// A model-scoped token gets only the lines about its models.
 pub(super) fn stream(
     node: &Arc<Node>,
     request: LogsRequest,
@@ -42,7 +42,7 @@ pub(super) fn stream(
     })
 }
 
-/// The lines of this node. With `marks_end`, an empty message follows the last line that is kept.
+/// Streams the lines of this node. With `marks_end`, an empty message follows the last buffered line.
 pub(super) fn own(
     node: &Arc<Node>,
     request: LogsRequest,
@@ -54,7 +54,7 @@ pub(super) fn own(
     })
 }
 
-/// Sends the lines. A slow reader misses lines that are not kept any more.
+/// Sends the lines. A slow reader misses lines that have left the buffer.
 async fn send(
     this: NodeId,
     request: &LogsRequest,
@@ -111,12 +111,12 @@ fn is_wanted(line: &BufferedLine, request: &LogsRequest, level: Option<Level>) -
     // More severe levels compare as smaller.
     line.unix_us >= *since_unix_us
         && (*until_unix_us == 0 || line.unix_us < *until_unix_us)
-        && level.is_none_or(|level| level_of(&line.line).is_some_and(|(of_line, _)| of_line <= level))
+        && level.is_none_or(|level| level_of(&line.line).is_some_and(|(line_level, _)| line_level <= level))
         && (model.is_empty() || line.model == *model)
         && line.line.contains(about.as_str())
 }
 
-/// Sends the kept lines of these nodes by their time, then new lines as they come.
+/// Sends the buffered lines of these nodes in time order, then new lines as they arrive.
 async fn send_merged(
     node: &Arc<Node>,
     nodes: &[NodeId],
@@ -127,27 +127,29 @@ async fn send_merged(
     let is_visible = |line: &LogsResponse| {
         models.are_all() || !line.problem.is_empty() || !line.model.is_empty() && models.have(&line.model)
     };
-    let of_each = LogsRequest { lines: if models.are_all() { request.lines } else { 0 }, ..request.clone() };
-    let opened = join_all(nodes.iter().copied().map(|node_id| open(node, node_id, of_each.clone()))).await;
-    let mut kept = Vec::new();
-    let mut coming = Vec::new();
+    let node_request =
+        LogsRequest { lines: if models.are_all() { request.lines } else { 0 }, ..request.clone() };
+    let opened =
+        join_all(nodes.iter().copied().map(|node_id| open(node, node_id, node_request.clone()))).await;
+    let mut buffered = Vec::new();
+    let mut live_streams = Vec::new();
     for (node_id, opened) in nodes.iter().zip(opened) {
         match opened {
             Ok((lines, further)) => {
-                kept.push(lines);
-                coming.push(further);
+                buffered.push(lines);
+                live_streams.push(further);
             }
             Err(status) if !request.all_nodes => return Err(status),
-            Err(status) => kept.push(vec![problem(*node_id, &status)]),
+            Err(status) => buffered.push(vec![problem(*node_id, &status)]),
         }
     }
-    for line in newest(kept.into_iter().flatten().filter(is_visible).collect(), request.lines) {
+    for line in newest(buffered.into_iter().flatten().filter(is_visible).collect(), request.lines) {
         if sender.send(Ok(line)).await.is_err() {
             return Ok(());
         }
     }
-    let mut coming = select_all(coming);
-    while let Some(line) = coming.next().await {
+    let mut live_streams = select_all(live_streams);
+    while let Some(line) = live_streams.next().await {
         if is_visible(&line) && sender.send(Ok(line)).await.is_err() {
             return Ok(());
         }
@@ -155,7 +157,7 @@ async fn send_merged(
     Ok(())
 }
 
-/// Returns the kept lines of a node, and the stream of its new ones.
+/// Returns the buffered lines of a node, and the stream of its new ones.
 async fn open(
     node: &Arc<Node>,
     node_id: NodeId,
@@ -169,14 +171,14 @@ async fn open(
             None => Box::pin(own(node, request, true)?.map(described)),
             Some(_) => Box::pin(client(running, node_id)?.logs(request).await?.into_inner().map(described)),
         };
-        let mut kept = Vec::new();
+        let mut buffered = Vec::new();
         while let Some(line) = lines.next().await {
             if line == LogsResponse::default() {
                 break;
             }
-            kept.push(line);
+            buffered.push(line);
         }
-        Ok::<_, Status>((kept, lines))
+        Ok::<_, Status>((buffered, lines))
     };
     let late = |_| Err(Status::unavailable(format!("no answer within {NODE_TIMEOUT:?}")));
     tokio::time::timeout(NODE_TIMEOUT, read).await.unwrap_or_else(late)
@@ -187,7 +189,7 @@ fn problem(node_id: NodeId, status: &Status) -> LogsResponse {
     LogsResponse { node_id, problem: reason, ..LogsResponse::default() }
 }
 
-/// Sorts lines by their time and drops the oldest ones beyond `wanted`; 0: none. Problems come first.
+/// Sorts lines by time and keeps the newest `wanted`, or all if that is 0. Error reports come first.
 fn newest(mut lines: Vec<LogsResponse>, wanted: u32) -> Vec<LogsResponse> {
     lines.sort_by_key(|line| line.unix_us);
     let problems = lines.partition_point(|line| !line.problem.is_empty());

@@ -1,4 +1,5 @@
 //! `ReadLookup`, and the checks of lookups and bindings against the cluster before they enter the Raft log.
+//! A *lookup* is an external store of feature values. A *binding* fills a model input from a lookup.
 
 use std::time::Duration;
 
@@ -154,15 +155,15 @@ async fn require_unsent(
     timeout: Duration,
 ) -> Result<(), Status> {
     let known = state.resources.get(key).and_then(|known| spec_of::<Inputs>(known)).unwrap_or_default();
-    let is_closed =
+    let is_forbidden =
         |inputs: &Inputs, input: &str| inputs.0.get(input).is_some_and(|binding| !binding.is_overridable);
-    let closing: Vec<&String> =
-        inputs.0.keys().filter(|input| is_closed(inputs, input) && !is_closed(&known, input)).collect();
-    if closing.is_empty() {
+    let newly_forbidden: Vec<&String> =
+        inputs.0.keys().filter(|input| is_forbidden(inputs, input) && !is_forbidden(&known, input)).collect();
+    if newly_forbidden.is_empty() {
         return Ok(());
     }
     let recent = recent_fields::gather(running, key.name.as_str(), timeout).await?;
-    match closing.into_iter().find(|input| recent.sending(input) > 0) {
+    match newly_forbidden.into_iter().find(|input| recent.sending(input) > 0) {
         None => Ok(()),
         Some(input) => Err(Status::failed_precondition(format!(
             "{} of {} requests in {WINDOW_TEXT} had the input '{input}', and would be refused from now on; set `override: true` for it until its callers have stopped sending it",

@@ -103,14 +103,14 @@ impl AdminService {
     fn caller<T>(&self, request: &Request<T>) -> Result<Caller> {
         let requested = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
-        let ours = self.node.settings.admin_timeout;
+        let admin_timeout = self.node.settings.admin_timeout;
         let AuthContext { principal, models, role, code } = auth(request.extensions())?.clone();
         Ok(Caller {
             principal,
             models,
             role,
             code,
-            timeout: requested.map_or(ours, |requested| requested.min(ours)),
+            timeout: requested.map_or(admin_timeout, |requested| requested.min(admin_timeout)),
         })
     }
 

@@ -25,7 +25,8 @@ pub(super) async fn get(
     let running = node.running()?;
     models.check(&request.model)?;
     let mut sample = from_holder(running, &request, timeout).await?;
-    // A predictor's token may be published in a web page. The holder may be an older node, so this one redacts.
+    // A predictor's token may be published in a web page. The sample may come from an older node, so it is redacted
+    // here.
     if role < Role::Deployer {
         let redacted = redacted_names(&running.consensus.applied().state, &request.model);
         sample.inputs.retain(|input| !is_match(&redacted, &input.name));
@@ -38,16 +39,16 @@ async fn from_holder(
     request: &ModelSampleRequest,
     timeout: Duration,
 ) -> Result<ModelSampleResponse, Status> {
-    let here = own(running, request);
-    if here.is_ok() {
-        return here;
+    let local_result = own(running, request);
+    if local_result.is_ok() {
+        return local_result;
     }
-    let Some(holder) = holder(running, request) else { return here };
+    let Some(holder) = holder(running, request) else { return local_result };
     let query = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.model_sample(request).await }
     };
-    let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, query).await?;
+    let (mut answers, _) = query_selected(running, timeout, (holder, false), || local_result, query).await?;
     Ok(answers.pop().unwrap_or_default())
 }
 
@@ -58,16 +59,16 @@ pub(super) async fn categories(
 ) -> Result<ModelCategoriesResponse, Status> {
     let running = node.running()?;
     models.check(&request.model)?;
-    let here = own_categories(running, &request);
-    if here.is_ok() {
-        return here;
+    let local_result = own_categories(running, &request);
+    if local_result.is_ok() {
+        return local_result;
     }
-    let Some(holder) = holder(running, &request) else { return here };
+    let Some(holder) = holder(running, &request) else { return local_result };
     let query = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.model_categories(request).await }
     };
-    let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, query).await?;
+    let (mut answers, _) = query_selected(running, timeout, (holder, false), || local_result, query).await?;
     answers.pop().ok_or_else(|| Status::unavailable("the node that has the version does not respond"))
 }
 

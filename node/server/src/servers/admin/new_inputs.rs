@@ -1,4 +1,5 @@
 //! Checks that callers are ready for a version that takes other inputs than the one that serves them now.
+//! That current version is the *stable* one. *Drawn* requests are those whose version the traffic split chose.
 
 use std::time::Duration;
 
@@ -97,7 +98,7 @@ impl<'a> CallerChanges<'a> {
         self.obstacle_above(0, recent)
     }
 
-    /// The same, but `None` unless they were more than this share of all.
+    /// Like [`Self::obstacle`], but tolerates up to `percent` percent of such requests.
     pub(super) fn obstacle_above(&self, percent: u64, recent: &ClusterFieldCounts) -> Option<String> {
         let label = &self.version.label;
         let all = recent.drawn.requests;

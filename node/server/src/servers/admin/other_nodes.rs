@@ -135,7 +135,7 @@ pub(super) fn silent_node(node_id: NodeId, status: &Status) -> SilentNode {
     SilentNode { node_id: node_id.get(), why: reason.to_owned() }
 }
 
-/// Serves other nodes, which have checked their caller's token.
+/// Serves the queries of other nodes. The sending node has already checked the client's token.
 #[derive(Clone)]
 pub struct PeerAdminService {
     node: Arc<Node>,

@@ -72,8 +72,8 @@ async fn survey(
 ) -> Result<Survey, Status> {
     let raft = running.consensus.status();
     if !raft.has_quorum || raft.leader.is_none() {
-        let way_out = missing_voters(running.consensus.node_id(), &raft, &live(running));
-        return Ok(without_quorum(running, models, only, &way_out));
+        let advice = missing_voters(running.consensus.node_id(), &raft, &live(running));
+        return Ok(without_quorum(running, models, only, &advice));
     }
     let state = match running.consensus.linearize(READ_TIMEOUT.min(timeout / 2)).await {
         Ok(applied) => applied.state,
@@ -119,9 +119,10 @@ async fn survey(
 /// The models that a caller may see, and the one that it asks about, if any.
 type Wanted<'a> = (&'a ModelPatterns, Option<&'a Model>);
 
-fn wanted_models<'a>(state: &'a State, (theirs, only): Wanted<'a>) -> Vec<&'a Model> {
-    let all =
-        || state.models.iter().map(|model| &**model).filter(|it| theirs.have(it.name.as_str())).collect();
+fn wanted_models<'a>(state: &'a State, (allowed_models, only): Wanted<'a>) -> Vec<&'a Model> {
+    let all = || {
+        state.models.iter().map(|model| &**model).filter(|it| allowed_models.have(it.name.as_str())).collect()
+    };
     only.map_or_else(all, |model| vec![model])
 }
 
@@ -138,16 +139,11 @@ async fn reports_for(
 }
 
 /// Reports this node's local state, which may be out of date.
-fn without_quorum(
-    running: &RunningNode,
-    models: &ModelPatterns,
-    only: Option<&str>,
-    way_out: &str,
-) -> Survey {
+fn without_quorum(running: &RunningNode, models: &ModelPatterns, only: Option<&str>, advice: &str) -> Survey {
     let state = running.consensus.applied().state;
     let live = live(running);
     let only = only.and_then(|name| state.models.get(name)).map(|model| &**model);
-    let mut problems = vec![cut_off(way_out)];
+    let mut problems = vec![cut_off(advice)];
     problems.extend(with_context_of(running, &state, &live, &[], (models, only), |mut context| {
         findings(&mut context)
     }));
@@ -165,8 +161,8 @@ async fn lost_targets(
     let incompatible = rollback::incompatible_targets(running, state, &models).await;
     let live = rollback::live_nodes(running);
     let view = running.inference.readiness_view();
-    let outlook = PlacementView::new(state, &live, &view).with_reports(reports);
-    models.into_iter().filter_map(|model| rollback::finding(&outlook, model, &incompatible)).collect()
+    let placement = PlacementView::new(state, &live, &view).with_reports(reports);
+    models.into_iter().filter_map(|model| rollback::finding(&placement, model, &incompatible)).collect()
 }
 
 /// Detects a second cluster, which results from wiping a first node or restoring a backup on several
@@ -216,12 +212,12 @@ pub(super) async fn signals(
 /// Waits until a node that has just started discovers the other members. Otherwise they would be reported as
 /// missing.
 async fn wait_for_members(running: &RunningNode, state: &State) {
-    let left = DISCOVERY_TIME.saturating_sub(running.joined_at.elapsed());
+    let remaining = DISCOVERY_TIME.saturating_sub(running.joined_at.elapsed());
     let mut health = running.peers.health();
-    let everybody =
+    let all_healthy =
         health.wait_for(|health| state.members.iter().all(|member| health.healthy.contains(&member.node_id)));
     // A member that has not been seen after this time counts as unresponsive.
-    let _ = tokio::time::timeout(left, everybody).await;
+    let _ = tokio::time::timeout(remaining, all_healthy).await;
 }
 
 /// Members that are in contact with the leader; without one, those that this node sees through gossip.
@@ -237,9 +233,9 @@ pub(super) fn with_context<T>(
     live: &BTreeSet<NodeId>,
     reports: &[NodeReport],
     models: &ModelPatterns,
-    look: impl FnOnce(EvaluationContext<'_>) -> T,
+    evaluate: impl FnOnce(EvaluationContext<'_>) -> T,
 ) -> T {
-    with_context_of(running, state, live, reports, (models, None), look)
+    with_context_of(running, state, live, reports, (models, None), evaluate)
 }
 
 fn with_context_of<T>(
@@ -248,7 +244,7 @@ fn with_context_of<T>(
     live: &BTreeSet<NodeId>,
     reports: &[NodeReport],
     (models, only): Wanted<'_>,
-    look: impl FnOnce(EvaluationContext<'_>) -> T,
+    evaluate: impl FnOnce(EvaluationContext<'_>) -> T,
 ) -> T {
     let health = running.peers.health().borrow().clone();
     let view = running.inference.readiness_view();
@@ -257,12 +253,12 @@ fn with_context_of<T>(
         is_wanted(subject, Scope { state, models }, only.map(|model| model.name.as_str()))
     };
     let context = EvaluationContext::new(KINDS, state, live, reports, &absences);
-    look(context.with_health(&health).only(&is_wanted).for_model(only))
+    evaluate(context.with_health(&health).only(&is_wanted).for_model(only))
 }
 
 /// Finding for a node without a quorum.
-fn cut_off(way_out: &str) -> Problem {
-    let reason = format!("writes are refused, but predictions are still served. {way_out}");
+fn cut_off(advice: &str) -> Problem {
+    let reason = format!("writes are refused, but predictions are still served. {advice}");
     let command = "starling cluster status".to_owned();
     Problem::new("quorumLost", ObjectRef::Cluster, reason, command).with_severity(Severity::Critical)
 }
@@ -279,12 +275,13 @@ fn counted(
     state: &State,
     live: &BTreeSet<NodeId>,
     reports: Option<&[NodeReport]>,
-    (theirs, only): Wanted<'_>,
+    (allowed_models, only): Wanted<'_>,
 ) -> OverviewResponse {
-    let models: BTreeSet<u64> = wanted_models(state, (theirs, only)).iter().map(|model| model.id).collect();
+    let models: BTreeSet<u64> =
+        wanted_models(state, (allowed_models, only)).iter().map(|model| model.id).collect();
     // Requests to models that were just deleted count only for callers who may see all models.
-    let is_match = |model_id: u64| theirs.are_all() && only.is_none() || models.contains(&model_id);
-    let of_live = |reports: &[NodeReport]| {
+    let is_match = |model_id: u64| allowed_models.are_all() && only.is_none() || models.contains(&model_id);
+    let total_rate = |reports: &[NodeReport]| {
         let is_live = |report: &&NodeReport| live.contains(&NodeId::new(report.node_id));
         reports.iter().filter(is_live).map(|report| per_second(report, is_match)).sum()
     };
@@ -294,7 +291,7 @@ fn counted(
         nodes: count(state.members.iter().count()),
         nodes_alive: count(state.members.iter().filter(|member| live.contains(&member.node_id)).count()),
         models: count(models.len()),
-        requests_per_second: reports.map(of_live),
+        requests_per_second: reports.map(total_rate),
         leader_unix_us: None,
     }
 }

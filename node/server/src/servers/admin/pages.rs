@@ -29,12 +29,12 @@ pub(in crate::servers) enum EventFilter {
 /// Returns about `count` events from an index on, in order. The next page begins one index after the last event.
 pub(in crate::servers) async fn page(
     running: &RunningNode,
-    of: EventFilter,
+    filter: EventFilter,
     from: u64,
     count: usize,
     timeout: Duration,
 ) -> Result<HistoryPage, Status> {
-    let class = (of == EventFilter::Audit).then_some(EventClass::Audit);
+    let class = (filter == EventFilter::Audit).then_some(EventClass::Audit);
     let page = reader(running).await?.read(class, LogIndex::new(from), count, timeout / 2).await;
     page.map_err(|error| unreadable(&error))
 }

@@ -1,5 +1,5 @@
-//! Adds the progress of running parts to a job. Nodes report it to the leader only; the log does not contain
-//! it.
+//! Adds live progress to the *parts* of a batch job: the shares of a run that single nodes score. Nodes report their
+//! progress only to the leader, so the Raft log does not contain it.
 
 use std::time::Duration;
 

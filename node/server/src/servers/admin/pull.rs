@@ -45,15 +45,16 @@ pub(super) fn stream(
             signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
             packages: version.packages.as_deref().map(str::to_owned),
         };
-        let gone = |error: std::io::Error| {
+        let read_error = |error: std::io::Error| {
             Status::unavailable(format!("the file cannot be read: {error}; try again"))
         };
-        let mut chunks = ReaderStream::with_capacity(File::open(path).await.map_err(gone)?, CHUNK_BYTES);
+        let mut chunks =
+            ReaderStream::with_capacity(File::open(path).await.map_err(read_error)?, CHUNK_BYTES);
         let mut part = Part::Header(header);
         // Sending fails if the client has disconnected.
         while sender.send(Ok(PullVersionResponse { part: Some(part) })).await.is_ok() {
             let Some(chunk) = chunks.next().await else { break };
-            part = Part::Chunk(chunk.map_err(gone)?);
+            part = Part::Chunk(chunk.map_err(read_error)?);
         }
         Ok(())
     })

@@ -85,20 +85,20 @@ pub(super) async fn push(
     let Inspection { signature, notice, process_bytes, native_bytes, packages, is_remote, contract, classes } =
         inspect(&node, &caller, Some(announced.model.as_str()), file, settings, |_| Ok(())).await?;
     let state = running.consensus.applied().state;
-    // Below that level, the nodes rank without knowing the classes.
+    // Below this feature level, the nodes rank without knowing the classes.
     let classes = if state.cluster.feature_level >= CLASSES_SINCE {
         output_classes::to_keep(&classes)
     } else {
         Vec::new()
     };
     let ranking = Ranking::from_model(&state, announced.model.as_str());
-    let by_label = ranking.map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes)).map_err(
-        |reason| {
+    let ranking_notice = ranking
+        .map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes))
+        .map_err(|reason| {
             Status::invalid_argument(format!(
                 "the model has `rank`, and this version cannot be ranked: {reason}"
             ))
-        },
-    )?;
+        })?;
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);
@@ -117,15 +117,15 @@ pub(super) async fn push(
         if is_remote { contract } else { inherited_contract(&state, announced.model.as_str(), &signature) };
     let contents = Contents { digest, size_bytes, signature, packages, contract };
     let pushed = register(running, &caller, announced, contents).await?;
-    let forgotten = match origin {
+    let origin_notice = match origin {
         Some(origin) => keep_origin(running, &caller, &pushed, origin).await,
         None => None,
     };
-    let unmeasured = keep_size(running, &caller, &pushed, process_bytes, native_bytes).await;
+    let size_notice = keep_size(running, &caller, &pushed, process_bytes, native_bytes).await;
     keep_classes(running, &caller, &pushed, classes).await;
     let notice = Some(notice).filter(|notice| !notice.is_empty());
     let shortage = lack_of_memory(running, &pushed.model, |ordinal| ordinal.get() == pushed.ordinal);
-    let notices = [replaced, notice, by_label, forgotten, unmeasured, shortage];
+    let notices = [replaced, notice, ranking_notice, origin_notice, size_notice, shortage];
     Ok(PushVersionResponse { notice: notices.into_iter().flatten().collect::<Vec<_>>().join("; "), ..pushed })
 }
 

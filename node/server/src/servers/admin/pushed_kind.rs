@@ -32,14 +32,14 @@ pub(super) fn check(
             "maxMemory (--max-memory) is for Python models, and this is not one; leave it out",
         ));
     }
-    let of_local_runs = [
+    let local_only_settings = [
         ("instances", settings.instances > 0),
         ("threads", settings.threads > 0),
         ("spinning", settings.spinning),
         ("mode", settings.mode == InstanceMode::Local),
         ("device", settings.device == DeviceKind::Gpu),
     ];
-    match of_local_runs.into_iter().find(|(_, is_set)| *is_set && *kind == ModelKind::Remote) {
+    match local_only_settings.into_iter().find(|(_, is_set)| *is_set && *kind == ModelKind::Remote) {
         Some((name, _)) => Err(invalid(format!(
             "{name} is for models that run on the nodes; the service of a remote version has `concurrency`"
         ))),

@@ -1,5 +1,5 @@
-//! `Quality`: finds a node that may read a model's labels, for users and for the leader's monitor. The measurement
-//! is in `starling_control::quality::measure`.
+//! `Quality` measures a model's predictions against ground-truth labels, for users, alerts and rollout gates. This
+//! module finds a node that may read the labels. The measurement is in `starling_control::quality::measure`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

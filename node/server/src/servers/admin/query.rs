@@ -1,4 +1,4 @@
-//! `Query` and `Forget`: the inference log over gRPC.
+//! gRPC calls on the inference log: `Query` runs SQL, and `Forget` erases the rows that match a condition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +73,7 @@ pub(super) async fn forget(
     Ok(ForgetResponse { rows, stores: erased.into_iter().rev().map(wire).collect() })
 }
 
-/// Writes a status for the document that declares the recording, so that the deletion appears in the event
+/// Sets a status on the model's `Capture` resource (its logging settings), so that the erasure appears in the event
 /// history.
 async fn note_forgotten(running: &RunningNode, caller: &Caller, model: &str, rows: u64) {
     let state = running.consensus.applied().state;

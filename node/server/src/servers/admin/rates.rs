@@ -1,4 +1,5 @@
-//! Computes a series of requests or messages per second for each of several objects. Pure.
+//! Computes time series of requests or messages per second for models, nodes and streams. Does no I/O. A `Piece` holds
+//! one node's counts for one time bucket.
 
 use starling_control::alerts::{Signal, Unit};
 use starling_control::jobs::Job;
@@ -25,16 +26,16 @@ pub(super) enum SeriesId {
 
 /// Finds objects such as `model/eta`. Objects that are gone, or that the token may not see, are left out.
 pub(super) fn found(
-    things: &[String],
+    objects: &[String],
     state: &State,
     models: &ModelPatterns,
 ) -> Result<Vec<(String, SeriesId)>, Status> {
-    if things.len() > THINGS_MAX {
+    if objects.len() > THINGS_MAX {
         return Err(Status::invalid_argument(format!("rates_of has more than {THINGS_MAX} entries")));
     }
-    let mut found = Vec::with_capacity(things.len());
-    for thing in things {
-        let id = match thing.split_once('/') {
+    let mut found = Vec::with_capacity(objects.len());
+    for object_name in objects {
+        let id = match object_name.split_once('/') {
             Some(("model", name)) => state.models.get(name).map(|model| SeriesId::Model(model.id)),
             Some(("node", id)) => {
                 let node_id = id.parse().ok().map(NodeId::new);
@@ -43,14 +44,14 @@ pub(super) fn found(
             Some(("job", name)) => job(name, state),
             _ => {
                 return Err(Status::invalid_argument(format!(
-                    "rates_of: is '{thing}' and must be such as model/eta, node/1003 or job/fraud"
+                    "rates_of: is '{object_name}' and must be such as model/eta, node/1003 or job/fraud"
                 )));
             }
         };
         if let Some(id) = id
-            && thing.parse().is_ok_and(|object| Scope { state, models }.shows(&object))
+            && object_name.parse().is_ok_and(|object| Scope { state, models }.shows(&object))
         {
-            found.push((thing.clone(), id));
+            found.push((object_name.clone(), id));
         }
     }
     Ok(found)
@@ -62,7 +63,12 @@ fn job(name: &str, state: &State) -> Option<SeriesId> {
 }
 
 /// Sums the counts of all nodes for an object.
-pub(super) fn rate(steps: &PlotSteps, nodes: &[(NodeId, Vec<Piece>)], thing: String, id: SeriesId) -> Line {
+pub(super) fn rate(
+    steps: &PlotSteps,
+    nodes: &[(NodeId, Vec<Piece>)],
+    object_name: String,
+    id: SeriesId,
+) -> Line {
     let mut sums: Vec<Option<f64>> = vec![None; steps.count];
     for (node_id, buckets) in nodes {
         for bucket in buckets {
@@ -73,10 +79,10 @@ pub(super) fn rate(steps: &PlotSteps, nodes: &[(NodeId, Vec<Piece>)], thing: Str
         }
     }
     let signal = if matches!(id, SeriesId::Stream(_)) { STREAM_RATE } else { Signal::RequestRate.name() };
-    Line { about: thing, ..line(signal, Unit::Rate, sums.into_iter()) }
+    Line { about: object_name, ..line(signal, Unit::Rate, sums.into_iter()) }
 }
 
-/// `None` if the node did not count it.
+/// The object's rate in one bucket; `None` if the node has no count for the object.
 fn from_bucket(bucket: &Piece, node_id: NodeId, id: SeriesId) -> Option<f64> {
     match id {
         SeriesId::Node(wanted) => (wanted == node_id).then(|| per_second(bucket.requests, bucket)),
@@ -84,8 +90,8 @@ fn from_bucket(bucket: &Piece, node_id: NodeId, id: SeriesId) -> Option<f64> {
             bucket.streams.iter().find(|stream| stream.uid == uid).map(|stream| stream.per_second)
         }
         SeriesId::Model(model_id) => {
-            let of_model = bucket.versions.iter().filter(|version| version.model_id == model_id);
-            let requests: Vec<u64> = of_model.map(|version| version.requests).collect();
+            let model_versions = bucket.versions.iter().filter(|version| version.model_id == model_id);
+            let requests: Vec<u64> = model_versions.map(|version| version.requests).collect();
             // If the list was truncated, it has only the busiest models, and the rate of any other is
             // unknown.
             (!requests.is_empty() || !bucket.is_cut).then(|| per_second(requests.iter().sum(), bucket))

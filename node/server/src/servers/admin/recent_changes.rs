@@ -1,4 +1,4 @@
-//! Finds the last change of an object before one of its problems started.
+//! Finds the last change to an object before one of its problems started, so that the overview can show a likely cause.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(in crate::servers) struct ChangeCache(Mutex<HashMap<(String, u64), Option<Ch
 
 /// Adds the preceding change to each finding, and the start of the wait to waiting rollouts.
 pub(super) async fn add(
-    known: &ChangeCache,
+    cache: &ChangeCache,
     running: &RunningNode,
     state: &Arc<State>,
     problems: &mut [Problem],
@@ -48,16 +48,16 @@ pub(super) async fn add(
         }
         let Some(since) = finding.since_unix_us else { continue };
         let key = (thing(subject), since);
-        let found = known.0.lock().get(&key).cloned();
+        let found = cache.0.lock().get(&key).cloned();
         finding.change = match found {
             Some(change) => change,
             None => match change_before(running, state, &key.0, since).await {
                 Ok(change) => {
-                    let mut known = known.0.lock();
-                    if known.len() >= KNOWN_MAX {
-                        known.clear();
+                    let mut cache = cache.0.lock();
+                    if cache.len() >= KNOWN_MAX {
+                        cache.clear();
                     }
-                    known.insert(key, change.clone());
+                    cache.insert(key, change.clone());
                     change
                 }
                 // The node is still fetching its history, which is a finding of its own.

@@ -1,4 +1,5 @@
 //! Lets jobs, replays and commands call the service of a remote version.
+//! A *remote version* forwards its predictions to an external service instead of running a model.
 
 use std::path::Path;
 
@@ -16,7 +17,7 @@ use tonic::Status;
 
 use crate::servers::Node;
 
-/// Each call holds a thread while it waits.
+/// Limits concurrent calls, because each one blocks a thread while it waits.
 static CALLS: Semaphore = Semaphore::const_new(32);
 
 pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<CallRemoteResponse, Status> {
@@ -33,11 +34,11 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
     if inputs.is_empty() {
         return Ok(CallRemoteResponse::default());
     }
-    let turn = CALLS
+    let permit = CALLS
         .try_acquire()
         .map_err(|_| Status::resource_exhausted("too many calls of services are under way"))?;
     let call = move || {
-        let _turn = turn;
+        let _permit = permit;
         let stop = RunStop::new().map_err(|error| Status::internal(error.to_string()))?;
         let call = RemoteCall {
             inputs: &inputs,

@@ -108,12 +108,12 @@ async fn carry_out(
     }
     let handed_over = hand_over(&node, member, if_safe).await;
     let state = running.consensus.linearize(caller.timeout).await.map_err(|error| read_status(&error))?.state;
-    let mut holdings = UnreplicatedData {
+    let mut unreplicated = UnreplicatedData {
         log: running.inference_log.holdings_of(member).await?,
         ..UnreplicatedData::default()
     };
     if !events.is_empty() {
-        holdings.events = events.to_string();
+        unreplicated.events = events.to_string();
     }
     if !matches!(handed_over, Some(Ok(()))) {
         let health = running.peers.health().borrow().clone();
@@ -122,10 +122,10 @@ async fn carry_out(
         let versions =
             state.models.iter().flat_map(|model| model.versions.values().map(move |it| (model, it)));
         let lacking = versions.filter(|(_, version)| lacked.contains(&version.digest));
-        holdings.versions =
+        unreplicated.versions =
             lacking.map(|(model, version)| format!("{} {}", model.name, version.label)).collect();
     }
-    let mut risks = at_risk(member, &holdings);
+    let mut risks = at_risk(member, &unreplicated);
     risks.extend(
         handed_over.clone().and_then(Result::err).map(|reason| format!("its handover has failed: {reason}")),
     );
@@ -142,7 +142,7 @@ async fn carry_out(
     if !tokio::time::timeout(VOTERS_KNOWN_WITHIN, has_other_voter).await.unwrap_or(false) {
         return Err(only_voter(member));
     }
-    let rows = if loses_rows(&holdings.log) {
+    let rows = if loses_rows(&unreplicated.log) {
         LoggedRows::lost_with(&state, &running.peers, member)
     } else {
         LoggedRows::Kept

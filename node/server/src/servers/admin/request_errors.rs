@@ -34,13 +34,13 @@ pub(super) async fn list(
     let errors = answers.into_iter().flat_map(|answer| answer.errors);
     let errors = errors.filter(|error| models.have(&error.model));
     let may_quote = security::check(role, Role::Deployer).is_ok();
-    let described = |error: RequestError| RequestError {
+    let redact = |error: RequestError| RequestError {
         text: error.description.clone(),
         traceback: String::new(),
         request_id: String::new(),
         ..error
     };
-    let errors = errors.map(|error| if may_quote { error } else { described(error) });
+    let errors = errors.map(|error| if may_quote { error } else { redact(error) });
     Ok(ListErrorsResponse { errors: newest(errors, request.limit), silent })
 }
 

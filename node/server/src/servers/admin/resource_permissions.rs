@@ -1,6 +1,6 @@
-//! Decides who may write which resource. Deployers write silences and drift references, and steer jobs and
-//! automations; everything else requires the role admin. A model-scoped token can silence and control only
-//! resources of its models. Only callers who may push code make tokens and automations that do.
+//! Decides who may write which resource. Deployers may write alert silences and drift references, and control jobs and
+//! automations; everything else requires the admin role. A model-scoped token is limited to the resources of its
+//! models. Only a caller who may push code can create a token or an automation that pushes code.
 
 use serde_json::Value;
 use starling_control::alerts::{Silence, matches_pattern};
@@ -28,8 +28,8 @@ pub(super) fn check(
         return check_drift_reference(caller, state, key, document);
     }
     // Contacts, for example, decide which secrets of a node are sent where.
-    let least = if key.kind.as_str() == Silence::NAME { Role::Deployer } else { Role::Admin };
-    security::check(caller.role, least)?;
+    let required_role = if key.kind.as_str() == Silence::NAME { Role::Deployer } else { Role::Admin };
+    security::check(caller.role, required_role)?;
     if key.kind.as_str() == Token::NAME && document.is_some_and(allows_code) {
         caller.code.map_err(|reason| {
             let what = "this token would allow pushing models that contain code, which can do whatever the node's \

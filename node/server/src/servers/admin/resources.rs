@@ -1,4 +1,5 @@
-//! The service `Resources` checks documents before they enter the log, which only stores them.
+//! The gRPC service `Resources`, for declared objects such as jobs, alerts and tokens. It validates their documents,
+//! because the Raft log only stores them. A *detail* is a named status entry of a resource, such as one run of a job.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -469,27 +470,27 @@ async fn send_newest(
 ) -> Result<()> {
     let running = node.running()?;
     let started = Instant::now();
-    let mut left = request.newest as usize;
+    let mut remaining = request.newest as usize;
     let mut next = Some(LogIndex::new(u64::MAX));
-    while let Some(before) = next.filter(|before| left > 0 && before.get() > request.after_index + 1) {
+    while let Some(before) = next.filter(|before| remaining > 0 && before.get() > request.after_index + 1) {
         if started.elapsed() >= timeout {
             let reached = format!("the search timed out after {timeout:?} at log index {before}");
             return Err(Status::deadline_exceeded(reached));
         }
         let state = running.consensus.applied().state;
         let wanted = is_wanted.clone();
-        let theirs = models.clone();
+        let allowed_models = models.clone();
         let known = Arc::clone(&state);
         let has_any = move |record: &HistoryRecord| {
-            !changes(record, Scope { state: &known, models: &theirs }, &wanted).is_empty()
+            !changes(record, Scope { state: &known, models: &allowed_models }, &wanted).is_empty()
         };
         let within = LogIndex::new(request.after_index + 1)..before;
         let older =
-            page_back(running, within, left, timeout.saturating_sub(started.elapsed()), has_any).await?;
+            page_back(running, within, remaining, timeout.saturating_sub(started.elapsed()), has_any).await?;
         next = older.before;
-        let of_record = |record| changes(record, Scope { state: &state, models }, &is_wanted);
-        let mut found = Vec::from_iter(older.records.iter().flat_map(of_record));
-        left = left.saturating_sub(found.len());
+        let record_changes = |record| changes(record, Scope { state: &state, models }, &is_wanted);
+        let mut found = Vec::from_iter(older.records.iter().flat_map(record_changes));
+        remaining = remaining.saturating_sub(found.len());
         found.extend(older.lost.iter().map(|gap| lost_change(gap, &older.records)));
         found.sort_by_key(|change| std::cmp::Reverse(change.log_index));
         for change in found {

@@ -27,7 +27,7 @@ const MODELS_REQUESTED_MAX: usize = 16;
 /// The result of [`incompatible_callers`] for the rollback targets, by the id of the model.
 pub(super) type IncompatibleTargets = BTreeMap<u64, String>;
 
-/// The nodes whose versions count. A stopping node is about to lose its own.
+/// The nodes whose loaded versions count as available. Stopping nodes are left out, unless all are stopping.
 pub(super) fn live_nodes(running: &RunningNode) -> BTreeSet<NodeId> {
     let health = running.peers.health().borrow().clone();
     let mut live = health.in_contact();
@@ -55,7 +55,7 @@ pub(super) fn target_id(state: &State, model: &Model) -> Option<VersionId> {
     Some(VersionId { model_id: model.id, ordinal: state.rollback_target(model)?.ordinal })
 }
 
-/// `None` unless the version is older than the heaviest one, has no weight, and needs other requests.
+/// `None` unless the version is older than the one with the most traffic, gets no traffic, and needs other requests.
 fn changes_for<'a>(state: &State, model: &'a Model, ordinal: Ordinal) -> Option<CallerChanges<'a>> {
     let route = state.routes.get(model.name.as_str())?;
     let live = signature_compatibility::live(model, route)?;
@@ -67,7 +67,8 @@ fn changes_for<'a>(state: &State, model: &'a Model, ordinal: Ordinal) -> Option<
     (!changes.is_empty()).then_some(changes)
 }
 
-/// Describes the recent requests that would fail after a return to this version. Missing counts refuse nothing.
+/// Describes the recent requests that would fail after a rollback to this version. `None` if there are too few, or if
+/// the counts are unavailable.
 pub(super) async fn incompatible_callers(
     running: &RunningNode,
     state: &State,
@@ -100,18 +101,18 @@ pub(super) async fn incompatible_targets(
 
 /// `None` if the model has no earlier version to return to.
 pub(super) fn describe(
-    outlook: &PlacementView<'_>,
+    placement: &PlacementView<'_>,
     model: &Model,
     incompatible: &IncompatibleTargets,
 ) -> Option<Rollback> {
-    let target = outlook.state.rollback_target(model)?;
+    let target = placement.state.rollback_target(model)?;
     let label = model.versions.get(&target.ordinal)?.label.to_string();
-    let freed = TrafficChange::to(outlook.state, model, target.ordinal).freed;
+    let freed = TrafficChange::to(placement.state, model, target.ordinal).freed;
     let availability = match incompatible.get(&model.id) {
         Some(counts) => Availability::Lost(format!(
             "{counts}; if you no longer need the version, deleting it ends this finding"
         )),
-        None => outlook.availability(model, target.ordinal, &freed),
+        None => placement.availability(model, target.ordinal, &freed),
     };
     let (availability, reason) = match availability {
         Availability::Loaded => (LOADED, String::new()),
@@ -120,7 +121,7 @@ pub(super) fn describe(
         Availability::Lost(reason) => (LOST, reason),
     };
     Some(Rollback {
-        alerts: alerts::firing_for_version(outlook.state, model.name.as_str(), &label),
+        alerts: alerts::firing_for_version(placement.state, model.name.as_str(), &label),
         version: label,
         rollout: target.rollout.map(|name| name.to_string()).unwrap_or_default(),
         availability: availability.to_owned(),
@@ -130,12 +131,12 @@ pub(super) fn describe(
 
 /// The finding for a model whose rollback would be refused.
 pub(super) fn finding(
-    outlook: &PlacementView<'_>,
+    placement: &PlacementView<'_>,
     model: &Model,
     incompatible: &IncompatibleTargets,
 ) -> Option<Problem> {
     let Rollback { version, reason, .. } =
-        describe(outlook, model, incompatible).filter(|it| it.availability == LOST)?;
+        describe(placement, model, incompatible).filter(|it| it.availability == LOST)?;
     let name = &model.name;
     let cause = format!("a rollback to {version} would be refused: {reason}");
     Some(Problem::new(

@@ -1,5 +1,6 @@
 //! Recent time series of a model, a node or a stream, for plots. Each node keeps its own counts, and the node
 //! that receives the request sums them.
+//! A `Piece` holds one node's counts for one time bucket. A `Signal` is a metric that alerts can watch.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -76,15 +77,15 @@ pub(super) async fn series(
     let nothing_named = || Status::invalid_argument("name a model, a node or a job");
     let (lines, missing) = match request.about {
         None if !request.rates_of.is_empty() => {
-            let things = rates::found(&request.rates_of, &state, &models)?;
+            let objects = rates::found(&request.rates_of, &state, &models)?;
             let model_id =
                 |(_, id): &(String, SeriesId)| if let SeriesId::Model(id) = id { Some(*id) } else { None };
-            let model_ids = things.iter().filter_map(model_id).collect();
+            let model_ids = objects.iter().filter_map(model_id).collect();
             let wanted = PiecesRequest { rates: true, model_ids, ..wanted };
             let (nodes, missing) = reports.fetch_history(members.clone(), wanted, timeout).await;
             let reachable = members.into_iter().filter(|node_id| !missing.contains(node_id));
             let nodes: Vec<(NodeId, Vec<Piece>)> = reachable.zip(nodes).collect();
-            (things.into_iter().map(|(thing, id)| rates::rate(&steps, &nodes, thing, id)).collect(), missing)
+            (objects.into_iter().map(|(thing, id)| rates::rate(&steps, &nodes, thing, id)).collect(), missing)
         }
         Some(About::Model(name)) => {
             let found = lists::selected(&state, &name, &models)?;
@@ -159,8 +160,9 @@ fn for_model(
         let overall = overall[index].get_or_insert_default();
         for (version, recent) in bucket.versions.iter().map(counted) {
             overall.add(bucket, &recent);
-            let of_version = by_version.entry(version.ordinal);
-            of_version.or_insert_with(|| vec![Counted::default(); steps.count])[index].add(bucket, &recent);
+            let version_entry = by_version.entry(version.ordinal);
+            version_entry.or_insert_with(|| vec![Counted::default(); steps.count])[index]
+                .add(bucket, &recent);
         }
     }
     let requests = |counted: &[Counted]| counted.iter().map(|step| step.recent.requests).sum::<u64>();
@@ -179,18 +181,18 @@ fn for_model(
 
 fn for_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a Counted>>) -> Vec<Line> {
     let steps: Vec<_> = steps.collect();
-    let of_signal = |signal: Signal| {
+    let to_line = |signal: Signal| {
         let values = steps.iter().map(|counted| counted.and_then(|counted| counted.value(signal)));
         Line { version: version.to_owned(), ..line(signal.name(), signal.unit(), values) }
     };
-    OF_REQUESTS.into_iter().map(of_signal).collect()
+    OF_REQUESTS.into_iter().map(to_line).collect()
 }
 
 /// GPU series exist only for nodes with GPUs.
 fn from_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     let mut buckets: Vec<Option<&Piece>> = vec![None; steps.count];
     placed(steps, nodes).for_each(|(index, bucket)| buckets[index] = Some(bucket));
-    let of_machine = |signal: Signal| {
+    let to_line = |signal: Signal| {
         let value = |bucket: &Option<&Piece>| {
             let machine = (*bucket)?.machine?;
             match signal {
@@ -203,7 +205,7 @@ fn from_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
         };
         line(signal.name(), signal.unit(), buckets.iter().map(value))
     };
-    let mut lines: Vec<Line> = OF_MACHINES.into_iter().map(of_machine).collect();
+    let mut lines: Vec<Line> = OF_MACHINES.into_iter().map(to_line).collect();
     lines.retain(|line| !line.signal.starts_with("gpu") || line.values.iter().any(|value| !value.is_nan()));
     let rates = buckets.iter().map(|bucket| bucket.map(|bucket| per_second(bucket.requests, bucket)));
     lines.push(line(Signal::RequestRate.name(), Unit::Rate, rates));

@@ -1,5 +1,5 @@
-//! `ShadowExamples` returns requests for which the shadow's response differed, of this node, of another one
-//! or of all.
+//! `ShadowExamples` returns mirrored requests for which a shadow version responded differently from the live version.
+//! Each node keeps its own examples, and a call reads those of one node or of all.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -39,8 +39,9 @@ pub(super) async fn examples(
         let request = request.clone();
         async move { other.shadow_examples(request).await }
     };
-    let whose = (request.node_id, request.all_nodes);
-    let (answers, silent) = query_selected(running, timeout, whose, || own(running, &request), query).await?;
+    let node_selection = (request.node_id, request.all_nodes);
+    let (answers, silent) =
+        query_selected(running, timeout, node_selection, || own(running, &request), query).await?;
     let mut examples: Vec<_> = answers.into_iter().flat_map(|answer| answer.examples).collect();
     if request.all_nodes {
         examples.sort_by_key(|example| Reverse(example.compared_unix_us));

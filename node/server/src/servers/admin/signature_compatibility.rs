@@ -60,9 +60,9 @@ pub(super) async fn check(
                 .map(|version| cutover::warning(running, &state, known, live?, version))
                 .fold(change, joined);
             // This refuses nothing, so that no rollback is blocked.
-            let of_consumers =
+            let consumer_notice =
                 live.and_then(|live| consumers::find(running, &state, known, live, &to).into_notice());
-            Ok(joined(joined(change, of_consumers), embedding_mix::warning(to)))
+            Ok(joined(joined(change, consumer_notice), embedding_mix::warning(to)))
         }
         RouteCommand::Configure { model, shadows: Some(shadows), .. } => {
             let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
@@ -335,8 +335,8 @@ pub(super) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
 
 fn require_stand_in(one: &Version, other: &Version, level: FeatureLevel) -> Result<(), Status> {
     // One version may accept more than the other. Then requests for the other are accepted by both.
-    let is_other = |old: &Version, new: &Version| conflict_at(level, old, new).is_some();
-    if !is_other(one, other) || !is_other(other, one) {
+    let conflicts = |old: &Version, new: &Version| conflict_at(level, old, new).is_some();
+    if !conflicts(one, other) || !conflicts(other, one) {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(

@@ -1,5 +1,5 @@
-//! The rule for every command that gives a version traffic: the traffic moves when the version can serve
-//! requests. Otherwise the live version stays, and the caller gets the reason.
+//! Delays every command that gives a version traffic until that version is loaded and can serve requests. If it cannot,
+//! the live version keeps the traffic, and the caller gets the reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::writes::{AdminWrite, submit};
 use crate::servers::Node;
 use crate::servers::node::RunningNode;
 
-/// After the first node has a version, the others get this long, so that one node does not get all requests.
+/// How long to wait for the other nodes after the first has loaded a version, so that it does not get all requests.
 pub(super) const STRAGGLERS_AWAITED: Duration = Duration::from_secs(10);
 /// The health of the nodes is read again after this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,7 +48,7 @@ pub(super) async fn propose(
     if !write.allows_unavailable && !write.ignores_callers {
         check_callers(running, caller, &state, &write.command).await?;
     }
-    let first = Arc::clone(&state);
+    let initial_state = Arc::clone(&state);
     let deadline = Instant::now() + node.settings.load_timeout;
     // The guards keep the versions loaded until the command is committed.
     #[expect(clippy::collection_is_never_read)]
@@ -66,12 +66,13 @@ pub(super) async fn propose(
         let live = live_nodes(running);
         let view = running.inference.readiness_view();
         let (verdicts, is_unprotected) = {
-            let outlook = PlacementView::new(&state, &live, &view).with_reports(&reports);
-            let judge = |ordinal: &Ordinal| (*ordinal, outlook.availability(&model, *ordinal, &change.freed));
+            let placement = PlacementView::new(&state, &live, &view).with_reports(&reports);
+            let judge =
+                |ordinal: &Ordinal| (*ordinal, placement.availability(&model, *ordinal, &change.freed));
             let verdicts =
                 change.gaining.iter().map(judge).filter(|(_, verdict)| *verdict != Availability::Loaded);
             let verdicts: BTreeMap<Ordinal, Availability> = verdicts.collect();
-            let is_unprotected = !verdicts.is_empty() && outlook.has_nothing_to_protect(&model);
+            let is_unprotected = !verdicts.is_empty() && placement.has_nothing_to_protect(&model);
             (verdicts, is_unprotected)
         };
         guards.extend(
@@ -81,7 +82,7 @@ pub(super) async fn propose(
                 .filter_map(|ordinal| running.inference.request_load(model.name.as_str(), *ordinal)),
         );
         if !tried.is_empty() {
-            expect_epoch(&mut write.command, &first);
+            expect_epoch(&mut write.command, &initial_state);
         }
         if verdicts.is_empty() || is_unprotected {
             return submit(node, caller, write).await;
@@ -129,7 +130,7 @@ async fn check_callers(
     state: &State,
     command: &Command,
 ) -> Result<(), Status> {
-    // These have a stricter check of their own.
+    // `new_inputs::check_rollout` checks these commands more strictly.
     if matches!(command, Command::Rollout(RolloutCommand::Start { .. } | RolloutCommand::SetArms { .. })) {
         return Ok(());
     }
@@ -147,8 +148,8 @@ async fn check_callers(
     Ok(())
 }
 
-/// Moves the traffic to versions that fit only once the live ones are unloaded, and restores the weights if
-/// they fail.
+/// Moves the traffic to versions that fit into memory only once the live ones are unloaded. Restores the weights if the
+/// new versions fail to load.
 async fn in_place(
     node: Arc<Node>,
     caller: Caller,
@@ -168,8 +169,9 @@ async fn in_place(
         let state = current_state(running, &caller).await;
         let live = live_nodes(running);
         let view = running.inference.readiness_view();
-        let outlook = PlacementView::new(&state, &live, &view);
-        let verdicts = awaited.iter().map(|ordinal| (*ordinal, outlook.availability(&model, *ordinal, &[])));
+        let placement = PlacementView::new(&state, &live, &view);
+        let verdicts =
+            awaited.iter().map(|ordinal| (*ordinal, placement.availability(&model, *ordinal, &[])));
         failure = verdicts
             .filter(|(_, verdict)| *verdict != Availability::Loaded)
             .max_by_key(|(_, it)| matches!(it, Availability::Lost(_)));
@@ -206,7 +208,7 @@ async fn in_place(
     )))
 }
 
-/// Waits until a node holds each version, or each of its nodes has failed a further attempt.
+/// Waits until each version is loaded on some node, or has failed another attempt on all of its nodes.
 async fn wait_for_attempts(
     running: &RunningNode,
     model: &Model,
@@ -214,19 +216,19 @@ async fn wait_for_attempts(
     mut deadline: Instant,
 ) {
     let mut views = running.inference.watch_readiness();
-    let at_first = Arc::clone(&views.borrow());
+    let initial_view = Arc::clone(&views.borrow());
     while Instant::now() < deadline {
         let state = running.consensus.applied().state;
         let live = live_nodes(running);
         let view = Arc::clone(&views.borrow_and_update());
         let (is_settled, has_stragglers) = {
-            let outlook = PlacementView::new(&state, &live, &view);
+            let placement = PlacementView::new(&state, &live, &view);
             let nodes = |ordinal: Ordinal| {
-                outlook.nodes_of(model, ordinal).into_iter().map(move |node| (node, id_of(model, ordinal)))
+                placement.nodes_of(model, ordinal).into_iter().map(move |node| (node, id_of(model, ordinal)))
             };
-            let is_held = |ordinal: &Ordinal| outlook.is_held(id_of(model, *ordinal));
+            let is_held = |ordinal: &Ordinal| placement.is_held(id_of(model, *ordinal));
             let has_failed = |ordinal: &Ordinal| {
-                nodes(*ordinal).all(|(node, id)| has_failed_again(&at_first, &view, node, id))
+                nodes(*ordinal).all(|(node, id)| has_failed_again(&initial_view, &view, node, id))
             };
             let is_loading = |ordinal: &Ordinal| nodes(*ordinal).any(|(node, id)| view.is_loading(node, id));
             (
@@ -272,7 +274,7 @@ fn change_by(state: &State, command: &Command) -> Option<(Arc<Model>, TrafficCha
     })
 }
 
-/// Keeps a change of the route that has waited from overwriting a later one.
+/// Ties a delayed route change to the route revision (*epoch*) in `seen`, so that it cannot overwrite a later change.
 fn expect_epoch(command: &mut Command, seen: &State) {
     if let Command::Route(
         RouteCommand::Set { model, expected_epoch, .. }

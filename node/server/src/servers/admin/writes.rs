@@ -1,4 +1,4 @@
-//! Turns messages into commands, and their outcomes into responses.
+//! Converts admin requests to commands for the Raft log, proposes them, and converts the outcomes to responses.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(super) struct AdminWrite {
     pub(super) command: Command,
     /// Whether traffic may move to a version that cannot serve requests.
     pub(super) allows_unavailable: bool,
-    /// Whether traffic may return to a version that lacks inputs in the recent requests.
+    /// Whether traffic may return to a version that needs inputs which recent requests did not send.
     pub(super) ignores_callers: bool,
 }
 
@@ -60,8 +60,7 @@ impl AdminService {
         self.on_control(timeout, call).await
     }
 
-    /// Timeout for a write, which includes loading a version together with the live one, and then instead of
-    /// it.
+    /// Timeout for a write. It allows two attempts to load a version: next to the live one, and then in its place.
     pub(super) fn time_to_write(&self, caller: &Caller) -> Duration {
         (caller.timeout + self.node.settings.load_timeout + STRAGGLERS_AWAITED) * 2
     }

@@ -129,8 +129,8 @@ where
         if this.takes_stream && this.messages.started_bytes == 0 {
             return Poll::Pending;
         }
-        let terms = ReadLimits { timeout: this.timeout, admission: this.admission.as_ref() };
-        let given_up = ready!(this.waiting.poll(this.kept_bytes, terms, context));
+        let limits = ReadLimits { timeout: this.timeout, admission: this.admission.as_ref() };
+        let given_up = ready!(this.waiting.poll(this.kept_bytes, limits, context));
         Poll::Ready(Some(Err(infer_status(&given_up.into()).into())))
     }
 

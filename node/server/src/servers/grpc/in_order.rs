@@ -1,5 +1,5 @@
-//! Runs the requests of one stream. Each request is a task of its own, so it ends whether or not the client
-//! reads. Responses wait for their turn. All tasks end with the stream.
+//! Runs the requests of one stream concurrently, and returns the responses in request order. Each request is a task of
+//! its own, so it finishes whether or not the client reads. All tasks end with the stream.
 
 use std::collections::VecDeque;
 use std::future::Future;

@@ -120,15 +120,15 @@ fn is_grpc(content_type: &HeaderValue) -> bool {
 async fn read_message<B>(
     body: &mut B,
     limit_bytes: usize,
-    terms: ReadLimits<'_>,
+    limits: ReadLimits<'_>,
 ) -> Result<Box<ModelInferRequest>, NoMessage>
 where
     B: HttpBody<Data = Bytes> + Unpin,
 {
     let mut chunks = BodyBuffer::default();
-    let mut waiting = ReadTimer::default();
+    let mut timer = ReadTimer::default();
     loop {
-        let frame = match waiting.next_frame(body, chunks.len(), terms).await? {
+        let frame = match timer.next_frame(body, chunks.len(), limits).await? {
             Some(Ok(frame)) => frame,
             None => break,
             // Tonic gets the same error when it continues to read, and reports it.

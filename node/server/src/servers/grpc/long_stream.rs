@@ -1,5 +1,5 @@
-//! Moves a stream to separate threads once one of its messages takes long to read. The task that makes the
-//! responses also reads the requests, so it is moved as a whole.
+//! Moves a gRPC stream to the threads for large messages once a message is large or compressed, so that decoding it
+//! blocks no other connection. One task reads the requests and produces the responses, so both move.
 
 use std::pin::Pin;
 use std::sync::Arc;

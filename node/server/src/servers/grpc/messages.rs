@@ -1,5 +1,5 @@
-//! `InferAll` handles many messages of a topic in one call. Each is a request of its own, as in a stream, but
-//! they share the call, its metadata and its task. `InferRows` takes them as the rows of one request.
+//! The gRPC service through which stream jobs score Kafka messages in bulk. `InferAll` takes each message as a request
+//! of its own, but they share the call, its metadata and its task. `InferRows` takes them as the rows of one request.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Runs the requests of one call in a single task. It ends whether or not the client reads, and the requests
-//! that it starts together can be batched.
+//! Runs the requests of one call in a single task, so that requests that start together can be batched. The task
+//! finishes whether or not the client reads.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -35,8 +35,8 @@ impl<T: Send + 'static> Outcomes<T> {
         let outcomes = futures::stream::iter(requests).map(answer).buffered(at_once).ready_chunks(at_once);
         let running = tokio::spawn(async move {
             let mut outcomes = std::pin::pin!(outcomes);
-            while let Some(some) = outcomes.next().await {
-                if sender.send(some).await.is_err() {
+            while let Some(batch) = outcomes.next().await {
+                if sender.send(batch).await.is_err() {
                     return;
                 }
             }
@@ -49,9 +49,9 @@ impl<T> Stream for Outcomes<T> {
     type Item = Result<Vec<T>, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Some(some) = ready!(self.ready.poll_recv(context)) {
-            self.left = self.left.saturating_sub(some.len());
-            return Poll::Ready(Some(Ok(some)));
+        if let Some(batch) = ready!(self.ready.poll_recv(context)) {
+            self.left = self.left.saturating_sub(batch.len());
+            return Poll::Ready(Some(Ok(batch)));
         }
         let lost = std::mem::take(&mut self.left);
         if lost == 0 {

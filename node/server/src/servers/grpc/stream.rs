@@ -53,7 +53,7 @@ pub(super) struct StreamCaller {
     /// The span of the stream; `None` if it is not traced.
     traced: Option<Arc<OpenSpan>>,
     request_id: Option<RequestId>,
-    /// The requests are messages of a topic, which are never ranked.
+    /// Whether the requests are Kafka messages of a stream job. The rows of such requests are never ranked.
     is_of_messages: bool,
 }
 
@@ -78,12 +78,12 @@ pub(super) fn answers(
     let requests = requests.take_until(stopping.clone().cancelled_owned());
     let answers = in_order(requests, answer, move |answer| answer.at_once(answer_bytes_max))
         .map(move |answer| in_stream_form(answer, status_wanted));
-    let farewell = futures::stream::once(async move {
+    let shutdown_error = futures::stream::once(async move {
         stopping
             .is_cancelled()
             .then(|| Err(Status::unavailable("this node is stopping; open the stream on another one")))
     });
-    let answers = answers.chain(farewell.filter_map(std::future::ready));
+    let answers = answers.chain(shutdown_error.filter_map(std::future::ready));
     Box::pin(end_at_first_error(answers))
 }
 

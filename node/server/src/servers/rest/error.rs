@@ -38,7 +38,7 @@ impl RestError {
         Self { status, text: text.into(), retry_after: None, in_object: false, is_logged: false, reply: None }
     }
 
-    /// The inference logs its own errors, with the name of their model.
+    /// For a failed prediction. It is not logged again, because `Inference` has logged it with the model's name.
     pub(super) fn from_prediction(error: InferError) -> Self {
         Self { is_logged: true, ..error.into() }
     }

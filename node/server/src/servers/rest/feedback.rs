@@ -1,4 +1,5 @@
 //! `POST /v1/feedback` takes one object, an array of objects, or one object on each line (NDJSON).
+//! Each object is a ground-truth label or a reward for an earlier prediction.
 
 use std::sync::Arc;
 
@@ -124,11 +125,11 @@ fn parsed(item: Result<FeedbackItem, RequestError>) -> Result<ParsedFeedback, Re
 }
 
 fn render(answer: &Receipt) -> Value {
-    let mut formatted = json!({ "verdict": answer.verdict.name(), "counted": answer.counted });
+    let mut result = json!({ "verdict": answer.verdict.name(), "counted": answer.counted });
     if !answer.reason.is_empty() {
-        formatted["reason"] = Value::from(answer.reason.as_str());
+        result["reason"] = Value::from(answer.reason.as_str());
     }
-    formatted
+    result
 }
 
 fn status_of(verdict: Disposition) -> StatusCode {

@@ -40,7 +40,7 @@ const JSON_BYTES: HeaderName = HeaderName::from_static("inference-header-content
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const IMAGE: &[u8] = b"image/";
-/// Usual number of headers of a response: its format, its decision and its request.
+/// Usual number of response headers: the content type, the routing details and the request id.
 const ANSWER_HEADERS: usize = 12;
 
 /// Handles a plain prediction. Returns the request if the router has to handle it.
@@ -117,7 +117,7 @@ where
     let inference = &node.running()?.inference;
     let json_bytes = json_bytes(headers)?;
     let upload = json_bytes.is_none().then(|| Upload::new(headers, &body)).flatten();
-    // Here an image has always been a file, whatever its first bytes are.
+    // For compatibility, an `image/*` body counts as a file here, whatever its first bytes are.
     let upload = upload.or_else(|| (json_bytes.is_none() && is_image(headers)).then_some(Upload::File));
     let DecodedBody { mut request, form } = match (json_bytes, upload) {
         (Some(0), _) => {
@@ -125,7 +125,7 @@ where
             decode_raw(body, &metadata.inputs)?
         }
         (_, Some(upload)) => {
-            // Errors about fields describe the model.
+            // Errors about fields reveal the model's schema, so the permission is checked first.
             caller.auth.models.check(&target.model).map_err(InferError::from)?;
             let min_epoch = starling_headers::min_epoch(headers)?;
             let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;

@@ -1,5 +1,5 @@
-//! The load header of ORCA. If a request has the header `endpoint-load-metrics-format`, its response reports
-//! how loaded this node is.
+//! Reports this node's load to load balancers in the ORCA format (Open Request Cost Aggregation), if a request has the
+//! header `endpoint-load-metrics-format`.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 

@@ -45,7 +45,7 @@ pub(super) async fn answer(
     let query: QueryBody = serde_json::from_slice(&body).map_err(|error| {
         RestError::bad_request(format!("the body must be such as {{\"sql\": \"SELECT …\"}}: {error}"))
     })?;
-    let kind = match query.format {
+    let content_type = match query.format {
         AnswerFormat::Table => "text/plain; charset=utf-8",
         AnswerFormat::Json => "application/json",
         AnswerFormat::Csv => "text/csv; charset=utf-8",
@@ -72,7 +72,7 @@ pub(super) async fn answer(
     let notes: String =
         answered.notes.join("; ").chars().filter(|letter| (' '..='~').contains(letter)).collect();
     let head = [
-        (header::CONTENT_TYPE, kind.to_owned()),
+        (header::CONTENT_TYPE, content_type.to_owned()),
         (header::HeaderName::from_static("x-starling-notes"), notes),
     ];
     let head = head.into_iter().filter(|(_, value)| !value.is_empty());

@@ -7,11 +7,12 @@ use starling_serving::context::AsSent;
 use starling_serving::request_schema::ranking::ServedList;
 
 pub(super) trait ResponseFormat: Send + 'static {
+    /// Details of how the client sent the request that its tensors do not show. Empty by default.
     fn as_sent(&self) -> AsSent {
         AsSent::default()
     }
 
-    /// The response has only the returned rows of the request, in their order.
+    /// Called after ranking: the response has only the rows that the list returns, in the list's order.
     fn keep_rows(&mut self, _: &ServedList) {}
 
     /// Number of raw bytes in the outputs that are written as JSON.

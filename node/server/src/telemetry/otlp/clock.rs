@@ -2,8 +2,7 @@
 
 use std::time::Instant;
 
-/// The current time on both clocks. It is read again for each message, because the machine's clock may be
-/// set.
+/// The current time on both clocks. It is read again for each export message, because the wall clock may be adjusted.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     pub(super) now: Instant,

@@ -1,5 +1,4 @@
-//! Sends messages to a Collector, or to a service that speaks its protocol, and tries again while that can
-//! help.
+//! Sends OTLP messages to an OpenTelemetry Collector or a compatible service, and retries transient failures.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -38,6 +37,7 @@ pub(super) struct OtlpSender {
     dropped: IntCounter,
     /// Cancelled when the node stops. Then each message is sent only once.
     end: CancellationToken,
+    /// Whether the last attempt to send failed.
     is_away: bool,
     complained_at: Option<Instant>,
 }
@@ -87,8 +87,9 @@ impl OtlpSender {
             if !failure.is_transient || attempt == ATTEMPTS_MAX || self.end.is_cancelled() {
                 break;
             }
-            let named = failure.pause.filter(|pause| !pause.is_zero());
-            let pause = named.map_or_else(|| backoff.next_wait(), |pause| pause.min(NAMED_PAUSE_MAX));
+            let requested_pause = failure.pause.filter(|pause| !pause.is_zero());
+            let pause =
+                requested_pause.map_or_else(|| backoff.next_wait(), |pause| pause.min(NAMED_PAUSE_MAX));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.end.cancelled() => {}

@@ -64,8 +64,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogExportLayer {
         }
         fields.attributes.push(text("target", target));
         for span in context.event_scope(event).into_iter().flatten() {
-            if let Some(of_span) = span.extensions().get::<Fields>() {
-                fields.add(of_span);
+            if let Some(span_fields) = span.extensions().get::<Fields>() {
+                fields.add(span_fields);
             }
         }
         let now = Clock::read().unix_nanos;
@@ -89,7 +89,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogExportLayer {
 #[derive(Debug, Default)]
 struct Fields {
     message: String,
-    /// Only lines of the crate `log` have it here.
+    /// The original target of a line that came through the `log` crate.
     target: Option<String>,
     attributes: Vec<KeyValue>,
     trace_id: Vec<u8>,
@@ -101,14 +101,14 @@ impl Fields {
     }
 
     /// Adds the fields that are not set yet. Nested spans may have the same fields.
-    fn add(&mut self, of_span: &Self) {
-        for attribute in &of_span.attributes {
+    fn add(&mut self, span_fields: &Self) {
+        for attribute in &span_fields.attributes {
             if self.attributes.iter().all(|known| known.key != attribute.key) {
                 self.attributes.push(attribute.clone());
             }
         }
         if self.trace_id.is_empty() {
-            self.trace_id.clone_from(&of_span.trace_id);
+            self.trace_id.clone_from(&span_fields.trace_id);
         }
     }
 }

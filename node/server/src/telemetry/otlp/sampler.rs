@@ -12,7 +12,7 @@ use super::propagators::{Propagator, trace_state};
 /// services choose the same traces.
 const ALL: u64 = 1 << 63;
 
-/// By default, the caller decides, and no trace begins here.
+/// By default, a request is traced only if its caller's trace is sampled, and this node starts no traces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sampler {
     /// Whether a request with a `traceparent` is traced if its caller is.
@@ -37,7 +37,7 @@ impl Sampler {
         !self.follows_caller && self.taken == 0
     }
 
-    /// Returns the caller of the first span, if the request is traced.
+    /// Returns the parent context for the request's first span, if the request is traced.
     fn choose(
         self,
         caller: Option<Traceparent>,

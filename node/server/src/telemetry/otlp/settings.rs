@@ -298,10 +298,10 @@ impl OtelVariables {
                 // Baggage is not passed on to feature stores.
                 "baggage" | "none" => None,
                 other => {
-                    let formatted =
+                    let format_name =
                         if matches!(other, "xray" | "ottrace") { other } else { "an unknown format" };
                     self.warn(format!(
-                        "OTEL_PROPAGATORS names {formatted}, which is not supported; use tracecontext, b3, b3multi or jaeger"
+                        "OTEL_PROPAGATORS names {format_name}, which is not supported; use tracecontext, b3, b3multi or jaeger"
                     ));
                     continue;
                 }

@@ -33,10 +33,10 @@ pub(super) fn described(span: Span, clock: Clock) -> Message {
         attributes.push(text("starling.version", routed.version.version.label.to_string()));
         attributes.push(text("starling.decision", routed.decision.to_string()));
     }
-    let ending = Ending::new(&span.work, span.code);
-    attributes.extend(ending.code);
-    attributes.extend(ending.error.as_deref().map(|error| text("error.type", error)));
-    let status = if ending.error.is_some() { StatusCode::Error } else { StatusCode::Unset };
+    let outcome = Ending::new(&span.work, span.code);
+    attributes.extend(outcome.code);
+    attributes.extend(outcome.error.as_deref().map(|error| text("error.type", error)));
+    let status = if outcome.error.is_some() { StatusCode::Error } else { StatusCode::Unset };
     let (name, kind) = match span.work {
         SpanWork::Call { method } => {
             attributes.extend([text("rpc.system.name", "grpc"), text("rpc.method", method.as_str())]);

@@ -104,8 +104,9 @@ impl OtelVariables {
 
 fn is_supported(name: &str) -> bool {
     let is_option = |rest: &str| {
-        let of_signal = ["TRACES_", "METRICS_", "LOGS_"].iter().find_map(|signal| rest.strip_prefix(signal));
-        EXPORTER_OPTIONS.contains(&of_signal.unwrap_or(rest))
+        let without_signal =
+            ["TRACES_", "METRICS_", "LOGS_"].iter().find_map(|signal| rest.strip_prefix(signal));
+        EXPORTER_OPTIONS.contains(&without_signal.unwrap_or(rest))
     };
     SUPPORTED.contains(&name) || name.strip_prefix(EXPORTER).is_some_and(is_option)
 }

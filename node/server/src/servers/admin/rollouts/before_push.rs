@@ -108,7 +108,7 @@ fn make_ready(
     apply(state, ModelCommand::MarkReady { model: model.clone(), ordinal })
 }
 
-/// The start makes these checks too, but its advice is for manifests.
+/// Starting a rollout makes the same checks, but its messages refer to manifest fields instead of flags.
 fn check_callers(
     state: &State,
     model: &Model,

@@ -1,4 +1,5 @@
-//! Builds the commands that depend on the current state: they resolve versions and the names of the arms.
+//! Builds the rollout commands that depend on the current state, by resolving versions and the names of experiment
+//! arms. A *plan* is a rollout's spec.
 
 use std::sync::Arc;
 

@@ -60,8 +60,8 @@ impl PeerRolloutService {
         &self,
         request: Request<GatePointsRequest>,
     ) -> Result<Response<GatePoints>, Status> {
-        let seen = self.node.running()?.rollouts.gate_store();
-        Ok(Response::new(seen.points(request.get_ref())))
+        let store = self.node.running()?.rollouts.gate_store();
+        Ok(Response::new(store.points(request.get_ref())))
     }
 }
 
@@ -117,8 +117,9 @@ async fn until<T, F: Future<Output = Result<T, Status>>>(
             Ok(Err(status)) => status,
             Err(_) => Status::unavailable("no response in time"),
         };
-        let passing = matches!(refused.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded);
-        if !passing || Instant::now() + RETRY_INTERVAL >= deadline {
+        let is_transient =
+            matches!(refused.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded);
+        if !is_transient || Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(refused);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

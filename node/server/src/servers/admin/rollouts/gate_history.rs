@@ -1,4 +1,4 @@
-//! Returns the values of a rollout's gates over time.
+//! Returns the values of a rollout's *gates* over time. A gate is a metric check that a new version must pass.
 
 use std::sync::Arc;
 
@@ -22,8 +22,8 @@ pub(super) async fn history(
     let state = lists::state(running, request.stale, timeout).await?.state;
     let rollout = state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
     models.check(rollout.spec.model.as_str())?;
-    let seen = running.rollouts.gate_store();
-    let copied = if request.stale { Ok(()) } else { seen.copy(rollout.started_at.get()).await };
+    let store = running.rollouts.gate_store();
+    let copied = if request.stale { Ok(()) } else { store.copy(rollout.started_at.get()).await };
     let labels = VersionLabels::from_state(&state, rollout);
     let series = |GateSeries { requirement, version, points }: GateSeries| {
         let (gate, guardrail) = match &requirement {
@@ -32,12 +32,12 @@ pub(super) async fn history(
         };
         wire::GateSeries { gate, guardrail, version: labels.label(version), points }
     };
-    let gates = seen.get(rollout).into_iter().map(series).collect();
+    let gates = store.get(rollout).into_iter().map(series).collect();
     let difference = |(arm, points)| wire::GateSeries {
         version: labels.label(arm),
         points,
         ..wire::GateSeries::default()
     };
-    let differences = seen.differences(rollout).into_iter().map(difference).collect();
+    let differences = store.differences(rollout).into_iter().map(difference).collect();
     Ok(GateHistoryResponse { gates, differences, problem: copied.err().unwrap_or_default() })
 }

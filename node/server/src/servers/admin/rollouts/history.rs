@@ -94,15 +94,16 @@ async fn start_of_newest(
     within: Range<u64>,
     timeout: Duration,
 ) -> Result<u64, Status> {
-    let mut left = request.newest as usize;
+    let mut remaining = request.newest as usize;
     let mut next = Some(LogIndex::new(within.end));
-    while let Some(before) = next.filter(|before| left > 0 && before.get() > within.start) {
+    while let Some(before) = next.filter(|before| remaining > 0 && before.get() > within.start) {
         let name = request.name.clone();
         let is_wanted = move |record: &HistoryRecord| matches!(&record.event, Event::Rollout(event) if event.rollout().is_some_and(|it| it.as_str() == name));
-        let older = page_back(running, LogIndex::new(within.start)..before, left, timeout, is_wanted).await?;
-        left = left.saturating_sub(older.records.len());
+        let older =
+            page_back(running, LogIndex::new(within.start)..before, remaining, timeout, is_wanted).await?;
+        remaining = remaining.saturating_sub(older.records.len());
         next = older.before;
-        if left == 0 {
+        if remaining == 0 {
             return Ok(older
                 .records
                 .iter()

@@ -1,4 +1,5 @@
-//! Converts wall-clock times to log time. Events carry both clocks, so the events around a moment are used.
+//! Converts wall-clock times to *log time*, the cluster's monotonic clock, to discard a rollout's rewards in a window.
+//! Events carry both clocks, so the events around a moment are used. Rewards are summed in time buckets (*slices*).
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The service `Rollouts`. Writes become commands of the log. The leader serves queries about counts and
-//! gates.
+//! The gRPC service `Rollouts`. Writes become commands in the Raft log. The leader serves queries about request counts
+//! and *gates*, the metric checks that a new version must pass.
 
 mod before_push;
 mod commands;

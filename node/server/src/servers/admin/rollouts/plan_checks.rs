@@ -1,5 +1,5 @@
-//! Checks a plan before it is proposed, and names the path of the wrong field. It finds versions that do not
-//! exist, and plans that cannot succeed. The log makes the final decision.
+//! Checks a rollout's spec (its *plan*) before it is proposed, and names the path of the invalid field. Finds versions
+//! that do not exist, and plans that cannot succeed. The state machine makes the final decision.
 
 use starling_control::contacts::Contact;
 use starling_control::contacts::outbox::CONTACT;

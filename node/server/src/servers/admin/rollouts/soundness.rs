@@ -1,5 +1,5 @@
-//! Refuses plans that cannot succeed. These rules apply only before a plan is proposed, not when it is
-//! applied: the log may hold older plans that break them, and every node must apply those in the same way.
+//! Refuses rollout specs (*plans*) that cannot succeed. These rules are checked only before a plan is proposed: the
+//! Raft log may hold older plans that break them, and every node must apply those plans in the same way.
 
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{GateTest, Guardrail, Micro, Reward, RewardKind, Strategy};

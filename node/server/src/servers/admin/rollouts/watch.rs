@@ -25,7 +25,7 @@ pub(super) fn stream(
     // Only one report waits for a slow client, so that it gets a recent one next.
     streams::stream(node, 1, move |node, sender| async move {
         let running = node.running()?;
-        let every = match request.every_ms {
+        let interval = match request.every_ms {
             0 => EVERY,
             millis => Duration::from_millis(millis).max(EVERY_LEAST),
         };
@@ -34,20 +34,20 @@ pub(super) fn stream(
             let state = running.consensus.applied().state;
             let known = state.rollouts.get(&request.name);
             models.check(known.map_or("", |rollout| rollout.spec.model.as_str()))?;
-            let (visible, over) = match (reported, known) {
+            let (visible, is_finished) = match (reported, known) {
                 (Ok(report), _) => {
-                    let over = report.finished_unix_us > 0;
-                    (report, over)
+                    let is_finished = report.finished_unix_us > 0;
+                    (report, is_finished)
                 }
                 (Err(problem), Some(known)) => {
                     (Rollout { problem, ..to_wire::rollout(&state, known) }, known.is_over())
                 }
                 (Err(_), None) => return Err(unknown(&request.name)),
             };
-            if sender.send(Ok(visible)).await.is_err() || over {
+            if sender.send(Ok(visible)).await.is_err() || is_finished {
                 return Ok(());
             }
-            tokio::time::sleep(every).await;
+            tokio::time::sleep(interval).await;
         }
     })
 }

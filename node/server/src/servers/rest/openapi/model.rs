@@ -1,5 +1,5 @@
-//! Builds the document of one model: the prediction routes of the server's document, with the model's own fields and
-//! an example. It has one request form for each route and no unions, of which generators make broken clients.
+//! Builds the OpenAPI document of one model: the server's prediction routes, with the model's own fields and an
+//! example. Each route has one request schema, because code generators produce broken clients from unions.
 
 use serde_json::{Map, Value, json};
 use starling_api::example_request::Example;
@@ -173,11 +173,11 @@ fn prediction_schema(schema: &RequestSchema) -> Value {
 
 /// Describes one row's value of a tensor.
 fn value_schema(element: Value, shape: &[i64]) -> Value {
-    let of_row = match shape {
-        [-1 | 1, of_row @ ..] => of_row,
+    let row_shape = match shape {
+        [-1 | 1, row_shape @ ..] => row_shape,
         complete => complete,
     };
-    of_row.iter().rev().fold(element, |items, length| match length {
+    row_shape.iter().rev().fold(element, |items, length| match length {
         0.. => json!({ "type": "array", "items": items, "minItems": length, "maxItems": length }),
         _ => json!({ "type": "array", "items": items }),
     })

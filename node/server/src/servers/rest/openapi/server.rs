@@ -1,4 +1,4 @@
-//! Builds the document of all REST routes from `api.yaml`.
+//! Builds the OpenAPI document of all REST routes from `api.yaml`.
 
 use std::sync::LazyLock;
 
@@ -37,7 +37,7 @@ struct Operation {
     /// Adds to the responses, or replaces them.
     #[serde(default)]
     responses: Map<String, Value>,
-    /// Whether a successful response has the headers about the decision.
+    /// Whether a successful response has the `x-starling-*` headers that describe its routing.
     #[serde(default)]
     predicts: bool,
     /// Whether the body may also be a file, or a form with files.

@@ -1,4 +1,6 @@
 //! Writes the outputs of a prediction as plain JSON, in the format that matches the request's envelope.
+//! An *envelope* is the JSON object around the rows. *Kept* fields are request fields that pass through to the
+//! response. A *contract* is the request and response shape of a remote service that a version replaces.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -182,20 +184,20 @@ impl RowsAnswer {
     /// Chooses the layout. For an MLflow model at `/invocations`, it is that of MLflow's own server, which follows
     /// what `predict` returned. That server does not have the probabilities that Starling adds to a classifier.
     fn layout<'a>(&self, answer: &'a ModelInferResponse, fields: &mut Vec<Field<'a>>) -> Layout {
-        let of_mlflow = answer.parameters.get(MLFLOW_FORM_PARAMETER).and_then(|form| form.as_text());
-        let of_mlflow =
-            if self.dialect == Dialect::Mlflow && self.kept.is_empty() { of_mlflow } else { None };
+        let mlflow_form = answer.parameters.get(MLFLOW_FORM_PARAMETER).and_then(|form| form.as_text());
+        let mlflow_form =
+            if self.dialect == Dialect::Mlflow && self.kept.is_empty() { mlflow_form } else { None };
         let is_unnamed = fields.first().is_some_and(|field| field.name == UNNAMED_OUTPUT);
         let is_by_row =
             self.form == AnswerForm::Predictions && fields.iter().all(|field| field.has_rows(self.rows));
-        if let Some(name) = of_mlflow.and_then(|form| form.strip_prefix("series:"))
+        if let Some(name) = mlflow_form.and_then(|form| form.strip_prefix("series:"))
             && is_unnamed
         {
             fields.truncate(1);
             fields[0].name = name;
             return Layout::Records;
         }
-        match of_mlflow {
+        match mlflow_form {
             Some("value") if is_unnamed && self.rows == 1 => Layout::Value,
             Some("value" | "values") if is_unnamed => Layout::Values,
             Some("record") if self.rows == 1 => Layout::Record,

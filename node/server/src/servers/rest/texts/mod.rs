@@ -58,16 +58,17 @@ fn metadata(node: &Node, models: &ModelPatterns, model: &str) -> Result<ModelMet
     let inference = &node.running()?.inference;
     let mut metadata = inference.model_metadata(model, "")?;
     let schema = inference.request_schema(model, "")?;
-    // The metadata has keys in place of looked-up inputs. Texts go to the inputs themselves, if they may override them.
-    let own = || schema.fields.iter().take(schema.main.field_count);
-    let sources = || own().filter_map(|field| field.looked_up.as_ref());
+    // The metadata lists lookup keys instead of the inputs that a feature store fills. If callers may override those
+    // inputs, the texts go to the inputs directly.
+    let main_fields = || schema.fields.iter().take(schema.main.field_count);
+    let sources = || main_fields().filter_map(|field| field.looked_up.as_ref());
     if sources().next().is_some() && sources().all(|source| source.is_overridable) {
         let input = |field: &RequestField| {
             let name = field.name.clone();
             let datatype = field.data_type?.name().to_owned();
             (name != PROMPT_NAME).then(|| TensorMetadata { name, datatype, shape: field.shape.clone() })
         };
-        metadata.inputs = own().filter_map(input).collect();
+        metadata.inputs = main_fields().filter_map(input).collect();
     }
     Ok(metadata)
 }
@@ -107,8 +108,9 @@ fn refuse_unsupported<const N: usize>(fields: [(&str, bool, &str); N]) -> Result
 
 /// Names and shapes of tensors, for errors.
 fn describe(tensors: &[TensorMetadata]) -> String {
-    let one = |tensor: &TensorMetadata| format!("'{}' {} {:?}", tensor.name, tensor.datatype, tensor.shape);
-    tensors.iter().map(one).collect::<Vec<_>>().join(", ")
+    let describe_tensor =
+        |tensor: &TensorMetadata| format!("'{}' {} {:?}", tensor.name, tensor.datatype, tensor.shape);
+    tensors.iter().map(describe_tensor).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
