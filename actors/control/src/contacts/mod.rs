@@ -103,13 +103,30 @@ impl Contact {
         let secrets: Vec<&Secret> = match self {
             Self::Slack(Slack { url }) => vec![url],
             Self::Webhook(Webhook { url, secret }) => url.secret().into_iter().chain(secret).collect(),
-            Self::PagerDuty(PagerDuty { routing_key, .. }) => vec![routing_key],
             Self::Email(Email { password, .. }) => password.iter().collect(),
             Self::Alertmanager(Alertmanager { url }) => url.secret().into_iter().collect(),
-            Self::GitHub(GitHub { token, url, .. }) => {
+            Self::GitHub(GitHub { token, url, .. })
+            | Self::PagerDuty(PagerDuty { routing_key: token, url }) => {
                 url.iter().filter_map(Address::secret).chain([token]).collect()
             }
         };
         secrets.into_iter().try_for_each(|secret| secret.read().map(drop))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    #[test]
+    fn a_contact_needs_the_secret_with_its_address_too() {
+        let key = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&key, "key").unwrap();
+        let is_ready = |url: serde_json::Value| {
+            let spec =
+                serde_json::json!({ "pagerduty": { "routingKey": { "file": key.path() }, "url": url } });
+            serde_json::from_value::<Contact>(spec).unwrap().require_secrets().is_ok()
+        };
+        assert!(is_ready(serde_json::Value::Null));
+        assert!(!is_ready(serde_json::json!({ "file": key.path().with_extension("missing") })));
     }
 }

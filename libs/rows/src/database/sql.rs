@@ -89,6 +89,7 @@ fn escaped_text(rest: &str) -> Option<usize> {
         match letter {
             _ if is_escaped => is_escaped = false,
             '\\' => is_escaped = true,
+            '\'' if rest[offset..].starts_with("''") => is_escaped = true,
             '\'' => return Some(offset + 1),
             _ => {}
         }
@@ -109,6 +110,7 @@ mod tests {
             ("-- first\nSELECT 1 -- one\n + 2", "-- first\nSELECT 1 -- one\n + 2"),
             ("SELECT '; -- it''s'", "SELECT '; -- it''s'"),
             ("SELECT E'it\\'s -- ' -- x", "SELECT E'it\\'s -- '"),
+            (r"SELECT E'a''b\'c';", r"SELECT E'a''b\'c'"),
             ("SELECT \"a--b\" FROM t;", "SELECT \"a--b\" FROM t"),
             ("SELECT $a$ ' -- $a$ -- x", "SELECT $a$ ' -- $a$"),
             ("SELECT a$b, 'ä' FROM tä --x", "SELECT a$b, 'ä' FROM tä"),

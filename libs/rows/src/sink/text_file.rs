@@ -8,6 +8,7 @@ use datafusion::arrow::array::{ArrayRef, RecordBatch, StringBuilder};
 use datafusion::arrow::csv;
 use datafusion::arrow::datatypes::{Field, FieldRef, Schema, SchemaRef};
 use datafusion::arrow::json::writer::{EncoderOptions, LineDelimited, WriterBuilder, make_encoder};
+use starling_tensors::spreadsheet::marked;
 
 use super::csv_text::as_text;
 use super::encoder::FileWriter;
@@ -93,7 +94,10 @@ fn flat(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
     let mut columns: Vec<ArrayRef> = Vec::with_capacity(rows.num_columns());
     for (field, column) in rows.schema_ref().fields().iter().zip(rows.columns()) {
         let column = if field.data_type().is_nested() { as_json(field, column)? } else { as_text(column) };
-        fields.push(Arc::new(Field::new(field.name(), column.data_type().clone(), true)));
+        // Programs read a column such as `@timestamp` by its name, which calls nothing.
+        let name =
+            if field.name().contains(['=', '(', '|']) { marked(field.name()) } else { field.name().into() };
+        fields.push(Arc::new(Field::new(name, column.data_type().clone(), true)));
         columns.push(column);
     }
     Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?)
@@ -183,5 +187,14 @@ mod tests {
         text.finish().unwrap();
         let expected: String = (0..5_000).chain([7]).map(|id| format!("{id}\n")).collect();
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), format!("id\n{expected}"));
+    }
+
+    #[test]
+    fn the_name_of_a_column_is_not_run_as_a_formula() {
+        let ids: ArrayRef = Arc::new(Int64Array::from(vec![1]));
+        let names = ["=A1", "@SUM(A1)", "@timestamp", "plan=free"];
+        let rows = RecordBatch::try_from_iter(names.map(|name| (name, Arc::clone(&ids)))).unwrap();
+        let text = LineFormat::Csv { delimiter: b',' }.formatted(&rows, true).unwrap();
+        assert_eq!(text, b"'=A1,'@SUM(A1),@timestamp,plan=free\n1,1,1,1\n");
     }
 }

@@ -164,7 +164,7 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(LIMITS, "max_concurrent_streams", Field::Integer(1, 100_000, |s| &mut s.max_concurrent_streams), "1024",
         "Maximum number of concurrent requests on one HTTP/2 connection."),
     key(LIMITS, "header_read_timeout", Field::Duration(MILLISECOND, DAY, |s| &mut s.header_read_timeout), "30s",
-        "Time limit for slow senders. It applies to the headers of an HTTP/1.1 request, to each further part of a request body (1 KiB plus a sixteenth of what has arrived), to the whole rest of a refused body, and to a new connection that sends nothing. A gRPC stream can be idle between messages indefinitely."),
+        "Time limit for slow senders. It applies to the headers of an HTTP/1.1 request, to each further part of a request body (a sixteenth of what has arrived, and at least 1 KiB), to the whole rest of a refused body, and to a new connection that sends nothing. A gRPC stream can be idle between messages indefinitely."),
     key(LIMITS, "client_timeout", Field::Duration(SECOND, DAY, |s| &mut s.client_timeout), "90s",
         "A connection is closed if its client reads none of its pending responses, or does not answer a keepalive probe, for this long. Idle connections to live clients stay open."),
     key(LIMITS, "admin_timeout", Field::Duration(SECOND, DAY, |s| &mut s.admin_timeout), "30s",

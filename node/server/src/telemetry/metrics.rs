@@ -76,7 +76,7 @@ impl Metrics {
             connections_closed: registry.counters(
                 "starling_connections_given_up_total",
                 &["port", "reason"],
-                "Stalled client connections that were closed, by port and reason (nothing_taken, slow_head).",
+                "Stalled client connections that were closed, by port and reason (nothing_taken, nothing_said, slow_head).",
             )?,
             unsent_answer_bytes: registry.gauge(
                 "starling_unsent_answer_bytes",
