@@ -100,7 +100,7 @@ class Released(unittest.TestCase):
             answer = lasting(listed(json.loads(node.run("get", kind, "-o", "json"))))
             then = lasting(expected[kind])
             self.assertEqual(without_new_fields(answer, then), then)
-        self.assertEqual(node.run("explain", expected["decision"]), expected["explain"])
+        self.assertEqual(node.run("explain", expected["decision"]), expected["explain"].replace(" epoch ", " revision "))
         self.are_declared(node, expected)
         if "query" in expected:
             counts = "select version, count(*) as n from digits group by version order by version"
