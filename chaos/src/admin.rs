@@ -121,7 +121,8 @@ impl Admin {
         .await
     }
 
-    /// Adds a fence to a model's route, or removes it.
+    /// Adds a fence to a model's route, or removes it. A fence makes a change of the traffic split take effect on
+    /// all nodes atomically.
     pub async fn set_fence(&self, model: &str, fence: wire::WhenCutOff) -> Result<wire::WriteResponse> {
         let request = wire::SetFenceRequest {
             model: model.to_owned(),
@@ -333,13 +334,13 @@ impl Admin {
         .await
     }
 
-    // Calls one node after the other until one gives a final answer.
+    // Calls one node after the other until one gives a final response. Reads use this function too.
     async fn write<T, F>(&self, call: impl Fn(AdminClient<Channel>) -> F) -> Result<T>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let deadline = Instant::now() + WRITE_LIMIT;
-        let mut last = String::new();
+        let mut last_error = String::new();
         for channel in self.nodes.iter().cycle() {
             if Instant::now() >= deadline {
                 break;
@@ -347,14 +348,14 @@ impl Admin {
             match tokio::time::timeout(CALL_LIMIT, call(AdminClient::new(channel.clone()))).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) if is_transient(&status) => {
-                    last = format!("{}: {}", status.code(), status.message())
+                    last_error = format!("{}: {}", status.code(), status.message())
                 }
                 Ok(Err(status)) => return Err(status.into()),
-                Err(_) => last = format!("no answer within {CALL_LIMIT:?}"),
+                Err(_) => last_error = format!("no answer within {CALL_LIMIT:?}"),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-        bail!("no node answered within {WRITE_LIMIT:?}; the last one: {last}")
+        bail!("no node answered within {WRITE_LIMIT:?}; the last one: {last_error}")
     }
 }
 

@@ -23,6 +23,7 @@ use crate::site::TestPaths;
 
 /// Number of keys. The order of messages is checked for each key.
 const KEYS: u64 = 50;
+/// Time that the broker gets to acknowledge the last messages of a writer.
 const TAKEN_WITHIN: Duration = Duration::from_secs(60);
 const WRITE_EVERY: Duration = Duration::from_millis(2);
 /// If no message comes for this long, the topic is read completely.
@@ -72,12 +73,12 @@ impl Broker {
         SocketAddr::from((Ipv4Addr::LOCALHOST, self.port.port))
     }
 
-    fn run(&self, what: &str, more: &[&str]) -> Result<()> {
+    fn run(&self, action: &str, args: &[&str]) -> Result<()> {
         let script = self.script.display();
-        let output = Command::new(&self.script).arg(what).arg(self.folder.path()).args(more).output();
+        let output = Command::new(&self.script).arg(action).arg(self.folder.path()).args(args).output();
         let output = output.with_context(|| format!("cannot run {script}"))?;
         let message = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{script} {what}: {message}");
+        ensure!(output.status.success(), "{script} {action}: {message}");
         Ok(())
     }
 
@@ -124,9 +125,9 @@ impl Broker {
                 producer.poll(WRITE_EVERY);
             }
             producer.flush(TAKEN_WITHIN)?;
-            let mut taken = producer.context().0.lock().clone();
-            taken.sort_unstable();
-            Ok(taken)
+            let mut accepted = producer.context().0.lock().clone();
+            accepted.sort_unstable();
+            Ok(accepted)
         });
         Ok(TopicWriter { is_over, thread })
     }
@@ -145,12 +146,12 @@ impl Broker {
         consumer.subscribe(&[topic])?;
         let mut read = Vec::new();
         let deadline = Instant::now() + limit;
-        let mut last = Instant::now();
-        while Instant::now() < deadline && (read.len() < enough || last.elapsed() < QUIET) {
+        let mut last_message_at = Instant::now();
+        while Instant::now() < deadline && (read.len() < enough || last_message_at.elapsed() < QUIET) {
             if let Some(Ok(message)) = consumer.poll(Duration::from_millis(200)) {
                 let key = String::from_utf8_lossy(message.key().unwrap_or_default()).into_owned();
                 read.push((key, message.payload().unwrap_or_default().to_vec()));
-                last = Instant::now();
+                last_message_at = Instant::now();
             }
         }
         Ok(read)

@@ -1,5 +1,5 @@
-//! A client of the cluster. It has a home node, and uses other nodes if that one does not answer. Each retry
-//! is reported with its cause.
+//! An inference client that retries. It prefers one node, its home node, and uses the others if that node fails.
+//! Each retry is reported with its cause.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -83,17 +83,17 @@ impl RetryingClient {
         let mut node = if Instant::now() < self.home_again_at { (self.home + 1) % nodes } else { self.home };
         let mut attempts = 0;
         loop {
-            let miss = match self.attempt(node, request).await {
+            let failure = match self.attempt(node, request).await {
                 Ok(response) => return Ok(response),
-                Err(miss) => miss,
+                Err(failure) => failure,
             };
             if node == self.home {
                 self.home_again_at = Instant::now() + HOME_AGAIN_AFTER;
             }
-            if !miss.cause.is_transient() || Instant::now() >= deadline {
-                return Err(miss);
+            if !failure.cause.is_transient() || Instant::now() >= deadline {
+                return Err(failure);
             }
-            missed(miss);
+            missed(failure);
             attempts += 1;
             node = (node + 1) % nodes;
             if attempts % nodes == 0 {
@@ -109,13 +109,13 @@ impl RetryingClient {
     ) -> Result<ModelInferResponse, FailedAttempt> {
         let mut resends = 0;
         loop {
-            let miss = match self.send(node, request).await {
+            let failure = match self.send(node, request).await {
                 Ok(response) => return Ok(response),
-                Err(miss) => miss,
+                Err(failure) => failure,
             };
             self.links[node] = None;
-            if miss.cause != Cause::Unsent || resends == RESENDS_MAX {
-                return Err(miss);
+            if failure.cause != Cause::Unsent || resends == RESENDS_MAX {
+                return Err(failure);
             }
             resends += 1;
         }
@@ -166,12 +166,12 @@ impl RetryingClient {
 }
 
 fn described(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut words = vec![error.to_string()];
+    let mut messages = vec![error.to_string()];
     let mut source = error.source();
     while let Some(error) = source {
-        words.push(error.to_string());
+        messages.push(error.to_string());
         source = error.source();
     }
-    words.dedup();
-    words.join(": ")
+    messages.dedup();
+    messages.join(": ")
 }

@@ -198,9 +198,9 @@ impl TestCluster {
     pub fn free_ports(&mut self, index: usize) -> Result<Ports> {
         let host = self.host(index);
         let mut port = || -> Result<u16> {
-            let kept = ReservedPort::on(host)?;
-            let port = kept.port;
-            self.kept_ports.push(kept);
+            let reserved = ReservedPort::on(host)?;
+            let port = reserved.port;
+            self.kept_ports.push(reserved);
             Ok(port)
         };
         Ok(Ports { rest: port()?, grpc: port()?, metrics: port()?, peer: port()? })
@@ -386,7 +386,7 @@ impl TestCluster {
     }
 
     /// Pushes a digit model, waits until it is ready on all nodes, and routes to it. Returns the epoch of the
-    /// route.
+    /// route. The epoch is the route's revision.
     pub async fn serve_digits(&mut self, label: &str, file: &Path) -> Result<u64> {
         let admin = self.admin()?;
         let nodes = self.running().len();

@@ -73,11 +73,11 @@ pub struct DigitPrediction {
     pub label: i64,
     /// Version that ran.
     pub version: String,
-    /// Epoch of the route that chose the version.
+    /// Revision of the route that chose the version.
     pub epoch: u64,
     /// Node that ran the version.
     pub node: String,
-    /// Id of the decision, which feedback refers to.
+    /// Prediction id, which feedback refers to.
     pub decision: String,
     /// Rollout that the request was part of; empty if there was none.
     pub rollout: String,

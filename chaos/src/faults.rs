@@ -10,7 +10,8 @@ use crate::cluster::{START_LIMIT, TestCluster};
 use crate::process::children;
 use crate::scenarios::SETTLE_LIMIT;
 
-/// A node that is unresponsive for longer loses its parts and its partitions.
+/// Length of a pause or network partition. It is long enough for the node's job parts and Kafka partitions to be
+/// reassigned.
 const SILENCE: Duration = Duration::from_secs(25);
 /// Index in the network, after the three nodes, of an external system such as a broker.
 pub const OUTSIDE: usize = 3;
@@ -25,7 +26,7 @@ pub enum JobFault {
     KillAll,
     /// Pauses a node for longer than the others wait for it.
     PauseNode,
-    /// Partitions a node for as long. It continues to work, and its messages arrive afterwards.
+    /// Partitions a node for `SILENCE`. The node continues to work, and its messages arrive afterwards.
     CutOff,
 }
 
@@ -36,7 +37,7 @@ impl JobFault {
 
 /// Causes the fault, and waits until all nodes have the same log again.
 pub async fn inject(cluster: &mut TestCluster, fault: JobFault, random: &mut StdRng) -> Result<()> {
-    let any = random.random_range(0..3);
+    let victim = random.random_range(0..3);
     match fault {
         JobFault::KillWorker => {
             for pid in (0..3).flat_map(|node| children(cluster.nodes()[node].pid())) {
@@ -48,8 +49,8 @@ pub async fn inject(cluster: &mut TestCluster, fault: JobFault, random: &mut Std
             }
         }
         JobFault::KillNode => {
-            cluster.node(any).kill().await?;
-            cluster.restart(any).await?;
+            cluster.node(victim).kill().await?;
+            cluster.restart(victim).await?;
         }
         JobFault::KillLeader => {
             let leader = cluster.leader(SETTLE_LIMIT).await?;
@@ -69,13 +70,13 @@ pub async fn inject(cluster: &mut TestCluster, fault: JobFault, random: &mut Std
             }
         }
         JobFault::PauseNode => {
-            cluster.node(any).pause()?;
+            cluster.node(victim).pause()?;
             tokio::time::sleep(SILENCE).await;
-            cluster.node(any).resume()?;
+            cluster.node(victim).resume()?;
         }
         JobFault::CutOff => {
-            let others: Vec<usize> = (0..=OUTSIDE).filter(|other| *other != any).collect();
-            cluster.network().partition(&[&[any], &others]);
+            let others: Vec<usize> = (0..=OUTSIDE).filter(|other| *other != victim).collect();
+            cluster.network().partition(&[&[victim], &others]);
             tokio::time::sleep(SILENCE).await;
             cluster.network().heal();
         }

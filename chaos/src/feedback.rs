@@ -23,22 +23,22 @@ const AGAIN_AFTER: Duration = Duration::from_millis(50);
 /// Sends all rewards from the channel, and returns the number of accepted ones. Fails if no node accepts a
 /// batch within a minute.
 pub async fn send_rewards(targets: Targets, mut rewards: mpsc::Receiver<SentReward>) -> Result<u64> {
-    let mut taken = 0;
+    let mut accepted = 0;
     let mut node = 0;
     let mut batch = Vec::with_capacity(BATCH_MAX);
     while rewards.recv_many(&mut batch, BATCH_MAX).await > 0 {
         let items = batch.drain(..).map(item).collect();
         let request = RecordRequest { items, wait_counted: false };
         let answer = record(&targets, &mut node, &request).await?;
-        taken += answer.results.iter().filter(|result| is_taken(result.verdict())).count() as u64;
+        accepted += answer.results.iter().filter(|result| is_taken(result.verdict())).count() as u64;
         node += 1;
     }
-    Ok(taken)
+    Ok(accepted)
 }
 
 async fn record(targets: &Targets, node: &mut usize, request: &RecordRequest) -> Result<RecordResponse> {
     let give_up_at = Instant::now() + BATCH_LIMIT;
-    let mut last;
+    let mut last_error;
     loop {
         let Some(address) = targets.get(*node % targets.count()) else { bail!("there is no such node") };
         let mut client = FeedbackClient::new(channel(&address)?);
@@ -46,11 +46,11 @@ async fn record(targets: &Targets, node: &mut usize, request: &RecordRequest) ->
         call.set_timeout(CALL_LIMIT);
         match tokio::time::timeout(CALL_LIMIT, client.record(call)).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
-            Ok(Err(status)) => last = format!("{:?}: {}", status.code(), status.message()),
-            Err(_) => last = format!("no answer within {CALL_LIMIT:?}"),
+            Ok(Err(status)) => last_error = format!("{:?}: {}", status.code(), status.message()),
+            Err(_) => last_error = format!("no answer within {CALL_LIMIT:?}"),
         }
         if Instant::now() >= give_up_at {
-            bail!("no node took a batch of rewards within {BATCH_LIMIT:?}; the last one: {last}");
+            bail!("no node took a batch of rewards within {BATCH_LIMIT:?}; the last one: {last_error}");
         }
         *node += 1;
         tokio::time::sleep(AGAIN_AFTER).await;

@@ -1,5 +1,6 @@
-//! Sends closed-loop traffic to all nodes. Each worker sends the next image when the previous one is
-//! answered. The outcomes are counted by phase and node.
+//! Sends closed-loop traffic to all nodes. Each worker sends the next image when the previous one is answered. The
+//! outcomes are counted by phase and node. A phase is a named period of a scenario, a miss is a failed attempt, and
+//! a worker's home node is the node that it tries first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -101,7 +102,7 @@ pub struct LoadStats {
     pub client_latency: BTreeMap<(String, usize), ClientLatency>,
     /// Phases in the order in which they ended, with their durations.
     pub lasted: Vec<(String, Duration)>,
-    /// Largest epoch in a response.
+    /// Highest route revision in any response.
     pub newest_epoch: u64,
 }
 
@@ -222,6 +223,7 @@ impl Load {
         Self { inner, ledgers, workers }
     }
 
+    /// Ends the current phase and starts a new one.
     pub fn phase(&self, name: &str) {
         let mut phase = self.inner.phase.lock();
         let (ended, since) = std::mem::replace(&mut *phase, (name.to_owned(), Instant::now()));

@@ -1,5 +1,6 @@
-//! Simulates network faults without root privileges. Each node advertises the address of a proxy, which finds
-//! out which node connects. A cut link holds all bytes without an error, like a network that drops packets.
+//! Simulates network faults without root privileges. Each node advertises the address of a proxy, which finds out
+//! which node connects. A cut link holds all bytes without an error, like a network that drops packets. The dialler
+//! of a connection is the node that opened it.
 
 mod dialler;
 
@@ -156,10 +157,10 @@ impl Proxy {
             return Dialler::Node(*node);
         }
         let dialled = self.advertised;
-        let is_before_node = directory.pids.contains_key(&self.node);
+        let proxies_a_node = directory.pids.contains_key(&self.node);
         let found = tokio::task::spawn_blocking(move || directory.look_up(source, dialled)).await;
         let found = found.unwrap_or(Dialler::Gone);
-        if found == Dialler::Stranger && is_before_node {
+        if found == Dialler::Stranger && proxies_a_node {
             self.strangers.fetch_add(1, Ordering::Relaxed);
         }
         found
@@ -171,14 +172,14 @@ impl Proxy {
             Dialler::Stranger => None,
             Dialler::Gone => return,
         };
-        let mut there = Direction { rules: self.rules.clone(), dialled, is_reply: false };
-        let back = Direction { is_reply: true, ..there.clone() };
+        let mut forward = Direction { rules: self.rules.clone(), dialled, is_reply: false };
+        let back = Direction { is_reply: true, ..forward.clone() };
         // If the dialler gives up while the link is cut, the node never learns of the connection.
         let mut first_bytes = Vec::new();
         loop {
             tokio::select! {
                 biased;
-                is_open = there.open() => if is_open { break } else { return },
+                is_open = forward.open() => if is_open { break } else { return },
                 read = from_peer.read_buf(&mut first_bytes), if first_bytes.len() < BUFFER_BYTES => {
                     if matches!(read, Ok(0) | Err(_)) {
                         return;
@@ -195,7 +196,7 @@ impl Proxy {
         let (node_read, node_write) = to_node.into_split();
         // The connection ends when one direction ends.
         tokio::select! {
-            () = there.pump(peer_read, node_write) => {}
+            () = forward.pump(peer_read, node_write) => {}
             () = back.pump(node_read, peer_write) => {}
         }
     }

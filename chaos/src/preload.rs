@@ -14,13 +14,13 @@ const SOURCES: [(&str, &str); 2] = [
     ("clock_shift.c", include_str!("../tests/native/clock_shift.c")),
     ("node_faults.c", include_str!("../tests/native/node_faults.c")),
 ];
-// The layout of `struct faults`.
+// Byte offsets in `struct faults` of `node_faults.c`.
 const CLOCK_OFFSET: u64 = 0;
 const SYNC_OFFSET: u64 = 8;
 const LOAD_OFFSET: u64 = 16;
 const MODEL_OFFSET: u64 = 24;
 const FILE_BYTES: usize = 64;
-/// The end of a digest that identifies a model file.
+/// Number of trailing characters of a digest that identify a model file.
 const DIGEST_CHARACTERS: usize = 32;
 
 /// The compiled library, and a file for each node through which its faults are set.

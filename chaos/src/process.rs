@@ -324,12 +324,12 @@ fn port_of(address: &str) -> Result<u16> {
 }
 
 /// Child processes of a process, such as those in which a node runs jobs.
-pub fn children(of: u32) -> Vec<u32> {
+pub fn children(parent_pid: u32) -> Vec<u32> {
     let child = |entry: std::fs::DirEntry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
         let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
         let parent = stat.rsplit(')').next()?.split_whitespace().nth(1)?;
-        (parent.parse() == Ok(of)).then_some(pid)
+        (parent.parse() == Ok(parent_pid)).then_some(pid)
     };
     std::fs::read_dir("/proc").into_iter().flatten().filter_map(Result::ok).filter_map(child).collect()
 }

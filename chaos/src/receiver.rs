@@ -28,6 +28,7 @@ pub struct WebhookReceiver {
 
 #[derive(Debug, Default)]
 struct Inbox {
+    /// Whether webhooks are refused with status 503.
     is_unwell: bool,
     refused: usize,
     received: Vec<Value>,

@@ -11,6 +11,7 @@ use crate::load::{LoadStats, MissKind, Misses};
 struct Finding {
     what: String,
     value: String,
+    /// Whether the check passed; `None` for a value without a check.
     held: Option<bool>,
 }
 

@@ -89,15 +89,15 @@ pub async fn apply(cluster: &mut TestCluster, manifest: &Path) -> Result<String>
 /// All events of a rollout so far, in order.
 pub async fn history(admin: &Admin, name: &str) -> Result<Vec<ObservedEvent>> {
     let records = admin.events(0).await?;
-    let of_rollouts = records.into_iter().filter(|record| record.kind.starts_with("Rollout"));
-    let mut happenings = Vec::new();
-    for record in of_rollouts {
+    let rollout_records = records.into_iter().filter(|record| record.kind.starts_with("Rollout"));
+    let mut events = Vec::new();
+    for record in rollout_records {
         let happening = happening(record)?;
         if happening.fields.name == name {
-            happenings.push(happening);
+            events.push(happening);
         }
     }
-    Ok(happenings)
+    Ok(events)
 }
 
 fn happening(record: wire::EventRecord) -> Result<ObservedEvent> {
@@ -117,13 +117,13 @@ pub async fn happened(
 ) -> Result<Vec<ObservedEvent>> {
     let admin = cluster.admin()?;
     wait::until(&format!("{kind} of {name}"), limit, || async {
-        let happenings = history(&admin, name).await?;
-        let count = happenings.iter().filter(|happening| happening.kind == kind).count();
+        let events = history(&admin, name).await?;
+        let count = events.iter().filter(|happening| happening.kind == kind).count();
         if count < at_least {
-            let last = happenings.last().map_or("nothing", |happening| happening.kind.as_str());
+            let last = events.last().map_or("nothing", |happening| happening.kind.as_str());
             bail!("{count} of {at_least} times; the last thing that happened is {last}");
         }
-        Ok(happenings)
+        Ok(events)
     })
     .await
 }
@@ -134,11 +134,11 @@ pub async fn over(cluster: &mut TestCluster, name: &str, limit: Duration) -> Res
 }
 
 /// Checks that every stage began once, in order, and that the rollout finished once.
-pub fn each_step_once(happenings: &[ObservedEvent]) -> Result<()> {
-    let stages: Vec<u32> = happenings.iter().filter_map(|happening| happening.fields.stage).collect();
+pub fn each_step_once(events: &[ObservedEvent]) -> Result<()> {
+    let stages: Vec<u32> = events.iter().filter_map(|happening| happening.fields.stage).collect();
     let expected: Vec<u32> = (1..=stages.len() as u32).collect();
     ensure!(stages == expected, "the stages entered are {stages:?}");
-    let ends = happenings.iter().filter(|happening| happening.kind == "RolloutFinished").count();
+    let ends = events.iter().filter(|happening| happening.kind == "RolloutFinished").count();
     ensure!(ends == 1, "it ended {ends} times");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The lines of a history other than the reads and writes of routes.
+//! The lines of a history file, other than the reads and writes of routes. An epoch is a revision of a route.
 //!
 //! Times are nanoseconds since the start of the run, by one monotonic clock. A `node` is the position of a
 //! server in the run, from 0. A `node_id` is the id that the cluster gave to it.
@@ -210,14 +210,14 @@ pub enum RequestOutcome {
     Unknown,
 }
 
-/// The requests of that model as one part of the cluster has counted them.
+/// The number of [`CountedRequest`]s according to one part of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CountReading {
     pub at_ns: u64,
     /// `stage`, `route` or `alert`.
     pub source: String,
     pub requests: u64,
-    /// Absent if they were not read.
+    /// Absent if the error count was not read.
     pub errors: Option<u64>,
     /// The clients have stopped, and the cluster has healed.
     pub is_final: bool,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// A disk that needs longer than this for each `fsync` makes its node unhealthy.
 const SYNC_MS_MAX: u64 = 1_000;
 
-/// The line is repeated as the fault continues. The faults of a run do not overlap.
+/// A fault is written to the history again each time it progresses. The faults of a run do not overlap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FaultEvent {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::process::children;
 
-/// The kernel's table of sockets is read in chunks while it changes, and may lack an existing socket.
+/// Number of attempts. The kernel's socket table changes while it is read, so one read may miss a socket.
 const LOOK_UPS: usize = 4;
 /// Java, and so a Kafka broker, connects to IPv4 addresses through IPv6 sockets.
 const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];

@@ -1,4 +1,5 @@
-//! Works out which nodes and links a step of the schedule hits. Pure.
+//! Works out which nodes and links a step of the schedule hits. Pure. The holder is the node that has loaded the
+//! workload's single-replica model.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -39,6 +40,7 @@ impl Roles {
         order
     }
 
+    /// Returns the nodes that were started without `--non-voting`.
     fn ordinary(&self, nodes: &[usize]) -> Vec<usize> {
         nodes.iter().copied().filter(|node| !self.non_voting.contains(node)).collect()
     }
@@ -179,7 +181,7 @@ pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
             fault.sync_ms = HANGING_MS;
             format!("the disk of {name} hangs")
         }
-        // A wrong clock excuses no failure.
+        // The checks allow failures on `touched` nodes, but a wrong clock must cause none.
         FaultAction::Clock => {
             fault.touched.clear();
             String::new()

@@ -21,10 +21,10 @@ use crate::scenarios::STOP_LIMIT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const VERIFY_AGAIN_AFTER: Duration = Duration::from_millis(500);
-/// Longest wait for all votes to be back in place. The next fault begins in any case.
+/// Longest wait for the cluster to have its full number of voters again. The next fault begins in any case.
 const VOTES_LIMIT_NS: u64 = 15_000_000_000;
-/// While nodes get SIGTERM, the model with one replica takes this long to load, as a large one would.
-/// Otherwise requests would simply outwait a holder that stops without handing the model over.
+/// Load time of the single-replica model while nodes get SIGTERM. With a fast load, requests would succeed even if
+/// the model's node stopped without handing the model over.
 const SLOW_LOAD: Duration = Duration::from_secs(4);
 
 pub(super) struct Injector<'a> {
@@ -77,7 +77,7 @@ impl<'a> Injector<'a> {
         Ok(self.ensure_running().inspect_err(|error| self.report(error)).is_ok())
     }
 
-    /// Returns whether the cluster has healed. An error is something that a node did wrong.
+    /// Causes and repairs one fault. Returns whether the cluster has healed. An error means that a node misbehaved.
     async fn strike(&mut self, step: &FaultStep, mut fault: FaultEvent) -> Result<bool> {
         self.recorder.record(HistoryEvent::Fault(fault.clone()));
         self.apply(step, &fault).await.with_context(|| fault.description.clone())?;
@@ -154,8 +154,8 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
-    /// A lasting fault is kept beyond its time until a deploy has finished, or is overdue. So a busy machine
-    /// makes a run longer instead of making it fail.
+    /// Waits for the duration of the fault. A long fault is extended until a deploy has finished or is overdue, so
+    /// that a busy machine makes a run longer instead of making it fail.
     async fn hold(&self, step: &FaultStep, fault: &FaultEvent) {
         let applied_ns = self.recorder.now_ns();
         let duration = Duration::from_secs(step.lasts_s);
@@ -166,7 +166,7 @@ impl<'a> Injector<'a> {
         }
     }
 
-    /// Never returns.
+    /// Restores and cuts the links repeatedly if the fault is `Flapping`. Never returns.
     async fn flap(&self, step: &FaultStep, fault: &FaultEvent) {
         let FaultAction::Flapping { period_ms } = step.action else { return std::future::pending().await };
         for links in [&[][..], &fault.cut].into_iter().cycle() {

@@ -30,7 +30,8 @@ use self::schedule::{Schedule, ScheduleSpec};
 use self::testbed::{SharedFiles, Testbed};
 use crate::site::TestPaths;
 
-/// The load is light, so that several runs fit on a small machine.
+/// Time between two bursts of route reads and writes. The load is light, so that several runs fit on a small
+/// machine.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The options of a run, apart from its seed and its report folder.
@@ -94,12 +95,12 @@ pub async fn run(
     on_event: impl Fn(&str),
 ) -> Result<CheckReport> {
     let model = options.model.as_deref().map_or_else(|| Ok(TestModel::built_in()), TestModel::read)?;
-    let equipment = SharedFiles::prepare().await?;
+    let shared_files = SharedFiles::prepare().await?;
     let schedule = Schedule::draw(ScheduleSpec {
         seed,
         nodes: usize::from(options.nodes),
         duration_s: options.duration.as_secs(),
-        faults: kinds(options, &equipment)?,
+        faults: kinds(options, &shared_files)?,
         target: options.target,
         non_voting: testbed::has_flag(site, "--non-voting").await?,
         tls: options.tls,
@@ -112,7 +113,8 @@ pub async fn run(
     let mut extras = Extras::prepare(site, &options.extras)?;
     let nodes = schedule.plan.nodes;
     let args = [extras.node_args(), options.node_args.clone()].concat();
-    let mut testbed = Box::pin(Testbed::start(site, equipment, (nodes, schedule.tls), &args, logs)).await?;
+    let mut testbed =
+        Box::pin(Testbed::start(site, shared_files, (nodes, schedule.tls), &args, logs)).await?;
     Box::pin(extras.start(&mut testbed.cluster)).await?;
     let recorder = RunRecorder::create(
         &report.join("history.jsonl"),
@@ -165,7 +167,7 @@ pub async fn run(
 }
 
 /// The kinds of faults to choose from. One that is impossible is refused by name.
-fn kinds(options: &Options, equipment: &SharedFiles) -> Result<Vec<FaultKind>> {
+fn kinds(options: &Options, shared_files: &SharedFiles) -> Result<Vec<FaultKind>> {
     let has_ring = options.nodes >= 4;
     ensure!(
         has_ring || !options.faults.contains(&FaultKind::Ring),
@@ -181,7 +183,7 @@ fn kinds(options: &Options, equipment: &SharedFiles) -> Result<Vec<FaultKind>> {
     let kinds: Vec<FaultKind> = FaultKind::value_variants().iter().copied().filter(is_wanted).collect();
     let preloaded: Vec<String> =
         kinds.iter().filter(|kind| kind.needs_preload()).map(FaultKind::to_string).collect();
-    if let Err(error) = &equipment.preload
+    if let Err(error) = &shared_files.preload
         && !preloaded.is_empty()
     {
         bail!(

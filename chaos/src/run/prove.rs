@@ -44,14 +44,14 @@ pub async fn prove(
     let mut results: Vec<_> =
         futures::stream::iter(seeds).map(run_seed).buffer_unordered(parallel).collect().await;
     results.sort_unstable();
-    let others = results.iter().filter(|(_, has_passed, _)| !has_passed);
-    let others: Vec<String> = others.map(|(seed, ..)| seed.to_string()).collect();
-    let mut total = format!("{} of {} seeds passed", results.len() - others.len(), results.len());
-    if !others.is_empty() {
-        total = format!("{total}; not passed: {}", others.join(", "));
+    let failed_seeds = results.iter().filter(|(_, has_passed, _)| !has_passed);
+    let failed_seeds: Vec<String> = failed_seeds.map(|(seed, ..)| seed.to_string()).collect();
+    let mut total = format!("{} of {} seeds passed", results.len() - failed_seeds.len(), results.len());
+    if !failed_seeds.is_empty() {
+        total = format!("{total}; not passed: {}", failed_seeds.join(", "));
     }
     println!("{total}\nreports: {}", reports.display());
     let lines: Vec<String> = results.into_iter().map(|(_, _, text)| text).chain([total]).collect();
     std::fs::write(reports.join("summary.txt"), lines.join("\n") + "\n")?;
-    Ok(others.is_empty())
+    Ok(failed_seeds.is_empty())
 }

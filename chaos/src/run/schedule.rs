@@ -13,7 +13,8 @@ use serde::Serialize;
 pub(super) const SCALE_STEP: usize = 3;
 /// Each node of a run has its own loopback addresses, which run out after this many.
 const STARTED_NODES_MAX: usize = 90;
-/// Longer than the checks give the cluster to notice a fault and to accept writes again.
+/// Duration of a long fault. It exceeds the time that the checks give the cluster to notice a fault and to accept
+/// writes again.
 const LASTING_S: std::ops::RangeInclusive<u64> = 22..=25;
 const BRIEF_S: std::ops::RangeInclusive<u64> = 2..=5;
 /// Time that is planned for causing a fault and for healing after it. The next fault waits if it takes longer.
@@ -158,7 +159,7 @@ pub(super) struct FaultStep {
     #[serde(flatten)]
     pub(super) action: FaultAction,
     pub(super) target: FaultTarget,
-    /// Orders the other nodes.
+    /// Seed for the random order of the nodes other than the target.
     pub(super) shuffle: u32,
     /// The clock of the target jumps this far during the fault.
     pub(super) clock_jump_s: i64,
@@ -317,6 +318,7 @@ fn action(
     }
 }
 
+/// Whether the fault gets a long duration (`LASTING_S`) instead of a brief one.
 fn duration(action: FaultAction, is_brief: bool) -> bool {
     match action {
         FaultAction::Join | FaultAction::Leave | FaultAction::ScaleOut { .. } | FaultAction::Clock => false,

@@ -1,5 +1,5 @@
-//! Lets a model fail, and kills the leader while the alert is pending and again while it fires. Contacts must
-//! be notified exactly once that it fires, and once that it is resolved.
+//! Lets a model fail, and kills the leader while the alert is pending and again while it fires. Contacts must be
+//! notified exactly once that it fires, and once that it is resolved. A contact is a notification channel.
 
 use std::time::{Duration, Instant};
 
@@ -47,7 +47,7 @@ spec:
 pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     let (oncall, oncall_port) = WebhookReceiver::start(None).await?;
-    let (people, people_port) = WebhookReceiver::start(None).await?;
+    let (manager_receiver, people_port) = WebhookReceiver::start(None).await?;
     let manager = TestAlertmanager::start(site, people_port).await?;
     let mut cluster = TestCluster::start(site, ClusterConfig::patient(), 3).await?;
     // The model answers black images, and fails for all others.
@@ -61,21 +61,21 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     })
     .await?;
     starling(&mut cluster, &["apply", "-f", &manifest.display().to_string()]).await?;
-    let well = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well");
-    answers_more(&well, 100).await?;
-    well.stop().await?;
+    let healthy_load = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well");
+    answers_more(&healthy_load, 100).await?;
+    healthy_load.stop().await?;
     ensure!(
         oncall.received().is_empty(),
         "nothing was wrong, and notifications were sent: {:?}",
         oncall.received()
     );
 
-    let ill = Load::start(&cluster.targets(), digits::read(&site.models)?, GENTLE, "ill");
+    let failing_load = Load::start(&cluster.targets(), digits::read(&site.models)?, GENTLE, "ill");
     state(&mut cluster, "pending", FIRES_WITHIN).await?;
     let started = Instant::now();
     let first = kill_the_leader(&mut cluster).await?;
     wait::until("the notification that the alert fires", FIRES_WITHIN, || async {
-        ensure!(!oncall.received().is_empty() && !people.received().is_empty(), "nobody was");
+        ensure!(!oncall.received().is_empty() && !manager_receiver.received().is_empty(), "nobody was");
         Ok(())
     })
     .await?;
@@ -92,35 +92,41 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
         oncall.received().len() == 1,
     );
     back(&mut cluster, second).await?;
-    ill.stop().await?;
+    failing_load.stop().await?;
 
-    let well = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well again");
+    let healthy_load = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well again");
     wait::until("the notification that the alert is resolved", OVER_WITHIN, || async {
         let is_over = |received: Vec<Value>| received.len() > 1;
-        ensure!(is_over(oncall.received()) && is_over(people.received()), "nobody was");
+        ensure!(is_over(oncall.received()) && is_over(manager_receiver.received()), "nobody was");
         Ok(())
     })
     .await?;
-    well.stop().await?;
+    healthy_load.stop().await?;
     state(&mut cluster, "ok", SETTLE_LIMIT).await?;
 
-    let word = |body: &Value, field: &str| body[field].as_str().unwrap_or_default().to_owned();
+    let string_field = |body: &Value, field: &str| body[field].as_str().unwrap_or_default().to_owned();
     for body in oncall.received() {
-        report.info("sent to contact oncall", word(&body, "text").lines().next().unwrap_or_default());
+        report.info("sent to contact oncall", string_field(&body, "text").lines().next().unwrap_or_default());
     }
-    for body in people.received() {
+    for body in manager_receiver.received() {
         let labels = &body["alerts"][0]["labels"];
-        let about = format!("{} of {}", word(labels, "alertname"), word(labels, "model"));
-        report.info("sent by the Alertmanager", format!("{}: {about}", word(&body, "status")));
+        let about = format!("{} of {}", string_field(labels, "alertname"), string_field(labels, "model"));
+        report.info("sent by the Alertmanager", format!("{}: {about}", string_field(&body, "status")));
     }
-    let of_oncall: Vec<String> = oncall.received().iter().map(|body| word(body, "event")).collect();
-    let of_people: Vec<String> = people.received().iter().map(|body| word(body, "status")).collect();
+    let oncall_events: Vec<String> =
+        oncall.received().iter().map(|body| string_field(body, "event")).collect();
+    let manager_statuses: Vec<String> =
+        manager_receiver.received().iter().map(|body| string_field(body, "status")).collect();
     report.check(
         "oncall gets each notification once",
-        of_oncall.join(", "),
-        of_oncall == ["fires", "isOver"],
+        oncall_events.join(", "),
+        oncall_events == ["fires", "isOver"],
     );
-    report.check("and so does the Alertmanager", of_people.join(", "), of_people == ["firing", "resolved"]);
+    report.check(
+        "and so does the Alertmanager",
+        manager_statuses.join(", "),
+        manager_statuses == ["firing", "resolved"],
+    );
     Ok(report)
 }
 

@@ -22,6 +22,7 @@ use crate::wait;
 const SWEEP: LoadConfig = LoadConfig { workers_per_node: 1, pause: Duration::ZERO, draw: Draw::InTurn };
 /// This pause leaves enough processor time for three nodes, their elections and the clients.
 const STEADY_PAUSE: Duration = Duration::from_millis(2);
+/// Time for which traffic runs after a step, before the next step begins.
 const WATCHED: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Clone, Copy, Default)]

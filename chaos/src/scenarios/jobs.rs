@@ -72,7 +72,7 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
 /// Sends the same request to all nodes at once, as retried tasks of an orchestrator do. Returns the ids of the runs.
 async fn request_everywhere(cluster: &TestCluster) -> Result<BTreeSet<String>> {
     let request = async |server: &str| {
-        let words = [
+        let args = [
             "--server",
             server,
             "job",
@@ -85,7 +85,7 @@ async fn request_everywhere(cluster: &TestCluster) -> Result<BTreeSet<String>> {
             "-o",
             "json",
         ];
-        let (code, text) = run_to_end(cluster.site(), &words, SETTLE_LIMIT).await?;
+        let (code, text) = run_to_end(cluster.site(), &args, SETTLE_LIMIT).await?;
         ensure!(code == Some(0), "{text}");
         // Warnings on standard error follow the JSON.
         let run = serde_json::Deserializer::from_str(&text).into_iter::<Value>().next();
@@ -165,10 +165,10 @@ impl TestJob {
         let missing = all - rows.keys().filter(|id| **id < all).count() as u64;
         report.check("rows that are missing", missing.to_string(), missing == 0);
         report.check("rows that are there twice", twice.to_string(), twice == 0);
-        let left =
+        let leftovers =
             std::fs::read_dir(to.join("_starling"))?.filter_map(Result::ok).filter(|one| one.path().is_dir());
-        let left = left.count();
-        report.check("folders left behind", left.to_string(), left == 0);
+        let leftovers = leftovers.count();
+        report.check("folders left behind", leftovers.to_string(), leftovers == 0);
         Ok(())
     }
 }
@@ -203,9 +203,9 @@ fn answers(folder: &Path) -> Result<BTreeMap<u64, u64>> {
 
 /// The state of the job, and the number of parts whose output is written.
 async fn progress(cluster: &mut TestCluster) -> Result<(String, usize)> {
-    let formatted = starling(cluster, &["get", "jobs", "lake", "-o", "json", "--stale"]).await?;
-    let formatted: Value = serde_json::from_str(&formatted).context("the response is not JSON")?;
-    let details = formatted["status"]["details"].as_array().into_iter().flatten();
+    let job = starling(cluster, &["get", "jobs", "lake", "-o", "json", "--stale"]).await?;
+    let job: Value = serde_json::from_str(&job).context("the response is not JSON")?;
+    let details = job["status"]["details"].as_array().into_iter().flatten();
     let done = details.filter(|detail| detail.get("pieces").is_some()).count();
-    Ok((formatted["status"]["state"].as_str().unwrap_or_default().to_owned(), done))
+    Ok((job["status"]["state"].as_str().unwrap_or_default().to_owned(), done))
 }

@@ -29,8 +29,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     Ok(report)
 }
 
-/// Introduces the secret by two rolling restarts. In each of them, nodes of both kinds communicate with each
-/// other.
+/// Introduces the secret by two rolling restarts: the first makes TLS between nodes preferred, the second required.
 pub(super) async fn lock(cluster: &mut TestCluster, load: &Load) -> Result<()> {
     let file = cluster.folder().join("secret").display().to_string();
     starling(cluster, &["secret", "new", &file]).await?;
@@ -62,8 +61,8 @@ async fn change_the_secret(cluster: &mut TestCluster, load: &Load) -> Result<()>
         std::fs::write(&file, text)?;
         wait::until("all nodes to read it again", SETTLE_LIMIT, || async {
             for node in &cluster.nodes()[..3] {
-                let read = times_read(&node.spec().home)?;
-                ensure!(read > step, "{} has read it {read} times", node.spec().name);
+                let reloads = times_read(&node.spec().home)?;
+                ensure!(reloads > step, "{} has read it {reloads} times", node.spec().name);
             }
             Ok(())
         })

@@ -87,7 +87,7 @@ async fn strike(
     random: &mut StdRng,
 ) -> Result<()> {
     let running = cluster.running();
-    let any = *running.choose(random).context("no node runs")?;
+    let victim = *running.choose(random).context("no node runs")?;
     match fault {
         Fault::ReplaceAll => {
             for old in running {
@@ -103,31 +103,31 @@ async fn strike(
             }
         }
         Fault::OlderDisk => {
-            let data = cluster.node(any).spec().home.join("data");
+            let data = cluster.node(victim).spec().home.join("data");
             let older = cluster.folder().join("older");
-            cluster.node(any).terminate(STOP_LIMIT).await?;
+            cluster.node(victim).terminate(STOP_LIMIT).await?;
             copy_folder(&data, &older)?;
-            cluster.restart(any).await?;
+            cluster.restart(victim).await?;
             cluster.settled(SETTLE_LIMIT).await?;
             writes.more(cluster, 3).await?;
-            cluster.node(any).kill().await?;
+            cluster.node(victim).kill().await?;
             fs::remove_dir_all(&data)?;
             fs::rename(&older, &data)?;
-            cluster.restart(any).await?;
+            cluster.restart(victim).await?;
         }
         Fault::Copied => {
-            let mut spec = cluster.node(any).spec().clone();
-            cluster.node(any).terminate(STOP_LIMIT).await?;
+            let mut spec = cluster.node(victim).spec().clone();
+            cluster.node(victim).terminate(STOP_LIMIT).await?;
             spec.home = cluster.folder().join("copy");
-            copy_folder(&cluster.node(any).spec().home.join("data"), &spec.home.join("data"))?;
-            cluster.restart(any).await?;
+            copy_folder(&cluster.node(victim).spec().home.join("data"), &spec.home.join("data"))?;
+            cluster.restart(victim).await?;
             writes.more(cluster, 3).await?;
-            let others = cluster.running().into_iter().filter(|node| *node != any);
+            let others = cluster.running().into_iter().filter(|node| *node != victim);
             let join: Vec<String> = others.map(|node| cluster.nodes()[node].peer().to_string()).collect();
-            let ports = cluster.free_ports(any)?;
+            let ports = cluster.free_ports(victim)?;
             let copy = cluster.add_copy(spec, ports, &join.join(",")).await?;
             let ended = wait::until("one of two nodes with the same identity to exit", SETTLE_LIMIT, || {
-                let ended = [any, copy].into_iter().find(|node| !cluster.node(*node).is_running());
+                let ended = [victim, copy].into_iter().find(|node| !cluster.node(*node).is_running());
                 async move { ended.context("both run") }
             });
             let ended = ended.await?;
@@ -135,10 +135,10 @@ async fn strike(
             ensure!(status.code() == Some(2), "it ended with {status}, and would be started again for ever");
         }
         Fault::OtherAddress => {
-            cluster.node(any).terminate(STOP_LIMIT).await?;
-            let ports = cluster.free_ports(any)?;
-            cluster.start_again(any, ports, None).await?;
-            cluster.node(any).ready(START_LIMIT).await?;
+            cluster.node(victim).terminate(STOP_LIMIT).await?;
+            let ports = cluster.free_ports(victim)?;
+            cluster.start_again(victim, ports, None).await?;
+            cluster.node(victim).ready(START_LIMIT).await?;
         }
     }
     all_alive(cluster).await?;

@@ -1,6 +1,6 @@
-//! Partitions the leader from the other two nodes under traffic. It must continue to predict with its last
-//! epoch and report that it is partitioned, and refuse writes as unavailable. When the network is restored,
-//! it must use the new route.
+//! Partitions the leader from the other two nodes under traffic. It must continue to predict with its last epoch
+//! and report that it is partitioned, and refuse writes as unavailable. When the network is restored, it must use
+//! the new route. An epoch is a revision of the route.
 
 use std::time::Duration;
 
@@ -24,22 +24,22 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     cluster.add_version(MODEL, "v1", &site.digits_v1(), 3).await?;
     let epoch_before = load.ledger()?.newest_epoch;
 
-    let alone = cluster.leader(FAILOVER_LIMIT).await?;
-    let majority: Vec<usize> = (0..3).filter(|index| *index != alone).collect();
+    let isolated = cluster.leader(FAILOVER_LIMIT).await?;
+    let majority: Vec<usize> = (0..3).filter(|index| *index != isolated).collect();
     load.phase("partition");
-    cluster.network().partition(&[&[alone], &majority]);
+    cluster.network().partition(&[&[isolated], &majority]);
 
     let mut report = ChaosReport::default();
     // The majority elects a leader and changes the route. It cannot inform the node that is partitioned.
-    let cut_off = cluster.node(alone).node_id().context("a node without an id")?;
+    let isolated_id = cluster.node(isolated).node_id().context("a node without an id")?;
     let majority_addresses: Vec<_> = majority.iter().map(|index| cluster.nodes()[*index].grpc()).collect();
     let admin = Admin::new(&majority_addresses)?;
     let write = admin.set_route(MODEL, &[("v1", 1_000_000)]).await?;
     let new_leader = admin.status().await?.leader_id;
-    report.check("the majority has a leader of its own", new_leader.to_string(), new_leader != cut_off);
+    report.check("the majority has a leader of its own", new_leader.to_string(), new_leader != isolated_id);
 
     wait::until("the minority to report that it has no quorum", FAILOVER_LIMIT, || async {
-        match cluster.status_of(alone).await? {
+        match cluster.status_of(isolated).await? {
             status if status.quorum => bail!("it reports a quorum"),
             status if status.problem.is_empty() => bail!("it names no problem"),
             status => Ok(status),
@@ -48,7 +48,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     .await
     .map(|status| report.check("the minority reports it", status.problem, true))?;
 
-    let refusal = cluster.admin_of(alone)?.try_set_route(MODEL, "v2", REFUSAL_LIMIT).await;
+    let refusal = cluster.admin_of(isolated)?.try_set_route(MODEL, "v2", REFUSAL_LIMIT).await;
     let refusal = match refusal {
         Ok(write) => format!("accepted at {}", write.log_index),
         Err(status) if status.code() == Code::Unavailable => {
@@ -62,7 +62,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     }
 
     let images = digits::read(&site.models)?;
-    let address = cluster.nodes()[alone].grpc();
+    let address = cluster.nodes()[isolated].grpc();
     let mut client = caller::RetryingClient::new(caller::Targets::new(vec![address]), 0);
     let answer = client.infer(&images[0].request(), |_| {}).await;
     let prediction = match answer {
@@ -79,7 +79,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
     load.phase("healed");
     cluster.network().heal();
     cluster.settled(SETTLE_LIMIT).await?;
-    cluster.applied(alone, write.log_index, SETTLE_LIMIT).await?;
+    cluster.applied(isolated, write.log_index, SETTLE_LIMIT).await?;
     let ledger = load.stop().await?;
     report.check(
         "the new route reaches everyone",

@@ -27,7 +27,7 @@ const TRAFFIC: LoadConfig =
 const ROLLOUT_LIMIT: Duration = Duration::from_secs(90);
 const REWARDS_MAX: usize = 10_000;
 
-/// A rollout of the demo.
+/// One rollout of the scenario, with its expected outcome.
 struct Play {
     /// Name of the strategy in manifests.
     strategy: &'static str,
@@ -131,8 +131,8 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
 
     println!("Stopping the traffic and comparing the nodes' states");
     let ledger = load.stop().await?;
-    let result = sending.await.context("the sender of rewards has panicked")??;
-    report.check("rewards accepted", result.to_string(), result > 0);
+    let accepted_rewards = sending.await.context("the sender of rewards has panicked")??;
+    report.check("rewards accepted", accepted_rewards.to_string(), accepted_rewards > 0);
     let killed: Vec<(&str, usize)> =
         outcomes.iter().map(|outcome| (outcome.play.strategy, outcome.killed)).collect();
     report.traffic(&ledger, &cluster.names(), |kind| {
@@ -169,7 +169,7 @@ async fn run_one(cluster: &mut TestCluster, load: &Load, play: &'static Play) ->
 
 async fn check(cluster: &mut TestCluster, outcome: &Outcome, report: &mut ChaosReport) -> Result<()> {
     let Play { strategy, ending, left, .. } = outcome.play;
-    let last = outcome.happenings.iter().rev().find(|happening| happening.kind == "RolloutFinished");
+    let last = outcome.happenings.iter().rev().find(|event| event.kind == "RolloutFinished");
     let reported = last.and_then(|last| last.fields.ending.clone()).unwrap_or_default();
     report.check(format!("{strategy} ends as it should"), reported.clone(), reported == *ending);
     let once = each_step_once(&outcome.happenings);
@@ -177,12 +177,12 @@ async fn check(cluster: &mut TestCluster, outcome: &Outcome, report: &mut ChaosR
     report.check(format!("{strategy}: each step happened once"), value, once.is_ok());
     let routes = cluster.admin()?.routes(MODEL).await?;
     let weights = routes.first().map(|route| route.weights.clone()).unwrap_or_default();
-    let is_complete = matches!(weights.as_slice(), [only] if only.version == *left);
+    let has_all_traffic = matches!(weights.as_slice(), [only] if only.version == *left);
     let value = weights.iter().map(|weight| format!("{} {}", weight.version, weight.weight_ppm));
     report.check(
         format!("{strategy}: {left} has the route"),
         value.collect::<Vec<_>>().join(", "),
-        is_complete,
+        has_all_traffic,
     );
     report.info(format!("{strategy}: time without a leader"), milliseconds(outcome.leaderless));
     Ok(())
@@ -192,11 +192,11 @@ async fn check(cluster: &mut TestCluster, outcome: &Outcome, report: &mut ChaosR
 fn story(outcome: &Outcome) -> String {
     let since = outcome.happenings.first().map_or(0, |first| first.log_time_us);
     let mut lines = Vec::new();
-    for happening in &outcome.happenings {
-        let at = (happening.log_time_us - since) as f64 / 1e6;
-        let evidence: Vec<String> = happening.fields.evidence.iter().map(ToString::to_string).collect();
+    for event in &outcome.happenings {
+        let at = (event.log_time_us - since) as f64 / 1e6;
+        let evidence: Vec<String> = event.fields.evidence.iter().map(ToString::to_string).collect();
         let numbers = if evidence.is_empty() { String::new() } else { format!(" [{}]", evidence.join("; ")) };
-        lines.push(format!("  {at:6.1} s  {:<22} {}{numbers}", happening.kind, happening.fields.why));
+        lines.push(format!("  {at:6.1} s  {:<22} {}{numbers}", event.kind, event.fields.why));
     }
     lines.join("\n")
 }
@@ -205,7 +205,7 @@ fn table(outcomes: &[Outcome]) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_FULL_CONDENSED).set_header(["strategy", "ended", "after", "because"]);
     for outcome in outcomes {
-        let last = outcome.happenings.iter().rev().find(|happening| happening.kind == "RolloutFinished");
+        let last = outcome.happenings.iter().rev().find(|event| event.kind == "RolloutFinished");
         let (ending, reason) = last
             .map(|last| (last.fields.ending.clone().unwrap_or_default(), last.fields.why.clone()))
             .unwrap_or_default();

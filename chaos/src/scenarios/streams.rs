@@ -22,7 +22,7 @@ use crate::site::TestPaths;
 use crate::wait;
 
 const PARTITIONS: i32 = 4;
-/// One of this number of messages is a deletion, and another one lacks a field that the model needs.
+/// Each block of this many messages has one deletion, and one message without a field that the model needs.
 const ODD_ONE_IN: u64 = 40;
 const DEAD_LETTERS: &str = "scores.dead-letters";
 const ANSWERED_WITHIN: Duration = Duration::from_secs(180);
@@ -37,10 +37,10 @@ pub async fn run(site: &TestPaths, seed: u64, faults: usize) -> Result<ChaosRepo
     stream.start(&mut cluster, OUTSIDE).await?;
 
     // `None` is a crash of the broker.
-    let mut days: Vec<Option<JobFault>> = JobFault::ALL.into_iter().map(Some).chain([None]).collect();
-    days.shuffle(&mut random);
-    days.truncate(faults);
-    for day in &days {
+    let mut schedule: Vec<Option<JobFault>> = JobFault::ALL.into_iter().map(Some).chain([None]).collect();
+    schedule.shuffle(&mut random);
+    schedule.truncate(faults);
+    for day in &schedule {
         tokio::time::sleep(Duration::from_millis(random.random_range(2_000..8_000))).await;
         tracing::info!(?day, "fault");
         match day {
@@ -51,8 +51,10 @@ pub async fn run(site: &TestPaths, seed: u64, faults: usize) -> Result<ChaosRepo
             }
         }
     }
-    let happened: Vec<String> =
-        days.iter().map(|day| day.map_or("CrashBroker".to_owned(), |fault| format!("{fault:?}"))).collect();
+    let happened: Vec<String> = schedule
+        .iter()
+        .map(|day| day.map_or("CrashBroker".to_owned(), |fault| format!("{fault:?}")))
+        .collect();
     report.info("what happened", happened.join(", "));
     stream.finish(&mut report).await?;
     if !report.passed() {
@@ -117,12 +119,12 @@ impl TestStream {
         let writing = self.writing.context("the stream was not started")?;
         let sent = tokio::task::spawn_blocking(|| writing.end()).await??;
         let ended = Instant::now();
-        let of = |kind: Kind| {
+        let numbers_of = |kind: Kind| {
             sent.iter().copied().filter(|number| Kind::new(*number) == kind).collect::<Vec<u64>>()
         };
-        let rows = of(Kind::Row);
-        let deletions = of(Kind::Deletion);
-        let invalid = of(Kind::Invalid);
+        let rows = numbers_of(Kind::Row);
+        let deletions = numbers_of(Kind::Deletion);
+        let invalid = numbers_of(Kind::Invalid);
         let enough = rows.len() + deletions.len();
         let dead = invalid.len();
         let (read, dead_letters) = tokio::task::spawn_blocking(move || {

@@ -9,7 +9,7 @@ use crate::fault::FaultEvent;
 use crate::history::RunHistory;
 
 const TITLE: &str = "(g) Gates and alerts count what clients saw";
-/// Two report intervals.
+/// A node that stops abruptly may lose the counts of this period, which is two report intervals.
 const LOSS_NS: u64 = 2 * SECOND_NS;
 
 pub(super) fn check(history: &RunHistory) -> CheckResult {
@@ -32,8 +32,8 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         history.requests.iter().filter(|request| request.outcome == outcome && !may_be_lost(request)).count()
             as u64
     };
-    let least_errors = must_count(RequestOutcome::Failed);
-    let least = least_errors + must_count(RequestOutcome::Answered);
+    let min_errors = must_count(RequestOutcome::Failed);
+    let min_count = min_errors + must_count(RequestOutcome::Answered);
     let mut violations = Vec::new();
     for CountReading { at_ns, source, requests, errors, is_final, error } in &history.counts {
         let mut invalid =
@@ -43,43 +43,43 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
             continue;
         }
         let sent = || history.requests.iter().filter(|request| request.called_ns <= *at_ns);
-        let most_errors = sent().filter(|request| request.outcome != RequestOutcome::Answered).count() as u64;
+        let max_errors = sent().filter(|request| request.outcome != RequestOutcome::Answered).count() as u64;
         let bounds = [
-            ("requests", Some(*requests), least, sent().count() as u64),
-            ("errors", *errors, least_errors, most_errors),
+            ("requests", Some(*requests), min_count, sent().count() as u64),
+            ("errors", *errors, min_errors, max_errors),
         ];
-        for (name, counted, least, most) in bounds {
+        for (name, counted, min_count, most) in bounds {
             match counted {
                 Some(counted) if counted > most => {
                     invalid(format!("has {counted} {name}, and there were at most {most}"))
                 }
-                Some(counted) if *is_final && counted < least => {
-                    invalid(format!("has {counted} {name}, and at least {least} must count"));
+                Some(counted) if *is_final && counted < min_count => {
+                    invalid(format!("has {counted} {name}, and at least {min_count} must count"));
                 }
                 _ => {}
             }
         }
     }
-    let last = history.counts.iter().filter(|reading| reading.is_final && reading.error.is_empty());
-    let last: Vec<String> = last
+    let final_readings = history.counts.iter().filter(|reading| reading.is_final && reading.error.is_empty());
+    let final_readings: Vec<String> = final_readings
         .map(|one| format!("the {} has {} with {}", one.source, one.requests, one.errors.unwrap_or_default()))
         .collect();
     let summary = format!(
-        "of {} requests, {least} with {least_errors} errors must count; {}",
+        "of {} requests, {min_count} with {min_errors} errors must count; {}",
         history.requests.len(),
-        last.join(", ")
+        final_readings.join(", ")
     );
-    CheckResult::new(TITLE, !last.is_empty() && least > 0, summary, violations)
+    CheckResult::new(TITLE, !final_readings.is_empty() && min_count > 0, summary, violations)
 }
 
 /// Nodes that are killed, removed while they run, or stopped together with all others.
 fn nodes_without_last_report(fault: &FaultEvent) -> Vec<usize> {
-    let is_complete_cluster =
+    let stops_all_voters =
         fault.members.iter().all(|node| fault.down.contains(node) || fault.non_voting.contains(node));
     match fault.kind.as_str() {
         "kill" => fault.down.clone(),
         "leave" => fault.removed.clone(),
-        "sigterm" if is_complete_cluster => fault.down.clone(),
+        "sigterm" if stops_all_voters => fault.down.clone(),
         _ => Vec::new(),
     }
 }

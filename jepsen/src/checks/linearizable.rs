@@ -65,7 +65,7 @@ struct State<'a> {
     earliest_ns: u64,
     /// The state began at this time or earlier, because a result had shown it or a later state by then.
     latest_ns: u64,
-    /// The epoch that this result showed.
+    /// The epoch in the result that determined `latest_ns`.
     observed_epoch: u64,
 }
 

@@ -1,5 +1,6 @@
-//! Check (b): no prediction fails on an untouched node while a reachable node holds the model, and none comes
-//! from a version that no route named.
+//! Check (b): no prediction fails on an untouched node while a reachable node holds the model, and none comes from
+//! a version that no route named. A node is touched if a fault is aimed at it. A holder is a node that has the
+//! model loaded.
 
 use super::healing::healed_ns;
 use super::{CheckResult, UNKNOWN_FAULTS, Violation};
@@ -62,7 +63,7 @@ fn wrong_version(history: &RunHistory, prediction: &PredictionEvent) -> Option<V
     })
 }
 
-/// The predictions that one fault excuses.
+/// The predictions that are allowed to fail because of one fault.
 struct Exemption<'a> {
     fault: &'a FaultEvent,
     healed_ns: u64,

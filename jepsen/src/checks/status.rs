@@ -33,8 +33,8 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
                 violations.push(Violation { at_ns: status.called_ns, what });
             };
             if let Some(clean) = late().find(|status| status.is_clean()) {
-                let passed = seconds(clean.called_ns - from_ns);
-                report(clean, format!("reported no problem after {passed:.0} s"));
+                let elapsed_s = seconds(clean.called_ns - from_ns);
+                report(clean, format!("reported no problem after {elapsed_s:.0} s"));
             } else if let Some(last) = calls().next_back()
                 && last.returned_ns.saturating_sub(from_ns) >= NOTICE_BOUND_NS
                 && calls().rev().take(2).all(|status| !status.error.is_empty())

@@ -126,7 +126,8 @@ pub(super) async fn read_at_end(shared: &Shared) {
     }
 }
 
-/// Returns requests and errors. An alert shows a rounded ratio, so its errors take many calls and need `is_idle`.
+/// Returns the numbers of requests and errors. An alert shows only a rounded ratio, so its errors are found by
+/// binary search, and only if the traffic has stopped (`is_idle`).
 async fn read(shared: &Shared, source: &str, is_idle: bool) -> Result<(u64, Option<u64>)> {
     let model = model_name(shared);
     let counts: Vec<(u64, u64)> = match source {

@@ -1,4 +1,5 @@
-//! Deploys one version after the other: a push, then a canary until the version has all traffic.
+//! Deploys one version after the other: a push, then a canary until the version has all traffic. The epoch of a
+//! route (traffic split) is its revision: the Raft log index of its last change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +33,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Whether a fault is in effect during which no deploy has finished yet. A pause would count against the
-/// cluster.
+/// Whether a fault is in effect during which no deploy has finished yet. A pause would then use up the time that
+/// the progress check gives the cluster.
 fn awaits_deploy(history: &RunHistory) -> bool {
     history.faults.last().is_some_and(|fault| fault.ended_ns.is_none() && !has_deployed(history, fault))
 }

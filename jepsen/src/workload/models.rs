@@ -1,4 +1,5 @@
-//! Creates and deletes the workload's own models.
+//! Creates and deletes the workload's own models. The epoch of a route (traffic split) is its revision: the Raft
+//! log index of its last change.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::event::{HistoryEvent, ModelRole, RoutedVersions};
 pub(super) const TOTAL_PPM: u32 = 1_000_000;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const CHUNK_BYTES: usize = 256 * 1024;
-/// A push gets one more second for each this many bytes.
+/// Assumed upload speed, from which the timeout of a push is computed.
 const PUSH_BYTES_PER_SECOND: usize = 2 << 20;
 /// The protobuf key of `ModelProto.doc_string`.
 const DOC_STRING_KEY: u8 = 0x32;
@@ -43,7 +44,7 @@ impl TestModel {
         }
     }
 
-    /// Fails for every category but 0 and 1.
+    /// A model that fails for every input category except 0 and 1.
     pub(super) fn lookup() -> Self {
         Self {
             bytes: Bytes::from_static(include_bytes!("../../../tests/models/tiny/lookup.onnx")),

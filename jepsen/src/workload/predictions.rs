@@ -1,4 +1,5 @@
-//! Clients that request predictions from one node each, and the client that sends rewards for them.
+//! Clients that request predictions from one node each, and the client that sends rewards for them. A `decision` is
+//! the prediction id that a reward refers to.
 
 use std::sync::Arc;
 use std::time::Duration;

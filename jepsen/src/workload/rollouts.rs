@@ -16,7 +16,7 @@ use super::nodes::{CALL_LIMIT, request_id};
 
 const CANARY_STEP_MS: u64 = 500;
 const BANDIT_INTERVAL_MS: u64 = 10_000;
-/// A canary that waits for traffic is never held for an operator during a run.
+/// Longer than any run, so that a canary with too little traffic never stops to wait for an operator.
 const INCONCLUSIVE_AFTER_MS: u64 = 86_400_000;
 
 /// Gives the version half of the traffic, and then all of it.

@@ -1,4 +1,5 @@
-//! Clients that race to read and write routes, with and without an expected epoch.
+//! Clients that race to read and write routes, with and without an expected epoch. The epoch of a route (traffic
+//! split) is its revision: the Raft log index of its last change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

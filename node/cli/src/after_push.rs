@@ -23,25 +23,29 @@ pub fn same_version<'a>(
 pub fn traffic_hint(model: &Model, label: &str) -> Option<String> {
     let name = &model.name;
     let route = model.route.as_ref()?;
-    let others: Vec<&str> = route.weights.iter().map(|weighted| weighted.version.as_str()).collect();
-    if others.is_empty() || others == [label] {
+    let routed: Vec<&str> = route.weights.iter().map(|weighted| weighted.version.as_str()).collect();
+    if routed.is_empty() || routed == [label] {
         return None;
     }
-    let now = format!("the traffic of {name} goes to {}", weights(&route.weights));
+    let current_split = format!("the traffic of {name} goes to {}", weights(&route.weights));
     if !route.owner.is_empty() {
         let owner = &route.owner;
-        return Some(format!("{now}, as set by rollout {owner}: `starling rollout status {owner}` shows it"));
+        return Some(format!(
+            "{current_split}, as set by rollout {owner}: `starling rollout status {owner}` shows it"
+        ));
     }
-    let all = format!("`starling route set {name} {label}=100` gives {label} all of it");
+    let switch_hint = format!("`starling route set {name} {label}=100` gives {label} all of it");
     // The hint must not suggest a split between embedding models.
     let versions =
-        model.versions.iter().filter(|version| version.label == label || others.contains(&&*version.label));
+        model.versions.iter().filter(|version| version.label == label || routed.contains(&&*version.label));
     if let Some(warning) = embedding_mix::warning(versions) {
-        return Some(format!("{now}; {all}\nwarning: {warning}"));
+        return Some(format!("{current_split}; {switch_hint}\nwarning: {warning}"));
     }
-    Some(match others.as_slice() {
-        [other] => format!("{now}; {all}, `starling route set {name} {other}=90 {label}=10` a tenth"),
-        _ => format!("{now}; {all}"),
+    Some(match routed.as_slice() {
+        [other] => format!(
+            "{current_split}; {switch_hint}, `starling route set {name} {other}=90 {label}=10` a tenth"
+        ),
+        _ => format!("{current_split}; {switch_hint}"),
     })
 }
 

@@ -97,11 +97,11 @@ pub async fn run(server: &str, command: AlertCommand) -> Result<(), CliError> {
 
 async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), CliError> {
     let mut client = resources(server).await?;
-    let mut named = BTreeSet::new();
+    let mut contact_names = BTreeSet::new();
     for document in documents {
         let fields: Value = serde_json::from_str(document).unwrap_or_default();
         let notify = fields["spec"]["notify"].as_array().into_iter().flatten();
-        named.extend(notify.filter_map(Value::as_str).map(str::to_owned));
+        contact_names.extend(notify.filter_map(Value::as_str).map(str::to_owned));
         if documents.len() > 1 {
             output::print_done(&format!(
                 "alert {}:",
@@ -130,7 +130,7 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
     }
     let mut failed = Vec::new();
     if contacts {
-        for name in named {
+        for name in contact_names {
             let answer = client.test_contact(TestContactRequest { name: name.clone() }).await;
             let problem = answer
                 .map_or_else(|status| status.message().to_owned(), |result| result.into_inner().problem);
@@ -146,16 +146,16 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
 /// Prints the cluster's warnings about applied documents, such as an alert that matches no model. Call it after
 /// all documents are written, because one may provide what another needs.
 pub(super) async fn warn_about(server: &str, documents: &[Document]) -> Result<(), CliError> {
-    let may_warn = |one: &&Document| {
-        [Alert::NAME, Silence::NAME, Capture::NAME, PassThrough::NAME].contains(&one.key.kind.as_str())
+    let may_warn = |resource: &&Document| {
+        [Alert::NAME, Silence::NAME, Capture::NAME, PassThrough::NAME].contains(&resource.key.kind.as_str())
     };
-    if !documents.iter().any(|one| may_warn(&one)) {
+    if !documents.iter().any(|resource| may_warn(&resource)) {
         return Ok(());
     }
     let client = resources(server).await?;
-    let checks = documents.iter().filter(may_warn).map(|one| {
+    let checks = documents.iter().filter(may_warn).map(|resource| {
         let mut client = client.clone();
-        let document = one.text.to_string();
+        let document = resource.text.to_string();
         let request = PutResourceRequest { document, dry_run: true, ..PutResourceRequest::default() };
         async move { client.put_resource(request).await }
     });

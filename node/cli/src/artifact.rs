@@ -54,7 +54,7 @@ enum Source {
     InCluster,
 }
 
-/// The kind of model that the options show, where the files alone may not.
+/// The kind of model according to its options, which the files alone may not reveal.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Declared {
     Nothing,
@@ -98,12 +98,13 @@ impl LocalArtifact {
 
     /// The files of a version that the service with this name serves.
     pub fn from_remote(name: &str, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
-        let unwritten = |error: io::Error| CliError::Local(format!("cannot write a temporary file: {error}"));
-        let own = TempDir::new().map_err(unwritten)?;
+        let write_error =
+            |error: io::Error| CliError::Local(format!("cannot write a temporary file: {error}"));
+        let temp_dir = TempDir::new().map_err(write_error)?;
         let text = serde_json::json!(RemoteFile { remote: name.to_owned() }).to_string();
-        std::fs::write(own.path().join(REMOTE_FILE), text).map_err(unwritten)?;
-        let artifact = Self::from_version(own.path(), spec, folder)?;
-        Ok(Self { _folder: Some(Arc::new(own)), ..artifact })
+        std::fs::write(temp_dir.path().join(REMOTE_FILE), text).map_err(write_error)?;
+        let artifact = Self::from_version(temp_dir.path(), spec, folder)?;
+        Ok(Self { _folder: Some(Arc::new(temp_dir)), ..artifact })
     }
 
     /// Reads a model like [`Self::with_sample`], and adds the options.
@@ -172,15 +173,15 @@ impl LocalArtifact {
              --max-tokens";
             return Err(CliError::Local(reason.to_owned()));
         }
-        let known = match contents.file(OPTIONS_FILE) {
+        let file_options = match contents.file(OPTIONS_FILE) {
             Some(path) => serde_json::from_str(&text_input::read(path)?)
                 .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
             None => Map::new(),
         };
-        let inherited = live.map(|live| live.merged_with(&known)).transpose();
+        let inherited = live.map(|live| live.merged_with(&file_options)).transpose();
         let inherited = inherited
             .map_err(|error| CliError::Local(format!("the live version's {OPTIONS_FILE}: {error}")))?;
-        let merged = options.added_to(inherited.unwrap_or(known));
+        let merged = options.added_to(inherited.unwrap_or(file_options));
         let names_classes = merged.contains_key(CLASSES_OPTION);
         let declares_inputs = merged.contains_key(INPUTS_OPTION);
         let maps_outputs = merged.contains_key(OUTPUT_MAP_OPTION);
@@ -217,8 +218,8 @@ impl LocalArtifact {
                 "cannot be compared: training predictions are for a pickle, a booster's file or an MLflow model; give this model golden samples, by --golden",
             ));
         }
-        let ending = table.extension().unwrap_or_default().to_string_lossy().to_lowercase();
-        let name = prediction_tables().find(|name| name.rsplit('.').next() == Some(ending.as_str()));
+        let extension = table.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+        let name = prediction_tables().find(|name| name.rsplit('.').next() == Some(extension.as_str()));
         let name =
             name.ok_or_else(|| refuse("must end in .csv, .tsv, .parquet, .ndjson, .jsonl or .xlsx"))?;
         if !table.is_file() {
@@ -313,7 +314,7 @@ impl Source {
     }
 }
 
-/// Only a text model's folder can be a step that is not a file.
+/// Whether a step of a model chain is a text model, which is the only kind of step that is a folder.
 fn has_text_step(contents: &Contents, options: &ModelOptions) -> bool {
     let own = contents
         .file(bundle::OPTIONS_FILE)
@@ -356,14 +357,14 @@ fn source_of(
         Err(error) => return Err(invalid(error)),
     };
     if let Some(sample) = sample {
-        let takes_one = has_steps
+        let takes_sample = has_steps
             || matches!(
                 ModelKind::new(path).map_err(invalid)?,
                 ModelKind::Python | ModelKind::Remote | ModelKind::Chain { needs_python: true }
             );
         // An MLflow model may have a `model.py` too.
-        let has_own = !has_steps && path.join("model.py").is_file() && !path.join("MLmodel").is_file();
-        if !takes_one || has_own {
+        let defines_inputs = !has_steps && path.join("model.py").is_file() && !path.join("MLmodel").is_file();
+        if !takes_sample || defines_inputs {
             let reason = "defines its own inputs; leave the sample out";
             return Err(CliError::Local(format!("{} {reason}", path.display())));
         }
@@ -374,9 +375,9 @@ fn source_of(
 
 /// Name of the sample in the folder of the model, where the node looks for it.
 fn sample_name(sample: &Path) -> Result<&'static str, CliError> {
-    let ending = sample.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+    let extension = sample.extension().unwrap_or_default().to_string_lossy().to_lowercase();
     let mut names = SAMPLE_TABLES.into_iter().chain(["sample.json"]);
-    match (names.find(|name| name.strip_prefix("sample.") == Some(ending.as_str())), sample.is_file()) {
+    match (names.find(|name| name.strip_prefix("sample.") == Some(extension.as_str())), sample.is_file()) {
         (Some(name), true) => Ok(name),
         (None, true) => Err(CliError::Local(format!(
             "{} must end in .csv or .json, or in .tsv, .parquet, .ndjson, .jsonl or .xlsx",

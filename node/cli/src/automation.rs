@@ -1,4 +1,5 @@
-//! `starling automation`: starts runs of automations, pauses them, and shows what they did.
+//! `starling automation`: starts runs of automations, pauses them, and shows what they did. An automation watches a
+//! model source and releases its new versions.
 
 use clap::Subcommand;
 use starling_api::client::connection::new_request_id;

@@ -1,4 +1,4 @@
-//! Reads models from buckets, with the clients of the crate for tables.
+//! Reads models from cloud storage buckets, with the object store clients of `starling_rows`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -53,7 +53,8 @@ fn source_error(error: RowsError) -> SourceError {
     }
 }
 
-/// S3 repeats the session token when it rejects a signature, and Azure's signature is part of the address.
+/// Removes credentials from an error message. S3 repeats the session token when it rejects a signature, and Azure's
+/// signature is part of the address.
 fn without_keys(text: &str, variables: impl Iterator<Item = (String, String)>) -> String {
     let secrets = variables.filter(|(name, value)| {
         CLOUD_PREFIXES.iter().any(|prefix| name.starts_with(prefix))

@@ -1,5 +1,5 @@
-//! Finds names in the `drop` and `hash` of a capture that no input or output of its model has. They may be
-//! misspelt.
+//! Finds names in a capture's `drop` and `hash` lists that no input or output of its model has, and that may be
+//! misspelt. A capture is a model's inference logging configuration.
 
 use std::collections::BTreeSet;
 
@@ -34,11 +34,11 @@ pub fn unknown(capture: &str, model: &Model, fields: &[String]) -> Vec<String> {
     let mut lines = Vec::new();
     for field in ["drop", "hash"] {
         for name in declared(field) {
-            let ends_so = |complete: &&str| {
-                complete.rsplit_once('.').is_some_and(|(_, last)| names::is_match(&[name.to_owned()], last))
+            let ends_with_name = |path: &&str| {
+                path.rsplit_once('.').is_some_and(|(_, last)| names::is_match(&[name.to_owned()], last))
             };
             if let Some(nested) =
-                known.iter().copied().filter(ends_so).find(|it| !names::is_match(&hidden, it))
+                known.iter().copied().filter(ends_with_name).find(|it| !names::is_match(&hidden, it))
             {
                 lines.push(format!(
                     "`{field}: [{name}]` does not cover '{nested}' of model {}, which is logged as it is; name it too",

@@ -65,12 +65,12 @@ pub async fn run(server: &str, command: ClusterSubcommand) -> Result<(), CliErro
 }
 
 async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), CliError> {
-    let invalid = |error: std::io::Error| CliError::Local(format!("{}: {error}", path.display()));
+    let io_error = |error: std::io::Error| CliError::Local(format!("{}: {error}", path.display()));
     output::require_replaceable(path)?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     // The file is written next to its target and then renamed, so that the target is complete or untouched.
     let mut file =
-        tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new("."))).map_err(invalid)?;
+        tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new("."))).map_err(io_error)?;
     let mut parts = admin(server).await?.backup(BackupRequest {}).await?.into_inner();
     let first = parts.message().await?.and_then(|message| message.part);
     let Some(Part::Header(header)) = first else {
@@ -85,13 +85,13 @@ async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), Cl
     let bar = progress_bar(header.size_bytes, "backup");
     while let Some(message) = parts.message().await? {
         if let Some(Part::Chunk(chunk)) = message.part {
-            file.write_all(&chunk).map_err(invalid)?;
+            file.write_all(&chunk).map_err(io_error)?;
             bar.inc(chunk.len() as u64);
         }
     }
     bar.finish_and_clear();
-    file.as_file().sync_all().map_err(invalid)?;
-    file.persist(path).map_err(|error| invalid(error.error))?;
+    file.as_file().sync_all().map_err(io_error)?;
+    file.persist(path).map_err(|error| io_error(error.error))?;
     let index = header.log_index;
     let path = path.display();
     if header.missing.is_empty() {
@@ -184,7 +184,7 @@ async fn verify(server: &str, deep: bool, format: OutputFormat) -> Result<(), Cl
 /// Returns a line for each version whose file is corrupt on a node, and for each node that could not check
 /// all of its files.
 fn file_faults(nodes: &[NodeDigest]) -> Vec<String> {
-    let of_node = |node: &NodeDigest| {
+    let node_faults = |node: &NodeDigest| {
         let id = node.node_id;
         let faults = node.file_faults.iter();
         let faults = faults.map(move |fault| {
@@ -194,7 +194,7 @@ fn file_faults(nodes: &[NodeDigest]) -> Vec<String> {
         let unread = unread.map(|error| format!("node {id}: not all of its files were checked: {error}"));
         faults.chain(unread).collect::<Vec<_>>()
     };
-    nodes.iter().flat_map(of_node).collect()
+    nodes.iter().flat_map(node_faults).collect()
 }
 
 #[cfg(test)]

@@ -56,14 +56,15 @@ pub fn run(server: &str, args: CompareArgs) -> Result<(), CliError> {
 }
 
 async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
-    let CompareArgs { model, one, other, last, r#where, limit, trust_code } = args;
+    let CompareArgs { model, one: first_label, other: second_label, last, r#where, limit, trust_code } = args;
     let runtime_options = runtime_options(Device::Cpu)?;
     let open = async |version: &str| {
-        let of_cluster = ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
-        open_model::download(&model, of_cluster, runtime_options.clone()).await
+        let cluster_options =
+            ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
+        open_model::download(&model, cluster_options, runtime_options.clone()).await
     };
-    let first = open(&one).await?;
-    let second = open(&other).await?;
+    let first = open(&first_label).await?;
+    let second = open(&second_label).await?;
     let first = Arc::new(first.in_form_of(&second));
     let second = Arc::new(second);
     let both =
@@ -83,9 +84,9 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
         };
         return Err(CliError::No(format!("no rows were compared: {reason}")));
     }
-    show(&found, &model, &one, &other)?;
+    show(&found, &model, &first_label, &second_label)?;
     if versions.iter().any(|version| version.model().has_compiled_code()) {
-        for (label, version) in [&one, &other].into_iter().zip(&versions) {
+        for (label, version) in [&first_label, &second_label].into_iter().zip(&versions) {
             let usual = if version.model().runs_in_python() { "Python" } else { "ONNX Runtime" };
             output::note(&format!("{label}: {}", version.model().engine_note().unwrap_or(usual)));
         }
@@ -94,9 +95,9 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Refuses inputs that were logged as hashes, because a model would predict differently for a hash, and
-/// parameters of the `versions` that were hashed or dropped. Returns the names that `capture` drops; `None`
-/// if the model has no `capture`.
+/// Returns the names of the fields that the model's inference log drops; `None` if logging is not configured. Fails
+/// if a replay would predict differently: if an input was logged as a hash, or a parameter of the `versions` was
+/// hashed or dropped.
 pub(super) async fn dropped_names(
     server: &str,
     model: &str,
@@ -128,14 +129,14 @@ pub(super) async fn dropped_names(
 fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), CliError> {
     let rows = HumanCount(found.rows);
     output::print_line(&format!("{model} {one} and {other}, compared on the same {rows} rows"))?;
-    let line = |(name, of): (&String, &OutputDifferences)| {
-        let part = of.rows as f64 / found.rows as f64 * 100.0;
-        let mean = of.sum / found.rows as f64;
+    let line = |(name, stats): (&String, &OutputDifferences)| {
+        let percent = stats.rows as f64 / found.rows as f64 * 100.0;
+        let mean = stats.sum / found.rows as f64;
         vec![
             name.clone(),
-            format!("{} ({part:.1}%)", HumanCount(of.rows)),
+            format!("{} ({percent:.1}%)", HumanCount(stats.rows)),
             format!("{mean:.4}"),
-            format!("{:.4}", of.largest),
+            format!("{:.4}", stats.largest),
         ]
     };
     output::print_table(

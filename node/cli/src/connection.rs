@@ -26,10 +26,11 @@ pub struct ConnectionArgs {
 #[derive(Serialize)]
 struct Connection {
     server: String,
-    /// Empty if the node was reached through a tunnel, behind which its own ports may be those of another cluster.
+    /// REST URLs of the nodes. Empty if the node was reached through a tunnel, because the addresses that it
+    /// announces may then lead to another cluster.
     rest: Vec<String>,
     token: Option<String>,
-    /// In PEM.
+    /// Trusted CA certificates, in PEM.
     authorities: String,
     trusts_system: bool,
 }
@@ -46,10 +47,10 @@ pub async fn run(server: &str, args: &ConnectionArgs) -> Result<(), CliError> {
         tokio::net::lookup_host(&dialled).await.into_iter().flatten().map(|address| address.to_string());
     let names = Vec::from_iter(resolved.chain([dialled.clone()]));
     let host = dialled.rsplit_once(':').map_or("", |(host, _)| host);
-    let is_private = tls_address.is_some() || is_loopback(host.trim_matches(['[', ']']));
+    let may_send_token = tls_address.is_some() || is_loopback(host.trim_matches(['[', ']']));
     let connection = Connection {
         rest: rest_addresses(nodes.into_inner().nodes, &names, tls_address.map(|_| host)),
-        token: if is_private { credentials.token } else { None },
+        token: if may_send_token { credentials.token } else { None },
         authorities: credentials.authorities.iter().map(|certificate| pem(certificate)).collect(),
         trusts_system: !credentials.trusts_cluster_only,
         server,

@@ -1,4 +1,5 @@
-//! `starling get decisions`: lists recent routing decisions of all nodes.
+//! `starling get decisions`: lists recent routing decisions of all nodes. A decision records which version a
+//! request was routed to, and is identified by the prediction id.
 
 use serde_json::{Map, Value as Json, json};
 use starling_api::client::connection::admin;
@@ -37,7 +38,7 @@ pub async fn run(
     decision: String,
     limit: u32,
 ) -> Result<(), CliError> {
-    let home = match decision.as_str() {
+    let routing_node = match decision.as_str() {
         "" => None,
         text => {
             Some(text.parse::<Decision>().map_err(|error| CliError::Local(error.to_string()))?.node.get())
@@ -48,14 +49,14 @@ pub async fn run(
     let answer = admin(server).await?.list_decisions(request).await?.into_inner();
     let ListDecisionsResponse { records, silent } = answer;
     for SilentNode { node_id, why: reason } in silent {
-        if home.is_none_or(|home| home == node_id) {
+        if routing_node.is_none_or(|routing_node| routing_node == node_id) {
             output::note(&format!("warning: node {node_id}: {reason}"));
         }
     }
     if records.is_empty() && !decision.is_empty() {
-        let home = home.unwrap_or_default();
+        let routing_node = routing_node.unwrap_or_default();
         return Err(CliError::No(format!(
-            "decision {decision} is not among the newest that node {home} keeps (config key `decision_records`)"
+            "decision {decision} is not among the newest that node {routing_node} keeps (config key `decision_records`)"
         )));
     }
     match format {

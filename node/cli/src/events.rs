@@ -125,7 +125,7 @@ fn render(event: &EventRecord, format: OutputFormat) -> Result<String, CliError>
     Ok(document.to_string())
 }
 
-/// Shortens an event, because a delta of rewards may hold thousands of sums. JSON and YAML show all of it.
+/// Truncates an event for a table, because a node's reward report may hold thousands of sums.
 fn shortened(json: &str) -> Cow<'_, str> {
     match json.char_indices().nth(TABLE_CHARACTERS_MAX) {
         Some((end, _)) => Cow::Owned(format!("{}… (`-o json` shows all)", &json[..end])),

@@ -1,5 +1,5 @@
-//! `starling explain`: shows which version a past decision chose, or a key would get, with every step of the
-//! reasoning.
+//! `starling explain`: shows step by step why a past request was routed to its version, or which version a routing
+//! key would get.
 
 use clap::Args;
 use starling_api::client::connection::admin;

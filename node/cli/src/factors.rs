@@ -45,7 +45,7 @@ pub async fn run(server: &str, args: FactorsArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The inputs, with a column for each version. The order is that of the last one.
+/// Returns a row for each input, with a column for each version, sorted by importance in the last version.
 fn means(answer: &ModelFactorsResponse) -> Vec<Vec<String>> {
     let mut by_input: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
     for (index, version) in answer.versions.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! Writes to a route that has a fence. The cluster responds once the write is in force on all nodes. Until
-//! then, the command shows which nodes it waits for.
+//! Changes a route (traffic split) that may have a fence, which makes changes atomic across nodes. The cluster then
+//! responds only once the change is in force on all nodes, so the command shows which nodes it waits for.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -49,12 +49,12 @@ pub async fn with_progress<T>(
     let progress = async {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some((client, name)) = model.await else { return std::future::pending().await };
-        let mut message = Vec::new();
+        let mut last_printed = Vec::new();
         loop {
-            let now = stale_model(&client, &name).await.as_ref().map(awaited).unwrap_or_default();
-            if now != message {
-                now.iter().for_each(|line| output::note(&format!("model {name}: waits for {line}")));
-                message = now;
+            let pending = stale_model(&client, &name).await.as_ref().map(awaited).unwrap_or_default();
+            if pending != last_printed {
+                pending.iter().for_each(|line| output::note(&format!("model {name}: waits for {line}")));
+                last_printed = pending;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

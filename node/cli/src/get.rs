@@ -297,10 +297,10 @@ fn route_rows(route: &Route) -> Vec<Vec<String>> {
         }
     }
     let row = |version: &str| {
-        let of_version = || route.traffic.iter().filter(move |traffic| traffic.version == version);
-        let sum = |count: fn(&VersionTraffic) -> u64| of_version().map(count).sum::<u64>().to_string();
-        // Latencies of several epochs cannot be added, so the newest is shown.
-        let newest = of_version().rfind(|traffic| traffic.latency_p99_us > 0.0);
+        let version_traffic = || route.traffic.iter().filter(move |traffic| traffic.version == version);
+        let sum = |count: fn(&VersionTraffic) -> u64| version_traffic().map(count).sum::<u64>().to_string();
+        // Latency percentiles of several route revisions cannot be added, so the newest is shown.
+        let newest = version_traffic().rfind(|traffic| traffic.latency_p99_us > 0.0);
         vec![
             route.model.clone(),
             version.to_owned(),
@@ -320,12 +320,12 @@ fn weight_of(route: &Route, version: &str) -> String {
     weighted.map_or_else(|| "0%".to_owned(), |weighted| percent(weighted.weight_ppm))
 }
 
-/// A version that has not responded any request has no latency.
+/// A version that has served no request has no latency.
 fn latency(us: f64) -> String {
     if us > 0.0 { micros(us) } else { "-".to_owned() }
 }
 
-/// Returns a row for each version and epoch.
+/// Returns a row for each version and route revision.
 fn route_rows_wide(route: &Route) -> Vec<Vec<String>> {
     let start = |version: &str| {
         vec![route.model.clone(), route.epoch.to_string(), version.to_owned(), weight_of(route, version)]
@@ -381,10 +381,11 @@ fn print_route_extras(routes: &[Route]) -> Result<(), CliError> {
 /// Describes for each shadow how often its response was the same as the live one.
 fn agreement_lines(route: &Route) -> Vec<String> {
     let line = |version: &str| {
-        let of_version = route.shadow_traffic.iter().filter(|traffic| traffic.version == version);
-        let (agreed, compared, errors) = of_version.fold((0, 0, 0), |(agreed, compared, errors), traffic| {
-            (agreed + traffic.agreed, compared + traffic.compared, errors + traffic.errors)
-        });
+        let version_traffic = route.shadow_traffic.iter().filter(|traffic| traffic.version == version);
+        let (agreed, compared, errors) =
+            version_traffic.fold((0, 0, 0), |(agreed, compared, errors), traffic| {
+                (agreed + traffic.agreed, compared + traffic.compared, errors + traffic.errors)
+            });
         let failed = if errors > 0 { format!("; {errors} failed") } else { String::new() };
         if compared == 0 {
             return format!("shadow {version} has no compared responses yet{failed}");

@@ -46,7 +46,7 @@ pub async fn run(server: &str, args: GoldenArgs) -> Result<(), CliError> {
     let metadata = ModelMetadataRequest { name: args.model.clone(), version: args.version.clone() };
     let metadata = client.model_metadata(metadata).await?.into_inner();
     let request = file.request(&args.model, &args.version, &metadata.inputs)?;
-    // A version is checked without its model's `rank`.
+    // Golden samples are checked before the model's ranking is applied, so the request turns ranking off.
     let mut unranked = request.clone();
     unranked.parameters.insert(RANK.to_owned(), ParameterChoice::BoolParam(false).into());
     let response = client.model_infer(unranked).await?.into_inner();
@@ -54,7 +54,8 @@ pub async fn run(server: &str, args: GoldenArgs) -> Result<(), CliError> {
     output::print_line(&format!("{sample:#}"))
 }
 
-/// A sample is checked without lookups, so one that has an id in place of inputs would fail every version.
+/// Refuses a model that reads inputs from a feature store. Golden samples are checked without such lookups, so the
+/// sample would fail for every version.
 async fn refuse_lookups(server: &str, args: &GoldenArgs) -> Result<(), CliError> {
     let request = RequestSchemaRequest { model: args.model.clone(), version: args.version.clone() };
     // An older node has no schema, and no lookups either.

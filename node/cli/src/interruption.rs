@@ -8,16 +8,16 @@ use super::CliError;
 /// Bit of SIGHUP in the signal masks of `/proc`.
 const HANGUP: u64 = 1;
 
-/// Runs the work until it is done, or until Ctrl-C, SIGTERM or SIGHUP. `left` tells the user what exists
-/// after an interruption.
+/// Runs the work until it is done, or until Ctrl-C, SIGTERM or SIGHUP. `interruption_note` tells the user what
+/// state an interruption leaves behind.
 pub async fn unless_interrupted<T>(
-    left: &'static str,
+    interruption_note: &'static str,
     work: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
     tokio::select! {
         // `biased` installs the signal handlers before the work creates a file.
         biased;
-        () = interrupted() => Err(CliError::Interrupted(left)),
+        () = interrupted() => Err(CliError::Interrupted(interruption_note)),
         outcome = work => outcome,
     }
 }

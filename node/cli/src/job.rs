@@ -88,9 +88,9 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
         }
     };
     if matches!(format, OutputFormat::Json | OutputFormat::Yaml) {
-        let seen = look(server, &name, &run, wait).await?;
-        output::print_document(format, &seen.to_json(&name))?;
-        return result(&name, &seen).map(drop);
+        let view = look(server, &name, &run, wait).await?;
+        output::print_document(format, &view.to_json(&name))?;
+        return result(&name, &view).map(drop);
     }
     if wait {
         return follow(server, &name, &run).await;
@@ -111,9 +111,9 @@ pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> 
 }
 
 /// Describes a run, as an error if it has failed or was cancelled.
-fn result(name: &str, seen: &RunView) -> Result<String, CliError> {
-    let message = format!("job {name}: {}", summary(seen, jiff::Timestamp::now()));
-    match seen.run.state {
+fn result(name: &str, view: &RunView) -> Result<String, CliError> {
+    let message = format!("job {name}: {}", summary(view, jiff::Timestamp::now()));
+    match view.run.state {
         RunStage::Failed | RunStage::Cancelled => Err(CliError::No(message)),
         _ => Ok(message),
     }
@@ -125,7 +125,7 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
     bar.enable_steady_tick(Duration::from_millis(200));
     let request = GetResourceRequest { kind: "Job".to_owned(), name: name.to_owned(), stale: false };
     let mut client = resources(server).await?;
-    let mut message = String::new();
+    let mut last_reason = String::new();
     let mut id = id.to_owned();
     let ended = loop {
         let job = match client.get_resource(request.clone()).await {
@@ -142,27 +142,27 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
             }
             Err(status) => return Err(status.into()),
         };
-        let Some(seen) = RunView::named(&job, &id) else {
+        let Some(view) = RunView::named(&job, &id) else {
             return Err(CliError::No(format!(
                 "run {id} of job {name} is no longer in the history; later runs have replaced it"
             )));
         };
-        if wait && !seen.run.replaced_by.is_empty() {
-            bar.suspend(|| output::note(&format!("job {name}: {}", seen.run.why)));
-            id = seen.run.replaced_by;
+        if wait && !view.run.replaced_by.is_empty() {
+            bar.suspend(|| output::note(&format!("job {name}: {}", view.run.why)));
+            id = view.run.replaced_by;
             continue;
         }
-        if seen.run.state.is_over() || !wait {
-            break seen;
+        if view.run.state.is_over() || !wait {
+            break view;
         }
         let status: serde_json::Value = serde_json::from_str(&job.status).unwrap_or_default();
         let reason = status["reason"].as_str().unwrap_or_default();
         // The reason is shown only while the job waits. After a run, it describes how the run ended.
-        if status["state"] == "waiting" && !reason.is_empty() && reason != message {
+        if status["state"] == "waiting" && !reason.is_empty() && reason != last_reason {
             bar.suspend(|| output::note(&format!("job {name} waits: {reason}")));
-            message = reason.to_owned();
+            last_reason = reason.to_owned();
         }
-        bar.set_message(summary(&seen, jiff::Timestamp::now()));
+        bar.set_message(summary(&view, jiff::Timestamp::now()));
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     bar.finish_and_clear();

@@ -28,7 +28,7 @@ const WORDS: &[(&str, &str, Listing)] = &[
     ("decisions", "decision", Listing::Decisions),
 ];
 
-/// The kind `Factors` is named like the field of a model that declares it. Its own name works too.
+/// Aliases of the kind `Factors`, after the field of a model's manifest that declares it.
 const EXPLANATIONS: [&str; 2] = ["explanations", "explanation"];
 
 /// Commands that take a kind and a name.
@@ -45,14 +45,14 @@ pub fn deletable() -> impl TypedValueParser<Value = Listing> {
 }
 
 fn resources_and(words: &[(&'static str, &'static str, Listing)]) -> impl TypedValueParser<Value = Listing> {
-    let words = words.iter().map(|(several, one, _)| PossibleValue::new(*several).alias(*one));
+    let words = words.iter().map(|(plural, singular, _)| PossibleValue::new(*plural).alias(*singular));
     PossibleValuesParser::new(words.chain(KINDS.iter().map(possible)).collect::<Vec<_>>())
         .try_map(|word| called(&word).ok_or("it is not a known kind"))
 }
 
 fn called(word: &str) -> Option<Listing> {
     let word = if EXPLANATIONS.contains(&word) { Factors::PLURAL } else { word };
-    let known = WORDS.iter().find(|(several, one, _)| [*several, *one].contains(&word));
+    let known = WORDS.iter().find(|(plural, singular, _)| [*plural, *singular].contains(&word));
     known.map(|(_, _, listing)| *listing).or_else(|| find_kind(word).map(Listing::Resources))
 }
 

@@ -16,7 +16,7 @@ use crate::compare::recorded;
 
 pub(super) struct LoggedRows {
     log: FetchedLog,
-    /// Its `model` is a placeholder for the one that a replay runs.
+    /// Each replay replaces `versions.model` with the model that it runs.
     versions: ReplayedModel,
     _file: NamedTempFile,
 }

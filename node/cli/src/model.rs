@@ -147,14 +147,14 @@ async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
     if args.remote.is_some() {
         return push_file(server, args, &LocalCopy::at(Path::new(""))).await;
     }
-    // Dropping the work deletes the fetched files.
-    let left = "the version may have been pushed anyway: `starling get versions` shows it";
+    // An interruption drops the future, which deletes the fetched files.
+    let interruption_note = "the version may have been pushed anyway: `starling get versions` shows it";
     if let Some(steps) = StepArguments::parse(&args.file, args.version.all_options().has_steps())? {
         let push = async {
             let copy = steps.gather(args.trust_code).await?;
             push_file(server, args, &copy).await.map_err(|error| copy.name_source(error))
         };
-        return unless_interrupted(left, Box::pin(push)).await;
+        return unless_interrupted(interruption_note, Box::pin(push)).await;
     }
     let source = match (args.file.first(), &args.from) {
         (Some(file), _) => match push_from::source_in(file)? {
@@ -164,7 +164,7 @@ async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
         (None, Some(source)) => ModelSource::parse(source)?,
         (None, None) => return Err(CliError::Local("name a file, or a source with --from".to_owned())),
     };
-    unless_interrupted(left, Box::pin(push_source(server, args, &source))).await
+    unless_interrupted(interruption_note, Box::pin(push_source(server, args, &source))).await
 }
 
 /// Fetches nothing if the cluster has the model that the source points to.
@@ -284,10 +284,10 @@ pub async fn print_result(
 pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(), CliError> {
     // The engine is reported only for a model that Python loads, where it is not obvious and affects the
     // speed.
-    let is_of_python =
+    let is_python_model =
         engine.starts_with("native") || engine.starts_with("Python") || engine.starts_with(CHAIN_NOTE);
-    let formatted = if is_of_python { format!(": {engine}") } else { String::new() };
-    output::print_done(&format!("{model} {label} is ready{formatted}"))?;
+    let engine_note = if is_python_model { format!(": {engine}") } else { String::new() };
+    output::print_done(&format!("{model} {label} is ready{engine_note}"))?;
     if engine.starts_with("native engine (equal to") && !engine.contains(EQUALS_TRAINING) {
         output::note("to compare it with your training run too, pass --sample-predictions");
     }
@@ -408,6 +408,7 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
     Ok(answer?.into_inner())
 }
 
+/// Fails if a node runs a release that is too old for `option`.
 async fn require_level(
     client: &mut AdminClient<Channel>,
     level: FeatureLevel,

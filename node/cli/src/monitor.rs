@@ -1,4 +1,5 @@
-//! `--monitor`: turns on the inference log of a model, and gives a new version its drift reference.
+//! `--monitor`: turns on the inference log of a model, and gives a new version its drift reference. The log is
+//! configured by a `Capture` resource, and the reference is a summary of the training data.
 
 use serde_json::json;
 use starling_api::client::connection::new_request_id;
@@ -62,7 +63,7 @@ pub async fn warn_of_lost_reference(
     Ok(())
 }
 
-/// An older node does not know every kind.
+/// Whether the resource exists. Also false if the node is too old to know the kind.
 pub async fn exists(server: &str, kind: &str, name: &str) -> Result<bool, CliError> {
     let request = GetResourceRequest { kind: kind.to_owned(), name: name.to_owned(), stale: false };
     match resources(server).await?.get_resource(request).await {

@@ -23,15 +23,15 @@ pub(super) fn note(name: &str) -> String {
 
 fn choose(project: &Path, found: &[NestedFile]) -> Result<Option<String>, CliError> {
     let refuse = |reason: String| Err(CliError::Local(format!("{}: {reason}", project.display())));
-    let of_mlflow =
+    let mlflow_hint =
         found.iter().find(|file| file.is_of_mlflow).and_then(|file| Path::new(&file.name).parent());
-    let of_mlflow = of_mlflow
+    let mlflow_hint = mlflow_hint
         .map(|folder| format!("`{}` is an MLflow model; name that folder", project.join(folder).display()));
-    match (found, of_mlflow) {
+    match (found, mlflow_hint) {
         ([], _) => Ok(None),
         ([only], None) => Ok(Some(only.name.clone())),
-        ([_], Some(of_mlflow)) => refuse(format!("the folder has no model at its top, and {of_mlflow}")),
-        (_, of_mlflow) => {
+        ([_], Some(mlflow_hint)) => refuse(format!("the folder has no model at its top, and {mlflow_hint}")),
+        (_, mlflow_hint) => {
             let listed = found.iter().take(LISTED_MAX);
             let listed =
                 Vec::from_iter(listed.map(|file| format!("{} ({})", file.name, HumanBytes(file.size_bytes))));
@@ -40,7 +40,7 @@ fn choose(project: &Path, found: &[NestedFile]) -> Result<Option<String>, CliErr
                 found.len(),
                 listed.join(", "),
                 if found.len() > LISTED_MAX { ", …" } else { "" },
-                of_mlflow.map(|text| format!(". Or {text}")).unwrap_or_default(),
+                mlflow_hint.map(|text| format!(". Or {text}")).unwrap_or_default(),
             ))
         }
     }

@@ -147,10 +147,10 @@ pub fn shorten_column(columns: &[&str], rows: &mut [Vec<String>], index: usize) 
     };
     let others = (0..columns.len()).filter(|column| *column != index);
     let taken: usize = others.map(|column| width(column) + GAP).sum();
-    let left = TERMINAL_CHARACTERS.saturating_sub(taken).max(SHORTENED_CHARACTERS_MIN);
+    let available = TERMINAL_CHARACTERS.saturating_sub(taken).max(SHORTENED_CHARACTERS_MIN);
     for cell in rows.iter_mut().filter_map(|row| row.get_mut(index)) {
-        if cell.chars().count() > left {
-            *cell = cell.chars().take(left - 1).chain(['…']).collect();
+        if cell.chars().count() > available {
+            *cell = cell.chars().take(available - 1).chain(['…']).collect();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Shows how a model's `quality` interprets the outputs of each version.
+//! Describes how a model's quality metrics interpret the outputs of each version.
 
 use starling_control::quality::Quality;
 use starling_control::quality::meaning::Meaning;
@@ -10,7 +10,7 @@ use starling_proto::admin::{GetResourceRequest, Version};
 
 use super::resource::resources;
 
-/// One line for each version; none if the model has no `quality`, or if the user may not read it.
+/// One line for each version; none if the model has no `Quality` resource, or if the user may not read it.
 pub async fn lines(server: &str, model: &str, versions: &[Version]) -> Vec<String> {
     let request = GetResourceRequest { kind: Quality::NAME.to_owned(), name: model.to_owned(), stale: false };
     let Ok(mut client) = resources(server).await else { return Vec::new() };

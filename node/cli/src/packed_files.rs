@@ -71,8 +71,8 @@ impl Amount {
 
 impl std::fmt::Display for Amount {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let ending = if self.files == 1 { "" } else { "s" };
-        write!(out, "{} file{ending} ({})", self.files, HumanBytes(self.bytes))
+        let plural = if self.files == 1 { "" } else { "s" };
+        write!(out, "{} file{plural} ({})", self.files, HumanBytes(self.bytes))
     }
 }
 
@@ -101,11 +101,11 @@ fn packed(files: &BTreeMap<String, PathBuf>) -> Vec<String> {
 
 fn is_named_like_a_secret(name: &str) -> bool {
     let (folders, file) = name.rsplit_once('/').unwrap_or(("", name));
-    let ending = file.rsplit_once('.').map(|(_, ending)| ending).unwrap_or_default();
-    let is_template = ["example", "sample", "template"].contains(&ending);
+    let extension = file.rsplit_once('.').map(|(_, extension)| extension).unwrap_or_default();
+    let is_template = ["example", "sample", "template"].contains(&extension);
     CREDENTIALS.contains(&file)
-        || KEY_ENDINGS.contains(&ending)
-        || ending == "env"
+        || KEY_ENDINGS.contains(&extension)
+        || extension == "env"
         || file.starts_with(".env.") && !is_template
         || ["id_rsa", "id_ecdsa", "id_ed25519"].contains(&file)
         || folders.split('/').any(|folder| CREDENTIAL_FOLDERS.contains(&folder))

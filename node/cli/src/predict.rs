@@ -116,11 +116,11 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
         request.metadata_mut().insert("x-starling-key", value);
     }
     let response = client.model_infer(request).await?.into_inner();
-    let formatted = show(&response).map_err(CliError::No)?;
+    let document = show(&response).map_err(CliError::No)?;
     match args.output {
-        OutputFormat::Json | OutputFormat::Yaml => output::print_document(args.output, &formatted),
+        OutputFormat::Json | OutputFormat::Yaml => output::print_document(args.output, &document),
         OutputFormat::Table | OutputFormat::Wide => {
-            let (names, rows) = table(&formatted);
+            let (names, rows) = table(&document);
             output::print_table(&names.iter().map(String::as_str).collect::<Vec<_>>(), rows)
         }
     }
@@ -134,23 +134,22 @@ async fn request_schema(server: &str, model: &str, version: &str) -> Option<Requ
 }
 
 /// Returns a column for each output, or for each of its classes, and a line for each row.
-fn table(formatted: &Value) -> (Vec<String>, Vec<Vec<String>>) {
+fn table(document: &Value) -> (Vec<String>, Vec<Vec<String>>) {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut columns: Vec<(String, Vec<String>)> = Vec::new();
-    for (name, answers) in formatted["outputs"].as_object().into_iter().flatten() {
-        let answers = answers.as_array().map_or_else(|| std::slice::from_ref(answers), Vec::as_slice);
-        let classes = formatted["output_parameters"][name]["classes"].as_str();
+    for (name, values) in document["outputs"].as_object().into_iter().flatten() {
+        let values = values.as_array().map_or_else(|| std::slice::from_ref(values), Vec::as_slice);
+        let classes = document["output_parameters"][name]["classes"].as_str();
         match classes.and_then(|classes| serde_json::from_str::<Vec<Value>>(classes).ok()) {
             Some(classes) => columns.extend(classes.iter().enumerate().map(|(index, class)| {
-                (format!("{name}_{}", text(class)), answers.iter().map(|row| text(&row[index])).collect())
+                (format!("{name}_{}", text(class)), values.iter().map(|row| text(&row[index])).collect())
             })),
-            None => columns.push((name.clone(), answers.iter().map(text).collect())),
+            None => columns.push((name.clone(), values.iter().map(text).collect())),
         }
     }
-    let count = columns.iter().map(|(_, answers)| answers.len()).max().unwrap_or_default();
-    let row = |row: usize| {
-        columns.iter().map(|(_, answers)| answers.get(row).cloned().unwrap_or_default()).collect()
-    };
+    let count = columns.iter().map(|(_, values)| values.len()).max().unwrap_or_default();
+    let row =
+        |row: usize| columns.iter().map(|(_, values)| values.get(row).cloned().unwrap_or_default()).collect();
     let rows = (0..count).map(row).collect();
     (columns.into_iter().map(|(name, _)| name).collect(), rows)
 }
@@ -170,7 +169,7 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
             output_parameters.insert(output.name.clone(), by_name(&output.parameters));
         }
     }
-    let mut formatted = json!({
+    let mut document = json!({
         "model": response.model_name,
         "version": response.model_version,
         "outputs": outputs,
@@ -178,12 +177,12 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
     });
     // These may name the classes of an output's columns.
     if !output_parameters.is_empty() {
-        formatted["output_parameters"] = output_parameters.into();
+        document["output_parameters"] = output_parameters.into();
     }
     if !response.id.is_empty() {
-        formatted["id"] = json!(response.id);
+        document["id"] = json!(response.id);
     }
-    Ok(formatted)
+    Ok(document)
 }
 
 fn by_name(parameters: &HashMap<String, InferParameter>) -> Value {

@@ -18,7 +18,7 @@ use super::progress::with_progress;
 use super::step_files::{StepArguments, StepFiles};
 use super::{CliError, output, source_config};
 
-/// A model of several files in a bucket or on a web server must stay the same for this long.
+/// A model of several files in a bucket or on a web server is fetched only after it was unchanged for this long.
 const QUIET: Duration = Duration::from_secs(5);
 
 /// A model on this machine. If it was fetched, dropping it deletes its files.
@@ -127,7 +127,8 @@ pub async fn fetch(
     Ok(LocalCopy { path, source: Some(resolved), steps: None, _folders: vec![folder, scratch] })
 }
 
-/// Python loads every booster that is a step, although the native engine would run it alone.
+/// Fetches one step of a pipeline. Trust is checked again, because Python loads every booster that is a step,
+/// although the native engine would run the same file as a standalone model.
 pub async fn fetch_step(source: &ModelSource, trust_code: bool) -> Result<LocalCopy, CliError> {
     let copy = fetch(source, resolve(source).await?, trust_code).await?;
     require_trust(source, step_kind(&copy.path).ok().flatten(), trust_code)?;

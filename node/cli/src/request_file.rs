@@ -1,5 +1,5 @@
-//! Reads the request in the file of `--input`. A request of the protocol is sent as it is written. Bare
-//! values and rows get names, types and shapes from the signature.
+//! Reads the request in the file of `--input`. An Open Inference Protocol request is sent as it is written. Bare
+//! values and rows get names, types and shapes from the model's signature.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Lists, watches and deletes resources of all kinds.
+//! Lists, watches and deletes resources of all kinds. A resource is a document that the cluster stores, such as an
+//! alert or a job.
 
 use clap::Args;
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! `starling route`: sets and shows the weights of a model's versions, and sets the fence of its route.
+//! `starling route`: sets and shows a model's route (traffic split), and sets its fence. A fence makes a change of
+//! the traffic split take effect on all nodes atomically.
 
 use std::time::Duration;
 
@@ -125,7 +126,7 @@ async fn show(server: &str, args: ShowArgs) -> Result<(), CliError> {
 
 async fn set(server: &str, args: SetArgs) -> Result<(), CliError> {
     let SetArgs { model, weights, expected_epoch, force, allow_unavailable, timeout } = args;
-    let formatted: Vec<String> =
+    let split: Vec<String> =
         weights.iter().map(|(version, percent)| format!("{version}={percent}")).collect();
     let request = SetRouteRequest {
         model: model.clone(),
@@ -142,14 +143,11 @@ async fn set(server: &str, args: SetArgs) -> Result<(), CliError> {
     });
     let answer = answer.await?;
     print_notice(&model, &answer);
-    let formatted = formatted.join(" ");
+    let split = split.join(" ");
     if answer.changed {
-        return output::print_done(&format!(
-            "route of {model} is {formatted} (revision {})",
-            answer.log_index
-        ));
+        return output::print_done(&format!("route of {model} is {split} (revision {})", answer.log_index));
     }
-    output::print_done(&format!("route of {model} already was {formatted}"))
+    output::print_done(&format!("route of {model} already was {split}"))
 }
 
 async fn fence(server: &str, args: FenceArgs) -> Result<(), CliError> {

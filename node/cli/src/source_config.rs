@@ -1,5 +1,5 @@
-//! Configures access to model sources. The feature `tables` ends at this crate, so that builds with and
-//! without it share all crates below.
+//! Configures access to model sources. The bucket reader needs the feature `tables` and is passed in from here, so
+//! that builds with and without that feature share the crates that this one depends on.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! `starling status`: shows the current problems on one screen.
+//! `starling status`: shows the current problems on one screen. A finding is one problem, and its signal is the
+//! metric or condition that revealed it.
 
 use std::time::Duration;
 
@@ -120,8 +121,13 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
     let rate = answer.requests_per_second;
     let rate = rate.map_or_else(String::new, |rate| format!(", {rate:.1} requests per second"));
     let OverviewResponse { nodes, nodes_alive, models, .. } = answer;
-    let of = |count: u32, one: &str| if count == 1 { format!("1 {one}") } else { format!("{count} {one}s") };
-    let traffic = format!("{nodes_alive} of {} alive, {}{rate}", of(*nodes, "node"), of(*models, "model"));
+    let pluralize =
+        |count: u32, noun: &str| if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") };
+    let traffic = format!(
+        "{nodes_alive} of {} alive, {}{rate}",
+        pluralize(*nodes, "node"),
+        pluralize(*models, "model")
+    );
     if answer.findings.is_empty() {
         return vec![format!("nothing is wrong: {traffic}")];
     }
@@ -129,7 +135,7 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
         if is_wide { (usize::MAX, usize::MAX) } else { (DISPLAYED_MAX, CHARACTERS_MAX) };
     let mut rows = Vec::new();
     let mut reasons = Vec::new();
-    for group in answer.findings.chunk_by(|one, other| one.signal == other.signal) {
+    for group in answer.findings.chunk_by(|noun, other| noun.signal == other.signal) {
         for finding in group.iter().take(displayed_max) {
             let Finding { signal, about, why: reason, command, .. } = finding;
             let cut = reason.char_indices().nth(characters_max);
@@ -158,8 +164,8 @@ fn beginning(finding: &Finding, now: i64) -> String {
     let seconds = |micros: u64| i64::try_from(micros / 1_000_000).unwrap_or(i64::MAX);
     let Some(since) = finding.since_unix_us.map(seconds) else { return String::new() };
     let change = finding.change.as_ref().map(|change| {
-        let passed = rounded((since - seconds(change.unix_us)).max(0));
-        format!(", {passed} after a change: {}", change.words)
+        let elapsed = rounded((since - seconds(change.unix_us)).max(0));
+        format!(", {elapsed} after a change: {}", change.words)
     });
     format!(" (for {}{})", rounded((now - since).max(0)), change.unwrap_or_default())
 }

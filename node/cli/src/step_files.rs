@@ -1,4 +1,5 @@
-//! Turns the arguments `scaler.pkl model.pkl` or `all.pkl#scaler all.pkl#model` into a folder with the option `steps`.
+//! Turns the arguments `scaler.pkl model.pkl` or `all.pkl#scaler all.pkl#model` into a folder with the option
+//! `steps`. Steps are the models and transformers of a pipeline, in the order in which they run.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -73,8 +74,8 @@ fn split_file(text: &str) -> Option<(&str, &str)> {
 }
 
 impl StepArguments {
-    /// `None` if the only argument is not an entry of a file. `has_option` indicates whether `--steps` is
-    /// given too.
+    /// Returns `None` for a single argument, unless it selects an entry of a file, as `all.pkl#model` does.
+    /// `has_option` indicates whether `--steps` is given too.
     pub fn parse(arguments: &[PathBuf], has_option: bool) -> Result<Option<Self>, CliError> {
         match arguments {
             [] => Ok(None),
@@ -137,7 +138,7 @@ fn cannot_gather(error: impl std::fmt::Display) -> CliError {
     CliError::Local(format!("the steps cannot be put together: {error}"))
 }
 
-/// The files of the step at `path`, each after its name in the folder.
+/// The files of the step at `path`, as pairs of the link's name in the folder and its target.
 fn files_of(path: &Path, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, BundleError> {
     Ok(match step_kind(path)? {
         Some(ModelKind::Text) => Contents::text_step_files(path)?

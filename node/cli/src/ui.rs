@@ -25,16 +25,16 @@ pub struct UiArgs {
 pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
     let (server, channel) = connect_to_any(server).await?;
     let page = AdminClient::new(channel).open_page(OpenPageRequest {}).await?.into_inner();
-    let at = pages_at(&server, &page.rest_address)
+    let ui_address = pages_at(&server, &page.rest_address)
         .ok_or_else(|| CliError::Local(format!("{server} does not report the address of its web UI")))?;
-    if let Some(address) = direct_address(&server, &at, &page) {
+    if let Some(address) = direct_address(&server, &ui_address, &page) {
         show(&address, args)?;
         if !page.code.is_empty() {
             output::note("this address signs one browser in, within a minute");
         }
         return Ok(());
     }
-    let proxy = LoopbackProxy::open(at, &UserAuth::new(&server)?).await?;
+    let proxy = LoopbackProxy::open(ui_address, &UserAuth::new(&server)?).await?;
     show(&proxy.first_address(), args)?;
     output::note(
         "browsers do not trust the certificate of this cluster, so this command proxies the web UI until Ctrl-C; the address signs one browser in",
@@ -51,15 +51,15 @@ fn pages_at(server: &str, rest_address: &str) -> Option<String> {
 }
 
 /// Address of the web UI for a browser. `None` if browsers distrust the certificate of the node.
-fn direct_address(server: &str, at: &str, page: &OpenPageResponse) -> Option<String> {
+fn direct_address(server: &str, ui_address: &str, page: &OpenPageResponse) -> Option<String> {
     let scheme = if server.starts_with(HTTPS) {
         if !page.has_own_certificate { return None } else { HTTPS }
     } else {
         "http://"
     };
     Some(match page.code.as_str() {
-        "" => format!("{scheme}{at}/ui/"),
-        code => format!("{scheme}{at}/ui/sign-in?code={code}"),
+        "" => format!("{scheme}{ui_address}/ui/"),
+        code => format!("{scheme}{ui_address}/ui/sign-in?code={code}"),
     })
 }
 
@@ -72,7 +72,7 @@ fn show(address: &str, args: &UiArgs) -> Result<(), CliError> {
         return Ok(());
     }
     let mut browser = Command::new(program);
-    // In a process group of its own, it outlives Ctrl-C.
+    // In a process group of its own, the browser outlives Ctrl-C.
     browser.arg(address).process_group(0);
     browser.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     if let Err(error) = browser.spawn() {

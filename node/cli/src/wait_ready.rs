@@ -13,7 +13,8 @@ use super::{CliError, output};
 /// thousands of them.
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(5);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// The connected node may learn a little later than the leader why another node lacks a version.
+/// How long to wait for the reasons why nodes lack a ready version. The connected node may learn them a little
+/// later than the leader.
 const REASONS_TAKE_MAX: Duration = Duration::from_secs(2);
 
 /// Waits until the version, named by label or ordinal, is ready or retired. A retired version is loaded again
@@ -78,7 +79,7 @@ async fn poll(
 
 /// Returns `None` if every node that should have the version has it.
 fn missing(version: &Version) -> Option<String> {
-    let held = version.loaded_on.len();
+    let loaded = version.loaded_on.len();
     let missing = &version.missing_on;
     let reasons: Vec<String> = missing
         .iter()
@@ -89,8 +90,8 @@ fn missing(version: &Version) -> Option<String> {
         .collect();
     (!missing.is_empty()).then(|| {
         let label = &version.label;
-        let all = held + missing.len();
-        format!("{label} is on {held} of {all} nodes; {}", reasons.join("; "))
+        let all = loaded + missing.len();
+        format!("{label} is on {loaded} of {all} nodes; {}", reasons.join("; "))
     })
 }
 

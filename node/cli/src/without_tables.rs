@@ -28,8 +28,9 @@ pub fn left_out() -> CliError {
     )
 }
 
-/// Replies to the node as a worker that has failed through no fault of the request. If the process only exited, users
-/// would see an exit status, and the node would quarantine the journal's files.
+/// Replaces the inference log's worker process, and replies to the node with a failure that does not blame the
+/// request. If the process only exited, users would see an exit status, and the node would quarantine the log's
+/// journal files.
 pub fn record_work() -> Result<(), CliError> {
     let reply = LogWorkReply::Failed { why: left_out().to_string(), is_mistake: false };
     output::print_line(&serde_json::json!(reply).to_string())

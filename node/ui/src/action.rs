@@ -29,7 +29,8 @@ pub(crate) struct PageAction<'a> {
     pub(crate) follows: &'a str,
     /// The command that does the same.
     pub(crate) command: String,
-    /// The epoch or revision that the user sees, with the name of its field, such as `("epoch", 1842)`.
+    /// Name and value of a hidden field with the revision that the user sees, such as a route's `("epoch", 1842)`.
+    /// The server uses it to detect a concurrent change.
     pub(crate) seen: Option<(&'static str, u64)>,
 }
 
@@ -55,7 +56,7 @@ impl PageAction<'_> {
                 div.soft.small { (self.button) " requires the role " (least) "." (command(&self.command)) }
             };
         }
-        // Live updates never change an existing form, so a new epoch needs a new id.
+        // Live updates never change an existing form, so a new revision needs a new id.
         let id = match self.seen {
             Some((_, seen)) => format!("{}-{seen}", self.id),
             None => self.id.clone(),

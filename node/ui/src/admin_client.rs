@@ -44,10 +44,11 @@ const LEADER_ANSWER_TTL: Duration = Duration::from_secs(4);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of recent events that are searched for notable ones.
 const NEWEST_EVENTS: u32 = 50;
-/// The events of some models may be very old. The search for them is short, and not repeated for a while.
+/// Timeout for finding the events of a token that is limited to some models, whose events may be very old. The
+/// result is cached for `SEARCH_TTL`.
 const SEARCH_MAX: Duration = Duration::from_millis(500);
 const SEARCH_TTL: Duration = Duration::from_secs(30);
-/// Maximum number of sets of models whose responses are kept.
+/// Maximum number of token scopes (sets of models) that have a cache.
 const SETS_MAX: usize = 100;
 
 /// The admin API, as one user may use it. Cheap to clone.
@@ -118,7 +119,7 @@ calls! {
 }
 
 impl AdminApi {
-    /// Findings about the cluster.
+    /// The current problems (findings) of the cluster.
     pub(crate) async fn overview(&self) -> Result<Arc<OverviewResponse>, Status> {
         self.check("Overview")?;
         let request = Admin::overview(&self.service, self.shared(OverviewRequest::default()));
@@ -128,15 +129,15 @@ impl AdminApi {
     /// Only the findings about a model and its versions.
     pub(crate) async fn overview_of(&self, model: &str) -> Result<OverviewResponse, Status> {
         self.check("Overview")?;
-        let question = self.shared(OverviewRequest { model: model.to_owned() });
-        Admin::overview(&self.service, question).await.map(Response::into_inner)
+        let request = self.shared(OverviewRequest { model: model.to_owned() });
+        Admin::overview(&self.service, request).await.map(Response::into_inner)
     }
 
     /// A model's route with its traffic; `None` if it has none, or the leader does not respond.
     pub(crate) async fn route_of(&self, model: &str) -> Option<starling_proto::admin::Route> {
         self.check("ListRoutes").ok().filter(|()| !self.is_cut_off)?;
-        let question = self.shared(ListRequest { model: model.to_owned(), stale: false });
-        Admin::list_routes(&self.service, question).await.ok()?.into_inner().routes.pop()
+        let request = self.shared(ListRequest { model: model.to_owned(), stale: false });
+        Admin::list_routes(&self.service, request).await.ok()?.into_inner().routes.pop()
     }
 
     /// Current time by the leader's clock, which evaluates alerts and ends silences. `None` if it is not
@@ -167,7 +168,7 @@ impl AdminApi {
         self.leader.models.newest(LEADER_ANSWER_TTL, request).await
     }
 
-    /// Tries an alert on the current signals, which only the leader has.
+    /// Evaluates an alert on the current metrics, which only the leader has.
     pub(crate) async fn test_alert(&self, document: String) -> Result<TestAlertResponse, Status> {
         self.check("TestAlert")?;
         if self.is_cut_off {
@@ -180,7 +181,7 @@ impl AdminApi {
         Resources::test_alert(&self.service, request).await.map(Response::into_inner)
     }
 
-    /// The signals of all models over the last minute.
+    /// The metrics of all models over the last minute.
     pub(crate) async fn signals_of_models(&self) -> Result<Arc<SignalsResponse>, Status> {
         let about = "model".to_owned();
         let request = Admin::signals(&self.service, self.shared(SignalsRequest { about }));
@@ -196,12 +197,12 @@ impl AdminApi {
     /// The newest events, from new to old.
     pub(crate) async fn newest_events(&self) -> Result<Arc<Vec<EventRecord>>, Status> {
         self.check("Events")?;
-        let (timeout, duration) = if self.auth.models.are_all() {
+        let (timeout, ttl) = if self.auth.models.are_all() {
             (LEADER_TIMEOUT, LEADER_ANSWER_TTL)
         } else {
             (SEARCH_MAX, SEARCH_TTL)
         };
-        // Only newer ones are read, since their file may be long.
+        // Only events newer than the cached ones are read, because the history file may be long.
         let known = self.leader.events.last().await.unwrap_or_default();
         let request = async {
             let from_index = known.first().map_or(0, |newest| newest.log_index + 1);
@@ -222,7 +223,7 @@ impl AdminApi {
             newest.truncate(NEWEST_EVENTS as usize);
             Ok(Response::new(newest))
         };
-        self.leader.events.newest(duration, request).await
+        self.leader.events.newest(ttl, request).await
     }
 
     async fn for_leader<T>(
@@ -253,8 +254,8 @@ impl AdminApi {
         let mut all = Vec::new();
         let mut after = String::new();
         loop {
-            let question = ListResourcesRequest { kind: kind.to_owned(), after, limit: 0, stale: true };
-            let answer = self.list_resources(question).await?;
+            let request = ListResourcesRequest { kind: kind.to_owned(), after, limit: 0, stale: true };
+            let answer = self.list_resources(request).await?;
             all.extend(answer.resources);
             if answer.next.is_empty() {
                 return Ok(all);
@@ -336,12 +337,12 @@ impl<T> LastAnswer<T> {
     /// for the same fetch.
     async fn newest(
         &self,
-        duration: Duration,
+        ttl: Duration,
         request: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Arc<T>, Status> {
         let mut last = self.0.lock().await;
         if let Some((at, answer)) = &*last
-            && at.elapsed() < duration
+            && at.elapsed() < ttl
         {
             return answer.clone();
         }

@@ -1,4 +1,5 @@
-//! `/ui/alerts/{alert}`: an alert's firing subjects, notifications, current values and silences.
+//! `/ui/alerts/{alert}`: an alert's firing subjects, notifications, current values and silences. A subject is an
+//! object that the alert watches, such as a model or a node.
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ struct Alert {
     history: Result<AlertHistory, Status>,
 }
 
-/// The alert for one subject, until it is resolved.
+/// The state of the alert for one subject, from when it becomes pending until it is resolved.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 struct Episode {
@@ -131,12 +132,12 @@ impl Episode {
 }
 
 async fn gather(api: &AdminApi, name: String, now: Timestamp) -> Result<Alert, Status> {
-    let question = GetResourceRequest { kind: ALERTS.plural.to_owned(), name, stale: true };
-    let alert = api.get_resource(question.clone()).await?;
+    let request = GetResourceRequest { kind: ALERTS.plural.to_owned(), name, stale: true };
+    let alert = api.get_resource(request.clone()).await?;
     // Only a read through the leader has the current values.
     let current = async {
         let is_needed = !alert.details.is_empty() && !api.is_cut_off;
-        let call = is_needed.then(|| api.get_resource(GetResourceRequest { stale: false, ..question }))?;
+        let call = is_needed.then(|| api.get_resource(GetResourceRequest { stale: false, ..request }))?;
         tokio::time::timeout(CURRENT_VALUES_TIMEOUT, call).await.ok()?.ok()
     };
     let (current, silences, readings, history) = tokio::join!(
@@ -219,6 +220,7 @@ fn page_of(text: &str) -> Markup {
     }
 }
 
+/// Renders the current evaluation of the alert's condition for each subject.
 fn sees(readings: &[Reading], view: &PageContext) -> Markup {
     html! {
         @if readings.is_empty() {

@@ -1,4 +1,5 @@
-//! The history of an alert: when it was pending, firing and resolved, and which contacts were notified.
+//! The history of an alert: when it was pending, firing and resolved, and which contacts were notified. A contact
+//! is a notification channel.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ const ANSWERS_MAX: u32 = 1_000;
 const SEARCH_MAX: Duration = Duration::from_secs(2);
 /// After this time, all deliveries have finished or were abandoned.
 const ANSWERED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
-/// The log that is searched may be a moment behind the state, so no history is remembered for longer.
+/// TTL of a cached history. It is short, because the event log may lag behind the node's state.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq)]
@@ -100,8 +101,8 @@ const COLUMNS: [ColumnDef<AlertChange>; 6] = [
 
 impl AlertHistoryCache {
     fn find(&self, alert: &Resource) -> Option<AlertHistory> {
-        let (read, of, history) = self.0.get(&alert.name)?;
-        (of == *alert && read.elapsed() < REMEMBERED_FOR).then_some(history)
+        let (cached_at, cached_alert, history) = self.0.get(&alert.name)?;
+        (cached_alert == *alert && cached_at.elapsed() < REMEMBERED_FOR).then_some(history)
     }
 
     fn remember(&self, alert: &Resource, history: &AlertHistory) {
@@ -133,7 +134,7 @@ pub(super) async fn gather(api: &AdminApi, alert: &Resource) -> Result<AlertHist
     if let Some(known) = api.leader.histories.find(alert) {
         return Ok(known);
     }
-    // The log index that made the alert is its uid.
+    // The uid of an alert is the Raft log index at which it was created.
     let kind = "Alert".to_owned();
     let name = alert.name.clone();
     let (changes, _) = newest_details(api, kind, name, alert.uid, CHANGES_MAX).await?;
@@ -156,17 +157,17 @@ async fn with_answers(
 ) -> Result<Vec<AlertChange>, Status> {
     let kind = "Contact".to_owned();
     let name = String::new();
-    let (answers, is_complete) = newest_details(api, kind, name, after, ANSWERS_MAX).await?;
-    let known_from = match answers.last() {
+    let (deliveries, is_complete) = newest_details(api, kind, name, after, ANSWERS_MAX).await?;
+    let known_from = match deliveries.last() {
         _ if is_complete => 0,
         Some(oldest) => oldest.log_index,
         None => u64::MAX,
     };
     let contacts = api.all_resources("Contact").await?.into_iter().map(|contact| contact.name).collect();
-    let answers = Deliveries::new(answers.iter().rev());
+    let deliveries = Deliveries::new(deliveries.iter().rev());
     let happened = |change: &ResourceChange| {
         if change.log_index >= known_from {
-            AlertChange::new(change, answers.recipients(change, &contacts))
+            AlertChange::new(change, deliveries.recipients(change, &contacts))
         } else {
             AlertChange::new(change, Default::default())
         }
@@ -174,7 +175,8 @@ async fn with_answers(
     Ok(changes.iter().map(happened).collect())
 }
 
-/// Returns the newest details after an index, and whether these are all.
+/// Returns the newest changes of status details after a log index, and whether the list is complete. A detail is an
+/// alert's state for one subject, or a contact's delivery result.
 async fn newest_details(
     api: &AdminApi,
     kind: String,

@@ -1,4 +1,5 @@
-//! `/ui/decisions/{id}`: the inputs and the result of a prediction, and why it got its version.
+//! `/ui/decisions/{id}`: the inputs and the result of a prediction, and why it got its version. A decision is a
+//! prediction, identified by its prediction id.
 
 use axum::extract::Path;
 use http::HeaderMap;
@@ -24,14 +25,14 @@ use super::{layout, query};
 
 /// Rows of one request that are shown.
 const ROWS_MAX: usize = 20;
-/// Files stay in the process that reads the log.
+/// SQL columns that replace logged files with thumbnails, so that the query does not return the files.
 const WITH_THUMBNAILS: &str = "* REPLACE (thumbnail(inputs) AS inputs, thumbnail(outputs) AS outputs)";
 /// A longer value is truncated.
 const CHARACTERS_MAX: usize = 4_000;
 /// A request is recorded within an hour of its arrival.
 const AROUND_US: u64 = 3_600_000_000;
 
-/// Each part has its own error, so the others can still be shown.
+/// The data of the page. Each part has its own error, so the others can still be shown.
 struct Decided {
     id: String,
     reason: Result<Explanation, Status>,
@@ -39,7 +40,7 @@ struct Decided {
     records: Result<Vec<DecisionRecord>, Status>,
     /// `None` if the user may not read the inference log, or has come from another site.
     recorded: Option<Result<Vec<LoggedRow>, Status>>,
-    /// `None` also if the model declares no factors.
+    /// SHAP values. `None` if `recorded` is, or if the model has no explanations configured.
     factors: Option<Result<DecisionFactorsResponse, Status>>,
 }
 
@@ -56,7 +57,7 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
         ..ListDecisionsRequest::default()
     };
     let records = api.list_decisions(question).await.map(|answer| answer.records);
-    // The history may not reach back to the decision, and the inference log does.
+    // The event history may be too short to explain the decision. The model is then taken from the routing record.
     let noted = records.as_ref().ok().and_then(|records| records.first());
     let model =
         if model.is_empty() { noted.map_or("", |noted| noted.model.as_str()) } else { model.as_str() };
@@ -82,7 +83,7 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
     Ok(Decided { id, reason, records, recorded, factors })
 }
 
-/// With the time of the request, the search leaves out most of the inference log.
+/// Builds the SQL for the logged rows of a decision. With the arrival time, it skips most of the inference log.
 fn question_of(columns: &str, model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -> String {
     let time = arrived_unix_us.map(|arrived| {
         let from = arrived.saturating_sub(AROUND_US);

@@ -1,4 +1,5 @@
-//! `/ui/resources/{kind}`: all resources of a kind, with their documents.
+//! `/ui/resources/{kind}`: all resources of a kind, with their documents. A document is the manifest of a resource,
+//! such as an alert or a job.
 
 use axum::extract::Path;
 use maud::{Markup, html};

@@ -1,4 +1,4 @@
-//! Shows the SHAP values of a prediction as signed bars.
+//! Shows the SHAP values of a prediction as signed bars. The API calls them factors.
 
 use maud::{Markup, html};
 use serde_json::Value;

@@ -129,6 +129,7 @@ pub(super) async fn on_control(State(control): State<Handle>, request: Request, 
     })
 }
 
+/// Reads the form, gives the handler its [`PageRequest`], and turns an error response into a page.
 pub(super) async fn surround(State(frame): State<UiState>, request: Request, next: Next) -> Response {
     let visit = frame.visit(&request);
     let view = visit.view.clone();
@@ -171,6 +172,7 @@ async fn as_page(answer: Response, view: &PageContext, is_live: bool) -> Respons
     (status, layout::problem(view, status, &String::from_utf8_lossy(&text), is_live)).into_response()
 }
 
+/// Adds the security headers.
 fn guarded(mut answer: Response) -> Response {
     let headers = answer.headers_mut();
     headers.insert(header::CONTENT_SECURITY_POLICY, POLICY);
@@ -185,12 +187,12 @@ pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Resp
     let view = PageContext::new(request);
     // Behind a proxy, a node has a public name. Anyone could point such a name here, so it grants no local
     // privileges, but users can sign in.
-    let may_be_named = refusal == AuthError::OtherSite && request.method().is_safe();
-    if refusal.is_unknown() || may_be_named {
+    let may_be_proxied = refusal == AuthError::OtherSite && request.method().is_safe();
+    if refusal.is_unknown() || may_be_proxied {
         // A form is not sent again, so its page is not known here.
         let back = if request.method().is_safe() { encoded(&view.here) } else { String::new() };
-        let way_in = format!("{}?back={back}", view.link(&["sign-in"]));
-        return guarded(Redirect::to(&way_in).into_response());
+        let sign_in_url = format!("{}?back={back}", view.link(&["sign-in"]));
+        return guarded(Redirect::to(&sign_in_url).into_response());
     }
     let status = match refusal {
         AuthError::TooFast { .. } => StatusCode::TOO_MANY_REQUESTS,

@@ -136,12 +136,12 @@ impl Job {
         if self.going().is_some() {
             return vec![JobAction::Cancel];
         }
-        let can_go_on = |seen: &RunView| {
+        let can_resume = |seen: &RunView| {
             let run = &seen.run;
             let is_same = run.began.is_empty() || run.revision == self.revision;
             matches!(run.state, RunStage::Failed | RunStage::Cancelled) && is_same
         };
-        if self.runs.last().is_some_and(can_go_on) {
+        if self.runs.last().is_some_and(can_resume) {
             vec![JobAction::Resume, JobAction::Run]
         } else {
             vec![JobAction::Run]
@@ -205,8 +205,8 @@ impl Job {
 }
 
 async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status> {
-    let question = GetResourceRequest { kind: JOBS.plural.to_owned(), name, stale: true };
-    let job = api.get_resource(question).await?;
+    let request = GetResourceRequest { kind: JOBS.plural.to_owned(), name, stale: true };
+    let job = api.get_resource(request).await?;
     let spec: Option<Spec> = starling_control::resources::document::spec(&job.document);
     let series = if spec.as_ref().is_some_and(Spec::is_stream) {
         let about = Some(About::Job(job.name.clone()));

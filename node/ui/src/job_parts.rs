@@ -1,4 +1,5 @@
-//! Shows the work of each node for the current run of a job: parts of a batch, or partitions of a stream.
+//! Shows the work of each node for the current run of a job: parts of a batch, or partitions of a stream. A part is
+//! a share of the input that one node scores.
 
 use std::collections::BTreeMap;
 
@@ -189,7 +190,7 @@ fn scoring(seen: &RunView, view: &PageContext) -> Markup {
     }
 }
 
-/// A square for each part. Parts that no node has had yet are not among those of the run.
+/// Draws a square for each part. `seen.parts` omits the parts that were never assigned to a node.
 fn squares(seen: &RunView) -> Markup {
     let known: BTreeMap<u32, &Partition> =
         seen.parts.iter().filter_map(|(number, part)| Some((number.parse().ok()?, part))).collect();

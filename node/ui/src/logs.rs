@@ -21,7 +21,8 @@ use super::view::PageContext;
 const LINES_MAX: u32 = 100;
 /// Maximum number of lines on the page of a model.
 const MODEL_LINES_MAX: usize = 5;
-/// Messages of the records about requests. They may quote data, and `forget` does not reach the log.
+/// Log messages about single requests, which a model's page hides. They may quote request data, and `starling
+/// forget` does not erase the logs of nodes.
 const OF_REQUESTS: [&str; 2] = ["the model raised an exception", "prediction failed"];
 /// Maximum number of characters of a line that are shown.
 const CHARACTERS_MAX: usize = 2_000;

@@ -83,7 +83,7 @@ impl From<&Route> for ModelRow {
         let requests = sum(|traffic| traffic.requests);
         let errors = sum(|traffic| traffic.errors);
         let weights = route.weights.iter().filter(|weighted| weighted.weight_ppm > 0);
-        // Latencies of several epochs cannot be added, so the newest is shown.
+        // Latency percentiles of several route revisions cannot be added, so the newest is shown.
         let p99 = route.traffic.iter().map(|traffic| traffic.latency_p99_us).rfind(|micros| *micros > 0.0);
         Self {
             name: route.model.clone(),

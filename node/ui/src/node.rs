@@ -89,13 +89,13 @@ fn word(held: &Held) -> (Option<Tone>, &'static str) {
 
 /// Returns the versions that a node has or should have. Missing versions come first.
 fn held_by(node_id: u64, versions: Vec<Version>) -> Vec<Held> {
-    let of_node = |Version { model, label, loaded_on, missing_on, .. }: Version| {
+    let to_row = |Version { model, label, loaded_on, missing_on, .. }: Version| {
         let absence = missing_on.into_iter().find(|absence| absence.node_id == node_id);
         let missing = absence.map(|absence| absence.reason);
         let is_held = missing.is_some() || loaded_on.contains(&node_id);
         is_held.then(|| Held { name: format!("{model} {label}"), model, missing })
     };
-    let mut held: Vec<Held> = versions.into_iter().filter_map(of_node).collect();
+    let mut held: Vec<Held> = versions.into_iter().filter_map(to_row).collect();
     held.sort_by_key(|held| held.missing.is_none());
     held
 }

@@ -1,5 +1,5 @@
 //! `/ui/`: current problems, recent changes, running work, models and nodes. An empty cluster shows the first
-//! steps.
+//! steps. A finding is one problem, as `starling status` reports it.
 
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -27,8 +27,8 @@ const FINDINGS_MAX: usize = 20;
 #[derive(Debug, Default)]
 struct Overview {
     findings: Vec<Finding>,
-    /// The models with a column that has drifted. Without an alert that is not a finding, because a date
-    /// always drifts.
+    /// The models with a column that has drifted. Drift is a finding only if an alert watches it, because some
+    /// columns, such as dates, always drift.
     drifted: Vec<String>,
     /// Current time by the leader's clock, which the times of findings also use.
     leaders_time: Option<Timestamp>,

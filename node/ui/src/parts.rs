@@ -12,6 +12,7 @@ pub(crate) enum Tone {
     Waits,
     /// Something is used up.
     Full,
+    /// Work is in progress.
     Moves,
     Passes,
 }

@@ -6,7 +6,7 @@
 const WIDTH_MIN_PX: f64 = 270.0;
 /// As in `page.css`.
 pub(super) const HEIGHT_PX: f64 = 128.0;
-/// A generous average.
+/// A generous estimate of a character's average width.
 const CHARACTER_PX: f64 = 7.5;
 const LINE_PX: f64 = 14.0;
 /// Distance of a label from the line that it belongs to.

@@ -33,33 +33,33 @@ pub(super) async fn add<Row>(
     rows: &mut [Row],
     put: fn(&mut Row, Vec<f64>),
 ) {
-    let thing = |row: &Row| format!("{kind}/{}", (table.name)(row));
-    let formatted: Vec<String> = table.visible_rows(rows, view).into_iter().map(thing).collect();
-    let rates = gather(api, formatted).await;
+    let object_name = |row: &Row| format!("{kind}/{}", (table.name)(row));
+    let visible_objects: Vec<String> = table.visible_rows(rows, view).into_iter().map(object_name).collect();
+    let rates = gather(api, visible_objects).await;
     for row in rows {
-        if let Some(values) = rates.get(&thing(row)) {
+        if let Some(values) = rates.get(&object_name(row)) {
             put(row, values.clone());
         }
     }
 }
 
 /// Returns nothing if no node responds, because a list is useful without its lines.
-async fn gather(api: &AdminApi, things: Vec<String>) -> Arc<Rates> {
-    if things.is_empty() {
+async fn gather(api: &AdminApi, objects: Vec<String>) -> Arc<Rates> {
+    if objects.is_empty() {
         return Arc::default();
     }
-    if let Some((_, known)) = api.leader.rates.get(&things).filter(|(at, _)| at.elapsed() < REMEMBERED_FOR) {
+    if let Some((_, known)) = api.leader.rates.get(&objects).filter(|(at, _)| at.elapsed() < REMEMBERED_FOR) {
         return known;
     }
-    let question = SeriesRequest {
-        rates_of: things.clone(),
+    let request = SeriesRequest {
+        rates_of: objects.clone(),
         span_s: SPAN_S,
         points: POINTS,
         ..SeriesRequest::default()
     };
-    let Ok(answer) = api.series(question).await else { return Arc::default() };
+    let Ok(answer) = api.series(request).await else { return Arc::default() };
     let rates = Arc::new(by_thing(answer));
-    api.leader.rates.insert(things, (Instant::now(), Arc::clone(&rates)));
+    api.leader.rates.insert(objects, (Instant::now(), Arc::clone(&rates)));
     rates
 }
 

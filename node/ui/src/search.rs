@@ -64,10 +64,10 @@ fn found(mut destinations: Vec<Destination>, text: &str) -> Vec<Destination> {
     let text = text.to_lowercase();
     // These are named after their model or alert, which is the better destination.
     let is_attached = |section: &str| super::documents::is_part_of_model(section) || section == "silences";
-    let is_called_so =
+    let is_exact_match =
         |destination: &&Destination| !is_attached(destination.0) && destination.1.to_lowercase() == text;
-    if destinations.iter().filter(is_called_so).count() == 1 {
-        destinations.retain(|destination| is_called_so(&destination));
+    if destinations.iter().filter(is_exact_match).count() == 1 {
+        destinations.retain(|destination| is_exact_match(&destination));
     } else {
         destinations.retain(|(_, name)| name.to_lowercase().contains(&text));
     }

@@ -1,4 +1,5 @@
-//! Lists the active silences of an alert, with actions to add and end them.
+//! Lists the active silences of an alert, with actions to add and end them. A silence mutes the alert's
+//! notifications for a time.
 
 use axum::extract::{Form, Path};
 use jiff::{Timestamp, Unit};

@@ -1,4 +1,4 @@
-//! Plots of a stream: how many messages it scores, and how many wait.
+//! Plots the message rate and the consumer lag of a stream, which is a job that scores a Kafka topic.
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};

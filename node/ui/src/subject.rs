@@ -1,5 +1,5 @@
 //! Links the objects that findings, alerts and events name, such as `version eta v5` or `model/eta`, to their
-//! pages.
+//! pages. A finding is a problem that `starling status` reports.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +25,8 @@ pub(super) fn leading_to(thing: &str, text: &str, view: &PageContext) -> Markup 
     }
 }
 
-/// The reason of a finding. An alert for a single object begins with its state, time and name, which pages
-/// show next to the reason.
+/// The reason of a finding. Prefers `reason`, because an alert's `why` may begin with its state, time and name,
+/// which pages show separately.
 pub(super) fn reason(finding: &Finding) -> &str {
     if finding.reason.is_empty() { &finding.why } else { &finding.reason }
 }

@@ -154,6 +154,7 @@ fn head(title: &str, class: &str, orders: bool, view: &PageContext) -> Markup {
     }
 }
 
+/// Address of another page of the table.
 fn turned(view: &PageContext, page: usize) -> String {
     view.with("page", &page.to_string())
 }

@@ -77,7 +77,7 @@ impl PageContext {
         link
     }
 
-    /// Address of this page with another value of a parameter, and with its first rows.
+    /// Address of this page with another value of a parameter. Pagination restarts at the first page.
     pub(crate) fn with(&self, name: &str, value: &str) -> String {
         let others = self.parameters().filter(|(known, _)| ![name, "page"].contains(known));
         let parameters = others.chain([(name, value)]).filter(|(_, value)| !value.is_empty());
@@ -157,7 +157,8 @@ pub(super) fn encoded(text: &str) -> String {
     encoded
 }
 
-/// The headers decide only which address the same browser is shown, so they need no trust.
+/// The origin at which the browser reaches this node. The headers need not be trusted, because the result is only
+/// shown to the browser that sent them.
 fn origin<B>(request: &Request<B>) -> String {
     let header = |name: &str| request.headers().get(name)?.to_str().ok()?.split(',').next();
     let host = [NODE_ADDRESS, "x-forwarded-host", "host"].into_iter().find_map(header);

@@ -1,5 +1,5 @@
-//! `starling alert history`: shows when alerts were pending, firing and resolved, and which contacts were
-//! notified.
+//! `starling alert history`: shows when alerts were pending, firing and resolved, and which contacts were notified.
+//! A contact is a notification channel.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -27,10 +27,10 @@ pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<
     };
     let later = WatchResourcesRequest { after_index, ..WatchResourcesRequest::default() };
     // Read after the alerts, because a message follows the event that it is about.
-    let answers = Deliveries::new(&details(server, "Contact", later).await?);
+    let deliveries = Deliveries::new(&details(server, "Contact", later).await?);
     let declared = all(&mut resources(server).await?, "Contact".to_owned(), false).await?;
     let declared = declared.into_iter().map(|contact| contact.name).collect();
-    output::print_table(COLUMNS, alerts.iter().map(|change| row(change, &answers, &declared)).collect())
+    output::print_table(COLUMNS, alerts.iter().map(|change| row(change, &deliveries, &declared)).collect())
 }
 
 async fn details(
@@ -57,7 +57,7 @@ fn row(change: &ResourceChange, answers: &Deliveries, declared: &BTreeSet<String
     let text = |field: &str| episode[field].as_str().unwrap_or_default().to_owned();
     let (notified, not_notified) = answers.recipients(change, declared);
     let listed =
-        |names: &[String], between| if names.is_empty() { "-".to_owned() } else { names.join(between) };
+        |names: &[String], separator| if names.is_empty() { "-".to_owned() } else { names.join(separator) };
     vec![
         wall_time(change.wall_time_us),
         change.name.clone(),

@@ -1,4 +1,5 @@
-//! Keeps a manifest's unchanged route from undoing a release or a rollback. The cluster remembers the route that was last applied.
+//! Keeps a manifest's unchanged route (traffic split) from undoing a release or a rollback. The cluster stores the
+//! route that was last applied as the model's declared route.
 
 use starling_api::client::connection::{Channel, new_request_id, rollouts};
 use starling_api::rollout_text::candidate_of;
@@ -52,8 +53,8 @@ pub async fn objection(server: &str, route: &Weights, model: &Model) -> Result<O
         };
         let has_successor =
             model.versions.iter().any(|it| it.ordinal > earlier.ordinal && weight_of(&it.label) > 0);
-        let was_left = has_successor && earlier.standing == standing::word(TrafficLoss::TakenBack);
-        if !was_left || was_undone(server, model, &earlier.label).await? {
+        let was_replaced = has_successor && earlier.standing == standing::word(TrafficLoss::TakenBack);
+        if !was_replaced || was_undone(server, model, &earlier.label).await? {
             return Ok(Some(standing::objection(&gaining.label, &earlier.label, &earlier.standing)));
         }
     }
@@ -64,8 +65,9 @@ pub async fn objection(server: &str, route: &Weights, model: &Model) -> Result<O
 async fn was_undone(server: &str, model: &Model, label: &str) -> Result<bool, CliError> {
     let request = ListRolloutsRequest { model: model.name.clone(), stale: false };
     let all = rollouts(server).await?.list_rollouts(request).await?.into_inner().rollouts;
-    let of_version = all.iter().filter(|rollout| rollout.spec.as_ref().and_then(candidate_of) == Some(label));
-    let last = of_version.max_by_key(|rollout| rollout.started_at_index);
+    let version_rollouts =
+        all.iter().filter(|rollout| rollout.spec.as_ref().and_then(candidate_of) == Some(label));
+    let last = version_rollouts.max_by_key(|rollout| rollout.started_at_index);
     Ok(last.is_some_and(|last| matches!(last.ending(), RolloutEnding::Aborted | RolloutEnding::Undone)))
 }
 
@@ -74,7 +76,7 @@ pub fn is_unchanged(route: &Weights, model: &Model) -> bool {
     model.declared_route.as_ref().is_some_and(|declared| is_same(route, &declared.weights, model))
 }
 
-/// Called once the manifest is applied. `before` is the model as the cluster had it.
+/// Stores the declared route once the manifest is applied. `before` is the model as the cluster had it.
 pub async fn record(
     client: &mut AdminClient<Channel>,
     name: &str,

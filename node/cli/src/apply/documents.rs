@@ -1,4 +1,4 @@
-//! Applies documents that the log stores as they are, such as alerts. Only changed documents are written.
+//! Applies documents that the Raft log stores as they are, such as alerts. Only changed documents are written.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -62,11 +62,11 @@ async fn send(
         let found = all(&mut client, kind, false).await?;
         known.extend(found.into_iter().map(|one| ((one.kind.clone(), one.name.clone()), one)));
     }
-    let done = documents.iter().map(|document| {
+    let writes = documents.iter().map(|document| {
         let key = (document.key.kind.to_string(), document.key.name.to_string());
         put(client.clone(), document, known.get(&key), dry_run)
     });
-    let mut lines = futures::stream::iter(done).buffered(AT_ONCE_MAX);
+    let mut lines = futures::stream::iter(writes).buffered(AT_ONCE_MAX);
     while let Some(line) = lines.next().await {
         show(&line?)?;
     }

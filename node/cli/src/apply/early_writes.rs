@@ -1,5 +1,5 @@
-//! Restores the documents that were written before a model's pushes, if the pushes fail. These documents
-//! affect the responses that callers get.
+//! Restores the `Remote` and `Envelope` documents of a model if its pushes fail. `apply` writes these documents
+//! before the pushes, and they affect the responses that callers get.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Carries out a plan step by step, and prints each result.
+//! Carries out the plan of `starling apply` for one model step by step, and prints each result.
 
 use starling_api::client::connection::{Channel, new_request_id};
 use starling_api::route_text;
@@ -74,11 +74,11 @@ pub async fn execute(
                 });
                 let answer = answer.await?;
                 print_notice(name, &answer);
-                let formatted: Vec<String> =
+                let split: Vec<String> =
                     weights.iter().map(|(version, percent)| format!("{version}={percent}")).collect();
-                let formatted = formatted.join(" ");
+                let split = split.join(" ");
                 output::print_done(&format!(
-                    "model {name}: route is {formatted} (revision {})",
+                    "model {name}: route is {split} (revision {})",
                     answer.log_index
                 ))?;
             }

@@ -1,4 +1,5 @@
-//! Checks the bindings of `apply` against the cluster, and drops only those that no version with traffic needs.
+//! Checks the bindings of `apply` against the cluster, and keeps the bindings that versions still need. A binding
+//! fills a model input from a lookup, which is a feature store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,8 +65,8 @@ pub struct Release<'a> {
     pub versions: Vec<&'a str>,
 }
 
-/// Writes the final bindings. A binding that a version with traffic takes stays, if the manifests replace that version.
-/// So does one that only the rollback target takes.
+/// Writes the final bindings. A binding that the manifests drop is kept if a version that they replace still has
+/// traffic and uses the input, or if only the rollback target uses it.
 pub async fn rebind(
     server: &str,
     client: &mut AdminClient<Channel>,
@@ -90,26 +91,28 @@ pub async fn rebind(
     let mut kept = Bindings::new();
     let mut warnings = Vec::new();
     for (input, binding) in dropped {
-        let takes =
+        let uses_input =
             |version: &str| Some(schemas.get(version)?.field(input).is_some_and(|field| field.is_used));
-        let users = Vec::from_iter(serving.iter().copied().filter(|version| takes(version) != Some(false)))
-            .join(", ");
+        let users =
+            Vec::from_iter(serving.iter().copied().filter(|version| uses_input(version) != Some(false)))
+                .join(", ");
         if users.is_empty() {
             if let Some(target) = target
-                && takes(target) != Some(false)
+                && uses_input(target) != Some(false)
             {
                 kept.insert(input.clone(), binding.clone());
                 warnings.push(format!("warning: inputs {model}: '{input}' is an input of {target}, so its binding stays for a rollback; apply the manifest again when that version is deleted or no longer the rollback target"));
             }
             continue;
         }
-        let outcome =
-            if release.is_under_way || release.versions.iter().any(|version| takes(version) != Some(true)) {
-                kept.insert(input.clone(), binding.clone());
-                "so its binding stays; apply the manifest again when the traffic has moved"
-            } else {
-                "so from now on callers must send it"
-            };
+        let outcome = if release.is_under_way
+            || release.versions.iter().any(|version| uses_input(version) != Some(true))
+        {
+            kept.insert(input.clone(), binding.clone());
+            "so its binding stays; apply the manifest again when the traffic has moved"
+        } else {
+            "so from now on callers must send it"
+        };
         warnings.push(format!("warning: inputs {model}: '{input}' is an input of {users}, {outcome}"));
     }
     documents::apply(server, &[order::with_bindings(declared, &kept).map_err(CliError::No)?], false).await?;
@@ -125,7 +128,7 @@ fn serving_versions(route: &Route) -> BTreeSet<&str> {
     weighted.map(|one| &one.version).chain(rules).chain(shadows).map(String::as_str).collect()
 }
 
-/// Called after the versions from the same manifests have been pushed. Bindings may come before their model.
+/// Warns of unused bindings and invalid defaults, after the pushes. Skips a model that does not exist yet.
 pub async fn warn(client: &mut AdminClient<Channel>, declared: &[Document]) {
     for document in declared.iter().filter(|document| is_bindings(document)) {
         let model = document.key.name.to_string();

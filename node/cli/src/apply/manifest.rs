@@ -65,7 +65,7 @@ pub struct ModelManifest {
     pub rules: Option<Vec<RouteRule>>,
     /// `None` leaves the shadows of the route as they are.
     pub shadows: Option<Vec<RouteShadow>>,
-    /// `None` leaves the fence of the route as it is.
+    /// `None` leaves the route's fence (atomic traffic switch) as it is.
     pub fence: Option<WhenCutOff>,
     /// Number of nodes that load the model; 0 for every node. `None` leaves the placement as it is.
     pub replicas: Option<u32>,
@@ -77,7 +77,7 @@ pub struct DesiredVersion {
     pub label: String,
     pub artifact: LocalArtifact,
     pub settings: VersionSettings,
-    /// Set until `artefact` has been made from its source.
+    /// Set until `artifact` has been fetched from its source.
     pub to_fetch: Option<Box<super::sources::ToFetch>>,
 }
 
@@ -206,8 +206,8 @@ impl DocumentSource {
     /// Describes an error, with the line in the file.
     fn with_line(&self, error: &FieldError) -> String {
         let text = self.in_its_place();
-        let begins = 1 + text.lines().take_while(|line| line.trim().is_empty()).count() as u64;
-        let line = LineIndex::new(&text).line(&error.path).unwrap_or(begins);
+        let first_line = 1 + text.lines().take_while(|line| line.trim().is_empty()).count() as u64;
+        let line = LineIndex::new(&text).line(&error.path).unwrap_or(first_line);
         format!("line {line}: {error}")
     }
 }
@@ -245,16 +245,17 @@ fn sibling_resource(
     if model["spec"][field].is_null() {
         return Ok(None);
     }
-    let of = |model: &Value| {
+    let to_resource = |model: &Value| {
         let value = &model["spec"][field];
         let spec = wrapper.map_or_else(|| value.clone(), |wrapper| serde_json::json!({ wrapper: value }));
         serde_json::json!({ "apiVersion": API_VERSION, "kind": kind, "metadata": { "name": name }, "spec": spec })
     };
-    let document = Document::read_as_written(of(model), &of(written), KINDS).map_err(|error| {
-        let of_value = wrapper.map_or_else(|| "spec".to_owned(), |wrapper| format!("spec.{wrapper}"));
-        let path = error.path.replacen(&of_value, &format!("spec.{field}"), 1);
-        FieldError { path, ..error }
-    })?;
+    let document =
+        Document::read_as_written(to_resource(model), &to_resource(written), KINDS).map_err(|error| {
+            let value_path = wrapper.map_or_else(|| "spec".to_owned(), |wrapper| format!("spec.{wrapper}"));
+            let path = error.path.replacen(&value_path, &format!("spec.{field}"), 1);
+            FieldError { path, ..error }
+        })?;
     Ok(Some(document))
 }
 
@@ -286,14 +287,16 @@ fn remote_of(model: &str, label: &str, document: &Value, written: &Value) -> Par
             ));
         }
     }
-    let of = |manifest: &Value| {
+    let to_resource = |manifest: &Value| {
         let mut spec = manifest["spec"]["versions"][label]["remote"].as_object().cloned().unwrap_or_default();
         spec.insert("model".to_owned(), model.into());
         let name = model::name_of_remote(model, label);
         serde_json::json!({ "apiVersion": API_VERSION, "kind": Remote::NAME, "metadata": { "name": name }, "spec": spec })
     };
     let in_version = |error: FieldError| FieldError { path: error.path.replacen("spec", &path, 1), ..error };
-    Document::read_as_written(of(document), &of(written), KINDS).map(Some).map_err(in_version)
+    Document::read_as_written(to_resource(document), &to_resource(written), KINDS)
+        .map(Some)
+        .map_err(in_version)
 }
 
 fn describe(error: &serde_saphyr::Error) -> String {

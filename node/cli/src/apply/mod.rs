@@ -162,7 +162,7 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     let has_sources =
         models.iter().flat_map(|model| &model.versions).any(|version| version.to_fetch.is_some());
     let applying = Box::pin(apply(server, args, models, rollouts, declared));
-    // Dropping the work deletes the fetched files.
+    // An interruption drops the future, which deletes the fetched files.
     if has_sources {
         unless_interrupted("apply the manifests again to continue", applying).await
     } else {
@@ -226,9 +226,9 @@ async fn apply(
         let plan = plan::plan(&manifest, current.as_ref()).map_err(refused)?;
         plans.push((manifest, current, plan));
     }
-    let extra: Vec<&str> = plans.iter().map(|(manifest, ..)| manifest.name.as_str()).collect();
+    let model_names: Vec<&str> = plans.iter().map(|(manifest, ..)| manifest.name.as_str()).collect();
     quality::check(server, &declared).await?;
-    unknown_models::warn(&mut client, &declared, &extra).await?;
+    unknown_models::warn(&mut client, &declared, &model_names).await?;
     let stored = lookups::stored_bindings(server, &declared).await?;
     let captures = documents::stored(server, &declared, Capture::NAME).await?;
     let steps = order::steps(&declared, &stored, &captures, plans.len()).map_err(CliError::No)?;

@@ -1,4 +1,4 @@
-//! `kind: Model` of manifests.
+//! Parses and validates manifests of `kind: Model`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Builds the `capture` that applies while `apply` changes a model. It excludes everything that either the
-//! stored or the declared one excludes from the log. Pure.
+//! Builds the temporary inference logging configuration (`capture`) that applies while `apply` changes a model. It
+//! drops or hashes every field that the stored or the declared configuration does. Pure.
 
 use serde_json::Value;
 use starling_control::catalog::KINDS;

@@ -1,5 +1,6 @@
-//! Orders the changes of `apply` so that, after each of them, the versions with traffic have all that they
-//! need, and nothing is logged that the old or the new manifests exclude. Pure.
+//! Orders the changes of `apply` so that, after each of them, the versions with traffic have all that they need,
+//! and nothing is logged that the old or the new manifests exclude. Pure. A binding fills a model input from a
+//! lookup, which is a feature store.
 
 use std::collections::BTreeMap;
 
@@ -92,7 +93,7 @@ pub fn bindings(document: &str) -> Bindings {
     serde_json::from_value(document["spec"].take()).unwrap_or_default()
 }
 
-/// Adds the `old` bindings to a document. They win over its own.
+/// Adds the `old` bindings to a document. If both bind an input, the old binding is used.
 pub fn with_bindings(document: &Document, old: &Bindings) -> Result<Document, String> {
     let mut manifest = serde_json::from_str::<Value>(&document.text).unwrap_or_default();
     let mut all = bindings(&document.text);

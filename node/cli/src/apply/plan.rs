@@ -23,7 +23,8 @@ pub enum ApplyStep {
         /// `None` leaves the idle time as it is, which also works while older nodes are in the cluster.
         idle_millis: Option<u64>,
     },
-    /// Adds or removes the fence of the route. This comes before the weights, which may need it.
+    /// Adds or removes the route's fence (atomic traffic switch). This step precedes the weights, which may need
+    /// it.
     SetFence(WhenCutOff),
     /// Waits until these versions are ready, then sets the weights.
     SetRoute(Vec<(String, Percent)>),

@@ -1,4 +1,5 @@
-//! Refuses manifests after which a model's `quality` would contradict its `capture`, and shows how it reads the outputs.
+//! Refuses manifests whose model quality settings (`quality`) contradict the inference logging settings
+//! (`capture`), and prints how the quality metrics interpret each model's outputs.
 
 use std::collections::BTreeMap;
 

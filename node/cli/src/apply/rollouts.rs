@@ -70,9 +70,9 @@ pub async fn superseding(
         let known = known(&mut client, manifest.name.as_str()).await?;
         let started_with = |known: &Rollout| known.before.iter().any(|before| before.version == *only);
         let moves = |known: &Rollout| matches!(known.ending(), RolloutEnding::None | RolloutEnding::Promoted);
-        let moves_on =
+        let supersedes =
             |known: &Rollout| moves(known) && has_plan(known, spec(manifest)) && started_with(known);
-        if known.as_ref().is_some_and(moves_on) {
+        if known.as_ref().is_some_and(supersedes) {
             return Ok(Some(manifest.name.to_string()));
         }
     }
@@ -116,7 +116,7 @@ async fn wait_for_versions(
     Ok(())
 }
 
-/// Longest time until every node knows of a fence.
+/// Longest wait until every node knows of a route's fence (atomic traffic switch).
 const FENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn start(server: &str, manifest: &RolloutManifest, again: bool) -> Result<(), CliError> {

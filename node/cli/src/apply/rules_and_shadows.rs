@@ -1,4 +1,4 @@
-//! `rules` and `shadows` in manifests.
+//! Parses the routing rules and the shadow versions (traffic mirroring) in a model's manifest.
 
 use schemars::JsonSchema;
 use serde::Deserialize;

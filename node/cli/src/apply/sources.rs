@@ -15,11 +15,12 @@ use super::manifest::ModelManifest;
 pub struct ToFetch {
     pub source: ModelSource,
     pub spec: VersionSpec,
-    /// The samples of `spec` are relative to it.
+    /// The sample paths in `spec` are relative to this folder.
     pub folder: PathBuf,
 }
 
-/// Fetches nothing that the cluster has under the same label. The copies must be kept until they are pushed.
+/// Downloads the versions that the cluster does not have under the same label. The caller must keep the returned
+/// copies until they are pushed.
 pub async fn fetch(
     manifest: &mut ModelManifest,
     current: Option<&Model>,

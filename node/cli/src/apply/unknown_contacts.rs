@@ -1,4 +1,5 @@
-//! Reports contacts that are named but not declared. They are accepted, because they may be declared later.
+//! Reports contacts that are named but not declared. They are accepted, because they may be declared later. A
+//! contact is a notification channel.
 
 use std::collections::BTreeMap;
 

@@ -9,17 +9,17 @@ use starling_proto::admin::admin_client::AdminClient;
 use super::super::{CliError, output};
 use super::current_model;
 
-/// `extra` names the models in the same manifests.
+/// `declared_models` names the models in the same manifests.
 pub async fn warn(
     client: &mut AdminClient<Channel>,
     documents: &[Document],
-    extra: &[&str],
+    declared_models: &[&str],
 ) -> Result<(), CliError> {
     let mut named: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for job in documents.iter().filter(|document| document.key.kind.as_str() == "Job") {
         let document: serde_json::Value = serde_json::from_str(&job.text).unwrap_or_default();
         let model = document["spec"]["model"].as_str().unwrap_or_default();
-        if !extra.contains(&model) {
+        if !declared_models.contains(&model) {
             named.entry(model.to_owned()).or_default().push(job.key.name.to_string());
         }
     }

@@ -42,11 +42,12 @@ pub(super) async fn credentials(server: &str) -> Result<UserAuth, CliError> {
     Ok(if is_node { strict } else { UserAuth::default() })
 }
 
-/// `host` has neither scheme nor port. `--header` and `--ca` take precedence over the credentials.
+/// `host` has neither scheme nor port. `--header` and `--ca` take precedence over the credentials. `is_tls` is set
+/// for an `https://` server.
 pub(super) fn access(
     args: &BenchArgs,
     host: &str,
-    is_private: bool,
+    is_tls: bool,
     credentials: &UserAuth,
 ) -> Result<ServerAccess, CliError> {
     let mut headers = args.header.clone();
@@ -55,11 +56,11 @@ pub(super) fn access(
     });
     if let Some(token) = credentials.token.as_ref()
         && !has_credentials
-        && (is_private || is_loopback(host))
+        && (is_tls || is_loopback(host))
     {
         headers.push(format!("authorization=Bearer {token}"));
     }
-    let tls = is_private.then(|| tls(args, credentials)).transpose()?;
+    let tls = is_tls.then(|| tls(args, credentials)).transpose()?;
     Ok(ServerAccess::new(&headers, tls)?)
 }
 

@@ -1,5 +1,5 @@
-//! Measures one load after the other, until Ctrl-C. The report keeps finished measurements, however the
-//! command ends.
+//! Measures one load after the other, until Ctrl-C. The report keeps finished measurements, however the command
+//! ends. A load is one client count or request rate, and its window is the measured time after the warm-up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,13 +81,13 @@ async fn begin(
         // After Ctrl-C the receiver is gone. The running load is then dropped, which stops it.
         let _ = sender.send(generator::start(&server, &payload, &load));
     };
-    let cannot = |reason: String| CliError::Local(format!("the load generator cannot run: {reason}"));
+    let to_error = |reason: String| CliError::Local(format!("the load generator cannot run: {reason}"));
     // Connecting blocks the thread, and Ctrl-C must be noticed in the meantime.
     std::thread::Builder::new()
         .name("connect".to_owned())
         .spawn(connect)
-        .map_err(|error| cannot(error.to_string()))?;
-    let running = received.await.map_err(|error| cannot(error.to_string()))??;
+        .map_err(|error| to_error(error.to_string()))?;
+    let running = received.await.map_err(|error| to_error(error.to_string()))??;
     Ok((at_start, running))
 }
 
@@ -99,11 +99,11 @@ fn query_at_window(
 ) -> Option<JoinHandle<Option<Statistics>>> {
     let served = served.clone();
     let warm_up = running.until_window();
-    let requests = async move {
+    let query = async move {
         tokio::time::sleep(warm_up).await;
         served.statistics().await
     };
-    (!load.warm_up.is_zero()).then(|| tokio::spawn(requests))
+    (!load.warm_up.is_zero()).then(|| tokio::spawn(query))
 }
 
 /// Returns the statistics if they have arrived.

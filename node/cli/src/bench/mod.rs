@@ -197,7 +197,7 @@ pub async fn run(server: &str, args: BenchArgs) -> Result<(), CliError> {
 
 fn served(server: &str, args: &BenchArgs, credentials: &UserAuth) -> Result<ServedModel, CliError> {
     let protocol = args.protocol.into();
-    let (server, is_private, default_port) = match server.strip_prefix(HTTPS) {
+    let (server, is_tls, default_port) = match server.strip_prefix(HTTPS) {
         Some(server) => (server, true, HTTPS_PORT),
         None if args.ca.is_some() => {
             return Err(CliError::Local(
@@ -207,12 +207,12 @@ fn served(server: &str, args: &BenchArgs, credentials: &UserAuth) -> Result<Serv
         None if args.protocol == ProtocolArg::Grpc => (server, false, GRPC_PORT),
         None => (server, false, REST_PORT),
     };
-    let dialled = host_and_port(server, default_port)
+    let address = host_and_port(server, default_port)
         .ok_or_else(|| CliError::Local(format!("'{server}' is not HOST:PORT")))?;
-    let host = dialled.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
-    let access = access::access(args, host, is_private, credentials)?;
+    let host = address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
+    let access = access::access(args, host, is_tls, credentials)?;
     Ok(ServedModel {
-        server: dialled,
+        server: address,
         protocol,
         model: args.model.clone(),
         version: args.version.clone(),
@@ -240,7 +240,7 @@ fn loads(args: &BenchArgs) -> Result<Vec<LoadSpec>, CliError> {
         let in_flight_max = args.in_flight;
         args.rate.iter().map(|rate| Arrivals::Open { rate: *rate, spacing, in_flight_max }).collect()
     };
-    let of_arrivals = |arrivals| {
+    let to_load = |arrivals| {
         let load = LoadSpec {
             arrivals,
             warm_up: args.warm_up,
@@ -253,7 +253,7 @@ fn loads(args: &BenchArgs) -> Result<Vec<LoadSpec>, CliError> {
         };
         load.check().map(|()| load)
     };
-    Ok(arrivals.into_iter().map(of_arrivals).collect::<Result<_, _>>()?)
+    Ok(arrivals.into_iter().map(to_load).collect::<Result<_, _>>()?)
 }
 
 fn requests(

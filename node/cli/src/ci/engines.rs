@@ -1,4 +1,5 @@
-//! Compares a model whose own code was compiled with the same files in Python.
+//! A check of `starling ci`: a model whose Python code was compiled for the native engine must predict as it does
+//! in Python.
 
 use std::sync::Arc;
 

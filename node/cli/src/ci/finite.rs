@@ -1,4 +1,4 @@
-//! Fails a model whose outputs are NaN or infinite for any row that the checks give it.
+//! A check of `starling ci` that fails if the model returns NaN or infinity for any row of the other checks.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};

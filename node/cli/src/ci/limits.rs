@@ -30,8 +30,8 @@ fn parse(text: &str, is_better_if_larger: bool) -> Result<Limit, String> {
         .iter()
         .chain(Task::Regression.metrics())
         .copied()
-        .map(|one| (one.name(), one))
-        .filter(|(_, one)| one.is_better_if_larger() == Some(is_better_if_larger));
+        .map(|metric| (metric.name(), metric))
+        .filter(|(_, metric)| metric.is_better_if_larger() == Some(is_better_if_larger));
     let (name, value) = text.split_once('=').unwrap_or((text, ""));
     let found = all.clone().find(|(known, _)| *known == name.trim());
     let value = value.trim().parse().ok().filter(|value: &f64| value.is_finite());
@@ -99,8 +99,9 @@ pub(super) fn measured_outputs(
         other => Some(other?.output),
     };
     let has_one_value = |output: &TensorSpec| matches!(output.shape[..], [] | [_] | [_, 1]);
-    let first =
-        |is_it: fn(&TensorSpec) -> bool| outputs.iter().position(|one| has_one_value(one) && is_it(one));
+    let first = |predicate: fn(&TensorSpec) -> bool| {
+        outputs.iter().position(|one| has_one_value(one) && predicate(one))
+    };
     Ok(MeasuredOutputs {
         class: first(|output| is_label(&output.name))
             .or_else(|| first(|output| !output.data_type.is_float())),
@@ -109,8 +110,8 @@ pub(super) fn measured_outputs(
     })
 }
 
-/// The classes of the columns of an output. For a picked element, these are "all others" and the element's
-/// own class.
+/// The classes of an output's columns. If the output holds the score of one class only, they are "not CLASS" and
+/// that class.
 pub(super) fn score_classes(classes: &[OutputClasses], output: &TensorSpec) -> Vec<String> {
     let Some(known) = for_output(classes, &output.name) else { return Vec::new() };
     match known.picked_class() {

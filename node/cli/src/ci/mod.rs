@@ -49,7 +49,7 @@ use crate::run::runtime_options;
 
 /// Name of the check that compares the predictions of the live version and the new one.
 const ANSWERS: &str = "answers";
-/// Name of the check that a rollout makes too.
+/// Name of the check that the inputs and outputs are compatible with the live version, as a rollout requires.
 const SIGNATURE: &str = "signature";
 /// Maximum number of logged requests that are replayed on both versions.
 const REQUESTS_MAX: usize = 10_000;
@@ -205,12 +205,12 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let inspected = finite.watch(Arc::clone(&candidate).for_replay());
     let (server, name) =
         args.against.as_deref().map_or((server, ""), |against| resolve_target(server, against));
-    let of_cluster =
+    let cluster_options =
         ClusterModelOptions { server, version: "", trusts_code: args.trust_code, max_batch: None };
     let live = match name {
         "" => None,
         name => live_version(
-            open_model::download(name, of_cluster, runtime_options.clone()).await,
+            open_model::download(name, cluster_options, runtime_options.clone()).await,
             &candidate,
             args.allow_new_model,
             report,
@@ -265,16 +265,16 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         let wanted = args.min.iter().chain(&args.max);
         wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
     }
-    let mut tried = "the given rows";
+    let mut scored_rows = "the given rows";
     if !finite.has_run() || (live.is_none() && args.requests.is_some()) {
         if args.requests.is_none() {
-            tried = "its sample, or a made-up row; --labels, or --requests with --max-latency, gives it real rows";
+            scored_rows = "its sample, or a made-up row; --labels, or --requests with --max-latency, gives it real rows";
         }
         let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
         // A model may reject a synthetic row, which is not a failure.
         tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(inspected.run(row))));
     }
-    if let Some(failure) = finite.failure(tried) {
+    if let Some(failure) = finite.failure(scored_rows) {
         report.add(failure);
     }
     Ok(())
@@ -296,8 +296,9 @@ fn live_version(
         }
         downloaded => downloaded?,
     };
-    let of_live = with_open_classes(live.signature(), [live.model().classes(), candidate.model().classes()]);
-    report.add(match incompatibility(&of_live, candidate.signature()) {
+    let live_signature =
+        with_open_classes(live.signature(), [live.model().classes(), candidate.model().classes()]);
+    report.add(match incompatibility(&live_signature, candidate.signature()) {
         None => Check::passed(
             SIGNATURE,
             "its inputs and outputs can replace those of the live version".to_owned(),
@@ -335,8 +336,8 @@ async fn logged_requests(
     }
 }
 
-/// Scores the rows of a file. The kept columns are not model inputs, and precede the predictions. Returns the
-/// rows that could not be scored.
+/// Scores the rows of a file. The receiver gets the pass-through columns (`options.keep`) before the predictions.
+/// Returns the rows that could not be scored.
 async fn score_file(
     model: Arc<dyn RowModel>,
     rows: &Path,
@@ -352,8 +353,8 @@ async fn score_file(
     Ok(quarantine)
 }
 
-/// Explains why the rows with labels cannot be read. Their columns are kept for the user, who may not have typed
-/// `--keep`.
+/// Explains why the file of `--labels` cannot be read. The label column is added to `--keep` internally, so the
+/// original error may name a flag that the user has not typed.
 fn about_labels(error: RowsError) -> CliError {
     let advice = "--label-column names the column with the ground truth, --keep others that are not inputs";
     if let RowsError::NoColumn { option: plan::KEEP, problem } = error {
@@ -413,7 +414,7 @@ impl<'a> Rows<'a> {
         Some(Self { file: args.requests.as_deref()?, options })
     }
 
-    /// The ground truth is the first kept column.
+    /// The ground truth is the first pass-through column.
     fn labelled(args: &'a CiArgs) -> Option<Self> {
         let keep = [std::slice::from_ref(&args.label_column), &args.keep].concat();
         let options = MapOptions { maps: args.map.clone(), keep: Some(keep) };
@@ -500,18 +501,18 @@ async fn compare_with_live<'a>(
     Ok(Check::informational(ANSWERS, format!("there are no logged rows, so nothing was compared; {advice}")))
 }
 
-fn differences(found: &Differences, whose: &str) -> String {
+fn differences(found: &Differences, row_kind: &str) -> String {
     let all = HumanCount(found.rows);
-    let line = |(name, of): (&String, &OutputDifferences)| {
-        let share = of.rows as f64 / found.rows as f64 * 100.0;
-        let mean = of.sum / found.rows as f64;
-        format!("{name} differs in {share:.1}%, by {mean:.4} on average and {:.4} at most", of.largest)
+    let line = |(name, stats): (&String, &OutputDifferences)| {
+        let share = stats.rows as f64 / found.rows as f64 * 100.0;
+        let mean = stats.sum / found.rows as f64;
+        format!("{name} differs in {share:.1}%, by {mean:.4} on average and {:.4} at most", stats.largest)
     };
-    let differing: Vec<String> = found.outputs.iter().filter(|(_, of)| of.rows > 0).map(line).collect();
+    let differing: Vec<String> = found.outputs.iter().filter(|(_, stats)| stats.rows > 0).map(line).collect();
     if differing.is_empty() {
-        format!("the same predictions as the live version for {all} {whose}")
+        format!("the same predictions as the live version for {all} {row_kind}")
     } else {
-        format!("compared with the live version on the same {all} {whose}: {}", differing.join("; "))
+        format!("compared with the live version on the same {all} {row_kind}: {}", differing.join("; "))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The result of all checks: as text, as a document for programs, and as Markdown for a summary.
+//! The results of `starling ci`: as text, as JSON or YAML, and as Markdown for a GitHub job summary.
 
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ pub(super) struct Check {
     /// `None` if the check has no requirement.
     pub passed: Option<bool>,
     pub value: Option<f64>,
-    /// Short texts for a table.
+    /// The measured value and the requirement (`wanted`), formatted for a table.
     pub found: String,
     pub wanted: String,
     /// An explanation of one or two sentences.

@@ -13,7 +13,7 @@ use super::{CiArgs, CliError, LocalScorer};
 /// Runs that do not count, because a session is slower at first.
 const WARM_UP_RUNS: usize = 20;
 const RUNS_MAX: usize = 2_000;
-/// Slow models run less often.
+/// Time limit of the measurement, which a slow model reaches before `RUNS_MAX`.
 const TIME_MAX: Duration = Duration::from_secs(20);
 /// 100%, in the unit of [`Percent`].
 const TOTAL_PPM: u128 = 1_000_000;
@@ -56,9 +56,9 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
             .to_owned();
     let started = Instant::now();
     for (round, row) in rows.iter().cycle().take(WARM_UP_RUNS + RUNS_MAX).enumerate() {
-        for turn in 0..models.len() {
+        for offset in 0..models.len() {
             // The order rotates, so that no model always runs in the same position.
-            let index = (round + turn) % models.len();
+            let index = (round + offset) % models.len();
             let row = row.clone();
             let at = Instant::now();
             match models[index].run(row) {
@@ -82,38 +82,40 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
 
 impl Times {
     /// Returns the latency at this percentile.
-    fn within(&self, hundredths: usize) -> Duration {
-        let index = (self.0.len() * hundredths).div_ceil(100).max(1) - 1;
+    fn within(&self, percentile: usize) -> Duration {
+        let index = (self.0.len() * percentile).div_ceil(100).max(1) - 1;
         self.0.get(index).copied().unwrap_or_default()
     }
 }
 
 /// `limit` is in microseconds.
 fn latency(times: &Times, limit: u64) -> Check {
-    let slowest = times.within(99);
-    let half = format_time(times.within(50));
+    let p99 = times.within(99);
+    let median = format_time(times.within(50));
     Check {
-        value: Some(slowest.as_secs_f64()),
-        found: format_time(slowest),
+        value: Some(p99.as_secs_f64()),
+        found: format_time(p99),
         wanted: format!("at most {}", duration::from_micros(limit)),
-        says: format!("p99 latency of single rows; the median is {half}"),
-        ..Check::new("latency", Some(slowest <= Duration::from_micros(limit)))
+        says: format!("p99 latency of single rows; the median is {median}"),
+        ..Check::new("latency", Some(p99 <= Duration::from_micros(limit)))
     }
 }
 
 fn compare_with_live(candidate: &Times, live: &Times, allowed: Percent) -> Check {
-    let here = candidate.within(50);
-    let there = live.within(50);
-    let longer = here.as_secs_f64() / there.as_secs_f64().max(f64::MIN_POSITIVE) - 1.0;
-    let is_allowed =
-        here.as_nanos() * TOTAL_PPM <= there.as_nanos() * (TOTAL_PPM + u128::from(allowed.ppm()));
-    let here = format_time(here);
-    let there = format_time(there);
+    let candidate_median = candidate.within(50);
+    let live_median = live.within(50);
+    let slowdown = candidate_median.as_secs_f64() / live_median.as_secs_f64().max(f64::MIN_POSITIVE) - 1.0;
+    let is_allowed = candidate_median.as_nanos() * TOTAL_PPM
+        <= live_median.as_nanos() * (TOTAL_PPM + u128::from(allowed.ppm()));
+    let candidate_median = format_time(candidate_median);
+    let live_median = format_time(live_median);
     Check {
-        value: Some(longer),
-        found: format!("{:+.1}%", longer * 100.0),
+        value: Some(slowdown),
+        found: format!("{:+.1}%", slowdown * 100.0),
         wanted: format!("at most +{allowed}"),
-        says: format!("median latency of single rows: {here}, and {there} for the live version"),
+        says: format!(
+            "median latency of single rows: {candidate_median}, and {live_median} for the live version"
+        ),
         ..Check::new("time beside live", Some(is_allowed))
     }
 }

@@ -1,4 +1,5 @@
-//! Describes a job: its runs, and the parts of the current run.
+//! `starling describe job`: shows the runs of a job, and the parts of the current run. A part is a share of the
+//! input that one node scores.
 
 use indicatif::{HumanCount, HumanDuration};
 use jiff::Timestamp;
@@ -24,25 +25,25 @@ pub async fn describe(server: &str, name: String) -> Result<(), CliError> {
 }
 
 /// Describes a run in one line.
-pub fn summary(seen: &RunView, now: Timestamp) -> String {
-    let run = &seen.run;
+pub fn summary(view: &RunView, now: Timestamp) -> String {
+    let run = &view.run;
     let mut message = vec![run.state.name().to_owned()];
     if run.parts > 0 && !run.state.is_over() {
-        let done = seen.parts.iter().filter(|(_, part)| part.is_done()).count();
+        let done = view.parts.iter().filter(|(_, part)| part.is_done()).count();
         message.push(format!("{done} of {} parts", run.parts));
     }
-    if seen.rows() > 0 {
-        message.push(format!("{} rows", HumanCount(seen.rows())));
-        message.push(format!("{} per second", HumanCount(seen.rate(now) as u64)));
+    if view.rows() > 0 {
+        message.push(format!("{} rows", HumanCount(view.rows())));
+        message.push(format!("{} per second", HumanCount(view.rate(now) as u64)));
     }
-    if seen.bad_rows() > 0 {
-        message.push(format!("{} could not be scored", HumanCount(seen.bad_rows())));
+    if view.bad_rows() > 0 {
+        message.push(format!("{} could not be scored", HumanCount(view.bad_rows())));
     }
     for (input, count) in &run.unknown_categories.0 {
         message
             .push(format!("{} values of '{input}' are not among the model's categories", HumanCount(*count)));
     }
-    if let Some(left) = seen.left(now) {
+    if let Some(left) = view.left(now) {
         message.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(left))));
     }
     if !run.why.is_empty() {
@@ -69,18 +70,18 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
         lines.extend([String::new(), format!("it has never run; `starling job run {}` starts it", job.name)]);
         return lines;
     }
-    let are_requested = runs.iter().any(|seen| !seen.run.asked.is_empty());
-    let row = |seen: &RunView| {
-        let run = &seen.run;
+    let are_requested = runs.iter().any(|view| !view.run.asked.is_empty());
+    let row = |view: &RunView| {
+        let run = &view.run;
         let mut cells = vec![
-            seen.id.clone(),
+            view.id.clone(),
             run.state.name().to_owned(),
             run.version.clone(),
-            seen.seconds(now).map(|seconds| format!("{seconds:.0} s")).unwrap_or_default(),
-            HumanCount(seen.rows()).to_string(),
-            HumanCount(seen.bad_rows()).to_string(),
-            HumanCount(seen.rate(now) as u64).to_string(),
-            seen.node_seconds().to_string(),
+            view.seconds(now).map(|seconds| format!("{seconds:.0} s")).unwrap_or_default(),
+            HumanCount(view.rows()).to_string(),
+            HumanCount(view.bad_rows()).to_string(),
+            HumanCount(view.rate(now) as u64).to_string(),
+            view.node_seconds().to_string(),
             run.why.clone(),
         ];
         if are_requested {
@@ -95,11 +96,11 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
     }
     lines.push(String::new());
     lines.extend(output::table_lines(&columns, runs.iter().rev().map(row).collect()));
-    if let Some(seen) = runs.last().filter(|seen| !seen.run.fed.is_empty()) {
-        lines.extend([String::new(), format!("run {} reads {}", seen.id, seen.run.fed)]);
+    if let Some(view) = runs.last().filter(|view| !view.run.fed.is_empty()) {
+        lines.extend([String::new(), format!("run {} reads {}", view.id, view.run.fed)]);
     }
-    if let Some(seen) = runs.last().filter(|seen| !seen.run.warning.is_empty()) {
-        lines.push(format!("warning: {}", seen.run.warning));
+    if let Some(view) = runs.last().filter(|view| !view.run.warning.is_empty()) {
+        lines.push(format!("warning: {}", view.run.warning));
     }
     let missing = RunView::missing_dates(job);
     if !missing.is_empty() {
@@ -107,14 +108,14 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
         let rows = missing.into_iter().map(Vec::from).collect();
         lines.extend(output::table_lines(&["missing date", "because", "to score it"], rows));
     }
-    let going = runs.iter().find(|seen| !seen.run.state.is_over() && !seen.parts.is_empty());
-    if let Some(seen) = going {
-        lines.extend([String::new(), summary(seen, now)]);
-        if seen.parts.iter().any(|(_, part)| part.stream.is_some()) {
-            lines.extend(output::table_lines(STREAM_COLUMNS, seen.parts.iter().map(stream_row).collect()));
+    let active = runs.iter().find(|view| !view.run.state.is_over() && !view.parts.is_empty());
+    if let Some(view) = active {
+        lines.extend([String::new(), summary(view, now)]);
+        if view.parts.iter().any(|(_, part)| part.stream.is_some()) {
+            lines.extend(output::table_lines(STREAM_COLUMNS, view.parts.iter().map(stream_row).collect()));
             return lines;
         }
-        let open = seen.parts.iter().filter(|(_, part)| !part.is_done());
+        let open = view.parts.iter().filter(|(_, part)| !part.is_done());
         let row = |(number, part): &(String, Partition)| {
             let on = part.on.map_or_else(|| "waits".to_owned(), |on| on.node.to_string());
             vec![

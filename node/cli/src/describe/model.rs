@@ -101,8 +101,8 @@ pub async fn describe(
                 lines.extend(section("replicas", std::iter::once(placement(&model))));
             }
             if let Some(route) = &model.route {
-                let extra = route_text::lines(route);
-                lines.extend(section("route", extra.into_iter()));
+                let route_lines = route_text::lines(route);
+                lines.extend(section("route", route_lines.into_iter()));
             }
             let back =
                 model.rollback.iter().flat_map(|it| [rollback::summary(it), rollback::command(name, it)]);
@@ -120,11 +120,11 @@ pub async fn describe(
     lines.extend(section("warnings", warnings));
     lines.extend(section("declined", declined_lines(server, name, visible).await.into_iter()));
     lines.extend(plots::section(&series, wanted.map_or("", |_| version.label.as_str())));
-    let now = match wanted {
+    let signal_lines = match wanted {
         None => signals::lines(&mut client, "model", name).await,
         Some(_) => signals::lines(&mut client, "version", &format!("{name} {}", version.label)).await,
     };
-    lines.extend(section("now", now.into_iter()));
+    lines.extend(section("now", signal_lines.into_iter()));
     lines.extend(section("missing", missing_lines(&model, wanted.map(|_| version)).into_iter()));
     if let Ok(answer) = client.list_errors(ListErrorsRequest { model: name.to_owned(), limit: 0 }).await {
         let mut errors = answer.into_inner().errors;
@@ -148,7 +148,7 @@ async fn declined_lines(server: &str, model: &str, versions: &[Version]) -> Vec<
     versions.iter().filter_map(line).collect()
 }
 
-/// Returns unknown names in the model's capture. There are none if the user may not read the capture.
+/// Warns of unknown field names in the model's inference logging configuration, if the user may read it.
 async fn unknown_names(server: &str, model: &Model) -> Vec<String> {
     let request =
         GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.name.clone(), stale: false };
@@ -196,12 +196,12 @@ fn input_lines(schema: &RequestSchema) -> Vec<String> {
         let typed = if field.is_input() { tensor_line(&tensor(field)) } else { field.name.clone() };
         if notes.is_empty() { typed } else { format!("{typed}  ({})", notes.join(", ")) }
     };
-    let only_kept = schema.fields.iter().filter(|field| {
+    let pass_through = schema.fields.iter().filter(|field| {
         field.is_kept
             && field.is_in_examples()
             && !offered_fields(schema).any(|offered| offered.name == field.name)
     });
-    let mut lines: Vec<String> = offered_fields(schema).chain(only_kept).map(line).collect();
+    let mut lines: Vec<String> = offered_fields(schema).chain(pass_through).map(line).collect();
     if let Some(matrix) = schema.matrices.first()
         && !schema.has_lookups()
     {

@@ -29,7 +29,7 @@ pub(super) fn section(series: &SeriesResponse, version: &str) -> Vec<String> {
     title.into_iter().chain(lines.into_iter().map(|line| format!("  {line}"))).collect()
 }
 
-/// One line for each signal that has any value.
+/// One line for each metric that has any value.
 fn lines(series: &SeriesResponse, version: &str) -> Vec<String> {
     let has_values = |values: &[f64]| values.iter().any(|value| !value.is_nan());
     let visible = series.lines.iter().filter(|line| line.version == version && has_values(&line.values));

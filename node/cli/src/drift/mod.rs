@@ -1,4 +1,5 @@
-//! `starling drift`: compares the recent predictions of a model with its training data or with earlier ones.
+//! `starling drift`: compares the recent predictions of a model with its training data or with earlier ones. A
+//! reference is a summary of the training data, stored for a version.
 
 mod reference;
 mod report;
@@ -89,12 +90,12 @@ impl DriftArgs {
 }
 
 pub fn run(server: &str, args: DriftArgs) -> Result<(), CliError> {
-    let left = if args.reference.is_some() && !args.no_save {
+    let interruption_note = if args.reference.is_some() && !args.no_save {
         "`starling get driftreferences` shows whether the reference was stored"
     } else {
         "nothing was changed"
     };
-    on_runtime(unless_interrupted(left, Box::pin(compare(server, args))))
+    on_runtime(unless_interrupted(interruption_note, Box::pin(compare(server, args))))
 }
 
 async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
@@ -145,12 +146,12 @@ async fn with_table(
     periods: &ReportPeriods,
 ) -> Result<Option<DriftResponse>, CliError> {
     let version = args.version.as_deref().unwrap_or_default();
-    let made =
+    let summary =
         reference::summarize(server, &args.model, version, table, &args.table, &args.declared()).await?;
     if !args.no_save {
-        reference::store(server, &made).await?;
+        reference::store(server, &summary).await?;
     }
-    match with_reference(server, Some(&made), args, periods).await {
+    match with_reference(server, Some(&summary), args, periods).await {
         Err(CliError::No(reason)) if !args.no_save => {
             output::note(&format!("nothing is compared yet: {reason}"));
             Ok(None)
@@ -166,7 +167,7 @@ async fn with_reference(
     args: &DriftArgs,
     periods: &ReportPeriods,
 ) -> Result<DriftResponse, CliError> {
-    let version = reference.map(|made| &made.version).or(args.version.as_ref());
+    let version = reference.map(|summary| &summary.version).or(args.version.as_ref());
     let (every_ms, calendar) = Every::to_wire(periods.every);
     let request = DriftRequest {
         every_ms,
@@ -177,7 +178,7 @@ async fn with_reference(
         version: version.cloned().unwrap_or_default(),
         last_ms: starling_timing::as_millis(args.last).max(1),
         condition: args.r#where.clone().unwrap_or_default(),
-        reference_json: reference.map(|made| json!(made).to_string()).unwrap_or_default(),
+        reference_json: reference.map(|summary| json!(summary).to_string()).unwrap_or_default(),
         earlier_ms: 0,
     };
     match admin(server).await?.drift(request).await {
@@ -234,9 +235,9 @@ async fn with_earlier_period(
     let parts = parts.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();
     let until_us = periods.until_us.or_else(|| periods.every.map(|_| end));
     let before = SqlPeriod::before(until_us, against, args.last);
-    let now = SqlPeriod::before(until_us, args.last, Duration::ZERO);
+    let recent = SqlPeriod::before(until_us, args.last, Duration::ZERO);
     let mut found =
-        Box::pin(logged.against_period(&before, &now, &parts, &args.declared())).await?.into_response();
+        Box::pin(logged.against_period(&before, &recent, &parts, &args.declared())).await?.into_response();
     if let Some(unknown) =
         ignored.iter().find(|name| !found.left_out.keys().any(|column| names_column(name, column)))
     {

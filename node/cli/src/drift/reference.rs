@@ -197,7 +197,7 @@ async fn version_header(server: &str, model: &str, version: &str) -> Result<Head
     }
 }
 
-/// A missing integer counts as a missing value, and its row still counts for the other columns.
+/// Allows missing values in an input, so that a row with an empty cell still counts for the other columns.
 fn with_gaps(input: ColumnSpec) -> ColumnSpec {
     ColumnSpec { takes_gaps: input.element != Element::Bool, ..input }
 }
@@ -232,7 +232,8 @@ async fn add_categories(
     Ok(())
 }
 
-/// Reports which columns are compared by measurements. The others are numbers or categories.
+/// Reports the columns that are compared as text, embeddings, images or files. The others are numbers or
+/// categories.
 fn note_on_kinds(reference: &DriftReference) {
     for (kind, words) in [
         (ColumnKind::Text, "free text (--categorical compares the values themselves)"),
@@ -252,7 +253,7 @@ fn note_on_kinds(reference: &DriftReference) {
     }
 }
 
-/// The names that the model's `capture` drops or hashes.
+/// The names of the fields that the model's inference log drops or hashes.
 pub(super) async fn redacted_names(server: &str, model: &str, stale: bool) -> Result<Vec<String>, CliError> {
     let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale };
     let document = match resources(server).await?.get_resource(request).await {

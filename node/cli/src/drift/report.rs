@@ -36,7 +36,7 @@ fn drifted(columns: &[ColumnDrift]) -> usize {
     columns.iter().filter(|column| column.drifted).count()
 }
 
-/// The threshold and the PSI. Nodes of earlier releases report neither.
+/// The threshold and the population stability index (PSI). Nodes of earlier releases report neither.
 fn threshold_and_psi(column: &ColumnDrift) -> [Option<f64>; 2] {
     [column.threshold, column.psi].map(|number| (column.threshold > 0.0).then_some(number))
 }
@@ -47,17 +47,17 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
     let column = |column: &ColumnDrift| {
         let ColumnDrift { name, drifted, measure, score, p_value, source, .. } = column;
         let [threshold, psi] = threshold_and_psi(column);
-        let mut formatted = json!({ "column": name, "drifted": drifted, "measure": measure, "score": score, "threshold": threshold, "psi": psi });
+        let mut entry = json!({ "column": name, "drifted": drifted, "measure": measure, "score": score, "threshold": threshold, "psi": psi });
         if has_reference {
-            formatted["p_value"] = json!(p_value);
+            entry["p_value"] = json!(p_value);
         }
         if found.alert.is_some() {
-            formatted["alarming"] = json!(column.alarming);
+            entry["alarming"] = json!(column.alarming);
         }
         if !source.is_empty() {
-            formatted["source"] = json!(source);
+            entry["source"] = json!(source);
         }
-        formatted
+        entry
     };
     let left_out = found.left_out.iter().map(|(name, reason)| json!({ "column": name, "reason": reason }));
     let mut answer = json!({
@@ -139,12 +139,12 @@ fn table(found: &DriftResponse, model: &str) -> Vec<String> {
             "" => column.name.clone(),
             source => format!("{} ({source})", column.name),
         };
-        let message = if column.drifted { "yes" } else { "no" };
+        let verdict = if column.drifted { "yes" } else { "no" };
         let [threshold, psi] = threshold_and_psi(column);
         let sign = if is_distance(column) { ">=" } else { "<" };
         let threshold = threshold.map_or_else(|| "-".to_owned(), |threshold| format!("{sign}{threshold:.4}"));
         let psi = psi.map_or_else(|| "-".to_owned(), |psi| format!("{psi:.3}"));
-        vec![name, message.to_owned(), format!("{:.4}", column.score), threshold, psi, column.measure.clone()]
+        vec![name, verdict.to_owned(), format!("{:.4}", column.score), threshold, psi, column.measure.clone()]
     };
     let table = |columns: &[ColumnDrift]| {
         output::table_lines(

@@ -1,5 +1,5 @@
-//! `starling feedback import`: sends a file of feedback. Batches are sent again until they are accepted. Each
-//! decision is still rewarded only once.
+//! `starling feedback import`: sends a file of feedback. Batches are retried until they are accepted, and each
+//! prediction is still rewarded only once.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io::IsTerminal;
@@ -81,7 +81,7 @@ struct Batch {
 }
 
 impl Batch {
-    /// The decisions and request ids that the items are about.
+    /// The prediction ids and request ids that the items are about.
     fn keys(&self) -> HashSet<String> {
         let key = |item: &FeedbackItem| match &item.label_for {
             Some(target) if target.decision.is_empty() => target.request_id.clone(),
@@ -147,11 +147,10 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
     if summary.by_verdict.contains_key(name(FeedbackVerdict::NotInExperiment)) {
         output::note("not_in_experiment: the feedback is stored, and no A/B test or bandit uses it");
     }
-    let formatted: Vec<String> =
+    let totals: Vec<String> =
         summary.by_verdict.iter().map(|(name, count)| format!("{name} {count}")).collect();
-    let formatted =
-        if formatted.is_empty() { "the file has no feedback".to_owned() } else { formatted.join(", ") };
-    output::print_done(&formatted)?;
+    let totals = if totals.is_empty() { "the file has no feedback".to_owned() } else { totals.join(", ") };
+    output::print_done(&totals)?;
     match summary.problems {
         0 => Ok(()),
         problems => Err(CliError::No(format!("rejected, or too late to count: {problems} lines"))),
@@ -162,17 +161,17 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
 async fn next_batch(items: &mut Items, summary: &mut Summary) -> Result<Batch, CliError> {
     let mut batch = Batch::default();
     while batch.items.len() < ITEMS_PER_REQUEST
-        && let Some(PlacedItem { location: index, item }) = items.next().await?
+        && let Some(PlacedItem { location: position, item }) = items.next().await?
     {
         match item {
             Ok(item) => {
-                batch.locations.push(index);
+                batch.locations.push(position);
                 batch.items.push(item);
             }
             Err(reason) => {
                 let result =
                     FeedbackResult { verdict: FeedbackVerdict::Invalid.into(), reason, counted: false };
-                summary.add(vec![(index, result)]);
+                summary.add(vec![(position, result)]);
             }
         }
     }
@@ -186,14 +185,14 @@ impl Summary {
     /// Counts the results, and shows the first problems. Returns the number of results.
     fn add(&mut self, answered: Answered) -> u64 {
         let count = answered.len() as u64;
-        for (index, result) in answered {
+        for (location, result) in answered {
             *self.by_verdict.entry(name(result.verdict())).or_default() += 1;
             if is_fine(result.verdict()) {
                 continue;
             }
             self.problems += 1;
             if self.problems <= PROBLEMS_DISPLAYED_MAX {
-                output::note(&format!("{index}: {}", describe(&result)));
+                output::note(&format!("{location}: {}", describe(&result)));
             } else if self.problems == PROBLEMS_DISPLAYED_MAX + 1 {
                 output::note("further lines with problems are counted only");
             }

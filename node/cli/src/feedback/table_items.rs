@@ -15,7 +15,7 @@ use super::CliError;
 use super::items::PlacedItem;
 use crate::output;
 
-/// Fields that are strings, even if they look like numbers.
+/// Fields that are strings, even if they look like numbers. `decision` is the prediction id.
 const TEXTS: [&str; 8] =
     ["decision", "request_id", "item", "model", "label", "metric", "unit", "observed_at"];
 const OTHERS: [&str; 5] = ["row", "value", "flag", "retract", "label_only"];

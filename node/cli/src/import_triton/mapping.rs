@@ -43,14 +43,14 @@ pub enum VersionPolicy {
 
 impl VersionPolicy {
     /// Returns the versions that are served out of those that exist, in ascending order.
-    pub fn choose(&self, mut there: Vec<u64>) -> Vec<u64> {
-        there.sort_unstable();
+    pub fn choose(&self, mut existing: Vec<u64>) -> Vec<u64> {
+        existing.sort_unstable();
         match self {
-            Self::All => there,
-            Self::Latest(count) => there.split_off(there.len().saturating_sub(*count)),
+            Self::All => existing,
+            Self::Latest(count) => existing.split_off(existing.len().saturating_sub(*count)),
             Self::Specific(versions) => {
-                there.retain(|version| versions.contains(version));
-                there
+                existing.retain(|version| versions.contains(version));
+                existing
             }
         }
     }
@@ -342,8 +342,8 @@ impl Mapping {
 
     /// Adds a note. If several elements of a list have the same problem, only the first gets one.
     fn note(&mut self, at: &TextField, field: &str, text: &str) {
-        let of_message = self.notes.get(self.notes_of_message..).unwrap_or_default();
-        if !of_message.iter().any(|note| note.field == field && note.text == text) {
+        let message_notes = self.notes.get(self.notes_of_message..).unwrap_or_default();
+        if !message_notes.iter().any(|note| note.field == field && note.text == text) {
             self.notes.push(ImportNote { line: at.line, field: field.to_owned(), text: text.to_owned() });
         }
     }

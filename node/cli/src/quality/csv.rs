@@ -80,10 +80,10 @@ pub(super) fn print(
                 .into_iter()
                 .enumerate()
         {
-            let mut of_side = metrics.iter().filter_map(|metric| {
+            let mut side_metrics = metrics.iter().filter_map(|metric| {
                 [&metric.baseline, &metric.candidate, &metric.difference][side].as_ref()
             });
-            add([scope, version, &from, &until, "", "", "", &logged, &labeled], &mut of_side);
+            add([scope, version, &from, &until, "", "", "", &logged, &labeled], &mut side_metrics);
         }
     }
     print_csv(&[&GROUP[..], &METRIC].concat(), &rows)

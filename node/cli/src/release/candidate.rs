@@ -1,4 +1,5 @@
-//! Makes the version to release from a model, the flags and what it inherits from the live version.
+//! Builds the candidate of `starling release`: the new version, made from the model files, the flags and the
+//! settings that it inherits from the live version.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -27,9 +28,9 @@ pub(super) struct Candidate {
     pub(super) settings: VersionSettings,
     /// Has no signature if the node runs an older release.
     pub(super) inspected: InspectVersionResponse,
-    /// Descriptions of the settings that it inherits from the live version.
+    /// Descriptions of the settings that the candidate inherits from the live version.
     pub(super) inherited: Vec<String>,
-    /// The example rows of the live version do not fit it.
+    /// Whether the live version's example rows were left out because they do not fit the candidate.
     pub(super) lacks_sample: bool,
     pub(super) copy: LocalCopy,
     _folder: TempDir,
@@ -147,6 +148,7 @@ impl Candidate {
     }
 }
 
+/// Packs the candidate with different inherited files, and has a node inspect the result.
 struct Maker<'a> {
     server: &'a str,
     args: &'a ReleaseArgs,
@@ -218,17 +220,19 @@ impl Maker<'_> {
         }
         let bare = heritage.clone().without_names();
         let artifact = self.artifact(&bare)?;
-        let own = self.names(&artifact, "").await?.feature_names;
-        let holds = own.is_empty()
+        let own_names = self.names(&artifact, "").await?.feature_names;
+        let names_fit = own_names.is_empty()
             || keep_names(
-                &own,
+                &own_names,
                 &self.names(&self.artifact(&heritage)?, "").await?.feature_names,
                 heritage.has(OptionKey::Columns),
             )
-            || own == self.names(&artifact, &live.label).await?.compared_feature_names;
-        Ok(if holds { heritage } else { bare })
+            || own_names == self.names(&artifact, &live.label).await?.compared_feature_names;
+        Ok(if names_fit { heritage } else { bare })
     }
 
+    /// Updates inherited options that select a class by position, because the new model may order its classes
+    /// differently.
     async fn with_moved_positions(
         &self,
         options: LiveOptions,
@@ -265,7 +269,8 @@ impl Maker<'_> {
         Ok(followed.options)
     }
 
-    /// A model that cannot be read in this form has no names.
+    /// Asks the node for the artifact's feature names. The response is empty if the node cannot inspect the
+    /// artifact.
     async fn names(
         &self,
         artifact: &LocalArtifact,

@@ -147,9 +147,9 @@ impl Known {
     /// Returns the reason why this model needs `--again`. Changed settings count as a new attempt after a
     /// rollback by a gate, but not after one by a user.
     fn refusal(&self, candidate: &Candidate) -> Option<String> {
-        let by_person =
+        let rolled_back_by_user =
             self.model.versions.iter().rev().filter(|it| candidate.inspected.taken_back.contains(&it.label));
-        self.same(candidate).chain(by_person).find_map(|version| {
+        self.same(candidate).chain(rolled_back_by_user).find_map(|version| {
             let version =
                 self.model.versions.iter().find(|it| it.label == version.objection).unwrap_or(version);
             let model = &self.model.name;
@@ -170,19 +170,20 @@ impl Known {
     }
 
     fn last_rollout_of(&self, label: &str) -> Option<&Rollout> {
-        let of_version = self
+        let version_rollouts = self
             .rollouts
             .iter()
             .filter(|rollout| rollout.spec.as_ref().and_then(candidate_of) == Some(label));
-        of_version.max_by_key(|rollout| rollout.started_at_index)
+        version_rollouts.max_by_key(|rollout| rollout.started_at_index)
     }
 }
 
 pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
-    // Dropping the work deletes the fetched files.
-    let left = "a rollout that has started continues; run the command again to continue the release";
+    // An interruption drops the future, which deletes the fetched files.
+    let interruption_note =
+        "a rollout that has started continues; run the command again to continue the release";
     args.output.begin();
-    unless_interrupted(left, async {
+    unless_interrupted(interruption_note, async {
         monitor::check(server, &args.model, args.monitor.as_deref()).await?;
         let mut started = Box::pin(begin(server, &args)).await;
         for _ in 1..TRIES_MAX {
@@ -243,9 +244,10 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
     let Some(live) = live else {
         return release_first(server, args, &known, &candidate).await;
     };
-    let of_version =
+    let with_last_rollout =
         |version: &Version| Some((version.label.clone(), known.last_rollout_of(&version.label)?));
-    let last = known.same(&candidate).filter_map(of_version).max_by_key(|(_, last)| last.started_at_index);
+    let last =
+        known.same(&candidate).filter_map(with_last_rollout).max_by_key(|(_, last)| last.started_at_index);
     let (label, last) = last.unzip();
     let label = label.unwrap_or_else(|| NEW.to_owned());
     let new_inputs = plan::new_inputs(server, args, &live.label).await?;
@@ -334,9 +336,10 @@ async fn release_first(
 /// Two runs at once choose the same label, so the second push changes nothing. Empty if an older node is to choose.
 fn label_for(args: &ReleaseArgs, known: &Known, candidate: &Candidate) -> String {
     let Candidate { artifact, settings, copy, inspected, .. } = candidate;
-    let of_source = |source| push_from::label_for(&known.model.versions, source, &artifact.sha256, settings);
+    let source_label =
+        |source| push_from::label_for(&known.model.versions, source, &artifact.sha256, settings);
     let pushed = known.pushed(candidate, args.label.as_deref()).map(|version| version.label.clone());
-    let label = pushed.or_else(|| args.label.clone()).or_else(|| copy.source.as_ref().map(of_source));
+    let label = pushed.or_else(|| args.label.clone()).or_else(|| copy.source.as_ref().map(source_label));
     label.unwrap_or_else(|| inspected.next_label.clone())
 }
 

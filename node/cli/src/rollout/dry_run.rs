@@ -1,4 +1,5 @@
-//! Describes what a plan would do, based on what the cluster has counted so far.
+//! Describes what a rollout would do, based on the traffic so far. A gate is a metric check that a rollout must
+//! pass.
 
 use starling_proto::admin::{DryRunRolloutResponse, RolloutStage};
 
@@ -34,19 +35,19 @@ fn stages(count: usize) -> String {
 }
 
 fn row(index: usize, stage: &RolloutStage) -> Vec<String> {
-    let mut least = Vec::new();
+    let mut minimums = Vec::new();
     if stage.hold_ms > 0 {
-        least.push(duration::from_millis(stage.hold_ms));
+        minimums.push(duration::from_millis(stage.hold_ms));
     }
     if stage.min_requests > 0 {
-        least.push(format!("{} requests", stage.min_requests));
+        minimums.push(format!("{} requests", stage.min_requests));
     }
     vec![
         (index + 1).to_string(),
         words::stage_kind(stage.kind()).to_owned(),
         get::weights(&stage.weights),
         if stage.shadow.is_empty() { "-".to_owned() } else { stage.shadow.clone() },
-        if least.is_empty() { "-".to_owned() } else { least.join(", ") },
+        if minimums.is_empty() { "-".to_owned() } else { minimums.join(", ") },
         if stage.until_approved { "approval".to_owned() } else { "by itself".to_owned() },
     ]
 }

@@ -1,4 +1,5 @@
-//! Shows the values of gates over time, with one line for each gate.
+//! Shows the values of gates over time, with one line for each gate. A gate is a metric check that a rollout must
+//! pass.
 
 use std::time::Duration;
 
@@ -39,13 +40,13 @@ fn row(series: &GateSeries) -> Option<Vec<String>> {
     let highest = values().reduce(f64::max)?;
     let gate = series.gate.clone();
     let guardrail = series.guardrail.clone();
-    let formatted = if gate.as_ref().is_some_and(words::is_rate) { words::rate } else { words::number };
+    let format_value = if gate.as_ref().is_some_and(words::is_rate) { words::rate } else { words::number };
     Some(vec![
         words::requirement(&RolloutGateReport { gate, guardrail, ..RolloutGateReport::default() }),
         series.version.clone(),
         plot(&series.points, lowest, highest),
-        formatted(lowest),
-        formatted(highest),
+        format_value(lowest),
+        format_value(highest),
     ])
 }
 

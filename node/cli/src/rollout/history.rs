@@ -28,9 +28,9 @@ const COLUMNS: &[&str] = &["index", "time", "by", "event", "weights", "why", "nu
 
 pub(super) async fn run(server: &str, args: HistoryArgs) -> Result<(), CliError> {
     let request = RolloutHistoryRequest { name: args.name, all_runs: args.all_runs, newest: 0 };
-    let mut happenings = rollouts(server).await?.rollout_history(request).await?.into_inner();
+    let mut events = rollouts(server).await?.rollout_history(request).await?.into_inner();
     let mut rows = Vec::new();
-    while let Some(happening) = happenings.message().await? {
+    while let Some(happening) = events.message().await? {
         match args.output {
             OutputFormat::Table | OutputFormat::Wide => rows.push(row(&happening)),
             OutputFormat::Json => output::print_line(&document(&happening)?.to_string())?,

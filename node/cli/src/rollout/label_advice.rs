@@ -1,4 +1,5 @@
-//! Recommends `minLabels` for the gates on quality of a plan, from the labels that the stable version has.
+//! Recommends how many ground truth labels (`minLabels`) each quality gate of a rollout needs, from the labels that
+//! the stable version has. A gate is a metric check that a rollout must pass.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use super::super::monitor::exists;
 
 const MEASURING_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// One line for each such gate. Fails only if the model has no `quality`, so that no such gate can work.
+/// Returns one line for each quality gate. Fails if the model's quality is not configured or cannot be measured.
 pub async fn label_advice(server: &str, spec: &RolloutSpec) -> Result<Vec<String>, CliError> {
     let steps = if let Some(Strategy::Canary(canary)) = &spec.strategy { &canary.steps[..] } else { &[] };
     let gates = spec.gates.iter().chain(steps.iter().flat_map(|step| &step.gates));
@@ -28,7 +29,8 @@ pub async fn label_advice(server: &str, spec: &RolloutSpec) -> Result<Vec<String
     if gates.is_empty() {
         return Ok(Vec::new());
     }
-    // A report would take its labels from feedback.
+    // The request below would not notice a missing `Quality` resource, because it falls back to labels from
+    // feedback.
     if !exists(server, Quality::NAME, &spec.model).await? {
         return Err(
             Status::failed_precondition(QualityError::NotDeclared(spec.model.clone()).to_string()).into()

@@ -57,9 +57,9 @@ pub async fn wait_for_outcome(server: &str, name: String, timeout: u64) -> Resul
 
 /// Like [`wait_for_outcome`], and prints a line for each stage.
 pub async fn follow(server: &str, name: String, timeout: u64) -> Result<(), CliError> {
-    let mut formatted = None;
+    let mut last_stage = None;
     let show_stage = |rollout: &Rollout| {
-        if formatted.replace(rollout.stage) != Some(rollout.stage) {
+        if last_stage.replace(rollout.stage) != Some(rollout.stage) {
             output::note(&format!(
                 "stage {}: {}",
                 words::stage(rollout),
@@ -84,14 +84,14 @@ async fn poll(
     mut while_running: impl FnMut(&Rollout),
 ) -> Result<(), CliError> {
     let deadline = Instant::now() + Duration::from_millis(args.timeout);
-    let left = || deadline.saturating_duration_since(Instant::now());
+    let remaining = || deadline.saturating_duration_since(Instant::now());
     let mut last_failure = None;
     loop {
-        let limit = answer_limit(args.wait, left());
+        let limit = answer_limit(args.wait, remaining());
         match fetch_status(server, &args, limit).await {
             Ok(rollout) => {
                 if !args.wait || ends_waiting(&rollout) || Instant::now() >= deadline {
-                    print(server, &rollout, &args, answer_limit(args.wait, left())).await?;
+                    print(server, &rollout, &args, answer_limit(args.wait, remaining())).await?;
                     return if args.wait { outcome(&rollout) } else { Ok(()) };
                 }
                 while_running(&rollout);
@@ -102,13 +102,13 @@ async fn poll(
             }
             Err(error) => return Err(last_failure.take().unwrap_or(error)),
         }
-        tokio::time::sleep(POLL_INTERVAL.min(left())).await;
+        tokio::time::sleep(POLL_INTERVAL.min(remaining())).await;
     }
 }
 
 /// Timeout for one response. If the command waits, the remaining wait limits it.
-fn answer_limit(waits: bool, left: Duration) -> Duration {
-    if waits { left.clamp(ANSWER_LIMIT_MIN, ANSWER_LIMIT) } else { ANSWER_LIMIT }
+fn answer_limit(waits: bool, remaining: Duration) -> Duration {
+    if waits { remaining.clamp(ANSWER_LIMIT_MIN, ANSWER_LIMIT) } else { ANSWER_LIMIT }
 }
 
 async fn fetch_status(server: &str, args: &RolloutStatusArgs, limit: Duration) -> Result<Rollout, CliError> {

@@ -115,19 +115,19 @@ pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliEr
     };
     let answer = steer(server, &name, client.promote_rollout(request)).await?.into_inner();
     let request = GetRolloutRequest { name: name.clone(), stale: false };
-    let now = client.get_rollout(request).await?.into_inner();
+    let rollout = client.get_rollout(request).await?.into_inner();
     let already = "was already approved; `starling rollout status` shows what it waits for";
-    print_result(&name, answer, &promoted(&now, &winner), already)
+    print_result(&name, answer, &promoted(&rollout, &winner), already)
 }
 
 /// Describes the result of a promotion: the end of the rollout, its next stage, or only approval of this
 /// stage.
-fn promoted(now: &Rollout, winner: &str) -> String {
-    match (now.ending(), winner) {
-        (RolloutEnding::None, _) if now.approved => {
-            format!("is approved: stage {} ends once its gates pass", now.stage + 1)
+fn promoted(rollout: &Rollout, winner: &str) -> String {
+    match (rollout.ending(), winner) {
+        (RolloutEnding::None, _) if rollout.approved => {
+            format!("is approved: stage {} ends once its gates pass", rollout.stage + 1)
         }
-        (RolloutEnding::None, _) => format!("went on to stage {}", now.stage + 1),
+        (RolloutEnding::None, _) => format!("went on to stage {}", rollout.stage + 1),
         (_, "") => "has finished: the candidate gets all traffic".to_owned(),
         (_, winner) => format!("has finished: {winner} gets all traffic"),
     }
@@ -172,14 +172,14 @@ pub(super) async fn arms(server: &str, command: ArmsCommand) -> Result<(), CliEr
         arms: arms.iter().map(arm).collect(),
         request_id: new_request_id(),
     };
-    let formatted: Vec<String> = arms.iter().map(|(version, weight)| format!("{version}={weight}")).collect();
+    let split: Vec<String> = arms.iter().map(|(version, weight)| format!("{version}={weight}")).collect();
     let answer = rollouts(server).await?.set_rollout_arms(request).await?;
-    let formatted = formatted.join(" ");
+    let split = split.join(" ");
     print_result(
         &name,
         answer.into_inner(),
-        &format!("has the arms {formatted}"),
-        &format!("already had the arms {formatted}"),
+        &format!("has the arms {split}"),
+        &format!("already had the arms {split}"),
     )
 }
 

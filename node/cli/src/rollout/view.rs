@@ -1,4 +1,5 @@
-//! Shows the state of a rollout as lines of text.
+//! Shows the state of a rollout as lines of text. A gate is a metric check that a rollout must pass. Copies are
+//! requests mirrored to a shadow version, and units are the users or other subjects of an experiment.
 
 use starling_proto::admin::{
     Rollout, RolloutGateReport, RolloutMeasure, RolloutNextStep, RolloutPhase, RolloutVersion,
@@ -19,8 +20,8 @@ pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
     if !rollout.why.is_empty() {
         lines.push(format!("reason: {}", rollout.why));
     }
-    let over = rollout.phase() == RolloutPhase::Finished;
-    if over {
+    let is_finished = rollout.phase() == RolloutPhase::Finished;
+    if is_finished {
         lines.push(format!(
             "from {} to {}",
             moment::format_time(rollout.started_unix_us),
@@ -32,7 +33,7 @@ pub(super) fn lines(rollout: &Rollout) -> Vec<String> {
     }
     // The next step comes before parts that may be long, because a small terminal shows only the beginning.
     if let Some(next) = rollout.next.as_ref()
-        && !over
+        && !is_finished
     {
         lines.extend(next_lines(next, &rollout.gates));
     }
@@ -209,11 +210,11 @@ fn agreed(version: &RolloutVersion) -> String {
     format!("{} ({})", copies.agreed, words::rate(copies.agreed as f64 / copies.compared as f64))
 }
 
-fn interval(lower: Option<f64>, upper: Option<f64>, formatted: fn(f64) -> String) -> String {
+fn interval(lower: Option<f64>, upper: Option<f64>, format_value: fn(f64) -> String) -> String {
     match (lower, upper) {
-        (Some(lower), Some(upper)) => format!("{} to {}", formatted(lower), formatted(upper)),
-        (Some(lower), None) => format!("at least {}", formatted(lower)),
-        (None, Some(upper)) => format!("at most {}", formatted(upper)),
+        (Some(lower), Some(upper)) => format!("{} to {}", format_value(lower), format_value(upper)),
+        (Some(lower), None) => format!("at least {}", format_value(lower)),
+        (None, Some(upper)) => format!("at most {}", format_value(upper)),
         (None, None) => unknown(),
     }
 }

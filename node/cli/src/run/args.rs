@@ -185,9 +185,9 @@ impl RunArgs {
         is_piped && self.is_plain() && matches!(self.format, Some(Format::Ndjson))
     }
 
-    /// Whether each row is scored on its own.
+    /// Whether all rows are simply scored: no dry run, filter, query, limit or SHAP values.
     pub(super) fn is_plain(&self) -> bool {
-        let is_complete = self.r#where.is_none() && self.query.is_none() && self.limit.is_none();
-        !self.dry_run && is_complete && self.factors.top.is_none()
+        let reads_all_rows = self.r#where.is_none() && self.query.is_none() && self.limit.is_none();
+        !self.dry_run && reads_all_rows && self.factors.top.is_none()
     }
 }

@@ -12,10 +12,10 @@ use crate::CliError;
 /// Reads `STARLING_DATABASES=NAME=FILE,…`, as nodes do.
 pub(crate) fn databases() -> Result<BTreeMap<String, PathBuf>, CliError> {
     let named = std::env::var("STARLING_DATABASES").unwrap_or_default();
-    let named = named.split(',').filter(|one| !one.trim().is_empty());
-    let pair = |one: &str| {
-        let (name, file) = one.split_once('=').ok_or_else(|| {
-            CliError::Local(format!("STARLING_DATABASES has '{one}', and must have pairs NAME=FILE"))
+    let named = named.split(',').filter(|entry| !entry.trim().is_empty());
+    let pair = |entry: &str| {
+        let (name, file) = entry.split_once('=').ok_or_else(|| {
+            CliError::Local(format!("STARLING_DATABASES has '{entry}', and must have pairs NAME=FILE"))
         })?;
         Ok((name.trim().to_owned(), PathBuf::from(file.trim())))
     };
@@ -24,26 +24,26 @@ pub(crate) fn databases() -> Result<BTreeMap<String, PathBuf>, CliError> {
 
 /// The folder in which local commands keep compiled models and environments.
 fn cache_folder() -> Option<PathBuf> {
-    let named = |variable| std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let of_user = || named("XDG_CACHE_HOME").or_else(|| Some(named("HOME")?.join(".cache")));
-    std::path::absolute(named("STARLING_CACHE").or_else(|| Some(of_user()?.join("starling")))?).ok()
+    let env_path = |variable| std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let user_cache = || env_path("XDG_CACHE_HOME").or_else(|| Some(env_path("HOME")?.join(".cache")));
+    std::path::absolute(env_path("STARLING_CACHE").or_else(|| Some(user_cache()?.join("starling")))?).ok()
 }
 
 /// Reads the custom operators in `STARLING_CUSTOM_OP_LIBRARIES=FILE,…` and what Python models need, as nodes do,
 /// and loads the libraries that the operators need.
 pub(crate) fn runtime_options(device: Device) -> Result<EngineOptions, CliError> {
-    let named = |variable: &str| -> Vec<PathBuf> {
+    let env_paths = |variable: &str| -> Vec<PathBuf> {
         let files = std::env::var(variable).unwrap_or_default();
         files.split(',').map(str::trim).filter(|file| !file.is_empty()).map(PathBuf::from).collect()
     };
-    let interpreter = match named("STARLING_PYTHON").first() {
+    let interpreter = match env_paths("STARLING_PYTHON").first() {
         Some(program) => Some(
             python::named(program)
                 .map_err(|problem| CliError::Local(format!("STARLING_PYTHON: {problem}")))?,
         ),
         None => python::usual(),
     };
-    let variables = named("STARLING_PYTHON_ENV").iter().map(|name| name.display().to_string()).collect();
+    let variables = env_paths("STARLING_PYTHON_ENV").iter().map(|name| name.display().to_string()).collect();
     let cache = cache_folder();
     let environments = match std::env::var("STARLING_PYTHON_PACKAGES").unwrap_or_default().as_str() {
         "" | "installed" => None,
@@ -65,10 +65,10 @@ pub(crate) fn runtime_options(device: Device) -> Result<EngineOptions, CliError>
         devices: vec![device],
         ..PythonSettings::new(interpreter)
     });
-    for library in named("STARLING_PRELOAD_LIBRARIES") {
+    for library in env_paths("STARLING_PRELOAD_LIBRARIES") {
         preload::load_globally(&library).map_err(|error| CliError::Local(error.to_string()))?;
     }
-    let custom_op_libraries = named("STARLING_CUSTOM_OP_LIBRARIES");
+    let custom_op_libraries = env_paths("STARLING_CUSTOM_OP_LIBRARIES");
     let cuda_tf32 = match std::env::var("STARLING_CUDA_TF32").unwrap_or_default().as_str() {
         "" | "false" => false,
         "true" => true,

@@ -1,4 +1,4 @@
-//! `starling run --factors`: adds to each prediction its largest SHAP values.
+//! `starling run --factors`: adds to each prediction its largest factors (SHAP values).
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,7 +44,7 @@ pub struct FactorArgs {
 pub struct FactorPlan {
     /// Maximum number of inputs that are named.
     top: usize,
-    /// Label of the version whose background this is; `None` for a file.
+    /// Label of the version whose stored background data is used; `None` if the data comes from a file.
     pub version: Option<String>,
     options: FactorOptions,
     background: BackgroundRows,
@@ -171,11 +171,11 @@ fn columns(explained: Result<&RowFactors, &str>, top: usize) -> Vec<Tensor> {
     let none = RowFactors::default();
     let row = explained.unwrap_or(&none);
     let mut columns = Vec::new();
-    for index in 1..=top {
+    for rank in 1..=top {
         // Where no further input contributes to the prediction, the name is empty.
-        let factor = row.factors.get(index - 1).cloned().unwrap_or_default();
-        columns.push(text(&format!("factor_{index}"), &factor.input));
-        columns.push(number(&format!("factor_{index}_value"), factor.value));
+        let factor = row.factors.get(rank - 1).cloned().unwrap_or_default();
+        columns.push(text(&format!("factor_{rank}"), &factor.input));
+        columns.push(number(&format!("factor_{rank}_value"), factor.value));
     }
     columns.extend([
         text("factors_output", &row.output),

@@ -11,6 +11,7 @@ pub(super) struct GroupNames {
     /// Name that earlier versions of Starling gave the group. It is the same for all files with the same
     /// name. A group that has committed offsets under this name keeps it.
     pub before: String,
+    /// Name of a new group. For a model file, it includes a hash of the path.
     pub now: String,
 }
 

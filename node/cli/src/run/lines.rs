@@ -13,7 +13,7 @@ const LINES_AT_ONCE: usize = 1_000;
 
 /// Scores JSON objects, one on each line, as they arrive. Reports lines that cannot be scored, and leaves
 /// them out.
-pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliError> {
+pub(super) async fn answer_lines(mut scorer: StreamScorer) -> Result<(), CliError> {
     let (sender, mut lines) = mpsc::channel(LINES_AT_ONCE);
     // A read of standard input cannot be cancelled, so it has a thread of its own.
     std::thread::spawn(move || {
@@ -25,9 +25,9 @@ pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliErr
     });
     let answer = move || {
         let mut number = 0;
-        let mut some = Vec::new();
-        while lines.blocking_recv_many(&mut some, LINES_AT_ONCE) > 0 {
-            let read = some.drain(..).collect::<Result<Vec<Vec<u8>>, _>>();
+        let mut batch = Vec::new();
+        while lines.blocking_recv_many(&mut batch, LINES_AT_ONCE) > 0 {
+            let read = batch.drain(..).collect::<Result<Vec<Vec<u8>>, _>>();
             let read = read.map_err(|error| CliError::Local(format!("standard input: {error}")))?;
             let numbered = (number + 1..).zip(&read).filter(|(_, line)| !line.trim_ascii().is_empty());
             let numbered: Vec<(usize, &Vec<u8>)> = numbered.collect();
@@ -36,7 +36,7 @@ pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliErr
                 .iter()
                 .map(|(_, line)| Incoming { key: None, value: line, is_decoded: false })
                 .collect();
-            let answered = answers.score(&incoming).map_err(CliError::Local)?;
+            let answered = scorer.score(&incoming).map_err(CliError::Local)?;
             let mut text = Vec::new();
             for ((number, _), answer) in numbered.iter().zip(answered) {
                 match answer {
@@ -45,7 +45,7 @@ pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliErr
                     Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => {}
                 }
             }
-            answers.before_commit()().map_err(CliError::Local)?;
+            scorer.before_commit()().map_err(CliError::Local)?;
             output::print_text(&String::from_utf8_lossy(&text))?;
         }
         Ok(())

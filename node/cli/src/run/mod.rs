@@ -102,9 +102,10 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     let quarantine = Arc::new(quarantine(&args, target.as_ref())?);
     let loaded = OnceLock::new();
     let is_endless = args.is_of_topic() || args.is_of_lines();
-    let left = if is_endless { "the predictions written so far are kept" } else { "nothing was written" };
+    let interruption_note =
+        if is_endless { "the predictions written so far are kept" } else { "nothing was written" };
     let work = run_to_the_end(server, args, target, Arc::clone(&quarantine), &loaded);
-    let outcome = runtime.block_on(unless_interrupted(left, work));
+    let outcome = runtime.block_on(unless_interrupted(interruption_note, work));
     if matches!(outcome, Err(CliError::Interrupted(_))) {
         quarantine.discard();
     }
@@ -119,10 +120,10 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
 
 /// Runs a command that loads models and writes nothing.
 pub(crate) fn until_interrupted(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
-    let cannot = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
-    starling_worker::prepare_locale().map_err(cannot)?;
+    let start_error = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
+    starling_worker::prepare_locale().map_err(start_error)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.map_err(cannot)?;
+    let runtime = runtime.map_err(start_error)?;
     let outcome = runtime.block_on(unless_interrupted("nothing was changed", work));
     runtime.shutdown_background();
     outcome

@@ -36,9 +36,10 @@ pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
     client.put_resource(request).await?;
     if args.from.iter().any(|from| starling_rows::stream::is_topic(from)) {
         // A job that somebody has cancelled starts again. Any other job has already started by itself.
-        let goes_on = |status: &Status| matches!(status.code(), Code::FailedPrecondition | Code::Aborted);
+        let is_already_running =
+            |status: &Status| matches!(status.code(), Code::FailedPrecondition | Code::Aborted);
         match job::steer(server, &name, Action::Run).await {
-            Err(CliError::Refused(status)) if goes_on(&status) => {}
+            Err(CliError::Refused(status)) if is_already_running(&status) => {}
             steered => drop(steered?),
         }
         return output::print_done(&format!(
@@ -69,12 +70,12 @@ async fn own_name(
             Err(status) if status.code() == Code::NotFound => return Ok((name, 0)),
             Err(status) => return Err(status.into()),
         };
-        let does: Value = serde_json::from_str(&known.document).unwrap_or_default();
-        let works = RunView::all(&known).iter().any(|seen| !seen.run.state.is_over());
+        let existing: Value = serde_json::from_str(&known.document).unwrap_or_default();
+        let is_running = RunView::all(&known).iter().any(|seen| !seen.run.state.is_over());
         let listed = |one: &Value| if one.is_array() { one.clone() } else { json!([one]) };
-        let differs = |name: &str| listed(&does["spec"][name]) != listed(&spec[name]);
+        let differs = |name: &str| listed(&existing["spec"][name]) != listed(&spec[name]);
         let is_other = ["model", "from", "to"].into_iter().any(differs);
-        if !(does["spec"]["schedule"].is_string() || works && is_other) {
+        if !(existing["spec"]["schedule"].is_string() || is_running && is_other) {
             return Ok((name, known.revision));
         }
         if args.name.is_some() {
@@ -151,9 +152,9 @@ fn absolute(address: &str) -> String {
     if address.contains("://") {
         return address.to_owned();
     }
-    let folder = if address.ends_with('/') { "/" } else { "" };
+    let trailing_slash = if address.ends_with('/') { "/" } else { "" };
     let path = std::path::absolute(address).unwrap_or_else(|_| PathBuf::from(address));
-    format!("{}{folder}", path.display().to_string().trim_end_matches('/'))
+    format!("{}{trailing_slash}", path.display().to_string().trim_end_matches('/'))
 }
 
 /// Returns a name such as `churn-customers`: the model, and the last folder or file with a plain name.

@@ -18,6 +18,7 @@ use super::stream_progress::StreamProgress;
 use super::{group, open_model};
 use crate::{CliError, output};
 
+/// Creates the scorer for a stream, with a local model file or a deployed model.
 pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError> {
     let model = if args.is_of_file() {
         let file = ModelFile { max_batch: args.max_batch, ..ModelFile::at(args.model_to_open().as_ref()) };

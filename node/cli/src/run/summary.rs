@@ -13,7 +13,12 @@ use starling_rows::source::{RecordBatch, Source};
 use super::super::{CliError, output};
 
 /// Prints to stderr, because stdout may hold the predictions.
-pub(super) fn print(rows: u64, took: Duration, fed: &str, quarantine: &Quarantine) -> Result<(), CliError> {
+pub(super) fn print(
+    rows: u64,
+    took: Duration,
+    input_mapping: &str,
+    quarantine: &Quarantine,
+) -> Result<(), CliError> {
     let per_second = HumanCount((rows as f64 / took.as_secs_f64().max(0.001)) as u64);
     let took = if took < Duration::from_secs(60) {
         format!("{:.1} s", took.as_secs_f64())
@@ -22,12 +27,13 @@ pub(super) fn print(rows: u64, took: Duration, fed: &str, quarantine: &Quarantin
     };
     let plural = |count: u64| if count == 1 { "row" } else { "rows" };
     output::note(&format!("{} {} scored in {took}, {per_second} per second", HumanCount(rows), plural(rows)));
-    output::note(&format!("the model read {fed}"));
+    output::note(&format!("the model read {input_mapping}"));
     quarantine.passed().notes().iter().for_each(|message| output::note(message));
-    let kept = quarantine.finish()?;
+    let quarantine_path = quarantine.finish()?;
     if let Some(first) = quarantine.first() {
         let they = if quarantine.count() == 1 { "It is" } else { "They are" };
-        let location = kept.map(|path| format!(" {they} in {}.", path.display())).unwrap_or_default();
+        let location =
+            quarantine_path.map(|path| format!(" {they} in {}.", path.display())).unwrap_or_default();
         let bad = HumanCount(quarantine.count());
         let rows = plural(quarantine.count());
         output::note(&format!("{bad} {rows} could not be scored.{location} The first: {first}"));

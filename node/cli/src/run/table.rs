@@ -1,4 +1,5 @@
-//! Scores files and tables in this process.
+//! `starling run` for files and tables: scores them in this process. Rows that cannot be scored (bad rows) go to a
+//! quarantine file.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -55,9 +56,9 @@ pub(super) async fn run_to_the_end(
     let deployed_name = deployed.map(|(name, _)| name.to_owned());
     let factors = FactorPlan::new(&args.factors, server, deployed).await?;
     let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
-    let of_cluster =
+    let cluster_options =
         ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
-    let model = open_model::open(args.model_to_open(), of_cluster, runtime_options).await?;
+    let model = open_model::open(args.model_to_open(), cluster_options, runtime_options).await?;
     let model = Arc::new(model.with_call_options(&args.call_options()).map_err(CliError::Local)?);
     let _ = loaded.set(Arc::clone(&model));
     // The temporary file is deleted when this function returns.
@@ -111,7 +112,7 @@ pub(super) async fn run_to_the_end(
         Arc::clone(&quarantine),
     );
     let started = Instant::now();
-    let fed = scorer.mapping.describe(scorer.model.inputs());
+    let input_mapping = scorer.mapping.describe(scorer.model.inputs());
     scorer
         .mapping
         .warning(scorer.model.inputs())
@@ -145,7 +146,7 @@ pub(super) async fn run_to_the_end(
         sink.warning().into_iter().for_each(warn);
         sink.finish().await?;
     }
-    summary::print(rows, started.elapsed(), &fed, &quarantine)?;
+    summary::print(rows, started.elapsed(), &input_mapping, &quarantine)?;
     if let Some(explained) = explained {
         explained.warn_of_failures();
     }
@@ -172,7 +173,7 @@ fn warn(warning: &str) {
     output::note(&format!("warning: {warning}"));
 }
 
-/// Refuses predictions and bad rows that would replace one of these files.
+/// Fails if the output or the quarantine file would overwrite one of the files in `read`.
 async fn require_separate(
     read: &[String],
     target: Option<&SinkTarget>,

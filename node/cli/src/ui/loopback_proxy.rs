@@ -47,6 +47,7 @@ struct AccessGuard {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
+    /// Forward the request to the node.
     Passes,
     /// Redirect to the web UI, and set the cookie.
     Enters,
@@ -76,9 +77,9 @@ impl LoopbackProxy {
                 .map_err(|error| invalid(&error))?,
             address: at,
         };
-        let closed = |error: io::Error| CliError::Local(format!("no port on loopback: {error}"));
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(closed)?;
-        let port = listener.local_addr().map_err(closed)?.port();
+        let bind_error = |error: io::Error| CliError::Local(format!("no port on loopback: {error}"));
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(bind_error)?;
+        let port = listener.local_addr().map_err(bind_error)?.port();
         Ok(Self { listener, keeper: Arc::new(AccessGuard::new(port)), way })
     }
 
@@ -91,12 +92,12 @@ impl LoopbackProxy {
         loop {
             let accepted = self.listener.accept().await;
             let (stream, _) = accepted.map_err(|error| CliError::Local(format!("the door: {error}")))?;
-            let keeper = Arc::clone(&self.keeper);
-            let way = self.way.clone();
+            let guard = Arc::clone(&self.keeper);
+            let upstream = self.way.clone();
             let service = service_fn(move |request| {
-                let keeper = Arc::clone(&keeper);
-                let way = way.clone();
-                async move { Ok::<_, Infallible>(answer(&keeper, &way, request).await) }
+                let guard = Arc::clone(&guard);
+                let upstream = upstream.clone();
+                async move { Ok::<_, Infallible>(answer(&guard, &upstream, request).await) }
             });
             // An error here means that the browser has gone.
             tokio::spawn(server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service));
@@ -132,14 +133,15 @@ impl AccessGuard {
     }
 }
 
-async fn answer(keeper: &AccessGuard, way: &Upstream, request: Request<Incoming>) -> Response {
-    let verdict = keeper.judge(request.uri().path(), request.headers());
+async fn answer(guard: &AccessGuard, upstream: &Upstream, request: Request<Incoming>) -> Response {
+    let verdict = guard.judge(request.uri().path(), request.headers());
     match verdict {
-        Verdict::Passes => way.pass_on(request).await.unwrap_or_else(|reason| {
-            (StatusCode::BAD_GATEWAY, format!("{} does not respond: {reason}", way.address)).into_response()
+        Verdict::Passes => upstream.pass_on(request).await.unwrap_or_else(|reason| {
+            (StatusCode::BAD_GATEWAY, format!("{} does not respond: {reason}", upstream.address))
+                .into_response()
         }),
         Verdict::Enters => {
-            let cookie = format!("{}; Path=/; HttpOnly; SameSite=Lax", keeper.cookie);
+            let cookie = format!("{}; Path=/; HttpOnly; SameSite=Lax", guard.cookie);
             ([(SET_COOKIE, cookie)], Redirect::to(PAGES)).into_response()
         }
         Verdict::Returns => Redirect::to(PAGES).into_response(),

@@ -68,8 +68,8 @@ struct EventFields {
 }
 
 impl ModelHistory {
-    /// Adds events of a kind from before a log index, or the newest if it is 0, until `wanted` indicates that
-    /// no more are needed. Returns the log index of the newest one.
+    /// Adds events of a kind from before a log index, or the newest if it is 0. `wanted` returns how many more
+    /// events to read, and 0 ends the search. Returns the log index of the newest event.
     async fn search(
         &mut self,
         api: &AdminApi,
@@ -82,11 +82,11 @@ impl ModelHistory {
         let mut newest = 0;
         loop {
             let count = wanted(self);
-            let left = SEARCH_MAX.saturating_sub(started.elapsed());
-            if count == 0 || left.is_zero() {
+            let remaining = SEARCH_MAX.saturating_sub(started.elapsed());
+            if count == 0 || remaining.is_zero() {
                 return Ok(newest);
             }
-            let question = EventsRequest {
+            let request = EventsRequest {
                 from_index: model.created_at_index,
                 newest: count as u32,
                 about: format!("model/{}", model.name),
@@ -94,7 +94,7 @@ impl ModelHistory {
                 kind: kind.to_owned(),
                 ..EventsRequest::default()
             };
-            let events = events(api, question, left).await?;
+            let events = events(api, request, remaining).await?;
             self.add(&events);
             newest = newest.max(events.first().map_or(0, |event| event.log_index));
             match events.last() {
@@ -145,8 +145,8 @@ pub(super) fn labelled(weights: &[(u64, u32)], model: &Model) -> Option<Vec<Weig
 /// Cached model histories, so that the history is searched only after a change.
 pub(crate) type ModelHistoryCache = BoundedCache<String, (Age, Arc<ModelHistory>), 1_000>;
 
-/// Log index of the model, epoch of its route, and its newest version. The history changes only when one of
-/// them does.
+/// The log index that created the model, the revision (epoch) of its route, and the ordinal of its newest version.
+/// The history changes only when one of them does.
 type Age = [u64; 3];
 
 pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHistory>, Status> {
@@ -154,7 +154,7 @@ pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHis
     let age = [model.created_at_index, epoch, model.versions.last().map_or(0, |version| version.ordinal)];
     // A push stays known after a change.
     let pushes = match api.leader.model_histories.get(&model.name) {
-        Some((of, past)) if of == age => return Ok(past),
+        Some((cached_age, past)) if cached_age == age => return Ok(past),
         Some((_, older)) => older.pushes.clone(),
         None => BTreeMap::new(),
     };

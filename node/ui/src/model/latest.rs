@@ -9,7 +9,7 @@ use super::quality::{number, title};
 
 const HEADLINE: [&str; 4] = ["auc", "accuracy", "mae", "r2"];
 
-/// Empty if the signals cannot be read.
+/// Fetches the model's current metrics (signals). Empty if they cannot be read.
 pub(super) async fn gather(api: &AdminApi, model: &str) -> Vec<SignalValue> {
     let signals = api.signals(SignalsRequest { about: format!("model/{model}") }).await;
     signals.map(|answer| answer.signals).unwrap_or_default()

@@ -54,10 +54,10 @@ pub(super) use version::page as version_page;
 /// Reasons for failures that are listed.
 const ERRORS_MAX: u32 = 10;
 
-/// Each part has its own error, so the others can still be shown.
+/// The data of the page. Each part has its own error, so the others can still be shown.
 struct Model {
     model: admin::Model,
-    /// Findings about the model and its versions.
+    /// Current problems of the model and its versions.
     findings: Vec<Finding>,
     /// Current time by the leader's clock, which the times of findings also use.
     leaders_time: Option<Timestamp>,
@@ -68,14 +68,14 @@ struct Model {
     log: LogData,
     /// Results of the mirrored requests that shadows got.
     copies: Vec<ShadowTraffic>,
-    /// Counts by version and epoch of the route.
+    /// Request counts by version and route revision.
     traffic: Vec<VersionTraffic>,
     trial: sample::Trial,
     /// Whether the model has an inference log.
     is_recorded: bool,
     /// Whether its predictions can be explained.
     has_factors: bool,
-    /// Include the latest quality and drift.
+    /// Current metrics, including the latest quality and drift.
     signals: Vec<admin::SignalValue>,
 }
 
@@ -222,7 +222,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
     }
 }
 
-/// Names nodes whose part is missing.
+/// Warns that the data of these unreachable nodes is missing.
 fn silent(nodes: impl Iterator<Item = u64>) -> Markup {
     let nodes: Vec<String> = nodes.map(|node| node.to_string()).collect();
     html! { @if !nodes.is_empty() {

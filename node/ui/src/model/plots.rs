@@ -15,11 +15,11 @@ use super::super::span::TimeRange;
 use super::super::view::PageContext;
 use super::history::{ModelHistory, labelled};
 
-/// Values of each line.
+/// Number of points of each line.
 const POINTS: u32 = 60;
-/// Versions that have a line.
+/// Maximum number of versions that get a line.
 const VERSIONS_MAX: usize = COLOURS.len();
-/// Changes that are marked.
+/// Maximum number of traffic split changes that are marked.
 const CHANGES_MAX: usize = 5;
 
 pub(super) const RATE: &str = "requestRate";
@@ -42,7 +42,7 @@ struct Drawn {
     title: &'static str,
     signal: &'static str,
     unit: &'static str,
-    /// Turns a value of the signal into one of this unit.
+    /// Multiplier that converts the metric's values to `unit`.
     times: f64,
 }
 

@@ -19,7 +19,7 @@ const PERIODS_S: [u64; 7] = [1, 10, 60, 300, 900, 3_600, 21_600];
 /// The default period is the shortest one of which the time range holds at most so many.
 const PERIODS_MAX: u32 = 31;
 const LENGTH_MAX: Duration = Duration::from_hours(10 * 366 * 24);
-/// Parameters that a new time range leaves as they are.
+/// URL parameters that are preserved when the user chooses another time range.
 const KEPT: [&str; 3] = ["against", "metric", "version"];
 
 pub(super) fn lead(model: &str, title: &str, shows: Option<&str>, view: &PageContext) -> Markup {

@@ -4,7 +4,8 @@ use jiff::SignedDuration;
 
 use super::history::RouteChange;
 
-/// A split between several versions that was replaced sooner counts as a step of a canary made by hand.
+/// A split between several versions counts as stable once it has lasted this long. A shorter one is treated as a
+/// step of a manual canary.
 const SPLIT_STABLE_AFTER: SignedDuration = SignedDuration::from_hours(1);
 
 #[derive(Debug, PartialEq)]

@@ -1,4 +1,5 @@
-//! Shows the route of a model: its weights with the form that changes them, its rules and its shadows.
+//! Shows the route of a model: its weights with the form that changes them, its rules and its shadows. The epoch of
+//! a route (traffic split) is its revision: the Raft log index of its last change.
 
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};

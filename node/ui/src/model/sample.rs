@@ -1,4 +1,5 @@
-//! Finds the fields of "Try it", and fills them with the sample that was pushed with a version.
+//! Finds the fields of "Try it", the form that sends a test request, and fills them with the sample that was pushed
+//! with a version.
 
 use std::time::Duration;
 

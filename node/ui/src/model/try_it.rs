@@ -58,6 +58,7 @@ struct TrialResponse {
 #[derive(Debug, Default, PartialEq)]
 struct TrialOutput {
     version: String,
+    /// The prediction id.
     decision: String,
     /// Names and values.
     outputs: Vec<(String, String)>,

@@ -11,11 +11,11 @@ use super::super::view::PageContext;
 use super::history::{ModelHistory, PushEvent};
 use super::plots::{AlertLimit, ERRORS, P50, P99, RATE, error_rate, values};
 
-/// Share of failed requests that stands out, unless an alert has another limit.
+/// Error rate above which a version counts as failing, unless an alert sets another limit.
 const FAILS_ABOVE: f64 = 0.01;
 /// Fewer failed requests do not keep a version from being offered for a rollback.
 const ERRORS_MIN: u64 = 5;
-/// Nodes without the version that are named.
+/// Maximum number of nodes that are listed as missing a version.
 const MISSING_DISPLAYED_MAX: usize = 3;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -37,6 +37,7 @@ pub(super) struct VersionRow {
     pub(super) weight_ppm: u32,
     /// Error rate over the plotted time.
     pub(super) failed: Option<f64>,
+    /// Whether the error rate is above the limit.
     pub(super) fails: bool,
     pub(super) p50_micros: Option<f64>,
     pub(super) p99_micros: Option<f64>,

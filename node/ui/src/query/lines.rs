@@ -51,27 +51,27 @@ fn seconds(cell: &Value) -> Option<i64> {
 }
 
 fn found(answer: &QueryResult) -> Option<(Steps, Vec<Plotted>)> {
-    let is_of = |column: usize, kinds: &[&str]| kinds.contains(&answer.columns[column].datatype.as_str());
-    if answer.columns.is_empty() || !is_of(0, &["timestamp", "date"]) {
+    let has_type = |column: usize, kinds: &[&str]| kinds.contains(&answer.columns[column].datatype.as_str());
+    if answer.columns.is_empty() || !has_type(0, &["timestamp", "date"]) {
         return None;
     }
     let times = answer.rows.iter().map(|row| seconds(row.first()?)).collect::<Option<Vec<i64>>>()?;
     let steps = Steps::new(&times)?;
     let (names, numbers): (Vec<usize>, Vec<usize>) = (1..answer.columns.len())
-        .filter(|column| is_of(*column, &["text", "boolean", "integer", "number"]))
-        .partition(|column| is_of(*column, &["text", "boolean"]));
+        .filter(|column| has_type(*column, &["text", "boolean", "integer", "number"]))
+        .partition(|column| has_type(*column, &["text", "boolean"]));
     let mut plots = Vec::new();
     for column in numbers.into_iter().take(PLOTS_MAX) {
         let mut lines: BTreeMap<String, Vec<Option<f64>>> = BTreeMap::new();
         for (row, time) in answer.rows.iter().zip(&times) {
             let name: Vec<String> = names.iter().filter_map(|name| row.get(*name)).map(named).collect();
             let line = lines.entry(name.join(" ")).or_insert_with(|| vec![None; steps.count as usize]);
-            let index = line.get_mut(((time - steps.from) / steps.step) as usize)?;
+            let slot = line.get_mut(((time - steps.from) / steps.step) as usize)?;
             // Several rows with the same time and name do not form a series.
-            if index.is_some() {
+            if slot.is_some() {
                 return None;
             }
-            *index = row.get(column).and_then(Value::as_f64);
+            *slot = row.get(column).and_then(Value::as_f64);
         }
         let sum = |values: &[Option<f64>]| values.iter().flatten().sum::<f64>();
         let mut lines: Vec<_> = lines.into_iter().collect();

@@ -135,7 +135,7 @@ pub(super) struct QueryTables {
 /// The query that the form shows by default.
 pub(super) const FIRST: &str = EXAMPLES[0].1;
 
-/// Tables of the models that are recorded, and those of all models. Empty if nothing is recorded.
+/// Returns the tables of the models with inference logging, and the shared tables. Empty if no model is logged.
 pub(super) async fn gather(api: &AdminApi) -> Result<QueryTables, Status> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
     let (models, captures) = tokio::try_join!(api.list_models(known), api.all_resources("Capture"))?;

@@ -1,4 +1,5 @@
-//! Shows the values of gates and guardrails over time, with their verdicts.
+//! Shows the values of gates and guardrails over time, with their verdicts. A gate is a metric check that a rollout
+//! must pass. A guardrail is a secondary metric that an experiment must not make worse.
 
 use std::borrow::Cow;
 
@@ -245,9 +246,9 @@ fn clipped(points: &[GatePoint]) -> Vec<(f64, f64)> {
     let (lower, upper) = bounds(last);
     let needed = points.iter().map(|point| point.value).chain([last.limit, lower, upper]);
     let (low, high) = needed.fold((f64::MAX, f64::MIN), |(low, high), one| (low.min(one), high.max(one)));
-    let more = (high - low) / 4.0;
-    let low = low - more;
-    let high = high + more;
+    let padding = (high - low) / 4.0;
+    let low = low - padding;
+    let high = high + padding;
     points.iter().map(bounds).map(|(lower, upper)| (lower.max(low), upper.min(high))).collect()
 }
 

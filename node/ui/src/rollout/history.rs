@@ -18,27 +18,27 @@ use super::super::view::PageContext;
 /// Maximum number of events that are shown.
 const DISPLAYED_MAX: usize = 50;
 
-/// Events of rollouts by revision, which changes with each event. So the files are read once for each, and
+/// Events by the rollout's revision, which changes with each event. So the history is read once per revision, and
 /// not for every page view.
 pub(crate) type RolloutHistoryCache = BoundedCache<u64, Arc<Vec<RolloutHappening>>, 100>;
 
 pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<RolloutHappening>>, Status> {
-    let kept = &api.leader.rollout_histories;
+    let cache = &api.leader.rollout_histories;
     let revision = rollout.revision;
-    if let Some(known) = kept.get(&revision) {
+    if let Some(known) = cache.get(&revision) {
         return Ok(known);
     }
     let request =
         RolloutHistoryRequest { name: rollout.name.clone(), all_runs: false, newest: DISPLAYED_MAX as u32 };
-    let mut happenings = api.rollout_history(request).await?;
+    let mut events = api.rollout_history(request).await?;
     let mut newest = VecDeque::new();
-    while let Some(happening) = happenings.try_next().await? {
+    while let Some(happening) = events.try_next().await? {
         newest.push_front(happening);
         newest.truncate(DISPLAYED_MAX);
     }
     let newest = Arc::new(Vec::from(newest));
     if newest.first().is_some_and(|last| last.log_index == revision) {
-        kept.insert(revision, Arc::clone(&newest));
+        cache.insert(revision, Arc::clone(&newest));
     }
     Ok(newest)
 }

@@ -1,4 +1,5 @@
-//! `/ui/rollouts/{rollout}`: a rollout's status, gate values, version metrics, history and actions.
+//! `/ui/rollouts/{rollout}`: a rollout's status, gate values, version metrics, history and actions. A gate is a
+//! metric check that a rollout must pass.
 
 mod evidence;
 mod experiment;

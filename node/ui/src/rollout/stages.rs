@@ -45,7 +45,7 @@ pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &Page
 enum StageState {
     Done,
     Present,
-    /// Also the stage in which the rollout was rolled back.
+    /// A stage that was not reached, or in which the rollout was rolled back or aborted.
     Open,
 }
 
@@ -84,8 +84,9 @@ pub(super) fn weight_of(stage: &RolloutStage, version: &str) -> u32 {
 
 /// The time at which the rollout entered a stage. `happened` has the newest events first.
 fn entered(happened: &[RolloutHappening], index: usize) -> Option<Timestamp> {
-    let came = happened.iter().find(|happening| happening.stage.is_some_and(|stage| stage as usize == index));
-    moment(came?.wall_time_us)
+    let entry_event =
+        happened.iter().find(|happening| happening.stage.is_some_and(|stage| stage as usize == index));
+    moment(entry_event?.wall_time_us)
 }
 
 /// The stages that are shown, with the present one among them.

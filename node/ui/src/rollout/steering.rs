@@ -29,6 +29,7 @@ struct Offer {
     button: String,
     class: &'static str,
     question: String,
+    /// Describes the effect in the confirmation dialog.
     follows: String,
 }
 

@@ -1,4 +1,5 @@
-//! Plots the number of drifted columns in each period, and the PSI of the columns that have moved most.
+//! Plots the number of drifted columns in each period, and the population stability index (PSI) of the columns that
+//! have changed most.
 
 use std::collections::BTreeMap;
 

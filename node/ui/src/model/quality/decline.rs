@@ -1,4 +1,5 @@
-//! Finds the period from which a segment is clearly worse than before.
+//! Finds the period from which a segment is clearly worse than before. A segment is the rows that share a value of
+//! a field, such as one country.
 
 use starling_proto::admin::{QualityGroup, QualityResponse};
 use starling_statistics::quality::Ideal;
@@ -26,8 +27,8 @@ pub(super) struct Decline {
     pub(super) loss: f64,
 }
 
-/// Before the segment's version has an estimate, the version with the most rows is used instead. So a fault
-/// that came with a version shows as a decline too.
+/// Returns the segment's estimate in each period. Periods before its version's first estimate use the version with
+/// the most rows, so that a regression caused by a new version shows as a decline too.
 pub(super) fn history(
     measured: &QualityResponse,
     segment: &QualityGroup,
@@ -77,11 +78,12 @@ fn standard_error(estimate: Estimate) -> f64 {
 fn pooled(periods: &[Option<(Estimate, f64)>]) -> Option<Estimate> {
     let known = || periods.iter().flatten();
     let rows = Some(known().map(|(_, rows)| rows).sum::<f64>()).filter(|rows| *rows > 0.0)?;
-    let value = known().map(|(estimate, own)| estimate.value * own / rows).sum::<f64>();
-    let variance =
-        known().map(|(estimate, own)| (standard_error(*estimate) * own / rows).powi(2)).sum::<f64>();
-    let reach = variance.sqrt() * INTERVAL_ERRORS / 2.0;
-    Some(Estimate { value, low: value - reach, high: value + reach })
+    let value = known().map(|(estimate, period_rows)| estimate.value * period_rows / rows).sum::<f64>();
+    let variance = known()
+        .map(|(estimate, period_rows)| (standard_error(*estimate) * period_rows / rows).powi(2))
+        .sum::<f64>();
+    let half_width = variance.sqrt() * INTERVAL_ERRORS / 2.0;
+    Some(Estimate { value, low: value - half_width, high: value + half_width })
 }
 
 #[cfg(test)]

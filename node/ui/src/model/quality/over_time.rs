@@ -60,7 +60,7 @@ fn plot(
     changes: &[(Timestamp, &str)],
     view: &PageContext,
 ) -> Markup {
-    let (unit, times) = if metric == COVERAGE { ("%", 100.0) } else { ("", 1.0) };
+    let (unit, scale) = if metric == COVERAGE { ("%", 100.0) } else { ("", 1.0) };
     let series = |version: &&QualityGroup| {
         let mut values = vec![None; grid.periods.len()];
         let mut band = vec![(f64::NAN, f64::NAN); grid.periods.len()];
@@ -68,8 +68,8 @@ fn plot(
             if let (Some(index), Some(Estimate { value, low, high })) =
                 (grid.index(group.from_unix_us), estimate(group, metric))
             {
-                values[index] = Some(value * times);
-                band[index] = (low * times, high * times);
+                values[index] = Some(value * scale);
+                band[index] = (low * scale, high * scale);
             }
         }
         (values, band)
@@ -79,7 +79,7 @@ fn plot(
     let mut trends = Vec::new();
     for (position, (version, (values, band))) in versions.iter().zip(&series).enumerate() {
         lines.push(PlotLine { name: &version.version, class: colour(position), values, band });
-        let known = || values.iter().flatten().map(|value| number(metric, value / times));
+        let known = || values.iter().flatten().map(|value| number(metric, value / scale));
         trends.push(match (known().next(), known().next_back()) {
             (Some(first), Some(last)) => format!("{} from {first} to {last}", version.version),
             _ => format!("{} unknown", version.version),
@@ -96,5 +96,5 @@ fn plot(
         limit: None,
         changes,
     };
-    plot.show_within(&range(metric, times), view)
+    plot.show_within(&range(metric, scale), view)
 }

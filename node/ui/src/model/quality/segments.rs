@@ -1,4 +1,5 @@
-//! Lists the segments that have got worse, and then those that are worst compared with all rows of their version.
+//! Lists the segments that have got worse, and then those that are worst compared with all rows of their version. A
+//! segment is the rows that share a value of a field, such as one country.
 
 use maud::{Markup, html};
 use starling_control::metric_names::find_metric;
@@ -46,9 +47,9 @@ fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec
     };
     let mut ranked: Vec<Ranked<'a>> = measured.segments.iter().filter_map(ranked).collect();
     ranked.sort_by(|one, other| {
-        let [of_one, of_other] =
+        let [loss, other_loss] =
             [one, other].map(|ranked| ranked.decline.map_or(0.0, |decline| decline.loss));
-        let by_evidence = of_other.total_cmp(&of_one).then(other.is_clearly_worse.cmp(&one.is_clearly_worse));
+        let by_evidence = other_loss.total_cmp(&loss).then(other.is_clearly_worse.cmp(&one.is_clearly_worse));
         by_evidence.then(other.gap.total_cmp(&one.gap))
     });
     ranked
