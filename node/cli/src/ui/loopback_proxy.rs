@@ -91,7 +91,8 @@ impl LoopbackProxy {
     pub async fn serve(self) -> Result<(), CliError> {
         loop {
             let accepted = self.listener.accept().await;
-            let (stream, _) = accepted.map_err(|error| CliError::Local(format!("the door: {error}")))?;
+            let (stream, _) =
+                accepted.map_err(|error| CliError::Local(format!("the local proxy failed: {error}")))?;
             let guard = Arc::clone(&self.keeper);
             let upstream = self.way.clone();
             let service = service_fn(move |request| {
