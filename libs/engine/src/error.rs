@@ -1,4 +1,5 @@
 //! The reasons why a model is not loaded, and why a prediction fails over gRPC, REST or forwarding.
+//! A quotation is error text from a model or a library. It may contain request data, so it is kept separately.
 
 use std::time::Duration;
 
@@ -51,8 +52,8 @@ pub enum InferError {
     /// No node has the version at the moment, or the node that had it went away.
     #[error("{0}")]
     Unavailable(String),
-    /// This node is partitioned from the cluster, and the model's fence does not let it answer, because its
-    /// weights may be old. Another node may answer.
+    /// This node is partitioned from the cluster, so its traffic split may be outdated, and the model's fence
+    /// (atomic traffic switch) forbids it to respond. Another node may respond.
     #[error("{text}")]
     CutOff {
         /// Names the model and the time since when the node is partitioned.

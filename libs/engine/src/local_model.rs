@@ -62,7 +62,7 @@ pub struct LocalModel {
     sessions_per_batch: usize,
     /// Set if the tree engine runs the model.
     trees: Option<TreeSession>,
-    /// Whether the version has the option `outputs`, of which `trees` knows nothing.
+    /// Whether the version renames or converts outputs by the option `outputs`, which `trees` does not apply.
     pub maps_outputs: bool,
     keeps_lists: bool,
     has_compiled_code: bool,
@@ -405,10 +405,10 @@ impl LocalModel {
         explainer.explain(request, seed, &mut runner)
     }
 
-    fn run_in_parts(&self, complete: &CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
-        let rounds = complete.rows.div_ceil(self.sessions_per_batch * PART_ROWS_MAX).max(1);
-        let max_rows = complete.rows.div_ceil(self.sessions_per_batch * rounds).max(1);
-        let parts: Vec<_> = SplitRequest::new(complete, &self.native).parts(max_rows).map(Arc::new).collect();
+    fn run_in_parts(&self, request: &CheckedRequest) -> Result<Vec<OutputColumn>, InferError> {
+        let rounds = request.rows.div_ceil(self.sessions_per_batch * PART_ROWS_MAX).max(1);
+        let max_rows = request.rows.div_ceil(self.sessions_per_batch * rounds).max(1);
+        let parts: Vec<_> = SplitRequest::new(request, &self.native).parts(max_rows).map(Arc::new).collect();
         let answers = thread::scope(|scope| {
             let running: Vec<_> =
                 parts.iter().map(|part| scope.spawn(move || self.run_alone(part))).collect();
@@ -528,7 +528,7 @@ impl LocalModel {
     }
 }
 
-/// Includes the quotation, because a local model has a single user.
+/// Converts the error of a run. The model's own message may quote data, and is kept because there is only one user.
 fn as_answer(error: RunError) -> InferError {
     let text = error.to_string();
     match error {

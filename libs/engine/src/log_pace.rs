@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 #[derive(Debug)]
 pub struct Pace {
     lines_max: u32,
+    /// Start of the current one-second window.
     second: Instant,
     lines: u32,
     left_out: u32,

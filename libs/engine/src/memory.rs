@@ -66,8 +66,8 @@ fn read(path: &Path) -> String {
 }
 
 /// Folder with the limits of this process, in version 2 of control groups.
-pub fn control_group(of_process: &str) -> PathBuf {
-    let path = of_process.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+pub fn control_group(membership: &str) -> PathBuf {
+    let path = membership.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     Path::new(CONTROL_GROUPS).join(path)
 }
 

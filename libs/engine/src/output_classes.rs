@@ -1,5 +1,6 @@
 //! Finds the classes that the columns of a model's outputs represent: in its engine, its ONNX graph, or the option
 //! `classes`.
+//! A pick is a single column that the version's output map selects, such as `probabilities[2]`.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ pub(crate) struct OwnOutput<'a> {
     pub classes: Option<Arc<str>>,
 }
 
-/// Has an entry for each matrix, and each other output that has classes. Blocking.
+/// Returns an entry for each matrix output, and for each other output that has classes. Blocking.
 pub(crate) fn for_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: &Path) -> Vec<OutputClasses> {
     let graph = LazyCell::new(|| {
         matches!(ModelKind::new(path), Ok(ModelKind::Onnx)).then(|| graph_of(path)).flatten()
@@ -215,7 +216,7 @@ pub fn from_wire(all: &[ClassesOfOutput]) -> Vec<OutputClasses> {
     all.iter().cloned().map(one).collect()
 }
 
-/// The released field `named_classes`.
+/// Builds the API field `named_classes`, which earlier releases use.
 pub fn to_named_matrix(all: &[OutputClasses]) -> Option<starling_proto::admin::OutputClasses> {
     let OutputClasses { output, classes, .. } = named_matrix(all)?.clone();
     Some(starling_proto::admin::OutputClasses { output, classes })

@@ -111,7 +111,7 @@ impl OutputMap {
 
     /// The classes of the mapped outputs, if the model's own have these.
     pub(crate) fn classes(&self, own: &[OutputClasses]) -> Vec<OutputClasses> {
-        let of = |mapped: &MappedOutput| {
+        let classes_of = |mapped: &MappedOutput| {
             let unknown = || {
                 mapped
                     .element
@@ -125,19 +125,19 @@ impl OutputMap {
             });
             Some(OutputClasses { output: mapped.name.clone(), pick, ..source })
         };
-        self.0.iter().filter_map(of).collect()
+        self.0.iter().filter_map(classes_of).collect()
     }
 
     /// Returns the index of each source among the model's own outputs, and the mapped outputs.
     pub(crate) fn specs(&self, own: &[TensorSpec]) -> Result<(Vec<usize>, Vec<TensorSpec>), String> {
-        let of = |mapped: &MappedOutput| {
+        let spec_of = |mapped: &MappedOutput| {
             let index = own.iter().position(|spec| spec.name == mapped.from).ok_or_else(|| {
                 let names = Vec::from_iter(own.iter().map(|spec| spec.name.as_str())).join(", ");
                 format!("outputs.{}: the model has no output '{}'; it has {names}", mapped.name, mapped.from)
             })?;
             Ok((index, mapped.spec(&own[index])?))
         };
-        self.0.iter().map(of).collect()
+        self.0.iter().map(spec_of).collect()
     }
 }
 

@@ -34,14 +34,14 @@ pub enum ElementError {
 impl<'a> OutputRef<'a> {
     /// An output with exactly the written name wins. Both names may contain brackets.
     pub fn parse(written: &'a str, is_output: impl Fn(&str) -> bool) -> Self {
-        let complete = Self { output: written, element: None };
-        let Some(rest) = written.strip_suffix(']') else { return complete };
+        let without_element = Self { output: written, element: None };
+        let Some(rest) = written.strip_suffix(']') else { return without_element };
         if is_output(written) {
-            return complete;
+            return without_element;
         }
         let mut brackets = rest.rmatch_indices('[').map(|(at, _)| at);
         let Some(at) = brackets.clone().find(|at| is_output(&rest[..*at])).or_else(|| brackets.next()) else {
-            return complete;
+            return without_element;
         };
         let inside = &rest[at + 1..];
         let class = Element::Class(inside.strip_prefix(CLASS_PREFIX).unwrap_or(inside));

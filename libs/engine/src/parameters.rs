@@ -9,14 +9,14 @@ use crate::tensor::feast_times::FEAST_PARAMETER;
 
 pub type ParameterMap = HashMap<String, InferParameter>;
 
-/// Requests with this parameter are counted and logged only when their group is.
+/// Names a stream's group of requests. They are counted and logged only when the stream confirms that group.
 pub const COUNT_WITH: &str = "starling_count_with";
-/// With true, a request that is counted later gets its defaults while a store fails, and does not wait.
+/// If true, a stream's request gets default values while a feature store is down, instead of waiting.
 pub const DEFAULT_ON_OUTAGE: &str = "starling_default_on_outage";
 /// The fields from which a stream has derived inputs, as a JSON list of `[[field, ...], input]`.
 pub const MAPPED: &str = "starling_mapped";
 pub const QUIET: &str = "starling_quiet";
-/// A request with false gets all rows in its own order.
+/// If false, the response is not ranked, and has all rows in the order of the request.
 pub const RANK: &str = "starling_rank";
 /// For each row of a ranked response, its position in the request.
 pub const RANKED_ROWS: &str = "starling_ranked_rows";
@@ -69,7 +69,7 @@ fn is(kind: Kind, name: &str) -> bool {
     RESERVED.iter().any(|(own, names)| *own == kind && names.contains(&name))
 }
 
-/// Whether the inference log and the recent decisions keep this parameter of a request.
+/// Whether the inference log and the list of recent predictions keep this parameter of a request.
 pub fn is_logged(name: &str) -> bool {
     !is(Kind::Control, name)
 }

@@ -1,4 +1,4 @@
-//! Measures the processes of Python models, with all their children.
+//! Measures the memory of the processes of Python models, including their children.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -60,30 +60,27 @@ pub(crate) fn group_bytes(leader: i32) -> u64 {
 
 /// A process belongs to a group if it or one of its ancestors is in it, because a worker may start a group of its own.
 fn sizes(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, u64> {
-    let read = |number: i32, file: &str| std::fs::read(root.join(number.to_string()).join(file)).ok();
+    let read = |pid: i32, file: &str| std::fs::read(root.join(pid.to_string()).join(file)).ok();
     let entries = std::fs::read_dir(root).into_iter().flatten().flatten();
-    let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     let all: HashMap<i32, Process> =
-        numbers.filter_map(|number| Some((number, parse(&read(number, "stat")?)?))).collect();
+        pids.filter_map(|pid| Some((pid, parse(&read(pid, "stat")?)?))).collect();
     let mut members: HashMap<i32, Vec<i32>> = HashMap::new();
-    for (number, process) in &all {
+    for (pid, process) in &all {
         let ancestors = std::iter::successors(Some(process), |process| all.get(&process.parent));
         if let Some(member) = ancestors.take(ANCESTORS_MAX).find(|process| leaders.contains(&process.group)) {
-            members.entry(member.group).or_default().push(*number);
+            members.entry(member.group).or_default().push(*pid);
         }
     }
-    let bytes = |number: i32, file: &str, name: &str| {
-        Some(field(&String::from_utf8_lossy(&read(number, file)?), name)? as u64 * 1024)
+    let bytes = |pid: i32, file: &str, name: &str| {
+        Some(field(&String::from_utf8_lossy(&read(pid, file)?), name)? as u64 * 1024)
     };
-    let of_group = |numbers: &[i32]| {
+    let of_group = |pids: &[i32]| {
         // Forked workers share most of their pages. The kernel takes longer to divide these among them.
-        let shared_out = |number| (numbers.len() > 1).then(|| bytes(number, "smaps_rollup", "Pss:"))?;
-        numbers
-            .iter()
-            .filter_map(|number| shared_out(*number).or_else(|| bytes(*number, "status", "VmRSS:")))
-            .sum()
+        let shared_out = |pid| (pids.len() > 1).then(|| bytes(pid, "smaps_rollup", "Pss:"))?;
+        pids.iter().filter_map(|pid| shared_out(*pid).or_else(|| bytes(*pid, "status", "VmRSS:"))).sum()
     };
-    members.into_iter().map(|(leader, numbers)| (leader, of_group(&numbers))).collect()
+    members.into_iter().map(|(leader, pids)| (leader, of_group(&pids))).collect()
 }
 
 /// The name of a process is in parentheses, and may have any characters.

@@ -9,7 +9,8 @@ use starling_reason::Reason;
 
 use crate::error::DeclinedStatus;
 
-/// `Display` includes the quotation, for the runs with made-up rows and samples while a model is loaded.
+/// The error of a model run. `Display` includes the model's own message (the quotation), which may contain input
+/// data. It is meant for the runs with synthetic rows and samples while a model is loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RunError {
     /// The model cannot take the contents of the request.

@@ -59,7 +59,7 @@ impl RunStop {
     /// Ends the current run because no caller waits for it, if the session can continue afterwards. Returns
     /// whether [`Self::allow_again`] must be called before the next run.
     pub fn end_abandoned(&self) -> bool {
-        // To load a model into another process takes longer than most runs.
+        // A Python process is not killed, because loading the model again takes longer than most runs.
         self.processes.lock().running.is_empty() && self.terminate().is_ok()
     }
 

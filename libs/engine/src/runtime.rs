@@ -1,4 +1,5 @@
 //! Finds and loads ONNX Runtime, once per process, and inspects model files.
+//! A feature level is a number for the features that a node's release has. A chain is a multi-engine pipeline.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -65,7 +66,7 @@ pub struct EngineContext {
     pub run_rows: Option<RunRows>,
     /// The TensorRT options of the session that is being opened.
     pub(super) engine_plan: Option<Arc<EnginePlan>>,
-    /// Only a node sets them. All clones share them.
+    /// The clients of remote services, set by `use_remote_services`. All clones share them.
     pub(super) remote_services: Arc<OnceLock<Arc<dyn RemoteServices>>>,
     /// The name of the model that a node opens. It decides which remote services the model may call.
     pub(super) model: Option<String>,

@@ -1,4 +1,5 @@
-//! Chooses the output that holds a model's score, for quality, gates, CI and ranking. Pure.
+//! Chooses the output that holds a model's score, for quality metrics, rollout gates, CI and ranking. Does no I/O.
+//! A picked element is an output that the version's output map takes from one column, such as `probabilities[2]`.
 
 use starling_domain::models::{OutputClasses, TensorSpec};
 
@@ -41,7 +42,7 @@ pub enum ScoreError {
     Unclear(Vec<String>),
 }
 
-/// `classes` may be empty if they are not known. A `setting` decides alone.
+/// Returns the output that `setting` names, or else the likeliest one. `classes` is empty if they are not known.
 pub fn choose_score(
     outputs: &[TensorSpec],
     classes: &[OutputClasses],

@@ -1,5 +1,7 @@
 //! An open model, whatever engine runs it. Workers, trials, golden samples and warming up use only this
 //! interface.
+//! A trial is a test run while a model loads. A chain is a pipeline whose steps run on several engines. Further
+//! scores are outputs that only some requests ask for, such as `decision_function`.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -125,13 +127,13 @@ impl ModelSession {
             });
         }
         let Some(map) = map else { return Self::open_engine(runtime, path, options) };
-        let of_engine = match runtime.registered() {
+        let engine_runtime = match runtime.registered() {
             Some(registered) => runtime
                 .clone()
                 .with_registered(Arc::new(output_map::for_engine(path, registered).into_owned())),
             None => runtime.clone(),
         };
-        let session = Self::open_engine(&of_engine, path, options)?;
+        let session = Self::open_engine(&engine_runtime, path, options)?;
         let own = if map.may_name_classes() { session.classes(path)? } else { Vec::new() };
         let map =
             map.resolve(|name| session.declared().outputs.iter().any(|spec| spec.name == name), &own)?;
@@ -262,7 +264,7 @@ impl ModelSession {
             }
             ModelKind::Python => {
                 let booster = native::open_booster(path, runtime.registered(), runtime.has_tree_engine);
-                let of_file = match booster.transpose() {
+                let fallback_note = match booster.transpose() {
                     Ok(Some(model)) => {
                         model.check_level(runtime.lowest_level)?;
                         return Ok(with_trees(TreeSession::new(model, options.threads)));
@@ -270,7 +272,7 @@ impl ModelSession {
                     Err(TreeError::Invalid(reason)) => return Err(reason.into()),
                     other => other.err().map(|reason| instead("Python", reason)),
                 };
-                let with_note = |text: String| match &of_file {
+                let with_note = |text: String| match &fallback_note {
                     Some(note) => format!("{text} (it needs {note})"),
                     None => text,
                 };

@@ -42,7 +42,7 @@ pub(super) struct Processes {
     pub path: PathBuf,
     pub options: SessionOptions,
     pub count_max: usize,
-    /// Time before which no second one is started.
+    /// Time before which no second process is started.
     pub one_until: Instant,
 }
 

@@ -1,4 +1,5 @@
-//! Reads the signature that a model file declares, and completes it by a trial.
+//! Inspects a model: reads the signature that its file declares, and completes it with trial runs, which show the
+//! output shapes and whether rows can be batched.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Ends runs outside an instance if they take too long.
+//! Limits the time of model runs that no serving instance supervises, such as test runs during a load.
 
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::run_stop::RunStop;
 
-/// Calls `runs` with a stop that every run inside must use. Runs that exceed the limit fail. Returns `None`
-/// if the runtime provides none. Blocking.
+/// Calls `runs` with a cancellation handle that every run must use. Runs that exceed the limit fail. Returns `None`
+/// if the handle cannot be created. Blocking.
 pub fn with_time_limit<T>(limit: Duration, runs: impl FnOnce(&RunStop) -> T) -> Option<T> {
     let stop = Arc::new(RunStop::new().ok()?);
     let (finished, wait_for_end) = mpsc::channel::<()>();

@@ -1,4 +1,5 @@
-//! Tries a model with a few rows, each alone and all together, to learn what its declaration leaves open.
+//! Runs a model on a few rows, each alone and all together, to find its output shapes and whether the rows of a
+//! batch affect each other.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -14,7 +14,7 @@ pub(crate) fn notice(settings: &VersionSettings, batchable: bool) -> Option<Stri
     if !batchable {
         return without_effect(&of_batches, "the axes of the model let no requests share runs");
     }
-    // A version that requires a GPU does not run on the cores.
+    // Local mode runs a model on the serving cores, so it does not apply to a version that requires a GPU.
     if settings.mode != InstanceMode::Local || settings.device == DeviceKind::Gpu {
         return None;
     }

@@ -1,4 +1,5 @@
 //! A tree ensemble in flat arrays, and the plain evaluation that defines its predictions.
+//! The leaf that a row reaches in each tree adds its weights to running sums. Each raw score comes from one sum.
 
 use std::ops::Range;
 
@@ -147,10 +148,10 @@ impl Ensemble {
         weights.sort_by_key(|weight| weight.leaf);
         let mut ranges = vec![Range::default(); leaves];
         let mut end = 0;
-        for of_leaf in weights.chunk_by(|one, next| one.leaf == next.leaf) {
+        for leaf_weights in weights.chunk_by(|one, next| one.leaf == next.leaf) {
             let range =
-                ranges.get_mut(of_leaf[0].leaf).ok_or_else(|| invalid("a weight belongs to no leaf"))?;
-            *range = end..end + of_leaf.len();
+                ranges.get_mut(leaf_weights[0].leaf).ok_or_else(|| invalid("a weight belongs to no leaf"))?;
+            *range = end..end + leaf_weights.len();
             end = range.end;
         }
         let sums = weights.iter().map(|weight| weight.sum).chain(scores.iter().map(|score| score.sum));
@@ -191,7 +192,7 @@ impl Ensemble {
         self.scores.iter().map(|score| score.base + score.factor * sums[score.sum]).collect()
     }
 
-    /// Returns the scores of such a row after the link function.
+    /// Returns the result of [`Self::scores`] after the link function.
     pub fn predict(&self, row: &[f64]) -> Vec<f64> {
         let mut scores = self.scores(row);
         self.link.apply(&mut scores);

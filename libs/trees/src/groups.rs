@@ -4,7 +4,7 @@ use crate::heap::bytes_of;
 
 #[derive(Debug)]
 pub(crate) struct Groups<T> {
-    /// One more than there are groups.
+    /// The offset of each group in `items`, followed by the end of the last group.
     starts: Vec<usize>,
     items: Vec<T>,
 }
@@ -14,7 +14,7 @@ impl<T> Groups<T> {
         Self { starts: vec![0], items: Vec::new() }
     }
 
-    /// The items of a group keep their order.
+    /// Groups the items by their key, which is the group's index. The items of a group keep their order.
     pub(crate) fn by_key(mut keyed: Vec<(u32, T)>) -> Self {
         keyed.sort_by_key(|(key, _)| *key);
         let mut starts = Vec::new();

@@ -1,4 +1,4 @@
-//! Lists the contacts that were notified of an alert, and those that were not. Pure.
+//! Lists the contacts (notification channels) that were notified of an alert, and those that were not. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,25 +6,25 @@ use starling_control::alerts::notifications::notified;
 use starling_control::contacts::last_delivery::{DeliveryResult, LAST_MESSAGE, LastDelivery, state_text};
 use starling_proto::admin::ResourceChange;
 
-/// Results of messages, by contact, by the index of the log entry that the message was about, and by thread.
+/// Delivery results, keyed by contact, index of the Raft log entry that caused the message, and message thread.
 #[derive(Debug, Default)]
 pub struct Deliveries(BTreeMap<(String, u64, String), LastDelivery>);
 
 impl Deliveries {
-    /// `changes` are those of contacts, the oldest first.
+    /// `changes` is the change history of the contacts, the oldest first.
     pub fn new<'a>(changes: impl IntoIterator<Item = &'a ResourceChange>) -> Self {
-        let mut answers = BTreeMap::new();
+        let mut results = BTreeMap::new();
         for change in changes.into_iter().filter(|change| change.about == LAST_MESSAGE) {
             let Ok(delivery) = serde_json::from_str::<LastDelivery>(&change.json) else { continue };
             let Some(entry) = delivery.entry else { continue };
-            let known = answers.entry((change.name.clone(), entry, delivery.thread.clone()));
+            let known = results.entry((change.name.clone(), entry, delivery.thread.clone()));
             // A new leader may send a message again that has already arrived.
             let known = known.or_insert_with(|| delivery.clone());
             if known.state != DeliveryResult::Told {
                 *known = delivery;
             }
         }
-        Self(answers)
+        Self(results)
     }
 
     /// Returns the contacts that one change of an alert has notified, and those that it has not notified,
@@ -35,14 +35,14 @@ impl Deliveries {
         declared: &BTreeSet<String>,
     ) -> (Vec<String>, Vec<String>) {
         let (names, thread) = notified(&change.json, change.log_index).unwrap_or_default();
-        let mut reported = Vec::new();
+        let mut delivered = Vec::new();
         let mut not_notified = Vec::new();
         for name in names {
             let answer = self.0.get(&(name.clone(), change.log_index, thread.clone()));
             if answer.is_some_and(|delivery| {
                 matches!(delivery.state, DeliveryResult::Told | DeliveryResult::PartlyTold)
             }) {
-                reported.push(name.clone());
+                delivered.push(name.clone());
             }
             match answer {
                 Some(delivery) if delivery.state == DeliveryResult::Told => {}
@@ -53,7 +53,7 @@ impl Deliveries {
                 None => not_notified.push(format!("{name} (there is no such contact)")),
             }
         }
-        (reported, not_notified)
+        (delivered, not_notified)
     }
 }
 

@@ -1,4 +1,5 @@
 //! Reads one feedback item as JSON. REST uses it, and `starling feedback import` for each item of a file.
+//! An item is a label or a reward. It names its prediction by `decision` (the prediction id) or by `request_id`.
 
 use serde::Deserialize;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Runs of a job with their parts, as the admin API reports them. Pure.
+//! Reads the runs of a job, and their parts (input partitions), from a resource of the admin API. Does no I/O.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -19,28 +19,28 @@ pub struct RunView {
 impl RunView {
     /// Returns all runs, the oldest first.
     pub fn all(job: &Resource) -> Vec<Self> {
-        let named = |begin: &'static str| {
+        let named = |prefix: &'static str| {
             job.details
                 .iter()
-                .filter_map(move |detail| Some((detail.about.strip_prefix(begin)?, &detail.json)))
+                .filter_map(move |detail| Some((detail.about.strip_prefix(prefix)?, &detail.json)))
         };
-        let seen = |(id, json): (&str, &String)| {
+        let to_view = |(id, json): (&str, &String)| {
             let of_run = named("part ").filter_map(|(about, json)| {
                 let number = about.strip_prefix(id)?.strip_prefix('/')?;
                 Some((number.to_owned(), serde_json::from_str(json).ok()?))
             });
             Some(Self { id: id.to_owned(), run: serde_json::from_str(json).ok()?, parts: of_run.collect() })
         };
-        named("run ").filter_map(seen).collect()
+        named("run ").filter_map(to_view).collect()
     }
 
     /// Returns the runs to display: the last ones that have ended, and all that have not.
     pub fn recent(job: &Resource) -> Vec<Self> {
         let mut runs = Self::all(job);
-        let mut ended = runs.iter().filter(|seen| seen.run.state.is_over()).count();
-        runs.retain(|seen| {
-            ended -= usize::from(seen.run.state.is_over());
-            !seen.run.state.is_over() || ended < RUNS_KEPT
+        let mut ended = runs.iter().filter(|view| view.run.state.is_over()).count();
+        runs.retain(|view| {
+            ended -= usize::from(view.run.state.is_over());
+            !view.run.state.is_over() || ended < RUNS_KEPT
         });
         runs
     }
@@ -50,13 +50,13 @@ impl RunView {
         let (Some(spec), runs) = (document::spec::<Job>(&job.document), Self::all(job)) else {
             return Vec::new();
         };
-        let missing = periods::missing(&spec, runs.iter().map(|seen| (seen.id.as_str(), &seen.run)));
+        let missing = periods::missing(&spec, runs.iter().map(|view| (view.id.as_str(), &view.run)));
         missing.iter().map(|it| [it.period.clone(), it.run.why.clone(), it.command(&job.name)]).collect()
     }
 
-    /// Returns the newest run with this id, its own or its caller's.
+    /// Returns the newest run that has this name as its generated id, or as the id that its caller chose.
     pub fn named(job: &Resource, name: &str) -> Option<Self> {
-        Self::all(job).into_iter().rfind(|seen| seen.run.is_named(&seen.id, name))
+        Self::all(job).into_iter().rfind(|view| view.run.is_named(&view.id, name))
     }
 
     /// The run for programs, over REST and from `-o json`.
@@ -86,8 +86,12 @@ impl RunView {
         json
     }
 
-    fn sum(&self, of: impl Fn(&Partition) -> u64, in_the_end: u64) -> u64 {
-        if self.run.state.is_over() { in_the_end } else { self.parts.iter().map(|(_, part)| of(part)).sum() }
+    fn sum(&self, count_of: impl Fn(&Partition) -> u64, final_total: u64) -> u64 {
+        if self.run.state.is_over() {
+            final_total
+        } else {
+            self.parts.iter().map(|(_, part)| count_of(part)).sum()
+        }
     }
 
     pub fn rows(&self) -> u64 {

@@ -1,4 +1,5 @@
 //! Short human-readable descriptions of rollouts.
+//! A gate is a metric check that a rollout must pass. A guardrail limits how far a metric may drop in an A/B test.
 
 use starling_control::duration;
 use starling_control::percent::percent;
@@ -105,12 +106,12 @@ fn guardrail(guardrail: &RolloutGuardrail) -> String {
 
 /// Returns a text such as `errorRate <= 1%`, with the window if it is not the default.
 pub fn gate(gate: &RolloutGate) -> String {
-    let over = match gate.window_ms {
+    let window = match gate.window_ms {
         usual if usual == 0 || usual == GATE_WINDOW.0 => String::new(),
         longest if longest >= WAIT_MAX.0 => " in the whole stage".to_owned(),
         window_ms => format!(" in {}", duration::from_millis(window_ms)),
     };
-    demand(gate) + &over
+    demand(gate) + &window
 }
 
 /// The version that a plan rolls out; `None` for an experiment.

@@ -1,4 +1,5 @@
-//! Checks rules and shadows in requests. Each error names the path of the field and an accepted value.
+//! Validates the routing rules and shadow versions of an admin request, and converts them to domain types. Each
+//! error names the path of the field and an accepted value.
 
 use std::fmt::Display;
 

@@ -1,4 +1,5 @@
-//! Converts routes to protobuf messages.
+//! Converts routes (traffic splits) to protobuf messages. A route's epoch is its revision number. Its fence makes a
+//! traffic switch atomic across nodes. An ordinal is the sequence number of a version.
 
 use starling_domain::routes::fence::{Fence, WhenCutOff};
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};

@@ -1,4 +1,5 @@
-//! Describes rules, shadows and fences of routes, in a line each.
+//! Describes the rules, the shadows and the fence of a route (a traffic split), in a line each. A fence makes a
+//! traffic switch atomic: new weights wait until every node can apply them.
 
 use starling_control::percent::percent;
 use starling_proto::admin::agreement::Kind;
@@ -17,14 +18,14 @@ pub fn lines(route: &Route) -> Vec<String> {
 }
 
 /// Describes the fence, the weights that it holds back, and the nodes that it waits for.
-fn fence_lines(of_route: &RouteFence) -> Vec<String> {
-    let mut lines = vec![fence(of_route.when_cut_off())];
-    if !of_route.next.is_empty() {
-        lines.push(format!("next {}, once every node can apply it", weights(&of_route.next)));
-    } else if !of_route.settled {
+fn fence_lines(route_fence: &RouteFence) -> Vec<String> {
+    let mut lines = vec![fence(route_fence.when_cut_off())];
+    if !route_fence.next.is_empty() {
+        lines.push(format!("next {}, once every node can apply it", weights(&route_fence.next)));
+    } else if !route_fence.settled {
         lines.push("some nodes may still use the previous route".to_owned());
     }
-    lines.extend(waits_for(of_route).into_iter().map(|line| format!("waits for {line}")));
+    lines.extend(waits_for(route_fence).into_iter().map(|line| format!("waits for {line}")));
     lines
 }
 
@@ -44,13 +45,13 @@ pub fn waits_for(fence: &RouteFence) -> Vec<String> {
 
 /// Returns a text such as `a fence: a node that loses contact with the cluster rejects requests`.
 pub fn fence(when_cut_off: WhenCutOff) -> String {
-    let does = match when_cut_off {
+    let behaviour = match when_cut_off {
         WhenCutOff::NoFence => return "no fence".to_owned(),
         WhenCutOff::Freeze => "keeps its last traffic split",
         WhenCutOff::StableOnly => "sends all requests to the stable version",
         WhenCutOff::Refuse => "rejects requests",
     };
-    format!("a fence: a node that loses contact with the cluster {does}")
+    format!("a fence: a node that loses contact with the cluster {behaviour}")
 }
 
 /// Returns a text such as `rule 1 gold: 10% of parameter tier = gold -> v2`.
@@ -68,8 +69,8 @@ pub fn shadow_line(shadow: &RouteShadow) -> String {
 
 fn segment(portion_ppm: u32, when: &[RequestCondition]) -> String {
     let conditions: Vec<String> = when.iter().map(condition).collect();
-    let whom = if conditions.is_empty() { "everything".to_owned() } else { conditions.join(" and ") };
-    if portion_ppm == 1_000_000 { whom } else { format!("{} of {whom}", percent(portion_ppm)) }
+    let requests = if conditions.is_empty() { "everything".to_owned() } else { conditions.join(" and ") };
+    if portion_ppm == 1_000_000 { requests } else { format!("{} of {requests}", percent(portion_ppm)) }
 }
 
 fn condition(condition: &RequestCondition) -> String {

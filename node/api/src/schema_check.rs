@@ -13,7 +13,7 @@ pub struct SchemaCheckRequest {
     pub properties: PathBuf,
     /// Addresses of the input and the output topic.
     pub topics: (String, String),
-    /// The job's `value`.
+    /// The field of a message that holds the row, from the job's `value` setting.
     pub part: Option<String>,
     pub keep: Option<Vec<String>>,
     pub stable: CheckedVersion,

@@ -10,7 +10,8 @@ pub fn word(loss: TrafficLoss) -> &'static str {
     }
 }
 
-/// Reports that `version` was rolled back before, itself or as `earlier`, whose standing is `word`.
+/// Warns that `version`, or the version `earlier` with the same file, was rolled back before. `word` names the way
+/// in which `earlier` lost its traffic.
 pub fn objection(version: &str, earlier: &str, word: &str) -> String {
     let by = if word == self::word(TrafficLoss::Refused) { "a rollout" } else { "a person" };
     if version == earlier {

@@ -1,4 +1,5 @@
 //! The part of `starling record-work` that extracts logged rows for a replay.
+//! A replay runs those rows (the cases) through a version again. `decisions` are their prediction ids.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
 //! Compares the logged rows of a model with a reference or with an earlier period, for alerts and the admin API.
+//! A reference is a stored summary of a table, usually the training data.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,10 +22,12 @@ use crate::ScoringError;
 use crate::drift_comparison::{LoggedRows, SqlPeriod, default_reach};
 use crate::drift_report::DriftReport;
 
+/// Length of the recent period that alerts check.
 const ALERT_LAST: Duration = Duration::from_hours(24);
 
-/// Returns the columns that have drifted enough for an alert. The reference decides about its columns. The others,
-/// such as the outputs, are compared with the earlier period, so that storing a reference hides no drift.
+/// Returns the columns that have drifted enough for an alert. Columns that the reference has are compared with it.
+/// The others, such as the outputs, are compared with the earlier period, so that storing a reference hides no
+/// drift.
 pub(super) async fn for_alerts(
     recording: LoggedTables,
     reference: Option<&str>,
@@ -118,7 +121,7 @@ async fn run_query(recording: &LoggedTables, sql: String) -> Result<NamedTempFil
     let file = tempfile::Builder::new().suffix(".parquet").tempfile();
     let file = file.map_err(|error| ScoringError::Setup(error.to_string()))?;
     let recordings = std::slice::from_ref(recording);
-    // As for the command, which runs the same queries.
+    // NaN is kept, as in `starling drift`, which runs the same queries.
     let extra_tables = ExtraTables { keeps_nan: true, ..ExtraTables::default() };
     match Box::pin(answer(&sql, recordings, &extra_tables, Some(SinkFormat::Parquet), file.path())).await {
         Ok(_) => Ok(file),

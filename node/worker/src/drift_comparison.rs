@@ -1,4 +1,5 @@
-//! Compares logged rows with a reference or with an earlier period, for the command and for the node's worker.
+//! Detects drift, for `starling drift` and the node's worker. Rows of the inference log are compared with an
+//! earlier period, or with a reference: a stored summary of a table, usually the training data.
 
 mod predictions;
 mod repetition;
@@ -145,9 +146,9 @@ impl Sample {
 
 /// The columns that are compared.
 struct Selected<'a> {
-    /// In SQL.
+    /// The SQL select list, such as `inputs.*`.
     wildcards: &'a str,
-    /// Empty for all.
+    /// The versions whose rows are read; empty for all versions.
     versions: &'a [String],
     /// The outputs, if they come from fewer versions than the inputs.
     outputs: Option<Box<Self>>,
@@ -310,8 +311,9 @@ where
             let as_bytes = format!("coalesce({bytes}, CAST({texts} AS BYTEA))");
             let as_texts = format!("coalesce({texts}, TRY_CAST({bytes} AS VARCHAR))");
             let counts = [&as_bytes, &as_texts].map(|values| format!("count({values})"));
-            let [present, of_texts] = self.numbers([&counts[0], &counts[1]], &format!("({select})")).await?;
-            let has_files = 2.0 * of_texts <= present;
+            let [present, text_count] =
+                self.numbers([&counts[0], &counts[1]], &format!("({select})")).await?;
+            let has_files = 2.0 * text_count <= present;
             let name = twin.filter(|it| it.len() < binary.len()).unwrap_or(binary);
             columns.retain(|(_, name, _)| name != binary && Some(name) != twin);
             columns.push((if has_files { as_bytes } else { as_texts }, name.clone(), has_files));
@@ -327,8 +329,8 @@ where
             Vec::from_iter(versions.iter().map(|version| format!("'{}'", version.replace('\'', "''"))));
         table.extend((!versions.is_empty()).then(|| format!(" AND version IN ({})", versions.join(", "))));
         table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
-        let [mut rows, of_jobs, further] = self.count(&table).await?;
-        if of_jobs > 0.0 {
+        let [mut rows, job_rows, non_first_rows] = self.count(&table).await?;
+        if job_rows > 0.0 {
             let runs = format!(
                 "SELECT DISTINCT principal, parameters FROM \"{}\" WHERE {OF_JOBS} AND {}",
                 self.model, period.start
@@ -339,7 +341,7 @@ where
                 [rows, ..] = self.count(&table).await?;
             }
         }
-        Ok(PeriodRows { sql: table, rows: rows as u64, has_batches: further > 0.0 })
+        Ok(PeriodRows { sql: table, rows: rows as u64, has_batches: non_first_rows > 0.0 })
     }
 
     async fn text_rows(&self, sql: String) -> Result<Vec<Vec<String>>, Error> {

@@ -1,4 +1,5 @@
-//! Summarizes the columns of a baseline, and compares current ones with them. Pure.
+//! Builds a drift report: summarizes the columns of a baseline, and compares current columns with them. Does no
+//! I/O. Texts, files and embeddings are compared by measurements, such as the share of unknown words.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,15 +66,15 @@ pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> Refere
         Kind::Bytes => (ColumnKind::Bytes, &[][..], bins),
         Kind::Embedding => (ColumnKind::Embedding, &[][..], bins.min(embedding::BINS)),
     };
-    let mut complete = ReferenceColumn::default().with_vocabulary(vocabulary);
-    complete.kind = Some(kind);
-    complete.count = *count;
-    complete.missing = feature.missing;
-    complete.mean = vectors.summary().map(StoredMean::new);
+    let mut summarized = ReferenceColumn::default().with_vocabulary(vocabulary);
+    summarized.kind = Some(kind);
+    summarized.count = *count;
+    summarized.missing = feature.missing;
+    summarized.mean = vectors.summary().map(StoredMean::new);
     for (name, values) in by_name {
-        complete.measurements.insert(name.clone(), column(Summary::new(values, bins), values.count(), 0));
+        summarized.measurements.insert(name.clone(), column(Summary::new(values, bins), values.count(), 0));
     }
-    complete
+    summarized
 }
 
 pub(crate) fn kind_of(column: &ReferenceColumn) -> Option<Kind> {
@@ -221,6 +222,7 @@ impl DriftReport {
         });
     }
 
+    /// Corrects the result of each column for multiple testing.
     pub(crate) fn beyond_chance(mut self) -> Self {
         let tests = self.columns.len();
         for column in &mut self.columns {

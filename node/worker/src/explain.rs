@@ -1,5 +1,6 @@
 //! `starling explain-work`: a process that a node starts to explain logged predictions. It loads the version
 //! by itself.
+//! The node passes the rows and the background data as files, and reads the SHAP values (factors) from a file.
 
 use std::error::Error;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The part of `starling record-work` that serves `starling forget`.
+//! Finds and erases logged rows for `starling forget`, in the worker process `starling record-work`. The journal is
+//! a node's local buffer of log entries that are not yet in the tables. A segment is one of its files.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +19,7 @@ pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
     RowCondition::parse(&which.condition, move |value| hasher.hash(value))
 }
 
-/// Writes the decisions that match to a file, as JSON. Returns their number.
+/// Writes the matching requests to a file as JSON, by prediction id (`decision`). Returns their number.
 pub(super) async fn find(
     name: &str,
     tables: &[String],
@@ -68,9 +69,9 @@ pub(super) async fn take_out(segment: &Path, name: &str, which: RowFilter) -> Re
     journal::erase(segment, |entry| {
         let Some((_, rows)) = table_of(entry).filter(|(table, _)| table == name) else { return false };
         let matching = matches.by_ref().take(rows).filter(|matches| *matches).count();
-        let goes = matching > 0 && (matching == rows || journal::is_quarantined(segment));
-        *(if goes { &mut erased } else { &mut waiting }) += matching as u64;
-        goes
+        let is_erased = matching > 0 && (matching == rows || journal::is_quarantined(segment));
+        *(if is_erased { &mut erased } else { &mut waiting }) += matching as u64;
+        is_erased
     })?;
     if waiting > 0 {
         let reason =

@@ -1,4 +1,4 @@
-//! Connects the scoring of a job's partition to the inference log.
+//! Writes the rows that a batch job scores to the inference log. Kept columns are copied from input to output.
 
 use std::collections::HashSet;
 use std::io;
@@ -38,7 +38,8 @@ impl JobLog {
         let copied = mapping.kept.iter().map(String::as_str);
         let capture: Capture = serde_json::from_value(settings.capture.clone()).map_err(io::Error::from)?;
         let dropped = names::matching(&capture.drop, copied.clone());
-        // Without `keep`, the output has all columns. Only the model's pass-through fields were chosen for the log.
+        // If the job has no `keep` list, its output has all columns, but only the model's pass-through fields are
+        // logged.
         let passed = names::matching(&settings.pass_through, copied.clone());
         let logged =
             copied.filter(|name| !dropped.contains(name) && (job.keep.is_some() || passed.contains(name)));

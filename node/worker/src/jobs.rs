@@ -1,5 +1,7 @@
 //! `starling work`: a process that a node starts for jobs. It reads one request from standard input, reports
 //! its progress on standard output, and ends with the node.
+//! A run is first planned, which divides its input into parts. Nodes then score the parts, and the output is
+//! committed.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -101,7 +103,7 @@ struct BatchJob {
 }
 
 impl BatchJob {
-    /// A plan without a destination is written as nodes of an earlier release write it.
+    /// If the plan names no destination, the output is written as nodes of an earlier release write it.
     async fn new(request: &WorkerRequest, plan: Option<&Plan>) -> Result<Self, Failure> {
         let job = job_of(request)?;
         let target = match plan.and_then(|plan| plan.target.clone()) {
@@ -297,7 +299,7 @@ fn give_up() -> ! {
 }
 
 async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScorer, Failure> {
-    let mut refused = Failure(Transient("this node has no device".to_owned()));
+    let mut last_failure = Failure(Transient("this node has no device".to_owned()));
     let named = request.config.devices.iter().filter_map(|device| device.parse().ok()).collect();
     // Python models may also have GPUs that ONNX Runtime cannot use.
     let devices: Vec<Device> = request.config.python.as_ref().map_or(named, |python| python.devices.clone());
@@ -334,14 +336,16 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
             Ok(model) => return Ok(model),
             Err(ScoringError::Refused(reason)) => return Err(Failure(Permanent(reason))),
             Err(error) => {
-                refused = Failure(Transient(logged(&Reason::quoting("the model cannot be loaded", error))))
+                last_failure =
+                    Failure(Transient(logged(&Reason::quoting("the model cannot be loaded", error))))
             }
         }
     }
-    Err(refused)
+    Err(last_failure)
 }
 
-/// A database always counts as changed. So does input that cannot be used any more, which a new plan will report.
+/// Whether the input has changed since the plan was made. A database always counts as changed. So does input that
+/// cannot be used any more, which a new plan will report.
 async fn has_other_input(batch: &BatchJob, plan: &Plan) -> Result<bool, Failure> {
     let selection = Selection { from: batch.job.from.all(), csv: batch.csv.clone(), ..Selection::default() };
     if storage::is_in_database(&selection.from[0]) {
@@ -405,11 +409,11 @@ async fn plan_run(
             warnings.extend(OutputLayout::new(&types, rows.schema_ref(), scorer.mapping.kept.len()).warnings);
         }
     }
-    let all = planner.rows();
-    let spread = all.div_ceil(u64::from(nodes.max(1)) * PARTS_PER_NODE);
-    let rows = if skips_calibration { spread } else { (per_second * PART_SECONDS) as u64 };
-    let rows = rows.min(spread).max((per_second * PART_SECONDS_MIN) as u64);
-    let plan = planner.plan(rows.max(all.div_ceil(PARTITIONS_MAX)).max(1)).await?;
+    let total_rows = planner.rows();
+    let even_part_rows = total_rows.div_ceil(u64::from(nodes.max(1)) * PARTS_PER_NODE);
+    let rows = if skips_calibration { even_part_rows } else { (per_second * PART_SECONDS) as u64 };
+    let rows = rows.min(even_part_rows).max((per_second * PART_SECONDS_MIN) as u64);
+    let plan = planner.plan(rows.max(total_rows.div_ceil(PARTITIONS_MAX)).max(1)).await?;
     if plan.parts() as u64 > PARTITIONS_MAX {
         let reason = format!(
             "there are more than {PARTITIONS_MAX} parts; choose fewer files with a pattern, or use Parquet"
@@ -543,9 +547,9 @@ async fn score_part(
     let source = source.with_types(Arc::clone(&types));
     let reported = Instant::now();
     let kept = scorer.mapping.kept.len();
-    let of_input = scorer.mapping.kept.clone();
+    let kept_columns = scorer.mapping.kept.clone();
     let named = |error: RowsError| {
-        error.naming_column(|column| batch.job.keep.is_none() && of_input.contains(column))
+        error.naming_column(|column| batch.job.keep.is_none() && kept_columns.contains(column))
     };
     let mut writer = PartWriter {
         batch,

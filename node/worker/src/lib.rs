@@ -63,8 +63,8 @@ pub fn limit_memory() {
     starling_engine::memory::memory_bytes().into_iter().for_each(starling_rows::memory::set_limit);
 }
 
-/// Restricts the files that this process may read as tables to the node's job places, and to its own temporary folder,
-/// where a model is unpacked with its sample.
+/// Restricts the files that this process may read as tables to the locations that the node allows for jobs, and to
+/// its own temporary folder, where a model is unpacked with its sample.
 fn allow_locations(locations: &[String]) {
     let folders = locations.iter().filter(|location| location.starts_with('/')).map(std::path::PathBuf::from);
     starling_rows::storage::allow_only(&Vec::from_iter(folders.chain([std::env::temp_dir()])));

@@ -50,8 +50,8 @@ fn check(request: SchemaCheckRequest) -> Result<SchemaCheck, String> {
     check_output_schemas(&stream, &RowParts { part, keep }, &outputs(&stable, &stable)?, &candidates)
 }
 
-/// Describes the outputs of a version by tensors without rows. An output that had no trial is assumed to be like
-/// that of the stable version.
+/// Describes the outputs of a version by tensors without rows. If no trial run has shown an output's shape, the
+/// shape of the stable version's output is assumed.
 fn outputs(version: &CheckedVersion, stable: &CheckedVersion) -> Result<RowOutputs, String> {
     let specs = |tensors: &[CheckedTensor]| -> Result<Vec<ColumnSpec>, String> {
         tensors.iter().map(|one| table_request::spec(&one.name, &one.datatype, &one.shape)).collect()

@@ -17,8 +17,8 @@ pub fn declared_rows(settings: &VersionSettings) -> Option<u32> {
     }
 }
 
-/// Explains why requests are not batched and how to change that. `None` if there is no reason why the model
-/// `may_mix_rows`, or if the settings decide.
+/// Explains why requests are not batched and how to change that. `may_mix_rows` is the reason why rows may affect
+/// each other. Returns `None` without such a reason, or if the settings turn batching on or off.
 pub fn notice(may_mix_rows: Option<&str>, settings: &VersionSettings) -> Option<String> {
     let reason = may_mix_rows?;
     if settings.batching_disabled || declared_rows(settings).is_some() {

@@ -1,4 +1,4 @@
-//! Divides a request with more rows than a run may have into parts, and joins their responses. Pure.
+//! Splits a request that exceeds the maximum batch size into parts, and joins their responses. Does no I/O.
 
 use std::ops::Range;
 
@@ -14,7 +14,8 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::input_rules::{missing_parameter, missing_positions, parameters_json};
 use crate::tensor::respond::{EXTRA_PARAMETER, typed};
 
-/// The same limit that the Python runner applies to one call.
+/// Maximum number of extra outputs, which the model returns although its signature does not list them. The Python
+/// runner applies the same limit to one call.
 const EXTRAS_MAX: usize = 64;
 
 /// A request that is being divided into parts.
@@ -43,26 +44,26 @@ impl<'a> SplitRequest<'a> {
     }
 
     fn part(&self, rows: Range<usize>) -> CheckedRequest {
-        let complete = self.request;
+        let original = self.request;
         let cut = |(input, starts): (&CheckedInput, &Option<Vec<usize>>)| {
             if input.is_absent() {
                 return CheckedInput::absent();
             }
-            let elements_per_row = input.elements / complete.rows;
+            let elements_per_row = input.elements / original.rows;
             let mut shape = input.shape.clone();
             if let Some(first) = shape.first_mut() {
                 *first = rows.len() as i64;
             }
             let data = match (&input.data, starts) {
                 (InputData::Raw(raw), None) => {
-                    let row_bytes = raw.len() / complete.rows;
+                    let row_bytes = raw.len() / original.rows;
                     InputData::Raw(raw.slice(rows.start * row_bytes..rows.end * row_bytes))
                 }
                 (InputData::Raw(raw), Some(starts)) => {
                     InputData::Raw(raw.slice(starts[rows.start]..starts[rows.end]))
                 }
                 (InputData::Floats(raw), _) => {
-                    let row_bytes = raw.len() / complete.rows;
+                    let row_bytes = raw.len() / original.rows;
                     InputData::Floats(raw.slice(rows.start * row_bytes..rows.end * row_bytes))
                 }
                 (InputData::Packed(packing, raw), _) => {
@@ -78,18 +79,18 @@ impl<'a> SplitRequest<'a> {
             CheckedInput { shape, elements: rows.len() * elements_per_row, data }
         };
         // The response to the first part becomes the response to the whole request, and repeats the id.
-        let id = if rows.start == 0 { complete.id.clone() } else { String::new() };
-        let parameters = parameters_json(self.row_starts.len(), complete).map(|json| CheckedInput {
+        let id = if rows.start == 0 { original.id.clone() } else { String::new() };
+        let parameters = parameters_json(self.row_starts.len(), original).map(|json| CheckedInput {
             shape: Vec::new(),
             elements: 1,
             data: InputData::Raw(json.clone()),
         });
         CheckedRequest {
             id,
-            inputs: complete.inputs.iter().zip(&self.row_starts).map(cut).chain(parameters).collect(),
+            inputs: original.inputs.iter().zip(&self.row_starts).map(cut).chain(parameters).collect(),
             rows: rows.len(),
-            wanted: complete.wanted.clone(),
-            ..*complete
+            wanted: original.wanted.clone(),
+            ..*original
         }
     }
 }
@@ -154,9 +155,9 @@ pub fn join(
         .map(|at| join_missing(&parts, at))
         .collect();
     let mut parts = parts.into_iter();
-    let mut complete = parts.next().unwrap_or_default();
+    let mut joined = parts.next().unwrap_or_default();
     for part in parts {
-        for (output, more) in complete.outputs.iter_mut().zip(part.outputs) {
+        for (output, more) in joined.outputs.iter_mut().zip(part.outputs) {
             if output.shape.get(1..) != more.shape.get(1..) {
                 return Err(JoinError::Shapes(output.name.clone(), output.shape.clone(), more.shape));
             }
@@ -166,13 +167,13 @@ pub fn join(
             }
         }
     }
-    complete.raw_output_contents = raw_contents;
+    joined.raw_output_contents = raw_contents;
     for (output, positions) in
-        complete.outputs.iter_mut().zip(missing).filter(|(_, positions)| !positions.is_empty())
+        joined.outputs.iter_mut().zip(missing).filter(|(_, positions)| !positions.is_empty())
     {
         output.parameters.extend([missing_parameter(&positions)]);
     }
-    Ok(complete)
+    Ok(joined)
 }
 
 /// Gives each part the extra outputs of all parts, in one order. An output that a part did not have gets

@@ -91,10 +91,14 @@ const REPEATED_BYTES_MAX: usize = 64 << 20;
 /// count.
 pub fn rows_with_single(
     request: &ModelInferRequest,
-    counts: impl Fn(&InferInputTensor) -> bool,
+    is_selected: impl Fn(&InferInputTensor) -> bool,
 ) -> Option<usize> {
     let lengths = || {
-        request.inputs.iter().filter(|input| counts(input)).filter_map(|input| input.shape.first().copied())
+        request
+            .inputs
+            .iter()
+            .filter(|input| is_selected(input))
+            .filter_map(|input| input.shape.first().copied())
     };
     let rows = lengths().find(|rows| *rows != 1).filter(|rows| *rows > 1)?;
     (lengths().any(|length| length == 1) && lengths().all(|length| length == 1 || length == rows))
@@ -125,10 +129,10 @@ pub fn repeat_single_rows(
     Ok(())
 }
 
-/// Keeps these rows, in this order, of the wanted outputs that have `all` rows.
+/// Keeps only `rows`, in that order, in each selected output that has `row_count` rows.
 pub fn keep_rows(
     response: &mut ModelInferResponse,
-    all: usize,
+    row_count: usize,
     rows: &[usize],
     is_wanted: impl Fn(&str) -> bool,
 ) {
@@ -136,9 +140,9 @@ pub fn keep_rows(
         let InferOutputTensor { datatype, shape, parameters, contents, .. } = output;
         let of_typed = || message_tensors::encode(DataType::from_name(datatype)?, contents.as_ref()?);
         let Some(raw) = response.raw_output_contents.get(index).cloned().or_else(of_typed) else { continue };
-        let raw = match Column::new(datatype, shape, raw, parameters, all) {
+        let raw = match Column::new(datatype, shape, raw, parameters, row_count) {
             Some(column) => column.take(rows, shape, parameters),
-            None if shape.first() == Some(&(all as i64)) && shape.contains(&0) => {
+            None if shape.first() == Some(&(row_count as i64)) && shape.contains(&0) => {
                 shape[0] = rows.len() as i64;
                 continue;
             }
@@ -148,7 +152,7 @@ pub fn keep_rows(
     }
 }
 
-/// A tensor stays raw or typed.
+/// Stores new contents in a tensor, in the representation that it had: raw or typed.
 fn put_back(
     raw: Bytes,
     datatype: &str,

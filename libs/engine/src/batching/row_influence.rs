@@ -1,5 +1,5 @@
-//! Decides whether rows that run together change each other's outputs, and so whether requests may share
-//! runs. Pure.
+//! Compares the outputs of trial runs to decide whether the rows of a batch affect each other, and so whether
+//! requests may be batched. Does no I/O.
 
 use bytes::Bytes;
 use starling_domain::models::{DataType, VersionSettings};
@@ -71,10 +71,10 @@ impl RowInfluence {
     }
 
     /// Influence that changes numbers by this fraction of the largest one.
-    fn from_part(data_type: DataType, part: f64) -> Self {
-        match part {
-            part if part <= rounding_max(data_type) => Self::Absent,
-            part if part <= SLIGHT_MAX => Self::Slight(part),
+    fn from_part(data_type: DataType, fraction: f64) -> Self {
+        match fraction {
+            fraction if fraction <= rounding_max(data_type) => Self::Absent,
+            fraction if fraction <= SLIGHT_MAX => Self::Slight(fraction),
             _ => Self::Gross,
         }
     }

@@ -1,4 +1,5 @@
 //! Divides the steps of a chain into parts, each of which runs on its own engine.
+//! A chain is a version whose option `steps` lists models for several engines, such as a pickle and an ONNX file.
 
 use std::path::{Path, PathBuf};
 

@@ -167,9 +167,9 @@ fn text(head: &[u8]) -> Option<String> {
     if text.starts_with('<') && text.to_lowercase().contains("<html") {
         return Some(WEB_PAGE.to_owned());
     }
-    let formatted: String =
+    let first_line: String =
         text.lines().next().unwrap_or_default().chars().take(TEXT_CHARS_DISPLAYED).collect();
-    Some(format!("a text that begins with '{formatted}'; push the .onnx file, or the folder of a model.py"))
+    Some(format!("a text that begins with '{first_line}'; push the .onnx file, or the folder of a model.py"))
 }
 
 fn holds(head: &[u8], word: &[u8]) -> bool {

@@ -1,9 +1,9 @@
-//! Recognises the folders that are in a project without being part of it, whatever their names are.
+//! Recognises the subfolders that a push leaves out, by their contents: virtual environments and data directories.
 
 use std::fmt;
 use std::path::Path;
 
-/// A data directory has one of these next to its lock.
+/// A node's data directory has one of these files next to its `LOCK` file.
 const OF_A_NODE: [&str; 3] = ["identity.json", "non-voting.json", "secret"];
 
 /// Kinds of excluded folders. Adding one would change the digests of folders that were pushed before.

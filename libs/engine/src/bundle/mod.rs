@@ -1,5 +1,5 @@
-//! Handles models that consist of several files. They are a folder on disk, and a tar when they are sent and
-//! stored.
+//! Handles models that consist of several files. Such a model is a folder on disk, and a tar (a bundle) when it is
+//! sent and stored.
 //!
 //! ```text
 //! model.onnx        the model; may have another name if it is the only .onnx file

@@ -1,5 +1,6 @@
 //! Finds the model of a project that keeps it in a subfolder, such as `models/churn.joblib`. Only the command line does
 //! this, and writes the result into `steps`, so that a stored version never depends on a search.
+//! `steps` is the version option that lists the model files to run.
 
 use std::path::Path;
 
@@ -16,8 +17,8 @@ pub struct NestedFile {
     pub is_of_mlflow: bool,
 }
 
-/// Empty unless `path` is a folder without a model of any kind at its top. Hidden folders hold the copies that tools
-/// make, and are not searched. Blocking.
+/// Returns the candidate files, or none if `path` is not a folder or has a model at its top level. Hidden folders
+/// hold the copies that tools make, and are not searched. Blocking.
 pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
     let has_tensors_at_top = path.is_dir() && has_only_tensors(path);
     let has_none = path.is_dir()

@@ -24,16 +24,16 @@ pub(crate) struct Listing {
     pub left_out: BTreeMap<String, LeftOut>,
 }
 
-/// A link to a file counts as the file. Blocking.
+/// Lists the files of a folder and its subfolders. A link to a file counts as the file. Blocking.
 ///
 /// # Errors
 /// There are too many files, or something that is neither a file nor a folder.
 pub(crate) fn python_files(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
-    let itself = if matches!(kind, FolderKind::Project(_)) { LeftOut::new(folder) } else { None };
+    let excluded_kind = if matches!(kind, FolderKind::Project(_)) { LeftOut::new(folder) } else { None };
     let move_out = |what: LeftOut| {
         BundleError::NoModel(format!("the folder is {what}; move the model into a folder of its own"))
     };
-    match (itself, list(folder, kind)) {
+    match (excluded_kind, list(folder, kind)) {
         (Some(what @ LeftOut::DataDirectory), _)
         | (Some(what), Err(BundleError::Member { .. } | BundleError::TooMany { .. })) => Err(move_out(what)),
         (_, listing) => listing,

@@ -1,4 +1,5 @@
-//! The option `steps`: saved objects, entries of a pickled dict or tuple, and other models, which run one after the other.
+//! Parses the version option `steps`, which lists the stages of a pipeline in their order: saved objects, entries
+//! of a pickled dict or tuple, and other models.
 
 use std::path::{Component, Path};
 
@@ -21,12 +22,12 @@ const LISTED_MAX: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Step {
-    /// Its name in the model's folder. Empty for a word such as `dense`, which is the key then.
+    /// The file's name in the model's folder. Empty for a keyword such as `dense`, which is then stored in `key`.
     file: String,
     /// The key or the index of the estimator, if the file holds a dict or a tuple. Only the runner can determine
     /// whether an `@` is part of it.
     key: Option<String>,
-    /// The columns that it replaces, with `+` between them.
+    /// The columns that the step replaces, joined by `+`.
     #[serde(skip_serializing_if = "Option::is_none")]
     columns: Option<String>,
     /// Set for a booster's own file.

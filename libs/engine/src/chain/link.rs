@@ -1,4 +1,4 @@
-//! Binds the outputs of one part of a chain to the inputs of the next. Pure.
+//! Binds the outputs of one model in a chain (a multi-engine pipeline) to the inputs of the next. Does no I/O.
 
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
@@ -82,7 +82,7 @@ fn type_error(from: DataType, input: &TensorSpec) -> LinkError {
     LinkError::Type { input: input.name.clone(), from, to: input.data_type }
 }
 
-/// Only a run shows whether an open shape fits.
+/// Checks the declared type and shape. A shape with dynamic axes can only be checked in a run.
 fn check_declared(output: &TensorSpec, input: &TensorSpec) -> Result<(), LinkError> {
     let is_convertible = |data_type: DataType| data_type != DataType::Bytes && !data_type.is_half();
     if output.data_type != input.data_type

@@ -1,5 +1,6 @@
 //! A chain: a version whose steps run on several engines. One run takes a batch through all parts, so to the rest of a node it
 //! is an ordinary session.
+//! A part is one step, or all pickles together, with its own session.
 
 mod link;
 mod opening;
@@ -32,7 +33,8 @@ pub(crate) struct ChainSession {
     pub declared: Signature,
     /// The size of the files of all parts except the pickles.
     pub file_bytes: u64,
-    /// The further scores that the next run wants from the last part.
+    /// The optional outputs (further scores), such as `decision_function`, that the next run needs from the last
+    /// part.
     pub scores: Vec<&'static str>,
     /// Empty unless the next run has a single request.
     request_id: String,
@@ -100,7 +102,8 @@ impl ChainSession {
         InputRules { scores, lacking_scores, ..of_first }
     }
 
-    /// Tries each ONNX file alone. The made-up rows of an earlier part may all be equal, which would hide that it mixes them.
+    /// Tests whether rows affect each other, for each ONNX file alone. An earlier part could make all synthetic
+    /// rows equal, which would hide such an effect.
     pub(crate) fn row_influence(&mut self, large_numbers_allowed: bool) -> RowInfluence {
         let graphs = self
             .parts
@@ -114,7 +117,8 @@ impl ChainSession {
     pub(crate) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
         let first = &mut self.parts[0].session;
         first.fill(requests);
-        // The requests count the chain's outputs, which the first part would take for its own further scores.
+        // The requests' output indexes refer to the chain. The first part would mistake them for its own further
+        // scores.
         first.want_scores(Vec::new());
         self.scores = scores::wanted_by_any(&self.declared, requests);
         self.request_id = if let [only] = requests { only.id.clone() } else { String::new() };

@@ -1,4 +1,5 @@
 //! Opens the parts of a chain in their order, and refuses those that do not fit together.
+//! A chain is a version whose steps run on several engines. A part is one step, or all pickles together.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -162,13 +163,14 @@ fn with_registered_ends(runtime: &EngineContext, is_first: bool, is_last: bool) 
     runtime.clone().with_registered(Arc::new(signature))
 }
 
-/// TensorRT's profile would need registered shapes, so networks use CUDA. That has no kernels for trees. Blocking.
-fn device_of(part: &ChainPart, of_version: Device) -> Device {
+/// Chooses a part's device. On a GPU, networks use CUDA, because TensorRT's profile would need registered shapes.
+/// Trees use the CPU, because CUDA has no kernels for them. Blocking.
+fn device_of(part: &ChainPart, version_device: Device) -> Device {
     let is_network = match part.kind {
         ModelKind::Onnx => !has_operator(&part.path, ENSEMBLE),
         kind => kind == ModelKind::Text,
     };
-    match of_version.gpu_number() {
+    match version_device.gpu_number() {
         Some(number) if is_network => Device::Cuda(number),
         _ => Device::Cpu,
     }

@@ -1,4 +1,4 @@
-//! Prepares what Python needs to load the pickles of a chain.
+//! Builds the sample with which Python loads the pickled steps of a chain, a pipeline that runs on several engines.
 
 use std::path::Path;
 

@@ -26,7 +26,7 @@ pub(super) type Coalition = Vec<bool>;
 pub(super) struct ShapValues {
     /// Value of the empty coalition.
     pub base: f64,
-    /// Indexed by factor.
+    /// Indexed by factor: an input, or a group of inputs, that gets one SHAP value.
     pub values: Vec<f64>,
     pub error: Option<f64>,
 }
@@ -105,15 +105,15 @@ fn draw_orders<E>(
         let orders = [order.as_slice(), opposite.as_slice()];
         let coalitions: Vec<Coalition> = orders.into_iter().flat_map(growing).collect();
         let worths = worth(&coalitions)?;
-        let mut of_pair = vec![0.0; count];
+        let mut pair_values = vec![0.0; count];
         for (order, worths) in orders.into_iter().zip(worths.chunks(inputs - 1)) {
             let mut before = base;
             for (input, after) in order.iter().zip(worths.iter().chain([&total])) {
-                of_pair[factors[*input]] += (after - before) / 2.0;
+                pair_values[factors[*input]] += (after - before) / 2.0;
                 before = *after;
             }
         }
-        for ((sum, square), value) in sums.iter_mut().zip(&mut squares).zip(&of_pair) {
+        for ((sum, square), value) in sums.iter_mut().zip(&mut squares).zip(&pair_values) {
             *sum += value;
             *square += value * value;
         }

@@ -1,4 +1,5 @@
-//! The names of factors: each element of an input has its own, unless a group joins it with others.
+//! Assigns input columns to factors, the features that get a SHAP value. Each element of an input is one factor,
+//! unless a group joins it with others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,7 @@ use starling_domain::Signature;
 use super::table::InputRows;
 use super::{ExplainerError, Groups};
 
-/// The columns of a background, which are the elements of its inputs side by side.
+/// The columns of the background data, which are the elements of its inputs side by side.
 #[derive(Debug, Default)]
 pub(super) struct Columns {
     /// Index of each column's factor in `names`.

@@ -1,5 +1,6 @@
 //! Explains a prediction by the model's results for mixtures: rows that take some features from the explained
 //! row, and the others from a row of the background.
+//! The resulting SHAP values are called factors.
 
 use std::time::Duration;
 
@@ -74,8 +75,8 @@ pub(super) fn pairs(columns: &Columns, background: &InputRows) -> Result<usize, 
 impl Mixtures<'_, '_> {
     /// Runs the explained row alone.
     pub(super) fn predict_row(&mut self) -> Result<OutputValues, InferError> {
-        let own = self.rows.rows - 1;
-        self.call(1, |_, _| own)
+        let explained_row = self.rows.rows - 1;
+        self.call(1, |_, _| explained_row)
     }
 
     /// Computes the factors of one element of the output. `alone` is the result of [`Self::predict_row`].
@@ -86,7 +87,7 @@ impl Mixtures<'_, '_> {
         columns: &Columns,
         draws: Draws,
     ) -> Result<ShapValues, InferError> {
-        let own = self.rows.rows - 1;
+        let explained_row = self.rows.rows - 1;
         // Each factor is one player, with all its columns. It is left out if the row equals the whole
         // background in all of them.
         let mut factors = Vec::new();
@@ -103,34 +104,39 @@ impl Mixtures<'_, '_> {
         }
         let mut repeats = Vec::new();
         let mut random = Random(draws.seed);
-        let shared = coalitions::share_out(&factors, columns.names.len(), draws, |tried: &[Coalition]| {
-            let pick = |mixture: usize, column: usize| match players[columns.factors[column]] {
-                Some(player) if !tried[mixture / own][player] => mixture % own,
-                _ => own,
-            };
-            let mixtures = tried.len() * own;
-            let mut values: Vec<f64> = Vec::with_capacity(mixtures);
-            while values.len() < mixtures {
-                let first = values.len();
-                let rows = self.rows_per_call().min(mixtures - first);
-                let batch = match self.call(rows, |row, column| pick(first + row, column)) {
-                    Ok(batch) => batch,
-                    Err(_) if self.batch_size.as_mut().is_some_and(|size| size.failed(rows)) => continue,
-                    Err(error) => return Err(error),
+        let shap_values =
+            coalitions::share_out(&factors, columns.names.len(), draws, |tried: &[Coalition]| {
+                let pick = |mixture: usize, column: usize| match players[columns.factors[column]] {
+                    Some(player) if !tried[mixture / explained_row][player] => mixture % explained_row,
+                    _ => explained_row,
                 };
-                values.extend(self.column_of(&batch, rows, alone.values.len(), element)?);
-                let Some(size) = &mut self.batch_size else { continue };
-                size.succeeded(rows, batch.took <= short_call);
-                for _ in 0..REPEATS_PER_BATCH.min(rows - 1).min(REPEATS_MAX - repeats.len()) {
-                    let mixture = first + random.below(rows);
-                    let sources = (0..columns.factors.len()).map(|column| pick(mixture, column)).collect();
-                    repeats.push(Repeat { sources, value: values[mixture] });
+                let mixtures = tried.len() * explained_row;
+                let mut values: Vec<f64> = Vec::with_capacity(mixtures);
+                while values.len() < mixtures {
+                    let first = values.len();
+                    let rows = self.rows_per_call().min(mixtures - first);
+                    let batch = match self.call(rows, |row, column| pick(first + row, column)) {
+                        Ok(batch) => batch,
+                        Err(_) if self.batch_size.as_mut().is_some_and(|size| size.failed(rows)) => continue,
+                        Err(error) => return Err(error),
+                    };
+                    values.extend(self.column_of(&batch, rows, alone.values.len(), element)?);
+                    let Some(size) = &mut self.batch_size else { continue };
+                    size.succeeded(rows, batch.took <= short_call);
+                    for _ in 0..REPEATS_PER_BATCH.min(rows - 1).min(REPEATS_MAX - repeats.len()) {
+                        let mixture = first + random.below(rows);
+                        let sources =
+                            (0..columns.factors.len()).map(|column| pick(mixture, column)).collect();
+                        repeats.push(Repeat { sources, value: values[mixture] });
+                    }
                 }
-            }
-            Ok(values.chunks(own).map(|values| values.iter().sum::<f64>() / own as f64).collect())
-        })?;
+                Ok(values
+                    .chunks(explained_row)
+                    .map(|values| values.iter().sum::<f64>() / explained_row as f64)
+                    .collect())
+            })?;
         self.require_repeatable(repeats, alone.values.len(), element)?;
-        Ok(shared)
+        Ok(shap_values)
     }
 
     fn rows_per_call(&self) -> usize {

@@ -112,7 +112,8 @@ pub struct Explainer {
     choice: Score,
     class: Option<String>,
     direction: FactorSign,
-    /// Classes of the explained output, if the model's file names them. For trees, the first call does.
+    /// Classes of the explained output, if the model's file names them. For trees, the first model call supplies
+    /// them.
     classes: OnceLock<Vec<String>>,
     /// Set for a Python model. Each explanation starts with the size that the last one has found.
     batch_size: Option<Mutex<GrowingBatch>>,
@@ -323,7 +324,7 @@ impl Explainer {
         let known_size = || self.batch_size.as_ref().map(|size| size.lock());
         let batch_size = known_size().map(|size| *size);
         let mut mixtures = Mixtures { signature, row, rows: &rows, output, runner, batch_size };
-        let (target, scale, shared) = match &self.trees {
+        let (target, scale, shap_values) = match &self.trees {
             Some(trees) => {
                 let own = trees.numbers(&rows, |_| self.background.rows);
                 let values = trees.answer(&own);
@@ -331,23 +332,23 @@ impl Explainer {
                     let _ = self.classes.set(mixtures.predict_row()?.classes);
                 }
                 let target = self.target(&values, &[])?;
-                let shared = trees.share_out(&own, target.element, &self.columns);
-                (target, trees.scale(), shared)
+                let shap_values = trees.share_out(&own, target.element, &self.columns);
+                (target, trees.scale(), shap_values)
             }
             None => {
                 let pairs = mixtures::pairs(&self.columns, &self.background)
                     .map_err(|error| InferError::InvalidArgument(error.to_string()))?;
                 let alone = mixtures.predict_row()?;
                 let target = self.target(&alone.values, &alone.classes)?;
-                let shared =
+                let shap_values =
                     mixtures.share_out(&alone, target.element, &self.columns, Draws { pairs, seed })?;
                 if let Some((mut known, found)) = known_size().zip(mixtures.batch_size) {
                     *known = found;
                 }
-                (target, Scale::Answer, shared)
+                (target, Scale::Answer, shap_values)
             }
         };
-        if !shared.values.iter().chain([&shared.base]).all(|value| value.is_finite()) {
+        if !shap_values.values.iter().chain([&shap_values.base]).all(|value| value.is_finite()) {
             return Err(InferError::InvalidArgument(format!(
                 "output '{}' has no factors here, because it is not a finite number for all rows that the explanation needs",
                 target.output
@@ -357,9 +358,9 @@ impl Explainer {
         Ok(Attribution {
             target,
             scale,
-            base: shared.base,
-            values: self.columns.names.iter().zip(shared.values).map(factor).collect(),
-            error: shared.error,
+            base: shap_values.base,
+            values: self.columns.names.iter().zip(shap_values.values).map(factor).collect(),
+            error: shap_values.error,
         })
     }
 

@@ -1,4 +1,5 @@
-//! Rows of a model's inputs, and requests that are put together from them, element by element.
+//! Holds the background data for SHAP values (factors), and builds requests that mix its rows with the explained
+//! row.
 
 use std::ops::Range;
 
@@ -319,7 +320,8 @@ pub(super) fn copy_of_raw(given: &CheckedInput) -> CheckedInput {
     CheckedInput { shape: given.shape.clone(), elements: given.elements, data: InputData::Raw(raw.clone()) }
 }
 
-/// Gives a request with one row this many. A single row may have no axis for them.
+/// Returns `data` in the shape of the single-row input `given`, with `rows` rows. A single row may have no row
+/// axis.
 fn stacked(given: &CheckedInput, rows: usize, data: InputData) -> CheckedInput {
     let mut shape = given.shape.clone();
     if let Some(first) = shape.first_mut()

@@ -1,4 +1,5 @@
-//! Compares a response with the expected one, and finds the largest difference.
+//! Compares a response with the expected response of a golden sample (a stored test), and finds the largest
+//! difference.
 
 use bytes::Bytes;
 use starling_domain::models::DataType;

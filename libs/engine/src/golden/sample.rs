@@ -1,4 +1,4 @@
-//! Reads a golden sample from JSON.
+//! Reads a golden sample from JSON: a stored request with the response that a version must reproduce.
 
 use std::path::Path;
 

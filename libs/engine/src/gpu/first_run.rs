@@ -11,8 +11,9 @@ use crate::time_limit::with_time_limit;
 use crate::{EngineContext, LoadError};
 
 impl ModelSession {
-    /// Runs a made-up row. That row may be invalid, so the GPU is blamed only if the CPU runs it. A timeout is no failure, and
-    /// a version with golden samples is left to them. Blocking.
+    /// Runs a synthetic row. That row may be invalid, so a failure counts only if the row succeeds on the CPU. A
+    /// timeout is not a failure. A version with golden samples (stored tests) is skipped, because they test the
+    /// GPU. Blocking.
     pub fn try_on_gpu(
         &mut self,
         runtime: &EngineContext,

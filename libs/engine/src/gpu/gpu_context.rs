@@ -48,7 +48,8 @@ pub(crate) struct GpuContext {
 }
 
 impl GpuContext {
-    /// The error of a run may quote a request, so only a probe of our own decides. Blocking.
+    /// Checks after a failed run whether the context is lost. The run's error may contain text from a request, so
+    /// only the error of a separate probe model is trusted. Blocking.
     pub(crate) fn check_after(&self, error: &RunError) {
         if !matches!(error, RunError::Failed(_)) || error.lacks_memory() || loss().is_some() {
             return;

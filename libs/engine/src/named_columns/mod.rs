@@ -53,7 +53,7 @@ pub fn adapt<'a>(
             None => {}
         }
     }
-    // Joining names the column that is missing.
+    // Some columns are missing, so `join` returns an error that names one.
     incomplete.map_or(Ok(()), |matrix| join(request, matrix, signature))
 }
 

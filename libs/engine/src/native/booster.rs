@@ -118,8 +118,8 @@ impl BoosterFile {
         Ok(warnings)
     }
 
-    /// A sample changes the signature. Requirements and modules are code, which must not come along with a model that
-    /// needs no right to push code.
+    /// Fails if the folder has other files that affect the model. A sample changes the signature. Requirements and
+    /// modules are code, and a native model can be pushed without the permission to push code.
     pub(super) fn check_is_alone(&self, path: &Path) -> Result<(), TreeError> {
         if self.file == path {
             return Ok(());

@@ -1,5 +1,6 @@
 //! Opens a Python model, and moves it to the native engine if the runner can export a plan of it that gives the same
 //! predictions and refusals as the model itself. The Python process then ends.
+//! A plan is the fitted model as data. A refusal is an error that the model raises for a row.
 
 use std::path::Path;
 use std::sync::Arc;

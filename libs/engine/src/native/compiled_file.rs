@@ -1,5 +1,5 @@
-//! The file of a compiled model: its plan, the runner's description, and one row of its sample. It has no code.
-//! `starling model compile` writes it, and so does the cache.
+//! Reads and writes the file of a compiled model, for `starling model compile` and the cache. It holds no code:
+//! only the plan (the fitted model as data), the Python runner's description, and one row of the sample.
 
 use std::io::Read;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Generates the test rows for a plan with expressions. Its refusals and comparisons can depend on several inputs, so
-//! the plan itself is run to find rows that reach them.
+//! Generates test rows that cover the branches of a plan (a compiled Python model) with expressions. Its errors
+//! (refusals) and comparisons can depend on several inputs, so the plan itself is run to find rows that reach them.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! A compiled ensemble with the tensors around it: it turns inputs into features, and raw scores into outputs.
+//! A model of the native engine. It converts input tensors to features, scores them, and builds the output tensors.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -103,17 +103,17 @@ pub(super) fn width(input: &TensorSpec) -> usize {
 }
 
 impl TreeModel {
-    /// Returns the outputs, and then the `further` scores. The inputs must have `rows` rows each.
+    /// Returns the outputs, and then the optional scores named in `further`. The inputs must have `rows` rows each.
     pub(super) fn predict(
         &self,
         inputs: &[Input],
         rows: usize,
         further: &[&str],
-        crew: RunThreads<'_>,
+        threads: RunThreads<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         let trees = match &self.scoring {
             Scoring::Trees(trees) => trees,
-            Scoring::Plan(plan) => return plan.predict(&self.declared, inputs, rows, further, crew),
+            Scoring::Plan(plan) => return plan.predict(&self.declared, inputs, rows, further, threads),
         };
         let specs = &self.declared.inputs;
         let floats = inputs
@@ -128,7 +128,7 @@ impl TreeModel {
                 columns.extend((0..stride).map(|first| float_column(*data_type, raw, first, stride)));
             }
         }
-        self.predict_columns(&columns, rows, crew)
+        self.predict_columns(&columns, rows, threads)
     }
 
     /// The columns must be numbers, and no categories of a booster file.
@@ -136,16 +136,16 @@ impl TreeModel {
         &self,
         columns: &[FeatureBytes<'_>],
         rows: usize,
-        crew: RunThreads<'_>,
+        threads: RunThreads<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         match &self.scoring {
             Scoring::Trees(trees) => {
-                let scores = trees.scores(columns, rows, crew)?;
+                let scores = trees.scores(columns, rows, threads)?;
                 Ok(trees.outputs.iter().map(|output| trees.column(output, &scores, rows)).collect())
             }
             Scoring::Plan(plan) => {
                 let columns: Vec<Column<'_>> = columns.iter().copied().map(Column::Numbers).collect();
-                plan.predict_columns(&self.declared, &columns, rows, &[], crew)
+                plan.predict_columns(&self.declared, &columns, rows, &[], threads)
             }
         }
     }
@@ -201,10 +201,10 @@ impl TreeScoring {
         &self,
         columns: &[FeatureBytes<'_>],
         rows: usize,
-        crew: RunThreads<'_>,
+        threads: RunThreads<'_>,
     ) -> Result<Vec<f64>, RunError> {
         let score = |columns: &[FeatureBytes<'_>]| {
-            crew.scores(rows, |part, scores| {
+            threads.scores(rows, |part, scores| {
                 self.scorer.score(columns, part, scores);
                 Ok(())
             })

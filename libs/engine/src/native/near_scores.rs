@@ -1,4 +1,5 @@
-//! Accepts test rows in which custom code amplifies a tolerated difference between scores, as a threshold does.
+//! Decides whether rounding explains a mismatch between a compiled model and Python. Custom code can amplify a tiny
+//! score difference, as a threshold does, so the rows are run again with slightly lower and higher scores.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ impl NearScores {
         Some(Self([exact.clone(), shifted(-TOLERANCE)?, shifted(TOLERANCE)?]))
     }
 
-    /// Counts the rows that differ from Python's. `None` if moving the scores does not reach one of its values.
+    /// Counts the rows that differ from Python's. `None` if shifting the scores does not explain some difference.
     pub(super) fn excused_rows(
         &mut self,
         request: &Arc<CheckedRequest>,

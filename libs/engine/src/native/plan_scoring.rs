@@ -1,4 +1,5 @@
-//! Runs the plan of a Python model on tensors, and gives the outputs that Python would.
+//! Runs a plan (a fitted Python model, exported as data) on tensors, and returns the outputs that Python would.
+//! Further scores are outputs that only some requests ask for, such as `decision_function`.
 
 use std::sync::Arc;
 
@@ -84,7 +85,7 @@ impl PlanScoring {
         inputs: &[Input],
         rows: usize,
         further: &[&str],
-        crew: RunThreads<'_>,
+        threads: RunThreads<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         let floats: Vec<_> =
             inputs.iter().map(|it| (it.data_type != DataType::Bytes).then(|| it.floats())).collect();
@@ -105,7 +106,7 @@ impl PlanScoring {
                 }
             }
         }
-        self.predict_columns(signature, &columns, rows, further, crew)
+        self.predict_columns(signature, &columns, rows, further, threads)
     }
 
     pub(super) fn predict_columns(
@@ -114,7 +115,7 @@ impl PlanScoring {
         columns: &[Column<'_>],
         rows: usize,
         further: &[&str],
-        crew: RunThreads<'_>,
+        threads: RunThreads<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         if rows == 0 && self.needs_rows {
             return Err(RunError::Invalid("the model needs at least one row".into()));
@@ -130,7 +131,7 @@ impl PlanScoring {
             refusal(names.nth(column).unwrap_or_default(), kind)
         };
         let scores =
-            crew.scores(rows, |part, scores| self.plan.score(columns, part, scores).map_err(refuse))?;
+            threads.scores(rows, |part, scores| self.plan.score(columns, part, scores).map_err(refuse))?;
         let column = |((output, spec), classes): ((&Output, &TensorSpec), &Option<Arc<str>>)| {
             let values = self.plan.output(output, &scores);
             let raw = match &output.labels {

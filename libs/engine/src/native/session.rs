@@ -28,7 +28,7 @@ pub(crate) struct TreeSession {
     model: Arc<TreeModel>,
     threads: usize,
     requests: Vec<Arc<CheckedRequest>>,
-    /// The further scores of the next run.
+    /// The optional outputs, such as `decision_function`, that the next run must compute.
     pub scores: Vec<&'static str>,
 }
 
@@ -124,7 +124,7 @@ impl TreeSession {
         self.model.correction.as_deref()
     }
 
-    /// Made-up rows would not do for a model that refuses unknown categories.
+    /// Returns a valid row if the model may refuse synthetic ones, for example because of unknown categories.
     pub(crate) fn sample(&self) -> Option<CheckedRequest> {
         let input = |index: usize| {
             (self.model.sample.inputs[index].shape.clone(), self.input_of(&self.model.sample, index))

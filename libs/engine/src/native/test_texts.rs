@@ -1,4 +1,4 @@
-//! Generates the free texts on which a plan is compared with Python.
+//! Generates the free texts on which a compiled text pipeline is compared with its Python original.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -6,10 +6,11 @@ use rand::seq::IndexedRandom;
 use starling_trees::plan::Probes;
 
 const TEXTS: usize = 2_048;
+/// Maximum number of words or single characters that are joined into one text.
 const CHUNKS_MAX: usize = 16;
 /// Most words are followed by a space.
 const SEPARATORS: [&str; 12] = [" ", " ", " ", " ", " ", " ", "", "  ", ", ", "\t\n", "-", "'"];
-/// Their lower case or their accents follow rules of their own.
+/// Characters with special rules for lower case or accents.
 const ODD_CHARACTERS: [char; 6] = ['Σ', 'İ', 'ß', 'É', '\u{301}', 'ﬁ'];
 
 /// Sentences of known terms in varied case, mixed with all kinds of characters. Empty unless the column is free text.

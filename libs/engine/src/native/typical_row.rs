@@ -5,7 +5,8 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::cast;
 use starling_trees::plan::Probes;
 
-/// Gives each float column of `row` the median of the numbers that the plan knows for it. Categories stay as they are.
+/// Sets each float column of `row` to the median of its probes: the training values or thresholds that the compiled
+/// model stores. Categorical columns are unchanged.
 pub(super) fn build(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>]) -> Vec<Bytes> {
     let mut columns = probes.iter();
     let typical = |(spec, raw): (&TensorSpec, &Bytes)| {
@@ -27,7 +28,7 @@ pub(super) fn build(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>])
     inputs.iter().zip(row).map(typical).collect()
 }
 
-/// Rounded to three digits.
+/// The median, rounded to three significant digits. `None` for a categorical column.
 fn median(probes: &Probes<'_>) -> Option<f64> {
     if !probes.categories.is_empty() {
         return None;

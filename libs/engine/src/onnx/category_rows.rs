@@ -1,6 +1,6 @@
-//! Makes rows for the trial of an ONNX model whose one-hot encoders refuse made-up values, as those that
-//! scikit-learn exports do by default. The rows have categories that the encoders know. A wrong guess is
-//! harmless: the model refuses the rows, and the trial shows nothing. One of them is the model's example request.
+//! Builds test rows with known categories for an ONNX model whose one-hot encoders refuse other values, as
+//! scikit-learn's exports do by default. The rows test batching, and one is the model's example request. A wrong
+//! guess is harmless: the model refuses the rows, and the test is inconclusive.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;

@@ -25,8 +25,8 @@ use crate::signature;
 use crate::tensor::check::CheckedRequest;
 use crate::tensor::columns_in::{InputColumn, SyntheticRow};
 
-/// Takes the path of the model out of a reason. The name of a folder here, such as `model`, stays: it may be a
-/// word of the reason.
+/// Removes the model's path from an error message. A bare folder name such as `model` stays, because it may also be
+/// an ordinary word of the message.
 pub(crate) fn without_path(reason: &str, path: &Path) -> String {
     if path.components().count() == 1 && path.extension().is_none() {
         reason.to_owned()
@@ -145,13 +145,13 @@ impl OnnxSession {
     /// `None` if the names show no contradiction.
     pub(crate) fn disagreement(&self, request: &CheckedRequest) -> Option<String> {
         let inputs = self.session.inputs().iter().zip(&request.inputs);
-        named_axes::disagreement(inputs.map(|(declared, came)| InputAxes {
+        named_axes::disagreement(inputs.map(|(declared, sent)| InputAxes {
             name: declared.name(),
             axes: match declared.dtype() {
                 ValueType::Tensor { dimension_symbols, .. } => dimension_symbols,
                 _ => &[],
             },
-            shape: &came.shape,
+            shape: &sent.shape,
         }))
     }
 

@@ -61,11 +61,11 @@ impl RuntimeLog {
                 tracing::error!(target: "ort", model, version, location, "{text}");
             }
             LogLevel::Warning if self.about.is_some() => {
-                let new_text = self.record(location, text);
-                if new_text != LogDecision::Old {
+                let decision = self.record(location, text);
+                if decision != LogDecision::Old {
                     tracing::warn!(target: "ort", model, version, location, "{text}");
                 }
-                if new_text == LogDecision::Last {
+                if decision == LogDecision::Last {
                     tracing::warn!(target: "ort", model, version, "other warnings of this version are not logged");
                 }
             }

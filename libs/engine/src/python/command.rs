@@ -15,7 +15,7 @@ use crate::session_options::SessionOptions;
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ExportOrder {
     pub exports_plan: bool,
-    /// `None` leaves the project's own code alone.
+    /// Whether to trace the user's own code in order to compile it; `None` for no tracing.
     pub tracing: Option<Tracing>,
 }
 
@@ -35,10 +35,10 @@ pub(super) fn command(
     options: &SessionOptions,
     order: ExportOrder,
 ) -> Command {
-    let of_node: BTreeMap<_, _> =
+    let node_variables: BTreeMap<_, _> =
         env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect();
     let Variables { all, of_installers } =
-        Variables::choose(of_node, settings, options.threads, options.device);
+        Variables::choose(node_variables, settings, options.threads, options.device);
     let (kind, file) = match form {
         PythonForm::Code => ("code", None),
         PythonForm::MlFlow => ("mlflow", None),

@@ -14,7 +14,7 @@ use crate::error::bounded;
 use crate::tensor::input_rules::InputRules;
 
 const WARNINGS_MAX: usize = 16;
-/// Part of the engine note.
+/// Text in the engine note, the line that shows users which engine runs a version.
 pub const EQUALS_TRAINING: &str = "equal to the training predictions";
 
 pub(crate) struct Description {
@@ -43,7 +43,7 @@ pub(crate) struct Description {
     pub is_stateless: bool,
     /// Whether its `model.py` has switched health probes off.
     pub refuses_probes: bool,
-    /// Number of rows for which it has given the predictions of its training; 0 if it has none.
+    /// Number of sample rows on which the model has reproduced its training predictions; 0 if none were supplied.
     pub trained_rows: u16,
     /// `None` if no export was tried.
     pub(super) plan: Option<DescribedPlan>,
@@ -52,7 +52,7 @@ pub(crate) struct Description {
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum DescribedPlan {
-    /// The name is always the same.
+    /// The export succeeded. The file name is ignored, because it is always the same.
     File(serde::de::IgnoredAny),
     Prevented(String),
 }

@@ -1,4 +1,4 @@
-//! The process of a model: started, watched, and ended with all its children.
+//! Starts and monitors the process of a Python model, and kills it together with its children.
 
 use std::io::{self, IoSlice, PipeWriter};
 use std::mem::MaybeUninit;
@@ -124,15 +124,15 @@ impl ModelProcess {
         group_bytes(self.group.as_raw_pid())
     }
 
-    /// Calls `act` with the reason if the process ends before this is dropped.
-    pub(super) fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
+    /// Calls `callback` with the reason if the process ends before this is dropped.
+    pub(super) fn when_lost(&self, callback: impl FnOnce(String) + Send + 'static) {
         let mut state = self.fate.state.lock();
         match state.ending.clone() {
             Some(reason) => {
                 drop(state);
-                act(reason);
+                callback(reason);
             }
-            None => state.when_lost = Some(Box::new(act)),
+            None => state.when_lost = Some(Box::new(callback)),
         }
     }
 }

@@ -39,7 +39,8 @@ pub(crate) struct PythonSession {
     /// A node with a GPU offers it to every Python model, and most do not use it.
     pub uses_gpu: bool,
     sees_gpu: bool,
-    /// The process lives on, so that the run's request can get its error. Dropping the session ends it.
+    /// Whether the CUDA context is lost. The process stays alive so that the request gets its error, until the
+    /// session is dropped.
     pub has_lost_gpu: bool,
     process: Arc<ModelProcess>,
     socket: BufReader<UnixStream>,
@@ -197,7 +198,8 @@ impl PythonSession {
         }
     }
 
-    /// Replaces the further scores that [`Self::fill`] has found in the requests.
+    /// Replaces the list of optional outputs, such as `decision_function`, that [`Self::fill`] has found in the
+    /// requests.
     pub(crate) fn want_scores(&mut self, scores: Vec<&'static str>) {
         self.extras.scores = scores;
     }
@@ -237,7 +239,7 @@ impl PythonSession {
             let is_suspect = self.sees_gpu
                 && (names_cuda(&error.to_string()) || traceback.as_deref().is_some_and(names_cuda));
             let error = self.with_traceback(error, traceback);
-            // The error may only quote a request, so the sample decides.
+            // The mention of CUDA may come from request data, so a run on the sample confirms the loss.
             if is_suspect {
                 self.has_lost_gpu = self.try_rows(&Arc::new(self.sample()), stop).is_err();
             }

@@ -20,10 +20,10 @@ const COPIED_BYTES_MAX: u64 = 16 << 20;
 pub(super) const RUNNER: &str = "starling_runner";
 const MODEL: &str = "model";
 const TEMPORARY: &str = "tmp";
-/// A signature may be too long for an argument of the process.
+/// The file that describes the version. A signature may be too long for a command-line argument.
 const VERSION: &str = "version.json";
 
-/// Names and texts, as `build.rs` lists them.
+/// The name and the contents of each file of the runner, as `build.rs` lists them.
 const RUNNER_FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/runner_files.rs"));
 
 /// Deleted when it is dropped.

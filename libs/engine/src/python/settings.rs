@@ -37,8 +37,9 @@ pub struct PythonSettings {
     /// The stored packages of the version that is opened, with one `name==version` on each line.
     #[serde(default)]
     pub packages: Option<String>,
-    /// Whether a stored version without such a list fails if its files' environment does. Otherwise it gets the
-    /// environment that the first releases gave it.
+    /// Applies to a stored version without `packages` that does not load in the environment that its files
+    /// describe. If true, the load fails. Otherwise the version gets the environment that the first releases gave
+    /// it.
     #[serde(default)]
     pub forbids_fallback: bool,
     /// Whether the model serves in a cluster, where other packages than the stored ones are an error.

@@ -1,4 +1,5 @@
 //! Starts the process of a model, and reads its messages until the model is loaded.
+//! The process may also export a plan: the fitted model as data, which the native engine runs.
 
 use std::io::{self, BufReader, Write};
 use std::os::fd::AsFd;
@@ -24,7 +25,7 @@ use crate::session_options::SessionOptions;
 
 /// Longest wait for each message of a loading model, which may include the installation of its packages.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(540);
-/// In the folder of the process.
+/// Name of the exported plan in the working folder of the process.
 const PLAN_FILE: &str = "model.plan";
 const REFERENCE_FILE: &str = "reference-rows.json";
 pub(crate) const PLAN_BYTES_MAX: u64 = 1 << 30;

@@ -54,7 +54,7 @@ pub(super) struct RunExtras {
     parameters: Option<String>,
     /// The rows are made up, so whatever the model prints about them is dropped.
     pub is_quiet: bool,
-    /// The further scores that some request of the run wants.
+    /// The optional outputs, such as `decision_function`, that some request of the run asks for.
     pub scores: Vec<&'static str>,
 }
 
@@ -117,7 +117,7 @@ pub(super) fn read_reply(socket: &mut impl Read) -> io::Result<Reply> {
     })
 }
 
-/// An error is a description, and after a zero byte the whole message if that has a quotation.
+/// Parses an error: a description, and after a zero byte the full message if that may contain request data.
 fn reason(contents: &[u8]) -> Reason {
     let text = String::from_utf8_lossy(contents);
     match text.split_once('\0') {
@@ -146,8 +146,8 @@ pub(super) fn placed(mut contents: &[u8]) -> Option<Vec<TensorLocation>> {
 }
 
 fn take<const N: usize>(contents: &mut &[u8]) -> Option<[u8; N]> {
-    let complete = *contents;
-    let (taken, rest) = complete.split_first_chunk()?;
+    let remaining = *contents;
+    let (taken, rest) = remaining.split_first_chunk()?;
     *contents = rest;
     Some(*taken)
 }

@@ -1,4 +1,4 @@
-//! The parts of a request that its service gets besides the checked tensors.
+//! The parts of a caller's request that a remote version forwards to its external service, besides the tensors.
 
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
@@ -10,7 +10,7 @@ use crate::tensor::check::CheckedRequest;
 /// Requests share a call only if these are equal.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CallerParts {
-    /// Set if the service gets it in place of the tensors.
+    /// The original body, if the service receives it instead of the tensors.
     pub body: Option<RawBody>,
     /// Whether that body lacks a required input, or has one that does not fit.
     pub lacks_inputs: bool,
@@ -32,7 +32,7 @@ pub struct CallerParts {
 }
 
 impl CallerParts {
-    /// Replaces the tensors in the queue, if the body is passed on.
+    /// Returns a placeholder request without tensors for the queue, if the original body is forwarded.
     pub fn stand_in(&self, id: &str) -> Option<CheckedRequest> {
         let rows = self.body.as_ref()?.rows.unwrap_or(1).max(1) as usize;
         let id = id.to_owned();

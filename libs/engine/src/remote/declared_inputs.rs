@@ -1,4 +1,5 @@
 //! The option `inputs` of a remote version, which corrects and completes the inputs that its sample suggests.
+//! A remote version forwards its requests to an external service.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -47,7 +48,8 @@ impl DeclaredInputs {
         self.0.get(name)?.shape.as_deref()
     }
 
-    /// Inputs that the sample lacks come last.
+    /// Applies the declarations to the inputs inferred from the sample. Inputs that the sample does not have come
+    /// last.
     pub(super) fn over(&self, mut inputs: Vec<TensorSpec>) -> Result<Vec<TensorSpec>, LoadError> {
         for (name, DeclaredInput { data_type, shape, optional }) in &self.0 {
             let invalid = |problem: &str| format!("inputs.{name}: {problem}");

@@ -1,4 +1,5 @@
-//! The wrapper keys around the rows in a model's JSON. They belong to the model, because its callers outlive its service.
+//! Adds and removes an envelope: the JSON keys that wrap the rows of a request or a response. It is a setting of
+//! the model, because callers keep using it after a local version has replaced the remote service.
 
 use serde::Deserialize;
 use starling_tensors::json_text::Json;
@@ -14,7 +15,7 @@ pub struct Envelope {
 /// The rows of a wrapped request.
 pub struct Unwrapped<'j> {
     pub rows: Json<'j>,
-    /// A key next to the path.
+    /// A key of the envelope that is not on the path to the rows, if there is one.
     pub other_key: Option<String>,
 }
 

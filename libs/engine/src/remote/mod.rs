@@ -1,5 +1,5 @@
-//! Remote versions, which an external service serves. Their files have only the name of the service's document and
-//! a sample. The node supplies the clients, so this crate makes no call itself.
+//! Remote versions, which an external service serves. An admin declares the service in a `Remote` document, and the
+//! version's files hold only that name and a sample. The node supplies the clients, so this crate makes no call.
 
 mod caller_parts;
 pub mod contract;

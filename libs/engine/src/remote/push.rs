@@ -1,5 +1,5 @@
-//! Finds the inputs and outputs of a service at the push: those that its server declares, or else those of the sample
-//! and its response.
+//! Finds the inputs and outputs of an external service when its remote version is pushed. They come from the
+//! server's metadata, or else from the sample and the response to it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,23 +39,23 @@ pub(super) fn described(
     level: FeatureLevel,
 ) -> Result<Described, LoadError> {
     let service = link.service().map_err(String::from)?;
-    let mut own = service.metadata()?;
-    let mut warnings = Vec::from_iter(own.notice.take());
+    let mut metadata = service.metadata()?;
+    let mut warnings = Vec::from_iter(metadata.notice.take());
     let require_all = |inputs: &mut [TensorSpec]| {
         inputs.iter_mut().for_each(|input| input.optional &= level >= RAW_BODIES_SINCE);
     };
-    require_all(&mut own.inputs);
+    require_all(&mut metadata.inputs);
     let declared = DeclaredInputs::new(folder)?;
-    if !declared.is_empty() && !own.inputs.is_empty() {
+    if !declared.is_empty() && !metadata.inputs.is_empty() {
         return Err("inputs: the server declares its inputs itself; remove the option".to_owned().into());
     }
     let mut undecided_length = None;
-    let has_guessed_types = own.inputs.is_empty();
+    let has_guessed_types = metadata.inputs.is_empty();
     let sample_rows;
-    let (sample, inputs, parts) = if own.takes_only_bodies {
+    let (sample, inputs, parts) = if metadata.takes_only_bodies {
         let SampleBody { mut body, inputs, mut left_out, vector_length } =
-            SampleBody::read(folder, own.envelope.as_ref())?;
-        own.inputs = declared.over(inputs)?;
+            SampleBody::read(folder, metadata.envelope.as_ref())?;
+        metadata.inputs = declared.over(inputs)?;
         if level >= CONTRACTS_SINCE {
             match (vector_length, declared.shape(ONLY_INPUT)) {
                 (Some(_), Some([_])) => body.rows = None,
@@ -63,7 +63,7 @@ pub(super) fn described(
                 _ => {}
             }
         }
-        left_out.retain(|name| own.inputs.iter().all(|input| input.name != *name));
+        left_out.retain(|name| metadata.inputs.iter().all(|input| input.name != *name));
         left_out.truncate(NAMED_MAX);
         warnings.extend((!left_out.is_empty()).then(|| {
             let names = left_out.join("', '");
@@ -79,26 +79,26 @@ pub(super) fn described(
             input.data_type = DataType::Fp64;
         }
         if !declared.is_empty() {
-            own.inputs = declared.over(sample.inputs.clone())?;
+            metadata.inputs = declared.over(sample.inputs.clone())?;
         }
-        if !own.inputs.is_empty() {
-            sample = sample.for_inputs(&own.inputs)?;
+        if !metadata.inputs.is_empty() {
+            sample = sample.for_inputs(&metadata.inputs)?;
         }
         require_all(&mut sample.inputs);
-        own.inputs.clone_from(&sample.inputs);
+        metadata.inputs.clone_from(&sample.inputs);
         let request = sample.to_send().ok_or_else(|| {
             "the first rows of the sample lack a list, or do not fit the service's types".to_owned()
         })?;
         sample_rows = request.rows;
         let parts = CallerParts { written_rows: sample.written_rows.clone(), ..CallerParts::default() };
-        (Some(sample), inputs_of(&own.inputs, &[Arc::new(request)]), parts)
-    } else if own.inputs.is_empty() || own.outputs.is_empty() {
+        (Some(sample), inputs_of(&metadata.inputs, &[Arc::new(request)]), parts)
+    } else if metadata.inputs.is_empty() || metadata.outputs.is_empty() {
         let advice = "the service does not declare its inputs and outputs; give example rows that it accepts, by `sample` or --sample";
         return Err(advice.to_owned().into());
     } else {
-        return Ok(Described { own, sample: None, warnings, exchange: None });
+        return Ok(Described { own: metadata, sample: None, warnings, exchange: None });
     };
-    let is_declared = |name: &str| own.outputs.iter().any(|spec| spec.name == name);
+    let is_declared = |name: &str| metadata.outputs.iter().any(|spec| spec.name == name);
     let sources = map.iter().flat_map(|map| &map.0).map(|it| OutputRef::parse(&it.from, is_declared).output);
     let sources = distinct(sources);
     let stop = RunStop::new().map_err(|error| error.to_string())?;
@@ -109,33 +109,33 @@ pub(super) fn described(
     };
     let terms = CallTerms { parts: Arc::new(parts), ..CallTerms::default() };
     let call = |inputs: Vec<RemoteInput>| {
-        let expected = &own.outputs;
+        let expected = &metadata.outputs;
         let outputs = &sources;
         service.infer(&RemoteCall { inputs: &inputs, expected, outputs, terms: &terms, stop: &stop })
     };
     let refused = |error: RunError| format!("the service does not answer the sample: {error}");
     let answer = inputs.and_then(call).map_err(refused)?;
     let is_one_row = answer.exchange.as_ref().is_some_and(|exchange| exchange.row_count.is_none());
-    if is_one_row && let Some(input) = own.inputs.first_mut() {
+    if is_one_row && let Some(input) = metadata.inputs.first_mut() {
         input.shape.extend(undecided_length);
     }
     if has_guessed_types && (sample_rows == 1 || is_one_row && undecided_length.is_some()) {
-        warnings.extend(guessed_integers(&own.inputs, &declared));
+        warnings.extend(guessed_integers(&metadata.inputs, &declared));
     }
     let spec = |(name, column): (String, OutputColumn)| {
         let shape = [-1].into_iter().chain(column.shape.into_iter().skip(1)).collect();
         TensorSpec { name, data_type: column.data_type, shape, optional: false }
     };
-    if own.outputs.is_empty() {
-        own.outputs = answer.outputs.into_iter().map(spec).collect();
+    if metadata.outputs.is_empty() {
+        metadata.outputs = answer.outputs.into_iter().map(spec).collect();
     }
-    if own.outputs.is_empty() {
+    if metadata.outputs.is_empty() {
         let reason = answer.reply.map(|reply| reply.underived).filter(|reason| !reason.is_empty());
         let reason = reason.map(|reason| format!(", because {reason}")).unwrap_or_default();
         return Err(format!("the service's response to the sample has no fields{reason}").into());
     }
     warnings.extend(answer.notices.into_iter().take(NAMED_MAX));
-    Ok(Described { own, sample, warnings, exchange: answer.exchange })
+    Ok(Described { own: metadata, sample, warnings, exchange: answer.exchange })
 }
 
 /// One row does not show whether a number is always an integer. FP64 is not a safe guess either, because it rounds

@@ -1,4 +1,5 @@
-//! Reads the sample of a remote version, whose columns are its inputs.
+//! Reads the example rows of a remote version (one that an external service serves), and infers its inputs from
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -43,14 +44,14 @@ impl SampleBody {
         };
         let file = std::fs::read(folder.join(JSON_SAMPLE)).map_err(|_| no_body())?;
         let body: Value = python_json::from_slice(&file).map_err(|_| no_body())?;
-        let complete = match envelope.and_then(|envelope| envelope.request.as_ref()) {
+        let unwrapped = match envelope.and_then(|envelope| envelope.request.as_ref()) {
             Some(path) => value_at(&body, path)
                 .ok_or_else(|| format!("the sample lacks '{path}', which `envelope.request` names"))?,
             None => &body,
         };
         let listed =
-            complete.as_array().or_else(|| ROW_KEYS.iter().find_map(|key| complete[*key].as_array()));
-        let rows = listed.map_or_else(|| std::slice::from_ref(complete), Vec::as_slice);
+            unwrapped.as_array().or_else(|| ROW_KEYS.iter().find_map(|key| unwrapped[*key].as_array()));
+        let rows = listed.map_or_else(|| std::slice::from_ref(unwrapped), Vec::as_slice);
         let mut fields = BTreeMap::<String, Vec<Value>>::new();
         for row in rows {
             let named =
@@ -77,7 +78,7 @@ impl SampleBody {
         let is_flat = |values: &&Vec<Value>| {
             left_out.is_empty() && values.iter().all(|value| !value.is_array() && !is_record(value))
         };
-        let vector_length = complete.as_array().filter(is_flat).map(Vec::len);
+        let vector_length = unwrapped.as_array().filter(is_flat).map(Vec::len);
         Ok(Self { body, inputs, left_out, vector_length })
     }
 }
@@ -87,11 +88,11 @@ impl Sample {
     pub(crate) fn read(folder: &Path) -> Result<Option<Self>, String> {
         let mut optional = Vec::new();
         let mut written_rows = Vec::new();
-        let mut narrow = Vec::new();
+        let mut float32_names = Vec::new();
         let named = match (sample_file::read_table(folder), std::fs::read(folder.join(JSON_SAMPLE))) {
             (Some((file, read)), _) => {
                 let table = read.map_err(|reason| format!("{file} cannot be read: {reason}"))?;
-                narrow = float32_columns(&table);
+                float32_names = float32_columns(&table);
                 from_table(&table)
             }
             (None, Ok(file)) => {
@@ -109,7 +110,7 @@ impl Sample {
         }
         let input = |(name, values): &(String, Vec<Value>)| {
             let input = input_of(name, values)?;
-            let data_type = if narrow.contains(name) { DataType::Fp32 } else { input.data_type };
+            let data_type = if float32_names.contains(name) { DataType::Fp32 } else { input.data_type };
             Ok::<_, String>(TensorSpec { data_type, optional: optional.contains(name), ..input })
         };
         let inputs = named.iter().map(input).collect::<Result<_, _>>()?;
@@ -238,9 +239,9 @@ struct JsonSample {
 
 impl JsonSample {
     fn new(file: &[u8]) -> Option<Self> {
-        let complete = Json::parse(file).ok()?;
+        let document = Json::parse(file).ok()?;
         let written =
-            if complete.kind() == JsonKind::List { complete.elements().collect() } else { vec![complete] };
+            if document.kind() == JsonKind::List { document.elements().collect() } else { vec![document] };
         let read = |row: &Json<'_>| python_json::from_slice::<Map<String, Value>>(row.text().as_bytes()).ok();
         let rows = written.iter().map(read).collect::<Option<Vec<_>>>()?;
         // A service may take its columns by their position, and a `Map` sorts them.

@@ -1,5 +1,5 @@
-//! A session of a remote version. It sends a request to its service, and gives the response the declared
-//! form.
+//! A session of a remote version. It sends requests to the external service, and converts the response to the
+//! version's declared outputs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::{EngineContext, LoadError, message_tensors};
 #[derive(Clone)]
 pub(crate) struct RemoteSession {
     version: Arc<RemoteVersion>,
-    /// Empty after made-up rows were asked for, which the service never gets.
+    /// The requests of the next run. Empty after `fill_with_samples`, because the service gets no synthetic rows.
     requests: Vec<Arc<CheckedRequest>>,
     pub terms: CallTerms,
 }
@@ -200,7 +200,7 @@ impl RemoteSession {
         match requests.len() {
             0 => return Err(RunError::Failed("a service gets no made-up rows".into())),
             1 => {}
-            // The document may have changed since the push.
+            // The service's `Remote` document may have changed since the push, and no longer allow batching.
             _ => link.check_repeatable().map_err(|cause| RunError::Failed(cause.to_string().into()))?,
         }
         let has_rows = declared.batchable && !parts.is_complete;
@@ -218,9 +218,9 @@ impl RemoteSession {
         let outputs = if *has_map { sources } else { &parts.outputs };
         let mut answer =
             service.infer(&RemoteCall { inputs: &inputs, expected, outputs, terms: &terms, stop })?;
-        let own = std::mem::take(&mut answer.outputs);
+        let service_outputs = std::mem::take(&mut answer.outputs);
         let mut reply = answer.reply.take();
-        let (mut columns, problems) = self.version.fitted(&own, rows);
+        let (mut columns, problems) = self.version.fitted(&service_outputs, rows);
         let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|cause| !cause.is_empty());
         let problem = underived.or_else(|| problems.first().map(|(_, problem)| problem.clone()));
         let invalid = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
@@ -237,7 +237,9 @@ impl RemoteSession {
                 return Err(invalid(problem));
             }
             columns.extend(
-                own.into_iter().filter(|(name, _)| declared.outputs.iter().all(|it| it.name != *name)),
+                service_outputs
+                    .into_iter()
+                    .filter(|(name, _)| declared.outputs.iter().all(|it| it.name != *name)),
             );
             columns.retain(|(name, _)| is_requested(name));
             columns.sort_by_key(|(name, _)| parts.outputs.iter().position(|it| it == name));

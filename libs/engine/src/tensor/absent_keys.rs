@@ -18,7 +18,8 @@ const ADDED_MAX: usize = 1 << 23;
 /// Keyed by input name.
 pub type Substitutes = BTreeMap<String, Substitute>;
 
-/// Malformed inputs, and inputs without a substitute that no row has, are left for the check to report.
+/// Fills in the substitute for each absent key. Malformed inputs, and inputs that have no substitute and are in no
+/// row, are left for the signature check to report.
 pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -> Result<(), InferError> {
     let refuse = |reason: String| Err(InferError::InvalidArgument(reason));
     if request.inputs.is_empty() {
@@ -75,7 +76,7 @@ fn lacking<'a>(
     Vec::from_iter(substitutes.iter().filter(|(name, _)| !sent.contains(name.as_str())))
 }
 
-/// The positions hold missing values so far. `None` if the input cannot have the substitute there.
+/// Replaces the missing values at `positions` by the substitute. `None` if the input cannot hold it.
 fn put(
     substitute: &Substitute,
     positions: &BTreeSet<usize>,

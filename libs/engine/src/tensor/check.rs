@@ -34,7 +34,8 @@ pub enum InputData {
     /// Raw FP64 elements for an input of integers or booleans that has missing values or fractions. Only
     /// [`super::input_rules::InputRules`] allow them.
     Floats(Bytes),
-    /// The raw contents of a packed column, which only the same rules allow. Such a request runs alone.
+    /// The raw contents of a packed column, which has one BYTES element per row for values that fit no tensor. Only
+    /// the input rules allow it. Such a request is not batched.
     Packed(Packing, Bytes),
     /// The request leaves the input out, because the model has a default for it.
     Absent,

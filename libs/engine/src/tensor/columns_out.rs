@@ -1,4 +1,4 @@
-//! Holds one output of a run, already in the bytes of the protocol. Answers are slices of it.
+//! Holds one output of a run, encoded as the protocol's raw contents. Each response gets a slice of it.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Converts the element types of the runtime and of the protocol.
+//! Converts the element types of ONNX Runtime to those of the Open Inference Protocol.
 
 use ort::value::TensorElementType;
 use starling_domain::models::DataType;

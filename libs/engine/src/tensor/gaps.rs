@@ -1,4 +1,5 @@
-//! Reads the missing values of an input, however they are encoded.
+//! Reads the missing values (gaps) of an input. They are encoded as NaN, as a parameter that lists positions, or in
+//! a packed column, which has one BYTES element per row for values that fit no tensor.
 
 use starling_domain::models::DataType;
 use starling_proto::inference::InferParameter;

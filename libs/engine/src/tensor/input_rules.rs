@@ -51,7 +51,7 @@ pub struct InputRules {
     /// Whether FP64 for an FP32 input stays as it is, because a remote service gets its digits.
     #[serde(skip)]
     pub keeps_digits: bool,
-    /// The shapes of the model's further scores, by name.
+    /// The shapes of the model's optional outputs, such as `decision_function`, by name.
     #[serde(default)]
     pub scores: BTreeMap<String, Vec<i64>>,
     /// The scores that a file from an earlier release cannot compute.
@@ -73,7 +73,7 @@ pub struct InputRules {
     /// Whether the sample of a Python model only has the right types, because none was pushed.
     #[serde(default)]
     pub is_sample_made_up: bool,
-    /// Empty unless the model takes records.
+    /// The value for each key that a row leaves out. Empty unless the model takes records (dicts).
     #[serde(default)]
     pub absent_as: Substitutes,
 }

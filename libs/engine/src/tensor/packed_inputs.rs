@@ -1,4 +1,5 @@
-//! Accepts or refuses the packed columns of a request.
+//! Accepts or refuses the packed columns of a request. A packed column has one BYTES element per row, for values
+//! that fit no tensor: lists of different lengths, or very large integers together with missing values.
 
 use bytes::Bytes;
 use starling_domain::Signature;

@@ -1,5 +1,5 @@
-//! Reports to the inference log which cells of a file a version has replaced by its categories, such as `NA` by a
-//! missing value. Only the loaded model knows them.
+//! Reports to the inference log how a version has interpreted the text cells of an input file: as one of the
+//! model's categories, or as a missing value, such as `NA`. Only the loaded model knows its categories.
 
 use std::collections::BTreeMap;
 

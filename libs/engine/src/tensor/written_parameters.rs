@@ -34,7 +34,7 @@ fn exact_text(parameter: &InferParameter) -> Option<String> {
     (!matches!(choice, ParameterChoice::DoubleParam(_))).then(|| choice.to_text().into_owned())
 }
 
-/// The name that `drop` and `hash` know a parameter by.
+/// Strips the prefix, which gives the name that the inference log's `drop` and `hash` settings match.
 pub fn subject(name: &str) -> &str {
     name.strip_prefix(PREFIX).unwrap_or(name)
 }

@@ -53,12 +53,12 @@ impl SelfAttention {
         let distances =
             knows_distances.then(|| Distances::new(graph, tokens, tokens_max as i64)).transpose()?;
         let blocks = (tokens_max > UNSPLIT_TOKENS_MAX).then(|| {
-            let [zero, complete, block, rounding] =
+            let [zero, unsplit, block, rounding] =
                 [0, UNSPLIT_TOKENS_MAX as i64, BLOCK_TOKENS, BLOCK_TOKENS - 1]
                     .map(|number| graph.integer(number));
             let count = graph.operator("Gather", &[tokens, &zero], vec![]);
             let rounded = graph.operator("Add", &[&count, &rounding], vec![]);
-            let is_short = graph.operator("LessOrEqual", &[&count, &complete], vec![]);
+            let is_short = graph.operator("LessOrEqual", &[&count, &unsplit], vec![]);
             (is_short, graph.operator("Div", &[&rounded, &block], vec![]))
         });
         let start = graph.integers([0]);

@@ -1,5 +1,5 @@
-//! Writes the graph of an encoder from its configuration, for the kinds that most models have. Others are
-//! refused with the command that exports them.
+//! Builds the ONNX graph of a BERT-like encoder from its `config.json`. Other architectures are refused, with an
+//! error that names the command to export them.
 
 use std::path::PathBuf;
 

@@ -24,7 +24,7 @@ pub(super) enum Feed {
         heads: i64,
         width: i64,
     },
-    /// The graph has a value of its own.
+    /// The input is left out, because the graph has a default for it.
     Nothing,
 }
 
@@ -51,13 +51,13 @@ pub(super) fn for_inputs(inputs: &[TensorSpec], first_position: usize) -> Result
     inputs.iter().map(feed).collect()
 }
 
-/// Stacks the texts into a batch. Shorter ones are padded with the token `filling`.
-pub(super) fn request(feeds: &[Feed], texts: &[&TokenizedText], filling: i64) -> CheckedRequest {
+/// Stacks the texts into a batch. Shorter texts are padded with the token `padding_id`.
+pub(super) fn request(feeds: &[Feed], texts: &[&TokenizedText], padding_id: i64) -> CheckedRequest {
     let longest = texts.iter().map(|text| text.ids.len()).max().unwrap_or_default();
     let elements = texts.len() * longest;
     let input = |feed: &Feed| {
         let number = |text: &TokenizedText, index: usize| match feed {
-            Feed::Tokens => text.ids.get(index).map_or(filling, |id| i64::from(*id)),
+            Feed::Tokens => text.ids.get(index).map_or(padding_id, |id| i64::from(*id)),
             Feed::Mask => i64::from(index < text.ids.len()),
             Feed::Types => text.types.get(index).map_or(0, |of_text| i64::from(*of_text)),
             Feed::Positions { first } => first + index as i64,

@@ -1,5 +1,5 @@
-//! Lists the fields of each configuration file that are honoured or known to be harmless, and refuses all others by
-//! name. A field that is null counts as absent. In a list, `*` represents any prefix or suffix of a name.
+//! Checks the configuration files of a text model. Fields that are applied or known to be harmless are listed here,
+//! and all others are refused by name. A null field counts as absent. In a list, `*` is a wildcard.
 
 use serde_json::{Map, Value};
 

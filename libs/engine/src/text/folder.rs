@@ -30,7 +30,7 @@ pub(super) struct ModelFolder<'a> {
     pub modules: Option<Vec<Module>>,
     /// Whether the folder belongs to a registered version, which must load whatever a push would refuse today.
     is_registered: bool,
-    /// Whether inputs and outputs are chosen as release 4f25d02 chose them.
+    /// Whether inputs and outputs are chosen as in an earlier release of Starling (commit 4f25d02).
     pub has_legacy_signature: bool,
 }
 

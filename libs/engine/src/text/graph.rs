@@ -196,8 +196,8 @@ impl<'a> GraphWriter<'a> {
     /// Multiplies by the weight of a dense layer, and adds its bias.
     pub(super) fn dense(&mut self, input: &str, layer: &str) -> Result<String, String> {
         let weight = self.weight(&format!("{layer}.weight"))?;
-        let turned = self.operator("Transpose", &[&weight], vec![order(&[1, 0])]);
-        let product = self.operator("MatMul", &[input, &turned], vec![]);
+        let transposed = self.operator("Transpose", &[&weight], vec![order(&[1, 0])]);
+        let product = self.operator("MatMul", &[input, &transposed], vec![]);
         let bias = self.weight(&format!("{layer}.bias"))?;
         Ok(self.operator("Add", &[&product, &bias], vec![]))
     }

@@ -42,12 +42,12 @@ impl Prompts {
         Ok(prompts)
     }
 
-    /// Whether requests can name one.
+    /// Whether the model has prompts that a request can select by name.
     pub(super) fn are_named(&self) -> bool {
         !self.by_name.is_empty()
     }
 
-    /// Whether texts can be preceded by anything.
+    /// Whether all prompts are empty, so that no text gets a prefix.
     pub(super) fn are_empty(&self) -> bool {
         self.by_name.values().all(String::is_empty)
     }

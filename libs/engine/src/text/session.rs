@@ -53,7 +53,7 @@ struct TextModel {
     feeds: Vec<Feed>,
     /// Number of tokens for which the model has an embedding, if it is known.
     vocabulary: Option<usize>,
-    /// Why the predictions can differ from those of release 4f25d02.
+    /// Why the predictions can differ from those of an earlier release of Starling (commit 4f25d02).
     correction: Option<&'static str>,
     /// The padding token.
     filling: i64,

@@ -173,8 +173,9 @@ fn categorical_features(parameter: &str, infos: &[&str]) -> Vec<usize> {
     features.into_iter().filter(|feature| *feature < infos.len()).collect()
 }
 
-/// An ordered categorical has a list and is not a categorical feature, and a column of plain integers can be
-/// one without a list. So the lists must be as many as the features, and fit their codes.
+/// Pairs the categorical features with the category lists of pandas, in order. An ordered categorical has a list
+/// but is not a categorical feature, and an integer column can be categorical without a list. So the result is
+/// `None` if there are lists, and their number or their codes do not match the features.
 fn likely_pairs(
     features: &[usize],
     lists: &[CategoryValues],
@@ -189,8 +190,8 @@ fn likely_pairs(
     fits.then(|| features.iter().copied().zip(lists.iter().cloned()).collect())
 }
 
-/// Whether a numeric feature has just the range of the codes of a list of integers, so that the list may be its own.
-/// Strings at the wrong feature do no such harm, because every request is then refused.
+/// Whether a list of integer categories could also belong to a numeric feature, whose range equals that of the
+/// list's codes. A wrongly paired list of strings causes no wrong predictions, because every request is refused.
 fn has_rival(pairs: &[(usize, CategoryValues)], infos: &[&str]) -> bool {
     let ranges: HashSet<&str> = infos.iter().copied().collect();
     pairs.iter().any(|(_, list)| {

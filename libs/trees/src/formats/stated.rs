@@ -18,15 +18,15 @@ impl Booster {
         let features: BTreeMap<&String, usize> = names.iter().zip(0..).collect();
         let codes_needed = self.codes_needed();
         let is_paired = self.unpaired_categories.is_empty();
-        let mut all: BTreeMap<usize, CategoryValues> =
+        let mut by_feature: BTreeMap<usize, CategoryValues> =
             if is_paired { self.categories.iter().cloned().collect() } else { BTreeMap::new() };
         for (name, values) in stated {
             // LightGBM writes underscores for spaces.
             let feature = features.get(name).or_else(|| features.get(&name.replace(' ', "_")));
             let feature = *feature.ok_or_else(|| format!("the model has no feature '{name}'"))?;
             let distinct = match values {
-                CategoryValues::Strings(all) => all.iter().collect::<HashSet<_>>().len(),
-                CategoryValues::Integers(all) => all.iter().collect::<HashSet<_>>().len(),
+                CategoryValues::Strings(by_feature) => by_feature.iter().collect::<HashSet<_>>().len(),
+                CategoryValues::Integers(by_feature) => by_feature.iter().collect::<HashSet<_>>().len(),
             };
             let count = values.count();
             let needed = codes_needed[feature];
@@ -37,7 +37,7 @@ impl Booster {
                 return Err(format!("'{name}' has {count} categories, and the trees test at least {needed}"));
             }
             let is_coded = self.coded_features.binary_search(&feature).is_ok();
-            match all.insert(feature, values.clone()) {
+            match by_feature.insert(feature, values.clone()) {
                 Some(stored) if stored != *values => {
                     return Err(format!("the file has other categories for '{name}', or another order"));
                 }
@@ -48,12 +48,12 @@ impl Booster {
             }
         }
         // The file has its lists in the order of the features.
-        let mut lists = all.values();
+        let mut lists = by_feature.values();
         if !self.unpaired_categories.iter().all(|stored| lists.any(|list| list == stored)) {
             return Err("it must have every list of `pandas_categorical` in the file's last line".to_owned());
         }
-        self.coded_features.retain(|feature| !all.contains_key(feature));
-        self.categories = all.into_iter().collect();
+        self.coded_features.retain(|feature| !by_feature.contains_key(feature));
+        self.categories = by_feature.into_iter().collect();
         self.unpaired_categories.clear();
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::{Branch, Categories, Ensemble, Link, Precision, Score, Split, SplitTe
 const MAJOR_VERSION_MAX: i64 = 3;
 /// The newest release in `libs/trees/tests/releases`.
 const NEWEST_TESTED: Release = (3, 4);
-/// Earlier releases do not store how many trees an iteration has, but how many trees count.
+/// Earlier releases do not store the number of trees per iteration, only the tree limit `best_ntree_limit`.
 const PARALLEL_TREES_SINCE: Release = (1, 6);
 const SORTED_QUANTILES_SINCE: Release = (3, 4);
 /// Earlier releases count the offsets of categories in characters, and store only that many bytes.
@@ -497,8 +497,8 @@ impl Forest {
         let leaf =
             leaf.map_err(|_| unsupported("its leaves have several outputs, in a format before XGBoost 3.2"))?;
         let leaves = tree.left_children.len().div_ceil(2);
-        let is_integer = width == self.outputs && tree.leaf_weights.len() / width >= leaves;
-        let values = if is_integer { tree.leaf_weights.chunks_exact(width).nth(leaf) } else { None };
+        let has_all_values = width == self.outputs && tree.leaf_weights.len() / width >= leaves;
+        let values = if has_all_values { tree.leaf_weights.chunks_exact(width).nth(leaf) } else { None };
         values.ok_or_else(|| invalid("a leaf does not have a value for each output"))
     }
 

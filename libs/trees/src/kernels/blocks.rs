@@ -1,9 +1,9 @@
 //! The kernel for batches. It scores blocks of rows with one byte per row, in loops that the compiler vectorises.
 //!
-//! Each key is first replaced by its bin, the number of limits below it. A row's position in a tree is the
-//! leftmost leaf of the subtree that it has reached. All splits are visited in pre-order, and a row moves
-//! right if it is at the split and its bin is above the split's. The cost grows with the number of splits,
-//! and not with the depth.
+//! A source is a column of keys, which are feature values as ordered integers. Each key is replaced by its bin, the
+//! number of split thresholds (limits) below it. A row's position in a tree is the leftmost leaf of the subtree
+//! that it has reached. All splits are visited in pre-order, and a row moves right if it is at the split and its
+//! bin is above the split's. The cost grows with the number of splits, and not with the depth.
 
 use std::ops::Range;
 
@@ -38,8 +38,8 @@ struct BinTable<K> {
 
 #[derive(Debug, Clone, Copy)]
 struct ByteSplit {
-    /// Twice the table, plus one for the copy in which missing values have the largest bin. The columns of
-    /// [`SetTables`] follow.
+    /// Index of the tested byte column: twice the table's index, plus one for the copy in which missing values have
+    /// the largest bin. The columns of [`SetTables`] follow those of the bin tables.
     column: u32,
     /// The bits of the column that count: all of a bin, or the one of a set.
     mask: u8,
@@ -149,12 +149,12 @@ impl<F: Float> Blocks<F> {
         sums: &mut [[F; BLOCK_ROWS]],
     ) {
         let mut keys = [F::Key::default(); BLOCK_ROWS];
-        let (of_limits, of_sets) = bins.split_at_mut(self.bin_columns);
-        let mut pairs = of_limits.as_chunks_mut::<2>().0.iter_mut();
-        let mut of_sets = of_sets.iter_mut();
+        let (limit_columns, set_columns) = bins.split_at_mut(self.bin_columns);
+        let mut pairs = limit_columns.as_chunks_mut::<2>().0.iter_mut();
+        let mut set_columns = set_columns.iter_mut();
         for (number, (source, tables)) in sources.iter().zip(&self.tables).enumerate() {
             source.read::<F>(columns, rows.start, &mut keys[..rows.len()]);
-            self.sets.look_up(number, &keys, &mut of_sets);
+            self.sets.look_up(number, &keys, &mut set_columns);
             for (table, [Bytes(low), Bytes(high)]) in tables.iter().zip(&mut pairs) {
                 table.bin(&keys, rows.len(), low);
                 for row in 0..BLOCK_ROWS {

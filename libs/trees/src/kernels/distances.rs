@@ -1,9 +1,10 @@
-//! Compares a few rows with many stored ones. Each sum has the order of the features, so a result depends neither on
-//! the other rows nor on the processor.
+//! Computes distances or dot products between a few input rows and many training rows, for SVMs and nearest
+//! neighbours. Terms are added in feature order, so a result depends neither on the other rows nor on the
+//! processor.
 
 use serde::Deserialize;
 
-/// Stored rows that are compared in step.
+/// Number of stored rows that are compared at the same time.
 pub(crate) const LANES: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -15,8 +16,8 @@ pub(crate) enum Measure {
     Manhattan,
 }
 
-/// `rows` has the values of one feature after the other, and so has each group of stored rows. `found` gets the results of
-/// each row, group by group.
+/// `rows` is laid out feature by feature, and so is each group of stored rows. `found` receives the results of each
+/// row, group by group.
 #[cfg_attr(target_arch = "x86_64", expect(unsafe_code, reason = "calls code for a detected instruction set"))]
 pub(crate) fn compare<const ROWS: usize>(
     measure: Measure,

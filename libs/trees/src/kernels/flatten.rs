@@ -1,4 +1,5 @@
-//! Rewrites an ensemble into the form that both kernels start from: comparisons of keys, and numbered leaves.
+//! Rewrites an ensemble for the block kernel and the walk kernel. Leaves are numbered, and each split compares a
+//! key (a feature value as an ordered integer) with a limit. A source is one column of keys.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,7 +18,7 @@ pub(super) const BLOCK_LEAVES_MAX: usize = 256;
 pub(super) struct FlatSplit<K> {
     pub source: usize,
     pub limit: K,
-    /// The number of the set that decides instead of the limit.
+    /// For a categorical split, the index of the category set that is tested instead of the limit.
     pub set: Option<usize>,
     pub missing_goes_right: bool,
     /// Number of the leftmost leaf below the split.

@@ -73,7 +73,7 @@ struct Kernels<F: Float> {
     leaves: Leaves<F>,
     walk: WalkKernel<F>,
     blocks: Option<Blocks<F>>,
-    /// A block takes the same time however few rows it has, so fewer rows than these are walked.
+    /// A block takes the same time however few rows it has, so fewer rows than this use the walk kernel.
     block_rows_min: usize,
     initial_sums: Vec<F>,
     scores: Vec<Score>,

@@ -1,5 +1,6 @@
 //! Tests sets of categories for the block kernel. A table maps each key to a byte with a bit for each of several sets,
 //! so one lookup per row serves all of them.
+//! A key is a category code plus one, or 0 for a missing value. A source is one column of keys.
 
 use super::blocks::{BLOCK_ROWS, Bytes};
 use super::sets::KeySet;

@@ -1,4 +1,5 @@
 //! The sets of categories that splits test. A feature has one column of keys, however many sets it has.
+//! Such a column is called a source. A key is a category code plus one, or 0 for a missing value.
 
 use std::collections::HashMap;
 
@@ -17,7 +18,7 @@ pub(super) struct KeySet<'a> {
 }
 
 impl KeySet<'_> {
-    /// A key that is not in the set, and neither is any larger one.
+    /// An exclusive upper bound of the keys in the set.
     pub(super) fn end(&self) -> usize {
         32 * self.codes.len() + 1
     }

@@ -1,4 +1,5 @@
-//! Scores rows that differ from a baseline in few of many columns. One row of keys is changed, walked and reset.
+//! Scores sparse rows, which differ from a constant baseline row in few columns. For each row, those columns are
+//! written into a copy of the baseline's keys (values as ordered integers), which is scored and then reset.
 
 use super::Kernels;
 use super::keys::{FeatureBytes, Float};

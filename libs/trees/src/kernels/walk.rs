@@ -1,5 +1,7 @@
 //! The kernel for few rows and for deep trees. It walks several trees or rows in step, with no branch that depends
 //! on the data. Few rows share lanes across trees, and many rows pass through one tree at a time.
+//! A key is a feature value as an ordered integer, a source is a column of keys, and a limit is a split's
+//! threshold.
 
 use std::ops::Range;
 
@@ -30,7 +32,8 @@ const KEY_BYTES_MAX: usize = 512 << 10;
 #[derive(Debug, Clone, Copy, Default)]
 struct Node<K> {
     limit: K,
-    /// Twice the source, plus one for the copy in which missing values are the largest.
+    /// Index of the tested key in a row: twice the source's index, plus one for the copy in which missing values
+    /// are the largest.
     column: u32,
     left: u32,
 }
@@ -61,7 +64,7 @@ impl<F: Float> WalkKernel<F> {
     }
 
     pub(super) fn new(trees: &[FlatTree<F::Key>], key_sets: &[KeySet<'_>]) -> Self {
-        let (indexes, bits) = packed(key_sets);
+        let (set_locations, bits) = packed(key_sets);
         let mut sets = Vec::new();
         let mut nodes = Vec::new();
         let mut leaf_numbers = Vec::new();
@@ -89,8 +92,8 @@ impl<F: Float> WalkKernel<F> {
                 };
                 nodes.push(node);
                 leaf_numbers.push(leaf as u32);
-                if !indexes.is_empty() {
-                    sets.push(set.map_or_else(SetBits::default, |set| indexes[set]));
+                if !set_locations.is_empty() {
+                    sets.push(set.map_or_else(SetBits::default, |set| set_locations[set]));
                 }
             }
         }
@@ -236,7 +239,7 @@ fn prefetch<T: Copy>(elements: &[T], bits: impl Fn(T) -> u64) {
 
 /// Returns the location of each set, and the bits of all. The first bit belongs to no set.
 fn packed(sets: &[KeySet<'_>]) -> (Vec<SetBits>, Vec<u64>) {
-    let mut indexes = Vec::new();
+    let mut set_locations = Vec::new();
     let mut bits = vec![0];
     let mut start = 1;
     for set in sets {
@@ -244,10 +247,10 @@ fn packed(sets: &[KeySet<'_>]) -> (Vec<SetBits>, Vec<u64>) {
         for bit in set.keys().map(|key| start + key) {
             bits[bit / 64] |= 1 << (bit % 64);
         }
-        indexes.push(SetBits { start: start as u32, end: set.end() as u32 });
+        set_locations.push(SetBits { start: start as u32, end: set.end() as u32 });
         start += set.end() + 1;
     }
-    (indexes, bits)
+    (set_locations, bits)
 }
 
 /// A key twice: with a missing value as the smallest key and as the largest.

@@ -1,4 +1,5 @@
-//! The rows that are scored together, with the work that all members of a plan share.
+//! The rows that a plan (a compiled Python model) scores together, with the intermediate results that all its
+//! predictors share: encoded categories, text terms and computed columns.
 
 use std::ops::Range;
 
@@ -15,7 +16,7 @@ pub(super) type Entry = (u32, f64);
 pub(super) struct Chunk<'a> {
     inputs: &'a [Column<'a>],
     rows: Range<usize>,
-    /// The slots of all rows, for one lookup after the other.
+    /// The category index (slot) of every row, for one lookup after the other.
     slots: Vec<u32>,
     /// For each vectorizer, the terms of each row.
     terms: Vec<Groups<Entry>>,

@@ -56,14 +56,14 @@ pub(super) fn couple(scores: &[f64], sigmoids: &[[Number; 2]], shares: &mut [f64
     shares.fill(1.0 / classes as f64);
     for _ in 0..classes.max(100) {
         slopes.iter_mut().zip(matrix.chunks(classes)).for_each(|(slope, row)| *slope = dot(row, shares));
-        let mut form = dot(shares, slopes);
-        if slopes.iter().map(|slope| (slope - form).abs()).fold(0.0, f64::max) < 0.005 / classes as f64 {
+        let mut objective = dot(shares, slopes);
+        if slopes.iter().map(|slope| (slope - objective).abs()).fold(0.0, f64::max) < 0.005 / classes as f64 {
             break;
         }
         for (class, row) in matrix.chunks(classes).enumerate() {
-            let change = (form - slopes[class]) / row[class];
+            let change = (objective - slopes[class]) / row[class];
             let total = 1.0 + change;
-            form = (form + change * (change * row[class] + 2.0 * slopes[class])) / total / total;
+            objective = (objective + change * (change * row[class] + 2.0 * slopes[class])) / total / total;
             shares[class] += change;
             shares.iter_mut().for_each(|share| *share /= total);
             slopes.iter_mut().zip(row).for_each(|(slope, cell)| *slope = (*slope + change * cell) / total);

@@ -1,4 +1,4 @@
-//! The layout that plans and compiled models share.
+//! The file layout that plans (exported Python models) and compiled models share.
 //!
 //! ```text
 //! magic (8 bytes) | format (u32) | length of the header (u32) | header (JSON) | data | SHA-256 of all before

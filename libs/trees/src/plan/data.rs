@@ -1,4 +1,4 @@
-//! Reads the arrays after the header of a plan, and limits the memory that they expand to.
+//! Reads the arrays after the header of a plan file (an exported Python model), and limits their size in memory.
 
 use std::cell::Cell;
 
@@ -29,9 +29,10 @@ pub(super) struct Texts {
 
 pub(super) struct Data<'a> {
     bytes: &'a [u8],
-    /// Sections do not overlap, so a small file cannot expand to a huge one.
+    /// Number of bytes that may still be read. Sections must not overlap, so a small file cannot expand to a huge
+    /// one.
     unread: Cell<usize>,
-    /// See [`NUMBERS_MAX`].
+    /// Number of values reserved so far, which [`NUMBERS_MAX`] limits.
     numbers: Cell<usize>,
 }
 

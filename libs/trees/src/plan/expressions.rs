@@ -30,7 +30,7 @@ pub(super) enum Operation {
     Where,
     /// Counts the edges that are at most the operand. They are sorted. NaN stays NaN.
     Bin(Vec<Number>),
-    /// These two round the quotient down, as Python does.
+    /// This operation and `Mod` round the quotient down, as Python does.
     FloorDivide,
     Mod,
     Power,
@@ -50,7 +50,7 @@ pub(super) enum Operation {
 #[derive(Debug)]
 pub(super) enum Operand {
     Constant(f64),
-    /// The block has no terms.
+    /// A feature computed from one column. It cannot be the terms of a text.
     Block(Block),
 }
 
@@ -225,9 +225,8 @@ impl Expression {
             .find_map(|it| if let Operand::Constant(constant) = it { Some(*constant) } else { None })
     }
 
-    /// A value of the operand at `index` that gives this result, or nearly. If the other operand is a column,
-    /// it is treated as 0 in a sum and for 1 in a product. `None` if the result does not follow the operand's
-    /// size.
+    /// Inverts the expression: returns a value of the operand at `index` that gives about this result. If the other
+    /// operand is a column, it counts as 0 in a sum and as 1 in a product. `None` if the operation is not inverted.
     pub(super) fn undo(&self, index: usize, result: f64) -> Option<f64> {
         let term = self.constant().unwrap_or(0.0);
         let factor = self.constant().unwrap_or(1.0);

@@ -33,6 +33,7 @@ pub struct Refusal {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusalKind {
+    /// A missing value.
     Gap,
     /// Also a number that becomes infinite in the precision of the model.
     Infinite,
@@ -52,8 +53,9 @@ pub(super) struct Lookup {
     pub column: usize,
     pub keys: Keys,
     pub slots: usize,
-    /// `None` refuses such values.
+    /// The slot of a missing value. `None` refuses missing values.
     pub gap: Option<u32>,
+    /// The slot of an unknown category. `None` refuses unknown categories.
     pub unknown: Option<u32>,
     pub refuses_infinite: bool,
     /// If set, only the integers in this range are accepted.
@@ -92,7 +94,7 @@ pub(super) enum Source {
 pub(super) struct Table {
     pub lookup: usize,
     pub usual: f64,
-    /// Sorted by slot.
+    /// The slots that do not have the value `usual`, in ascending order.
     pub others: Vec<(u32, f64)>,
 }
 
@@ -155,9 +157,9 @@ impl Lookup {
                 return Err(refuse(RefusalKind::Infinite));
             }
             (Value::Number(number), Keys::Numbers(keys)) if !number.is_nan() => {
-                let is_held =
+                let is_in_range =
                     |integers: &RangeInclusive<f64>| number.fract() == 0.0 && integers.contains(&number);
-                if !self.integers.as_ref().is_none_or(is_held) {
+                if !self.integers.as_ref().is_none_or(is_in_range) {
                     return Err(refuse(RefusalKind::NotInteger));
                 }
                 keys.get(&number_key(number))

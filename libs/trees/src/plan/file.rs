@@ -1,4 +1,5 @@
-//! Reads the file that `libs/engine/python/starling_runner/export/plan_file.py` writes, and checks every index and length in it.
+//! Reads a plan (a fitted Python model as data), and checks every index and length in it.
+//! `libs/engine/python/starling_runner/export/plan_file.py` writes the file.
 
 use std::collections::BTreeMap;
 

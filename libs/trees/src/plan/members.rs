@@ -1,4 +1,5 @@
-//! The predictors of one fitted model, and the columns that its prediction adds for a project's own code.
+//! Runs the members of a fitted model, and averages or concatenates their scores. A member is one predictor with
+//! its features and post-processing steps.
 
 use super::chunk::Chunk;
 use super::features::Refusal;
@@ -26,7 +27,8 @@ pub(super) struct Model {
     pub width: usize,
 }
 
-/// Adds a column for each value of each output. An output with `labels` gives the index of a class.
+/// A model call in the user's traced code. It adds a column for each value of each output. An output with `labels`
+/// gives the index of a class.
 #[derive(Debug)]
 pub(super) struct Prediction {
     pub model: Model,
@@ -36,7 +38,7 @@ pub(super) struct Prediction {
 impl Model {
     /// Appends the scores of each row.
     pub(super) fn score(&self, chunk: &Chunk<'_>, scores: &mut Vec<f64>) -> Result<(), Refusal> {
-        let of_member = |Member { features, predictor, steps, .. }: &Member| {
+        let score_member = |Member { features, predictor, steps, .. }: &Member| {
             Ok(steps::apply(steps, predictor.score(features, chunk)?, predictor.width()))
         };
         let start = scores.len();
@@ -45,7 +47,7 @@ impl Model {
             let mut first = 0;
             for member in &self.members {
                 for (row, own) in
-                    scores[start..].chunks_mut(self.width).zip(of_member(member)?.chunks(member.width))
+                    scores[start..].chunks_mut(self.width).zip(score_member(member)?.chunks(member.width))
                 {
                     row[first..][..member.width].copy_from_slice(own);
                 }
@@ -53,9 +55,9 @@ impl Model {
             }
             return Ok(());
         }
-        scores.extend(of_member(&self.members[0])?);
+        scores.extend(score_member(&self.members[0])?);
         for member in &self.members[1..] {
-            scores[start..].iter_mut().zip(of_member(member)?).for_each(|(sum, score)| *sum += score);
+            scores[start..].iter_mut().zip(score_member(member)?).for_each(|(sum, score)| *sum += score);
         }
         if self.members.len() > 1 {
             scores[start..].iter_mut().for_each(|sum| *sum /= self.members.len() as f64);

@@ -8,6 +8,7 @@
 //!
 //! Each feature is made from one column, and an added column reads only earlier columns, so a plan needs no graph.
 //! In the plan of a whole function, each model adds columns too, and the last predictor only lists the results.
+//! A member is one predictor with its features and post-processing steps. A lookup maps categories to indexes.
 
 mod chunk;
 mod class_pairs;
@@ -61,7 +62,7 @@ pub struct Plan {
     pub further_scores: BTreeMap<String, Output>,
     /// Set if a project's own code was traced.
     pub own_code: Option<OwnCode>,
-    /// Moves each score that such code reads by this fraction. Only the comparison with Python sets it.
+    /// Shifts each score that the traced code reads by this fraction. Only the comparison with Python sets it.
     pub score_shift: f64,
     lookups: Vec<Lookup>,
     vectorizers: Vec<Vectorizer>,
@@ -140,7 +141,8 @@ impl Plan {
         of_projections.chain([&self.checked]).chain(self.all_members().map(|member| &member.features))
     }
 
-    /// Whether the plan reads each column in its own kind. `is_text` has an entry for each.
+    /// Whether the plan reads string columns as strings, and the others as numbers. `is_text` has an entry per
+    /// column.
     pub fn takes(&self, is_text: &[bool]) -> bool {
         let holds_text = |column: usize| is_text.get(column) == Some(&true);
         let operands = self.expressions().flat_map(|(_, expression)| expression.blocks());

@@ -1,4 +1,5 @@
 //! Makes the outputs of a model from the scores of its members.
+//! A member is one predictor of the model, such as one fold of a calibrated classifier.
 
 use std::ops::Range;
 
@@ -38,10 +39,10 @@ impl Output {
         let Some(join) = &self.join else { return steps::apply(&self.steps, scores.to_vec(), width) };
         let mut joined = vec![0.0; scores.len() / width * join.width];
         for Part { from, steps, to } in &join.parts {
-            let own = scores.chunks(width).flat_map(|row| &row[from.clone()]).copied().collect();
-            let own = steps::apply(steps, own, from.len());
-            for (row, own) in joined.chunks_mut(join.width).zip(own.chunks(to.len())) {
-                row[to.clone()].iter_mut().zip(own).for_each(|(sum, number)| *sum += number);
+            let member_scores = scores.chunks(width).flat_map(|row| &row[from.clone()]).copied().collect();
+            let member_scores = steps::apply(steps, member_scores, from.len());
+            for (row, member_scores) in joined.chunks_mut(join.width).zip(member_scores.chunks(to.len())) {
+                row[to.clone()].iter_mut().zip(member_scores).for_each(|(sum, number)| *sum += number);
             }
         }
         steps::apply(&self.steps, joined, join.width)

@@ -1,11 +1,11 @@
-//! Metadata about the user's code from which a plan was traced.
+//! Metadata about the user's Python code that was traced into a plan, the form in which it runs without Python.
 
 use serde::Deserialize;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OwnCode {
-    /// By the index in [`super::RefusalKind::Raised`].
+    /// The errors that the code can raise, indexed by [`super::RefusalKind::Raised`].
     pub faults: Vec<Fault>,
     /// The column of a `where`, and the file and line of the condition that it represents.
     pub branches: Vec<(usize, String)>,
@@ -16,7 +16,7 @@ pub struct OwnCode {
 #[serde(deny_unknown_fields)]
 pub struct Fault {
     pub status: FaultStatus,
-    /// The class and the line.
+    /// The exception's class, and the line that raises it.
     pub description: String,
     pub message: String,
 }

@@ -1,4 +1,5 @@
-//! Finds the input values at which a plan is most likely to differ from its library.
+//! Finds probes: the input values at which a plan (a compiled Python model) is most likely to differ from the
+//! original. The test rows that compare the two are built from these values.
 
 use super::data::Number;
 use super::expressions::Expression;
@@ -94,8 +95,8 @@ impl PlanFile {
             add_features(&mut columns, &member.features, is_mixed, thresholds, typical);
         }
         for (column, expression) in self.plan.expressions().rev() {
-            let of_result = std::mem::take(&mut columns[column]);
-            add_operands(&mut columns, expression, &of_result);
+            let result_probes = std::mem::take(&mut columns[column]);
+            add_operands(&mut columns, expression, &result_probes);
         }
         columns.truncate(self.plan.columns);
         columns
@@ -131,7 +132,7 @@ fn add_features<'a>(
 }
 
 /// Offers the probes of an expression's result to the columns that it reads.
-fn add_operands<'a>(columns: &mut [Probes<'a>], expression: &'a Expression, of_result: &Probes<'a>) {
+fn add_operands<'a>(columns: &mut [Probes<'a>], expression: &'a Expression, result_probes: &Probes<'a>) {
     for (index, operand) in expression.operands.iter().enumerate() {
         let Some(block) = operand.block() else { continue };
         let probes = &mut columns[block.column];
@@ -139,17 +140,17 @@ fn add_operands<'a>(columns: &mut [Probes<'a>], expression: &'a Expression, of_r
         if block.number_column().is_none() {
             continue;
         }
-        probes.is_mixed |= of_result.is_mixed;
+        probes.is_mixed |= result_probes.is_mixed;
         let undo =
             |results: &[f64]| Vec::from_iter(results.iter().filter_map(|it| expression.undo(index, *it)));
         // After an inexact function, a row that aims at a tree's threshold would fail a sound plan.
         if block.ops.iter().all(|op| op.is_exact()) {
-            probes.numbers.extend(inputs_for(block, undo(&of_result.numbers)));
+            probes.numbers.extend(inputs_for(block, undo(&result_probes.numbers)));
         }
         thin_out(&mut probes.numbers, OFFERED_MAX);
         probes.numbers.extend(inputs_for(block, USUAL_VALUES.to_vec()));
 
-        let mut limits = undo(&of_result.limits);
+        let mut limits = undo(&result_probes.limits);
         let is_only_column = expression.blocks().count() == 1;
         if !limits.is_empty() && !is_only_column {
             // With one of these, the other operand reaches the limit.
@@ -159,16 +160,16 @@ fn add_operands<'a>(columns: &mut [Probes<'a>], expression: &'a Expression, of_r
         probes.limits.extend(inputs_for(block, limits));
         thin_out(&mut probes.limits, OFFERED_MAX);
 
-        let keys = undo(&Vec::from_iter(of_result.categories.iter().map(|key| key.number())));
+        let keys = undo(&Vec::from_iter(result_probes.categories.iter().map(|key| key.number())));
         if !keys.is_empty() {
             let mut keys: Vec<f64> = inputs_for(block, keys).collect();
             keys.extend(probes.categories.iter().map(|key| key.number()));
-            thin_out(&mut keys, probes.categories.len().max(of_result.categories.len()).max(OFFERED_MAX));
+            thin_out(&mut keys, probes.categories.len().max(result_probes.categories.len()).max(OFFERED_MAX));
             probes.categories = keys.into_iter().map(Value::Number).collect();
         }
         if is_only_column && probes.typical.is_empty() {
             probes.typical =
-                undo(&of_result.typical).into_iter().map(|value| undo_ops(block, value)).collect();
+                undo(&result_probes.typical).into_iter().map(|value| undo_ops(block, value)).collect();
         }
     }
 }

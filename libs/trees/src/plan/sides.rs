@@ -1,4 +1,5 @@
-//! Runs a plan on test rows, to find which refusals they reach and which sides of its comparisons they take.
+//! Measures branch coverage of a plan (compiled Python code): which errors the test rows reach, and which sides
+//! they take. A side is one outcome of a comparison, such as less, equal, close or NaN.
 
 use std::cmp::Ordering;
 

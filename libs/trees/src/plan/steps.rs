@@ -43,7 +43,7 @@ pub(super) enum Step {
     OneHot(usize),
     /// Like [`Self::Softmax`], but rounds as naive Bayes does, which subtracts the logarithm of the sum.
     Posterior,
-    /// These three turn a score for each pair of classes into a number for each class.
+    /// This step and the next two turn a score for each pair of classes into a number for each class.
     Votes,
     OneVersusRest,
     /// Holds the slope and the offset of a sigmoid for each pair.

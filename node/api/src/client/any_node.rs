@@ -16,24 +16,24 @@ pub const HEAD_START: Duration = Duration::from_secs(1);
 static ANSWERED: Mutex<Option<String>> = Mutex::new(None);
 
 /// Splits a list of servers at its commas.
-pub fn servers(named: &str) -> Vec<&str> {
-    named.split(',').map(str::trim).filter(|server| !server.is_empty()).collect()
+pub fn servers(server_list: &str) -> Vec<&str> {
+    server_list.split(',').map(str::trim).filter(|server| !server.is_empty()).collect()
 }
 
 /// Connects to the first server that responds, and returns its address too. If none responds, returns the
 /// first error.
-pub async fn reach<T, F>(named: &str, connect: impl Fn(String) -> F) -> Result<(String, T), ClientError>
+pub async fn reach<T, F>(server_list: &str, connect: impl Fn(String) -> F) -> Result<(String, T), ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    let mut servers: Vec<String> = servers(named).into_iter().map(str::to_owned).collect();
+    let mut servers: Vec<String> = servers(server_list).into_iter().map(str::to_owned).collect();
     let Some(preferred) = servers.first().cloned() else {
-        return connect(named.to_owned()).await.map(|reached| (named.to_owned(), reached));
+        return connect(server_list.to_owned()).await.map(|reached| (server_list.to_owned(), reached));
     };
-    let before = ANSWERED.lock().clone();
-    let is_known = before.is_some();
+    let last_server = ANSWERED.lock().clone();
+    let is_known = last_server.is_some();
     // The server that responded last comes first. The others keep their order.
-    servers.sort_by_key(|server| Some(server) != before.as_ref());
+    servers.sort_by_key(|server| Some(server) != last_server.as_ref());
     let (server, reached) = first_of(servers, HEAD_START, connect).await?;
     if let Some(warn) = super::ON_WARNING.get()
         && server != preferred

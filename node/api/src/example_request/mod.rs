@@ -94,12 +94,12 @@ impl<'a> Example<'a> {
     pub fn row(&self) -> Option<ExampleRow> {
         let entry = |field: &RequestField| {
             let shape = self.shape(field);
-            let of_row = match (field.shape.first(), &shape[..]) {
+            let row_shape = match (field.shape.first(), &shape[..]) {
                 (Some(-1 | 1), [1, 1]) => &[],
-                (Some(-1 | 1) | None, [1, of_row @ ..]) => of_row,
-                (_, complete) => complete,
+                (Some(-1 | 1) | None, [1, row_shape @ ..]) => row_shape,
+                (_, full_shape) => full_shape,
             };
-            (field.name.clone(), self.values(field, of_row, to_json))
+            (field.name.clone(), self.values(field, row_shape, to_json))
         };
         let row: ExampleRow = self.fields().map(entry).collect();
         let body = Value::Object(row.iter().cloned().collect()).to_string();

@@ -159,7 +159,7 @@ impl<'j> Cells<'_, 'j> {
     }
 }
 
-/// Returns the values of a pass-through field.
+/// Adds the field's tensor to the request. For a pass-through field, also returns its values.
 fn add_field(
     field: &RequestField,
     values: &[(usize, Json<'_>)],

@@ -1,4 +1,5 @@
-//! Reads a body for a model with a remote service. The body is kept, and its tensors are derived on the side.
+//! Reads a request body for a model that forwards to an external service. The original bytes are kept for that
+//! service, and as many fields as possible are also parsed into tensors.
 
 use bytes::Bytes;
 use starling_engine::parameters::is_for_server;
@@ -13,7 +14,8 @@ use crate::RequestError;
 
 const JSON: &str = "application/json";
 
-/// Fails only if the node must change the request. `sent` has the content type and the query.
+/// Fails only for a model with ranking or lookups, whose requests the node must rewrite. `sent` has the content
+/// type and the query.
 pub fn read_for_service(
     bytes: &Bytes,
     sent: RawBody,
@@ -76,7 +78,7 @@ pub fn read_for_service(
     Ok(read)
 }
 
-/// The form of a body that fits the model's fields.
+/// Classifies the layout of a body that fits the model's fields.
 fn form_of(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyForm {
     let entry = |key: &str| body.entries().find(|(name, _)| name == key).map(|(_, value)| value);
     let (form, rows) = match (read.form, body.kind()) {

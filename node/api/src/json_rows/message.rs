@@ -1,5 +1,5 @@
-//! Reads a message of a stream as a request of one row. Its result depends on nothing but itself, the schema and the
-//! stream's options.
+//! Reads a stream message as a request of one row. The result depends only on the message, the schema and the
+//! stream's options. The schema covers several versions, and lists the fields of its main version first.
 
 use std::collections::{BTreeMap, HashMap};
 

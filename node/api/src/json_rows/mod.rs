@@ -1,6 +1,7 @@
 //! Reads rows that are written as plain JSON, such as `{"age": 41, "plan": "pro"}`, and makes a request of the Open
 //! Inference Protocol of them. REST and the command line use it. This file recognises the envelopes of KServe V1,
 //! TensorFlow Serving and MLflow.
+//! An envelope is the JSON object around the rows, such as `{"instances": [...]}`.
 //!
 //! ```text
 //! body → json_text → envelope → table → json_column → tensors
@@ -208,7 +209,8 @@ fn read_json<'j>(
             }
         },
         (JsonKind::Object, _) => {
-            // An object with more entries has a key that is unknown or repeated, and these include it.
+            // An object with more entries has an unknown or repeated key, which is then among the entries taken
+            // here.
             let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS.len() + 1;
             let entries: Vec<Entry<'_>> = body.entries().take(entries_max).collect();
             // Together with other fields, a key may also be the input of another version than the main one.

@@ -22,7 +22,7 @@ pub(super) struct SentField<'s, 'j> {
     pub described: Option<&'s RequestField>,
     /// `None` if no version takes the field.
     pub column: Option<JsonColumn<'s>>,
-    /// The value of each row, if the field is kept or has no column.
+    /// The value of each row, for a pass-through field or a field without a column.
     pub values: Vec<Json<'j>>,
     pub rows: usize,
     /// The rows that have left the field out, from 0.
@@ -64,8 +64,8 @@ impl<'s, 'j> SentField<'s, 'j> {
         self.column.as_mut().is_none_or(|column| column.push_gap(has_default))
     }
 
-    /// Returns the error, unless it is left to the serving version. Only that one knows whether it ignores an
-    /// optional input. Pass-through fields and lookups do not depend on the version.
+    /// Returns the error, or defers it for an optional input, because only the serving version knows whether it
+    /// ignores that input. Errors of pass-through fields and lookups are never deferred.
     pub(super) fn fail(&mut self, error: String) -> Result<(), String> {
         let is_plain = |it: &RequestField| !it.is_kept && !it.is_lookup_key && it.looked_up.is_none();
         if !self
@@ -128,7 +128,8 @@ impl<'s, 'j> SentField<'s, 'j> {
     }
 }
 
-/// Only the serving version knows whether its input takes missing values or fractions.
+/// Returns parameters with the first row that has a missing value, and the first that has a fraction. Only the
+/// serving version knows whether its input takes such values.
 fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, InferParameter)> + use<> {
     let rows = [(NULL_PARAMETER, column.first_null_row), (FRACTION_PARAMETER, column.first_fraction_row)];
     let parameter = |row: usize| InferParameter::from(ParameterChoice::Uint64Param(row as u64));

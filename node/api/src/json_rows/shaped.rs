@@ -1,4 +1,5 @@
-//! Writes rows in the layout of a service's responses. This reverses how its outputs were derived.
+//! Writes prediction rows in the JSON layout of an external service's responses. This reverses the flattening by
+//! which those responses became outputs with dotted names.
 
 use indexmap::IndexMap;
 use starling_engine::remote::ONLY_OUTPUT;

@@ -382,7 +382,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             && object.entries().all(is_column)
     }
 
-    /// Adds the rows of such a table.
+    /// Adds the rows of an object for which `is_frame` is true.
     pub(super) fn add_frame(&mut self, frame: Json<'j>) -> Result<(), String> {
         let mut columns = Vec::new();
         for (name, column) in frame.entries().take(self.fields.len() + 1) {

@@ -1,4 +1,5 @@
-//! Checks the values of a field that no version takes: a pass-through field or a lookup key.
+//! Checks the values of a request field that is not a model input, and so has no declared type: a pass-through
+//! field, which is copied to the response, or the key of a feature store lookup.
 
 use starling_tensors::json_column::{ColumnError, integer_with_point, string};
 use starling_tensors::json_text::{Json, JsonKind};

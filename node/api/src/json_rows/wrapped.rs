@@ -1,5 +1,5 @@
-//! Reads requests and writes responses through a model's `envelope`, so that a local version can replace a
-//! service.
+//! Unwraps requests and wraps responses by a model's `envelope` setting, which describes the JSON around the rows.
+//! A local version can thus replace an external service without changes to its callers.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,5 @@
-//! The parts of the [sources](starling_control::sources) of models that need this crate: origins and archives.
+//! Helpers for models fetched from [sources](starling_control::sources): records their origin, and unpacks
+//! archives.
 
 mod archive;
 

@@ -31,12 +31,12 @@ pub fn from_node(data_dir: &Path) -> io::Result<Option<String>> {
             Err(error) => unusable = Some(format!("{VARIABLE}={}: {error}", given.display())),
         }
     }
-    let all = std::path::absolute(data_dir)?.join(FOLDER);
-    match fs::create_dir(&all) {
+    let parent = std::path::absolute(data_dir)?.join(FOLDER);
+    match fs::create_dir(&parent) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
-    create(&all, IN_DATA_DIR)?;
+    create(&parent, IN_DATA_DIR)?;
     Ok(unusable)
 }
 
@@ -59,8 +59,8 @@ pub fn remove() -> PathBuf {
 /// call this.
 pub fn remove_leftovers(data_dir: &Path) -> io::Result<()> {
     let own = env::temp_dir();
-    for left in leftovers(&data_dir.join(FOLDER), own.file_name())? {
-        fs::remove_dir_all(left)?;
+    for leftover in leftovers(&data_dir.join(FOLDER), own.file_name())? {
+        fs::remove_dir_all(leftover)?;
     }
     Ok(())
 }
@@ -70,20 +70,20 @@ fn try_to_write(folder: &Path) -> io::Result<()> {
     tempfile::tempfile_in(folder)?.write_all(&[0; 4096])
 }
 
-fn leftovers(all: &Path, own: Option<&OsStr>) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(all) {
+fn leftovers(parent: &Path, own: Option<&OsStr>) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(parent) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
-    let mut left = Vec::new();
+    let mut folders = Vec::new();
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
         if name.as_encoded_bytes().starts_with(IN_DATA_DIR.as_bytes()) && Some(name.as_os_str()) != own {
-            left.push(entry.path());
+            folders.push(entry.path());
         }
     }
-    Ok(left)
+    Ok(folders)
 }
 
 fn create(parent: &Path, prefix: &str) -> io::Result<PathBuf> {

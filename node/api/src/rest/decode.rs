@@ -195,8 +195,8 @@ fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), R
     }
     let known: i64 = shape.iter().filter(|length| **length >= 0).product();
     let known_bytes = usize::try_from(known).unwrap_or(usize::MAX).saturating_mul(element_bytes);
-    let open: Vec<usize> = (0..shape.len()).filter(|axis| shape[*axis] < 0).collect();
-    match open[..] {
+    let dynamic_axes: Vec<usize> = (0..shape.len()).filter(|axis| shape[*axis] < 0).collect();
+    match dynamic_axes[..] {
         [] if body.len() == known_bytes => {}
         [] => {
             return Err(invalid(format!(
@@ -226,7 +226,7 @@ struct Binary {
 
 fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTensor, Bytes), RequestError> {
     let InputJson { name, mut datatype, shape, parameters, data } = input;
-    let mut of_gaps = Vec::new();
+    let mut missing_value_parameters = Vec::new();
     let invalid = |text: String| RequestError::Invalid(format!("input '{name}': {text}"));
     let mut parameters = parameters.unwrap_or_default();
     let raw = match (parameters.take_size(BINARY_DATA_SIZE).map_err(invalid)?, data) {
@@ -240,7 +240,7 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
         (None, Some(data)) => {
             let contents =
                 data.into_contents(&datatype, &shape).map_err(|error| invalid(error.to_string()))?;
-            of_gaps =
+            missing_value_parameters =
                 gaps::parameters(&contents, DataType::from_name(&datatype).unwrap_or(contents.data_type));
             contents.data_type.name().clone_into(&mut datatype);
             Bytes::from(contents.raw)
@@ -262,7 +262,7 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
         }
     };
     let mut parameters = parameters.into_parameters().map_err(RequestError::Invalid)?;
-    parameters.extend(of_gaps);
+    parameters.extend(missing_value_parameters);
     Ok((InferInputTensor { name, datatype, shape, parameters, contents: None }, raw))
 }
 

@@ -11,7 +11,7 @@ use starling_tensors::json_writer::{WriteError, push_quoted, write_json};
 
 use super::decode::{BINARY_DATA_SIZE, OutputForm};
 
-/// Initial size of the buffer, enough for a response with its decision and one output.
+/// Initial size of the buffer, enough for a response with its routing parameters and one output.
 const JSON_BYTES_USUAL: usize = 640;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Encoded {
     pub json_bytes: Option<usize>,
 }
 
-/// Parameters that describe the decision, in addition to the response's own.
+/// Parameters that describe the routing decision, such as the prediction id, in addition to the response's own.
 pub type DecisionFields<'a> = &'a [(&'static str, ParameterChoice)];
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

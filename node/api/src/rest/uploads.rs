@@ -136,23 +136,23 @@ fn field_for_files<'a>(
     let is_open = |field: &&RequestField| {
         field.is_input() && field.is_in_examples() && columns.iter().all(|(name, _)| *name != field.name)
     };
-    let mut open = Vec::from_iter(schema.fields.iter().filter(is_open));
+    let mut candidates = Vec::from_iter(schema.fields.iter().filter(is_open));
     for is_preferred in [is_needed, |field: &RequestField| field.data_type == Some(DataType::Bytes)] {
-        if open.iter().any(|field| is_preferred(field)) {
-            open.retain(|field| is_preferred(field));
+        if candidates.iter().any(|field| is_preferred(field)) {
+            candidates.retain(|field| is_preferred(field));
         }
     }
-    match open[..] {
+    match candidates[..] {
         [field] => Ok(field),
         [] => Err("the model has no input left for a file".to_owned()),
         _ => Err(format!(
             "a file fills one input, and the model needs {}; send a multipart form whose parts have these names",
-            Vec::from_iter(open.iter().map(|field| field.name.as_str())).join(", ")
+            Vec::from_iter(candidates.iter().map(|field| field.name.as_str())).join(", ")
         )),
     }
 }
 
-/// A list of rows. A single part belongs to all of them.
+/// Writes the form as a JSON list of rows. A field with a single part has that value in all rows.
 fn as_json(
     columns: &[(String, Vec<FormPart>)],
     rows: usize,

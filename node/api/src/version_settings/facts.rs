@@ -16,7 +16,7 @@ pub struct NotStated {
     live: String,
 }
 
-/// Whether some option depends on the file.
+/// Whether any option is a fact about one model file, instead of a setting that applies to any file.
 pub fn has_facts(options: &LiveOptions) -> bool {
     options.values().keys().any(|name| inheritance_of(name) != Inheritance::Setting)
 }
@@ -47,8 +47,8 @@ pub fn inherit(
 }
 
 /// Names the keys of the live version's options that no release inherits, because they are unknown.
-pub fn unknown_keys(of_live: &Map<String, Value>) -> Vec<&str> {
-    of_live.keys().map(String::as_str).filter(|name| OptionKey::new(name).is_none()).collect()
+pub fn unknown_keys(live_options: &Map<String, Value>) -> Vec<&str> {
+    live_options.keys().map(String::as_str).filter(|name| OptionKey::new(name).is_none()).collect()
 }
 
 /// The names that a model gives its features; empty if it takes a matrix without names.

@@ -51,7 +51,7 @@ impl LiveOptions {
         self.values().contains_key(key.name())
     }
 
-    /// Whether the value that a model's own file has for this key would replace the inherited one.
+    /// Whether this key's value in the new model's options (`own`) would replace the inherited one.
     pub fn yields_to(&self, own: &Map<String, Value>, key: OptionKey) -> bool {
         self.is_from_source && own.contains_key(key.name())
     }
@@ -78,7 +78,7 @@ impl LiveOptions {
         Self { text: Value::Object(values).to_string(), ..self }
     }
 
-    /// Returns the options of a model whose own file has `own`.
+    /// Merges the inherited options with `own`, the options in the new model's `starling.json`.
     pub fn merged_with(&self, own: &Map<String, Value>) -> io::Result<Map<String, Value>> {
         let live = parse(&self.text)?;
         Ok(if self.is_from_source { merge(&live, own) } else { merge(own, &live) })

@@ -188,16 +188,19 @@ impl VersionSpec {
         // A flag that is left out is false.
         let is_on = |flag: Option<bool>, base: bool| flag == Some(true) || base;
         let batching = &self.batching;
-        let known = base.batching.unwrap_or_default();
-        let known = if batching.disabled == Some(true) { BatchingSettings::default() } else { known };
+        let base_batching = base.batching.unwrap_or_default();
+        let base_batching =
+            if batching.disabled == Some(true) { BatchingSettings::default() } else { base_batching };
         VersionSettings {
             batching: Some(BatchingSettings {
-                max_batch: batching.max_batch.unwrap_or(known.max_batch),
+                max_batch: batching.max_batch.unwrap_or(base_batching.max_batch),
                 max_queue_delay_us: batching
                     .max_queue_delay_us
-                    .unwrap_or_else(|| micros(batching.max_queue_delay, known.max_queue_delay_us)),
-                disabled: is_on(batching.disabled, known.disabled && batching.max_batch.is_none()),
-                refuse_oversize: batching.oversize.map_or(known.refuse_oversize, |it| it == Oversize::Refuse),
+                    .unwrap_or_else(|| micros(batching.max_queue_delay, base_batching.max_queue_delay_us)),
+                disabled: is_on(batching.disabled, base_batching.disabled && batching.max_batch.is_none()),
+                refuse_oversize: batching
+                    .oversize
+                    .map_or(base_batching.refuse_oversize, |it| it == Oversize::Refuse),
             }),
             instances: self.instances.unwrap_or(base.instances),
             max_queue: self.max_queue.unwrap_or(base.max_queue),
@@ -306,11 +309,11 @@ pub fn from_stored(settings: &models::VersionSettings) -> VersionSettings {
 
 /// Whether two versions have the same settings. Absent batching settings are equal to empty ones.
 pub fn are_same(one: &VersionSettings, other: &VersionSettings) -> bool {
-    let complete = |settings: &VersionSettings| VersionSettings {
+    let normalized = |settings: &VersionSettings| VersionSettings {
         batching: Some(settings.batching.unwrap_or_default()),
         ..*settings
     };
-    complete(one) == complete(other)
+    normalized(one) == normalized(other)
 }
 
 /// Describes the settings that differ from the defaults, with the field names of a manifest:

@@ -1,4 +1,4 @@
-//! The contents of a version's artifact, so that an unchanged model is recognized whatever samples come with it.
+//! Hashes the files of a version's artifact, so that an unchanged model is recognized even with other samples.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,7 +19,7 @@ pub struct ModelFiles {
     /// The SHA-256 of each file by its name. The name is empty if there is only one, because it then has no meaning.
     digests: BTreeMap<String, Vec<u8>>,
     pub options: Map<String, Value>,
-    /// The SHA-256 of example rows whose file has types. Those decide the precision, which no signature shows.
+    /// The SHA-256 of the sample file, if it has column types. They decide the precision, which no signature shows.
     typed_sample: Option<Vec<u8>>,
 }
 

@@ -1,5 +1,5 @@
-//! The keys of `starling.json`, and how a release inherits each. Options are written only through this list, so a new
-//! one cannot lack its rule.
+//! The keys of `starling.json`, and whether a new version inherits each from the live version. Options are written
+//! only through this list, so every new option needs an inheritance rule.
 
 use starling_engine::bundle::STEPS_OPTION;
 use starling_engine::gpu::gpu_options::GPU_OPTIONS_KEY;
@@ -15,7 +15,7 @@ pub enum Inheritance {
     Never,
     /// The option describes the training data, so a release of another file stops until it is given again.
     StatedAgain,
-    /// The option describes the old file, and the new one can confirm it.
+    /// The option describes the old model file, and is inherited only if the new file confirms it.
     IfItHolds,
 }
 

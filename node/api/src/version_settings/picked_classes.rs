@@ -1,4 +1,5 @@
-//! Updates each index in an inherited output map to the position of its class in the new file. Pure.
+//! Keeps an inherited output map correct if a retrained model orders its classes differently. An entry such as
+//! `probabilities[2]` is updated to the position of the same class in the new model. Does no I/O.
 
 use serde_json::Value;
 use starling_domain::models::OutputClasses;
@@ -135,7 +136,7 @@ fn described(matrix: &OutputClasses) -> String {
     }
 }
 
-/// The flags replace the whole map.
+/// Formats every entry as a `--map-output` flag, because those flags replace the entire map.
 fn as_flags(map: &Value) -> String {
     let flag = |(name, entry): (&String, &Value)| {
         let data_type =

@@ -1,4 +1,5 @@
 //! Compares the predictions of one day with those of earlier days, by the shares of classes or by a mean score.
+//! The age of a row is the number of full days between its time and the end of the checked period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -20,7 +21,7 @@ use crate::ScoringError;
 const DAY: Duration = Duration::from_hours(24);
 const CLASSES_MAX: usize = 100;
 const CLASS_CHARACTERS_MAX: usize = 64;
-/// These rows show which outputs there are, and of which kind.
+/// Number of rows that are read to find the outputs and their types.
 const PROBED_ROWS: usize = 200;
 
 impl<Query, Error> LoggedRows<'_, Query>

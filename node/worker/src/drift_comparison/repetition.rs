@@ -1,4 +1,5 @@
-//! Lets p-values count requests instead of rows if values repeat within requests, since the tests assume independent rows.
+//! Corrects the sample sizes of drift tests, which assume independent rows. If a column has the same value in all
+//! rows of a request, the p-values count requests instead of rows.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -31,7 +32,7 @@ impl Repetition {
         self.columns.iter().any(|name| names_column(name, column))
     }
 
-    /// `None` if the column cannot be compared.
+    /// The number by which the sample size is divided. `None` if the column cannot be compared.
     fn divisor(&self, column: &str) -> Option<f64> {
         let is_comparable = !self.has_few_requests || !self.repeats(column);
         is_comparable.then_some(1.0 + self.sampled_share * (self.request_rows - 1.0))
@@ -41,7 +42,8 @@ impl Repetition {
         Some(Divisors { reference: earlier.divisor(column)?, current: self.divisor(column)? })
     }
 
-    /// A training table repeats the same columns as the requests.
+    /// The divisors for a comparison with a training table, which is assumed to repeat the same columns as
+    /// requests.
     pub(super) fn against_table(&self, rows: u64, column: &str) -> Option<Divisors> {
         let most = if self.repeats(column) { rows as f64 / ROWS_MIN as f64 } else { 1.0 };
         Some(Divisors { reference: self.request_rows.min(most).max(1.0), current: self.divisor(column)? })
@@ -53,7 +55,7 @@ where
     Query: AsyncFn(String) -> Result<NamedTempFile, Error>,
     Error: From<ScoringError> + From<RowsError> + Display,
 {
-    /// Probes the first rows of some requests.
+    /// Finds the columns that repeat within requests, from the first rows of some requests.
     pub(super) async fn find_repetition(
         &self,
         selected: &Selected<'_>,

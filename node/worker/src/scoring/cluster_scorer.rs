@@ -1,4 +1,5 @@
-//! A stream's connections to a cluster, and what it knows about its model there.
+//! Holds a stream job's connections to the cluster, and caches its model's request schema. A group is one attempt
+//! to score a batch of messages. Nodes count and log its requests only when the job confirms it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -49,9 +50,9 @@ pub struct ClusterScorer {
     confirmed: HashSet<String>,
     /// Ordinals of the other versions that have answered in this group.
     unconfirmed: Mutex<HashSet<String>>,
-    /// Keyed by version ordinal.
+    /// The output ranks of each version, keyed by the version's ordinal (its sequence number).
     ranks: HashMap<String, Arc<OutputRanks>>,
-    /// Requests of one group are counted together, once their responses are written.
+    /// The id of the current group.
     group: String,
 }
 
@@ -132,8 +133,8 @@ impl ClusterScorer {
         }
     }
 
-    /// Whether the group was read by an outdated schema. That can be so if a message was refused, or if a version has
-    /// answered for the first time.
+    /// Whether the group's messages were parsed with an outdated schema. This is checked if a message was refused,
+    /// or if a version has responded for the first time.
     pub(super) async fn is_outdated(&mut self, has_refusals: bool) -> Result<bool, String> {
         let versions = std::mem::take(self.unconfirmed.get_mut());
         if (has_refusals || !versions.is_empty())

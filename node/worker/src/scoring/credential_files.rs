@@ -1,4 +1,4 @@
-//! Notices when a stream's properties, or the certificates and keys that they name, are replaced.
+//! Detects changes to a stream's Kafka properties, and to the certificates and keys that they name.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ use super::stream::properties;
 
 pub struct CredentialFiles {
     properties: Option<PathBuf>,
-    /// `None` if they could not be read.
+    /// The properties and the files that they name, as first read. `None` if they could not be read.
     contents: Option<Vec<Vec<u8>>>,
     has_warned: bool,
 }

@@ -39,7 +39,7 @@ pub struct ModelFile {
     pub may_be_code: bool,
     /// Maximum number of rows in one call, instead of the version's setting.
     pub max_batch: Option<u32>,
-    /// Without it, a remote version is refused.
+    /// How to reach a remote version's service. If `None`, a remote version is refused.
     pub remote: Option<RemoteAccess>,
 }
 
@@ -61,7 +61,7 @@ pub struct LocalScorer {
     path: PathBuf,
     model: LocalModel,
     inputs: Vec<ColumnSpec>,
-    /// Set if `inputs` has another form of this matrix than the model's signature has.
+    /// Set if `inputs` has this matrix as separate columns and the signature has it as one tensor, or the reverse.
     other_form: Option<NamedMatrix>,
     outputs: Vec<ColumnSpec>,
     /// The request parameters of all rows of a table.
@@ -225,7 +225,7 @@ impl LocalScorer {
         )?)
     }
 
-    /// Names at most `top` factors of each row.
+    /// Returns at most `top` SHAP values (factors) for each row.
     pub fn explain(
         &self,
         explainer: &Explainer,

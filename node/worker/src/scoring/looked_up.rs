@@ -1,4 +1,4 @@
-//! Suggests a join for a table that lacks inputs which requests get from lookups.
+//! Suggests a join if a batch input table is missing inputs that online requests get from a feature store lookup.
 
 use starling_control::lookups::LookedUpColumns;
 use starling_rows::mapping::MapOptions;

@@ -1,5 +1,6 @@
-//! Reads the messages of a batch. Those with the same fields share columns if their values need no conversion, which
-//! costs much less than a request for each. [`read_message`] reads all others.
+//! Parses a batch of stream messages. Messages with the same fields become rows of one table if their values need
+//! no conversion, which costs much less than a request for each. [`read_message`] reads all others. A feed is the
+//! set of message fields that make one input tensor.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ pub(super) struct MessageTable {
     pub indexes: Vec<usize>,
     columns: Vec<Column>,
     kept_names: Arc<[String]>,
-    /// The JSON of those fields, row by row, and where each value ends.
+    /// The JSON of the copied fields, row by row, and the offset at which each value ends.
     kept: (String, Vec<usize>),
 }
 
@@ -53,7 +54,7 @@ struct KnownNames {
     names: Vec<String>,
     layout: Result<MessageLayout, String>,
     kept_names: Arc<[String]>,
-    /// Indexes of the feeds that have the type of their value.
+    /// Indexes of the feeds without a declared type, whose type is inferred from each value.
     untyped: Vec<usize>,
     /// One for each combination of those types.
     tables: Vec<MessageTable>,
@@ -70,7 +71,7 @@ impl<'a> MessageReader<'a> {
         Self { schema, options, known: Vec::new() }
     }
 
-    /// Returns the request of a message, unless it has become a row of a table. It can only if it has a `index`.
+    /// Returns the request of a message, or `None` if the message was added to a table, which requires an `index`.
     pub(super) fn read(
         &mut self,
         message: &[u8],

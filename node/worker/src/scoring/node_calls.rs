@@ -22,7 +22,8 @@ use starling_timing::Backoff;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-/// A core of the node reads a call of `InferAll` as a whole, while others wait.
+/// Size limit for grouping requests in one `InferAll` call. The node's core serves nothing else while it decodes
+/// one.
 const REQUESTS_BYTES: usize = 64 << 10;
 /// Maximum protobuf overhead of a request or a key in a call: its field number and its length.
 const FIELD_BYTES: usize = 8;
@@ -77,19 +78,19 @@ async fn until_answered(
     mut retries: Retries,
     mut attempt: impl AsyncFnMut(&[usize]) -> Result<(Vec<usize>, String), CallError>,
 ) -> Result<(), CallError> {
-    let mut open = Vec::from_iter(0..count);
+    let mut pending = Vec::from_iter(0..count);
     loop {
-        let (left, reason) = attempt(&open).await?;
-        if left.is_empty() {
+        let (still_pending, reason) = attempt(&pending).await?;
+        if still_pending.is_empty() {
             return Ok(());
         }
-        if left.len() < open.len() {
+        if still_pending.len() < pending.len() {
             retries = Retries { timeout: retries.timeout, ..Retries::new() };
             sleep(RETRY_DELAY_MIN).await;
         } else if !retries.wait().await {
             return Err(CallError::Refused(reason));
         }
-        open = left;
+        pending = still_pending;
     }
 }
 
@@ -153,18 +154,18 @@ pub(super) async fn answer_requests(
         first += count;
         until_answered(count, Retries::new(), async |open: &[usize]| {
             let attempts = infer(connection, open.iter().map(|at| requests[*at].clone()).collect()).await?;
-            let mut left = Vec::new();
+            let mut still_pending = Vec::new();
             let mut reason = String::new();
             for (at, attempt) in open.iter().zip(attempts) {
                 match attempt {
                     Ok(answer) => answers[*at] = Some(answer),
                     Err(refusal) => {
-                        left.push(*at);
+                        still_pending.push(*at);
                         reason = refusal;
                     }
                 }
             }
-            Ok((left, reason))
+            Ok((still_pending, reason))
         })
         .await?;
     }
@@ -211,7 +212,7 @@ pub(super) struct RowAnswers {
     pub rows: Vec<usize>,
     /// A response has one row for each.
     pub result: MessageResult,
-    /// Both are empty, or have a text for each row.
+    /// The prediction ids. This list and `defaults` are empty, or have a string for each row.
     pub decisions: Vec<String>,
     pub defaults: Vec<String>,
 }
@@ -231,7 +232,7 @@ pub(super) async fn answer_rows(
         };
         let call = InferRowsRequest { request, keys: open.iter().map(|at| keys[*at].clone()).collect() };
         // A node leaves out the rows beyond the rate limit of a token.
-        let mut left = Vec::from_iter(open.iter().copied().map(Some));
+        let mut unanswered = Vec::from_iter(open.iter().copied().map(Some));
         let mut reason = "the rate limit is reached".to_owned();
         let mut has_answers = false;
         let called = async {
@@ -242,8 +243,10 @@ pub(super) async fn answer_rows(
                 has_answers = true;
                 match attempt_of(answer.unwrap_or_default()) {
                     Ok(result) => {
-                        let rows =
-                            rows.iter().map(|row| left.get_mut(*row as usize)?.take()).collect::<Option<_>>();
+                        let rows = rows
+                            .iter()
+                            .map(|row| unanswered.get_mut(*row as usize)?.take())
+                            .collect::<Option<_>>();
                         let rows =
                             rows.ok_or_else(|| Status::internal("the node has returned a row twice"))?;
                         take(RowAnswers { rows, result, decisions, defaults });
@@ -256,13 +259,13 @@ pub(super) async fn answer_rows(
         if let Err(status) = called.await {
             match attempt_of_call(&status, has_answers, false)? {
                 Ok(result) => {
-                    let rows = left.drain(..).flatten().collect();
+                    let rows = unanswered.drain(..).flatten().collect();
                     take(RowAnswers { rows, result, decisions: Vec::new(), defaults: Vec::new() });
                 }
                 Err(refusal) => reason = refusal,
             }
         }
-        Ok((left.into_iter().flatten().collect(), reason))
+        Ok((unanswered.into_iter().flatten().collect(), reason))
     })
     .await
 }

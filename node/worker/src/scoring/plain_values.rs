@@ -1,5 +1,5 @@
-//! Reads JSON values that have the type and size of their input, faster than the reader of requests does. Whatever needs
-//! a conversion is left to that reader.
+//! Fast path that parses the JSON values of stream messages if they already have the type and size of their input.
+//! Values that need a conversion are left to the general request parser.
 
 use starling_rows::model::Element;
 use starling_tensors::bytes_elements;
@@ -7,7 +7,7 @@ use starling_tensors::decimals::leading_decimal;
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::missing::MISSING_TEXT;
 
-/// The type of a pass-through field or a lookup key with this value, if it is one of the usual two.
+/// Infers the type of a pass-through field or a lookup key. `None` unless the value is a string or an integer.
 pub(super) fn own_type(value: Json<'_>) -> Option<Element> {
     match value.kind() {
         JsonKind::String => Some(Element::Bytes),

@@ -1,4 +1,5 @@
 //! Calls the service of a remote version through a node, from a worker or a command.
+//! A remote version is a model version whose predictions come from an external service.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -21,6 +22,7 @@ use crate::ScoringError;
 /// A service that is overloaded or down is retried for this long. That is safe, because it has no side
 /// effects.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The shortest and the longest delay between retries.
 const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 #[derive(Clone)]

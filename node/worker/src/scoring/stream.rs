@@ -21,13 +21,13 @@ pub async fn run(
     on_hang: fn() -> !,
 ) -> Result<(), RowsError> {
     let run = move || {
-        let mut before = 0;
-        let mut at = Instant::now();
+        let mut previous_messages = 0;
+        let mut reported_at = Instant::now();
         let mut report = |status: &StreamStatus| {
-            let seconds = at.elapsed().as_secs_f64().max(0.001);
-            let per_second = ((status.messages - before) as f64 / seconds) as u64;
-            before = status.messages;
-            at = Instant::now();
+            let seconds = reported_at.elapsed().as_secs_f64().max(0.001);
+            let per_second = ((status.messages - previous_messages) as f64 / seconds) as u64;
+            previous_messages = status.messages;
+            reported_at = Instant::now();
             let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref reason, .. } = *status;
             let partitions = partitions.clone();
             let reason = reason.clone();
@@ -44,7 +44,7 @@ pub async fn run(
     ended.unwrap_or_else(|panic| Err(RowsError::Refused(panic.to_string())))
 }
 
-/// The text has already been checked.
+/// Parses the position at which a stream starts to read. The text has already been validated.
 pub fn start(text: Option<&str>) -> Start {
     match text {
         Some("latest") => Start::Latest,

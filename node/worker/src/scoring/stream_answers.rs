@@ -27,6 +27,7 @@ const HEADERS: [(&str, &str); 4] = [
     ("starling_defaults", DEFAULTS_HEADER),
 ];
 
+/// The format of an output message.
 pub(super) enum Form {
     /// The fields of the message, with the response.
     Row(KeptFields),
@@ -69,11 +70,11 @@ pub(super) fn write(
         Err(reason) => Some(Outgoing::Refused(reason)),
     };
     // `None` represents a row.
-    let others: Vec<Option<Outgoing>> = forms.into_iter().zip(answers).map(&mut finish).collect();
+    let non_rows: Vec<Option<Outgoing>> = forms.into_iter().zip(answers).map(&mut finish).collect();
     let written = write_rows(&rows).into_iter().zip(&rows);
     let mut written = written.map(|(value, (_, answer))| outgoing(value, headers(answer)));
     let not_written = || Outgoing::Refused("it was not written".to_owned());
-    others.into_iter().map(|other| other.or_else(|| written.next()).unwrap_or_else(not_written)).collect()
+    non_rows.into_iter().map(|other| other.or_else(|| written.next()).unwrap_or_else(not_written)).collect()
 }
 
 /// Writes the responses to similar rows together, which costs much less.
@@ -98,11 +99,11 @@ fn write_group(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
 fn joined(rows: &[Row]) -> ModelInferResponse {
     let Some((_, first)) = rows.first() else { return ModelInferResponse::default() };
     let output = |output: &InferOutputTensor| {
-        let of_row = match &output.shape[..] {
-            [1, of_row @ ..] => of_row,
-            complete => complete,
+        let row_shape = match &output.shape[..] {
+            [1, row_shape @ ..] => row_shape,
+            full_shape => full_shape,
         };
-        InferOutputTensor { shape: [&[rows.len() as i64][..], of_row].concat(), ..output.clone() }
+        InferOutputTensor { shape: [&[rows.len() as i64][..], row_shape].concat(), ..output.clone() }
     };
     let raw = |index: usize| match rows {
         [(_, alone)] => alone.raw_output_contents[index].clone(),

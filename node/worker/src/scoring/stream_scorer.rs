@@ -193,15 +193,15 @@ impl StreamScorer {
         Ok(results)
     }
 
-    /// Uses all cores, here or of the node.
+    /// Splits the batch into parts and scores them in parallel, to use the cores of this machine or of the node.
     fn score_in_parts(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, CallError> {
         let parts = match &self.model {
             ModelLocation::Cluster(cluster) => cluster.connections().len(),
             ModelLocation::Here(_) => super::pipeline::threads(),
         };
-        let for_each = incoming.len().div_ceil(parts).max(1);
+        let part_size = incoming.len().div_ceil(parts).max(1);
         std::thread::scope(|scope| {
-            let parts = incoming.chunks(for_each).enumerate();
+            let parts = incoming.chunks(part_size).enumerate();
             let parts = parts.map(|(part, messages)| scope.spawn(move || self.score_part(part, messages)));
             let parts: Vec<_> = parts.collect();
             let mut answers = Vec::with_capacity(incoming.len());
@@ -224,13 +224,13 @@ impl StreamScorer {
             }
         }
         for table in reader.into_tables() {
-            let left = match &self.model {
+            let unscored_rows = match &self.model {
                 ModelLocation::Cluster(cluster) => {
                     self.score_table((cluster, &cluster.connections()[part]), &table, incoming, &mut results)?
                 }
                 ModelLocation::Here(_) => (0..table.indexes.len()).collect(),
             };
-            singles.extend(left.into_iter().map(|row| Single {
+            singles.extend(unscored_rows.into_iter().map(|row| Single {
                 index: table.indexes[row],
                 request: table.request(row..row + 1),
                 form: Form::Row(table.kept(row)),
@@ -376,7 +376,7 @@ async fn answer_singles(
     let (open, requests): (Vec<_>, Vec<_>) = open.unzip();
     open.into_iter()
         .zip(answer_requests(connection, &requests).await?)
-        .for_each(|(index, it)| *index = Some(it));
+        .for_each(|(slot, it)| *slot = Some(it));
     Ok(answers.into_iter().flatten().collect())
 }
 

@@ -50,7 +50,8 @@ type Categories = Vec<(usize, CategoryCodes)>;
 enum Features {
     /// The features are the columns. A number may represent a missing value.
     Columns(Categories, Option<f32>),
-    /// The plan of a Python model makes them, each from one of these columns.
+    /// The compiled pipeline (plan) of a Python model computes the features. The list has each feature's input
+    /// column.
     Planned(Box<Plan>, Vec<usize>),
 }
 
@@ -132,7 +133,7 @@ impl PreparedTrees {
         numbers(rows, &self.trees, &self.features, pick)
     }
 
-    /// The output for such a row.
+    /// Predicts a row that [`Self::numbers`] has returned.
     pub(super) fn answer(&self, row: &[f64]) -> Vec<f64> {
         self.trees.predict(row)
     }

@@ -64,19 +64,19 @@ impl ShapleyWalk<'_> {
     /// Returns the value of each player as the sum over these background rows.
     pub(super) fn values(&self, background: Rows) -> Vec<f64> {
         let columns = self.players.iter().map(|player| player + 1).fold(self.row.len(), usize::max);
-        let mut way = DecisionPath {
+        let mut path = DecisionPath {
             sides: vec![Side::Either; columns],
             from_row: 0,
             from_background: 0,
             values: vec![0.0; columns],
         };
         for root in &self.trees.roots {
-            self.below(*root, background, &mut way);
+            self.below(*root, background, &mut path);
         }
-        way.values
+        path.values
     }
 
-    fn below(&self, next: Branch, rows: Rows, way: &mut DecisionPath) -> Below {
+    fn below(&self, next: Branch, rows: Rows, path: &mut DecisionPath) -> Below {
         if rows == 0 {
             return Below::default();
         }
@@ -85,38 +85,40 @@ impl ShapleyWalk<'_> {
             Branch::Leaf(leaf) => {
                 let weight = self.trees.weight(leaf, self.sum) * f64::from(rows.count_ones());
                 return Below {
-                    for_row: weight * self.shares.get(way.from_row, way.from_background),
-                    against_background: weight * self.shares.get(way.from_background, way.from_row),
+                    for_row: weight * self.shares.get(path.from_row, path.from_background),
+                    against_background: weight * self.shares.get(path.from_background, path.from_row),
                 };
             }
         };
         let split = &self.trees.splits[index];
         let passing = self.passing[index] & rows;
-        let (own, other, together) = if split.passes(self.row) {
+        let (row_branch, other_branch, together) = if split.passes(self.row) {
             (split.passed, split.failed, passing)
         } else {
             (split.failed, split.passed, rows & !passing)
         };
         let separate = rows & !together;
         let player = self.players[split.column];
-        match way.sides[player] {
-            Side::Row => self.below(own, rows, way),
-            Side::Background => self.below(own, together, way) + self.below(other, separate, way),
+        match path.sides[player] {
+            Side::Row => self.below(row_branch, rows, path),
+            Side::Background => {
+                self.below(row_branch, together, path) + self.below(other_branch, separate, path)
+            }
             Side::Either => {
-                let undecided = self.below(own, together, way);
+                let undecided = self.below(row_branch, together, path);
                 if separate == 0 {
                     return undecided;
                 }
-                way.sides[player] = Side::Row;
-                way.from_row += 1;
-                let with_row = self.below(own, separate, way);
-                way.from_row -= 1;
-                way.sides[player] = Side::Background;
-                way.from_background += 1;
-                let with_background = self.below(other, separate, way);
-                way.from_background -= 1;
-                way.sides[player] = Side::Either;
-                way.values[player] += with_row.for_row - with_background.against_background;
+                path.sides[player] = Side::Row;
+                path.from_row += 1;
+                let with_row = self.below(row_branch, separate, path);
+                path.from_row -= 1;
+                path.sides[player] = Side::Background;
+                path.from_background += 1;
+                let with_background = self.below(other_branch, separate, path);
+                path.from_background -= 1;
+                path.sides[player] = Side::Either;
+                path.values[player] += with_row.for_row - with_background.against_background;
                 undecided + with_row + with_background
             }
         }

@@ -1,4 +1,5 @@
-//! The shapes of inputs for which an engine is built. Pure.
+//! Builds TensorRT's optimization profile: the range of input shapes that an engine accepts. An open axis is a
+//! dynamic one, declared as -1. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -29,7 +29,7 @@ use crate::tensor::input_rules::InputRules;
 pub(crate) const ENSEMBLE: &str = "TreeEnsemble";
 /// Operators that exporters put around an ensemble. The comparison shows whether they change a value.
 const WRAPPERS: [&str; 8] = ["Cast", "Concat", "Constant", "Identity", "Mul", "Reshape", "Squeeze", "ZipMap"];
-/// Enough for a block and for a few rows that are walked.
+/// Enough rows to test both kernels: one block of 128, and a few for the walk kernel.
 const COMPARED_ROWS: usize = 132;
 const COLUMNS_MAX: usize = 1 << 16;
 const TOLERANCE: f64 = 1e-5;

@@ -1,4 +1,4 @@
-//! Finds the ensemble of a graph, and the columns that reach it as they are.
+//! Finds the tree ensemble of an ONNX graph, and the input columns that reach it unchanged.
 
 use starling_domain::Signature;
 use starling_domain::models::DataType;

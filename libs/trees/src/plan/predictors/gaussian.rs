@@ -9,7 +9,7 @@ use crate::plan::data::{Data, Number, Section, floats, require};
 use crate::plan::features::Refusal;
 use crate::plan::sparse::Features;
 
-/// Typical rows are this many standard deviations from the mean of a class.
+/// The test rows of `typical` are these numbers of standard deviations from the mean of a class.
 const DEVIATIONS: [f64; 5] = [0.0, -1.0, 1.0, -2.0, 2.0];
 
 #[derive(Deserialize)]

@@ -20,7 +20,8 @@ pub(in crate::plan) struct StoredLinear {
 pub(in crate::plan) struct Linear {
     /// A row for each feature.
     weights: Vec<f64>,
-    /// The sums for the baseline of the features.
+    /// The weighted sums of the baseline row, which has each feature's default value. A row adds only its
+    /// differences.
     of_baseline: Vec<f64>,
     /// The intercepts, which are added last.
     bases: Vec<f64>,

@@ -104,7 +104,7 @@ impl Predictor {
         }
     }
 
-    /// Fewer rows than these take longer for each row.
+    /// The smallest batch size at which the predictor reaches its full speed per row.
     pub(super) fn block_rows(&self) -> usize {
         if let Self::Trees(trees) = self { trees.block_rows() } else { 1 }
     }
@@ -123,7 +123,7 @@ impl Predictor {
         Ok(scores)
     }
 
-    /// The values of a feature in up to `count` rows that are like the training data; empty if it knows no such rows.
+    /// The values of a feature in up to `count` rows like the training data; empty if the predictor stores none.
     pub(super) fn typical_values(&self, feature: usize, count: usize) -> Vec<f64> {
         let spread = |rows: usize| (0..rows).step_by(rows.div_ceil(count).max(1));
         match self {

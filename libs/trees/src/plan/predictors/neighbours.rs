@@ -1,4 +1,5 @@
-//! Nearest neighbours. The scores are the mean of their targets, or the share of each class among them.
+//! Predicts with k nearest neighbours. The scores are the mean of their targets, or the share of each class among
+//! them.
 
 use serde::Deserialize;
 

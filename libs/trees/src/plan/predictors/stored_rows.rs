@@ -1,4 +1,4 @@
-//! Rows of the training data, with each of which a model compares the row that it scores.
+//! The training rows that an SVM or a nearest-neighbour model compares with each input row.
 
 use serde::Deserialize;
 
@@ -11,7 +11,7 @@ use crate::plan::features::Refusal;
 use crate::plan::sparse::Features;
 use crate::{TreeError, invalid};
 
-/// Rows that share one pass over the stored rows.
+/// Number of input rows that share one pass over the stored rows.
 const TOGETHER: usize = 4;
 
 #[derive(Deserialize)]
@@ -119,7 +119,7 @@ impl StoredRows {
         }
     }
 
-    /// Gives each row of the chunk its measure with each stored row.
+    /// Calls `take` for each row of the chunk, with its distances to all stored rows, or its dot products.
     pub(super) fn for_each_row(
         &self,
         measure: Measure,
@@ -136,19 +136,21 @@ impl StoredRows {
             }
             Self::Sparse { by_feature, squares } => (by_feature, squares),
         };
-        let mut found = vec![0.0; squares.len()];
+        let mut results = vec![0.0; squares.len()];
         features.for_each_row(chunk, |entries| {
-            found.fill(0.0);
+            results.fill(0.0);
             for (feature, value) in entries.iter().filter(|(_, value)| *value != 0.0) {
                 let rows = by_feature.get(*feature as usize);
-                rows.iter().for_each(|(row, stored)| found[*row as usize] += value * stored);
+                rows.iter().for_each(|(row, stored)| results[*row as usize] += value * stored);
             }
             if measure == Measure::SquaredDistance {
-                let own: f64 = entries.iter().map(|(_, value)| value * value).sum();
-                let pairs = found.iter_mut().zip(squares);
-                pairs.for_each(|(product, square)| *product = (own - 2.0 * *product + square).max(0.0));
+                let squared_norm: f64 = entries.iter().map(|(_, value)| value * value).sum();
+                let pairs = results.iter_mut().zip(squares);
+                pairs.for_each(|(product, square)| {
+                    *product = (squared_norm - 2.0 * *product + square).max(0.0)
+                });
             }
-            take(&mut found);
+            take(&mut results);
         })
     }
 }

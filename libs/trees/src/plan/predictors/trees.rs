@@ -1,4 +1,5 @@
-//! Gives trees the features that they test, and no others.
+//! Scores the tree ensemble of a compiled pipeline, and passes it only the features that its splits test. Computed
+//! features have a value in every row. Sparse features (categories, text terms) mostly have a default value.
 
 use crate::groups::Groups;
 use crate::heap::bytes_of;
@@ -22,13 +23,13 @@ pub(in crate::plan) struct Trees {
     columns: Vec<Option<u32>>,
     /// Number of tested features that are computed.
     computed: usize,
-    /// The baseline of the sparse ones.
+    /// The default value of each tested sparse feature.
     baseline: Vec<f64>,
     is_by_row: bool,
 }
 
 impl Trees {
-    /// Leaves `trees` as it found them.
+    /// Renumbers the columns of `trees` to compile them, and then restores the numbers.
     pub(super) fn new(trees: &mut Ensemble, features: &Features, data: &Data<'_>) -> Result<Self, TreeError> {
         require(trees.splits.iter().all(|split| split.column < features.len()), "a split tests no feature")?;
         let mut is_tested = vec![false; features.len()];

@@ -1,4 +1,5 @@
 //! Splits a text into terms, which are n-grams of its words or characters, as scikit-learn's vectorizers do.
+//! A unit is one element of an n-gram: a word or a character.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -84,7 +85,8 @@ impl Joined {
         self.push(character.encode_utf8(&mut [0; 4]).as_bytes());
     }
 
-    /// `gap` bytes follow each unit, and belong to none. Only [`Self::clear`] may come next.
+    /// Passes each n-gram to `take`. `gap` separator bytes follow each unit. Only [`Self::clear`] may be called
+    /// next.
     fn ngrams(&mut self, lengths: RangeInclusive<usize>, gap: usize, take: &mut impl FnMut(&[u8])) {
         self.starts.push(self.bytes.len());
         for length in lengths {
@@ -183,7 +185,7 @@ impl Analyzer {
         });
     }
 
-    /// Up to about `count` characters that it treats in different ways.
+    /// Returns up to about `count` test characters that the analyzer treats in different ways.
     pub(super) fn characters(&self, count: usize) -> Vec<char> {
         self.classes.examples().chain(self.replacements.examples(count)).collect()
     }

@@ -1,4 +1,5 @@
-//! The tables about characters that Python has exported. Rust's own follow another version of Unicode.
+//! Classifies and normalises characters for text vectorizers. The tables are exported from Python, because Rust's
+//! follow another version of Unicode.
 
 use foldhash::HashMap;
 use serde::Deserialize;
@@ -22,7 +23,7 @@ pub(super) struct StoredClasses {
     classes: Section,
 }
 
-/// Gives each character a byte.
+/// Maps each character to a one-byte class, such as white space or word character.
 #[derive(Debug)]
 pub(super) struct Classes {
     starts: Vec<u32>,
@@ -110,7 +111,7 @@ impl Replacements {
         Ok(Self { of_ascii, others, drops_others: stored.drops_others, final_sigma })
     }
 
-    /// `replaced` becomes UTF-8 again.
+    /// Overwrites `replaced` with the normalised text, which is valid UTF-8.
     pub(super) fn apply(&self, text: &str, replaced: &mut Vec<u8>) {
         replaced.clear();
         if text.is_ascii() {

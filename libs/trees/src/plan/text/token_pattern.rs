@@ -1,4 +1,5 @@
-//! Finds the words of a text in the classes of its characters. The two usual patterns need no regular expression.
+//! Finds the words of a text by a vectorizer's `token_pattern`. The pattern runs on one class byte per character,
+//! instead of on the text. The two usual patterns need no regular expression.
 
 use std::ops::Range;
 
@@ -23,7 +24,7 @@ pub(super) enum TokenPattern {
 }
 
 impl TokenPattern {
-    /// `classes` are all that a character can have.
+    /// `classes` lists every class that a character can have.
     pub(super) fn new(pattern: &str, classes: &[u8]) -> Result<Self, TreeError> {
         // `\b\d\d+\b` is stored with the same text as the default, and has a third class for letters.
         if let Some((_, shortest)) = USUAL.iter().find(|(usual, _)| *usual == pattern)
