@@ -309,6 +309,8 @@ class Record(unittest.TestCase):
         self.node = Node("--record-interval", "1s")
         self.addCleanup(self.node.stop)
         self.declare("{}")
+        # Only v1 names its classes, so only its outputs are compared. A random split could leave it too few rows.
+        self.node.run("route", "set", "digits", "v1=100")
         self.ask(100)
         self.query("SELECT 1 FROM digits")
         repeat_three_days_earlier(self.node.data / "record/tables/digits")
