@@ -35,5 +35,8 @@ impl ModelSession {
 /// `None` after a timeout.
 fn run_one_row(session: &mut ModelSession, limit: Duration) -> Option<Result<(), RunError>> {
     session.fill_with_samples(0..1_usize);
-    with_time_limit(limit, |stop| (!stop.has_ended()).then_some(session.run(stop).map(drop)))?
+    with_time_limit(limit, |stop| {
+        let result = session.run(stop).map(drop);
+        (!stop.has_ended()).then_some(result)
+    })?
 }

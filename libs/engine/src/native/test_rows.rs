@@ -158,10 +158,10 @@ pub(super) fn from_reference(inputs: &[TensorSpec], json: &[u8]) -> Option<Vec<C
         }
     }
     let rows: Vec<Vec<Cell>> = serde_json::from_slice(json).ok()?;
-    let is_integer =
+    let is_complete =
         |row: &Vec<Cell>| row.len() == inputs.len() && inputs.iter().all(|spec| width(spec) == 1);
     let table =
-        rows.iter().map(|row| is_integer(row).then(|| row.iter().zip(inputs).map(value).collect())?);
+        rows.iter().map(|row| is_complete(row).then(|| row.iter().zip(inputs).map(value).collect())?);
     let table: Vec<Vec<Value<'_>>> = table.collect::<Option<_>>()?;
     Some(table.chunks(REQUEST_ROWS).map(|rows| request(inputs, rows)).collect())
 }
