@@ -178,7 +178,7 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
     def test_what_is_no_table_is_named(self):
         for content, reason in [
             (b"PK\x03\x04....", "the workbook cannot be read"),
-            ("name,fee\n\u015e\u0131,5\n".encode("cp1254"), "line 2 is neither UTF-8 nor UTF-16; --csv encoding="),
+            ("name,fee\n\u015e\u0131,5\n".encode("cp1254"), "line 2 is neither UTF-8 nor UTF-16; if the file was saved on Windows, try --csv encoding="),
             (b"[1, 2]", "the file is a JSON list, but not of objects"),
             (b'[{"customer_id": 1},', "its JSON list has no end"),
             (b"", "it is empty"),
