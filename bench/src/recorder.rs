@@ -147,9 +147,10 @@ impl Recorder {
         self.processor_time += other.processor_time;
         merge_latencies(&mut self.latencies, &other.latencies);
         for (code, failures) in &other.failures {
-            let of_code = self.failures.entry(*code);
-            of_code.or_insert_with(|| FailureGroup { count: 0, example: failures.example.clone() }).count +=
-                failures.count;
+            let failure_entry = self.failures.entry(*code);
+            failure_entry
+                .or_insert_with(|| FailureGroup { count: 0, example: failures.example.clone() })
+                .count += failures.count;
         }
         self.fill_up_to(other.slices.len());
         for (slice, others) in self.slices.iter_mut().zip(&other.slices) {

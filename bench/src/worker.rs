@@ -106,14 +106,14 @@ pub(crate) async fn run(
 }
 
 async fn closed_loop(task: ThreadTask, connections: ThreadConnections, clock: Arc<RunClock>, clients: usize) {
-    let of_clients: Vec<Connection> = match connections {
+    let client_connections: Vec<Connection> = match connections {
         ThreadConnections::Grpc(shared) => {
             shared.into_iter().cycle().take(task.share(clients)).map(Connection::Grpc).collect()
         }
         ThreadConnections::Rest(own) => own.into_iter().map(Connection::Rest).collect(),
     };
     let mut running = JoinSet::new();
-    for (client, mut connection) in of_clients.into_iter().enumerate() {
+    for (client, mut connection) in client_connections.into_iter().enumerate() {
         let task = task.clone();
         let clock = clock.clone();
         running.spawn(async move {

@@ -26,8 +26,8 @@ pub struct TestAlertmanager {
 
 impl TestAlertmanager {
     /// Starts an Alertmanager that posts to this local port.
-    pub async fn start(site: &TestPaths, receiver_port: u16) -> Result<Self> {
-        let binary = find(site)?;
+    pub async fn start(paths: &TestPaths, receiver_port: u16) -> Result<Self> {
+        let binary = find(paths)?;
         let folder = tempfile::tempdir()?;
         let config = folder.path().join("config.yml");
         let route = "{ receiver: people, group_wait: 1s, group_interval: 1s, repeat_interval: 1h }";
@@ -60,10 +60,10 @@ impl TestAlertmanager {
     }
 }
 
-fn find(site: &TestPaths) -> Result<PathBuf> {
+fn find(paths: &TestPaths) -> Result<PathBuf> {
     let named = std::env::var_os("ALERTMANAGER").map(PathBuf::from);
     let on_path = std::env::var_os("PATH").unwrap_or_default();
-    let fetched = site.checkout.join(".cache/debian/usr/bin").join(NAME);
+    let fetched = paths.checkout.join(".cache/debian/usr/bin").join(NAME);
     let known = named.into_iter().chain(std::env::split_paths(&on_path).map(|folder| folder.join(NAME)));
     match known.chain([fetched]).find(|file| file.is_file()) {
         Some(found) => Ok(found.canonicalize()?),

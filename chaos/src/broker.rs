@@ -41,13 +41,13 @@ pub struct Broker {
 impl Broker {
     /// Starts a broker. Maven downloads it the first time. Clients can reach it only once a proxy listens at
     /// its address.
-    pub fn start(site: &TestPaths) -> Result<Self> {
+    pub fn start(paths: &TestPaths) -> Result<Self> {
         let port = ReservedPort::on(Ipv4Addr::LOCALHOST)?;
         let advertised = ReservedPort::on(Ipv4Addr::LOCALHOST)?;
         let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
         let line = format!("advertised.listeners=PLAINTEXT://127.0.0.1:{}\n", advertised.port);
         std::fs::write(folder.path().join("more.properties"), line)?;
-        let script = site.checkout.join("tests/interop/kafka.sh");
+        let script = paths.checkout.join("tests/interop/kafka.sh");
         let broker = Self { script, folder, port, advertised };
         broker.start_again()?;
         Ok(broker)

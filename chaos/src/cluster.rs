@@ -90,7 +90,7 @@ pub struct TestCluster {
 
 impl TestCluster {
     /// Creates a cluster without nodes.
-    pub fn empty(site: &TestPaths, config: ClusterConfig) -> Result<Self> {
+    pub fn empty(paths: &TestPaths, config: ClusterConfig) -> Result<Self> {
         let root = tempfile::Builder::new()
             .prefix("starling-")
             .tempdir()
@@ -102,7 +102,7 @@ impl TestCluster {
             nodes: Vec::new(),
             kept_ports: Vec::new(),
             network: Network::default(),
-            site: site.clone(),
+            site: paths.clone(),
             config,
             subnet,
             root: Some(root),
@@ -112,8 +112,8 @@ impl TestCluster {
 
     /// Starts a cluster. The first node founds it, and the others join by `--join`. Returns once the cluster
     /// has settled.
-    pub async fn start(site: &TestPaths, config: ClusterConfig, nodes: usize) -> Result<Self> {
-        let mut cluster = Self::empty(site, config)?;
+    pub async fn start(paths: &TestPaths, config: ClusterConfig, nodes: usize) -> Result<Self> {
+        let mut cluster = Self::empty(paths, config)?;
         for node in 0..nodes {
             cluster.add(&[]).await?;
             cluster.nodes[node].ready(START_LIMIT).await?;
@@ -206,9 +206,9 @@ impl TestCluster {
         Ok(Ports { rest: port()?, grpc: port()?, metrics: port()?, peer: port()? })
     }
 
-    /// Nodes that are started from now on run the binary of `site`.
-    pub fn upgrade(&mut self, site: &TestPaths) {
-        self.site = site.clone();
+    /// Nodes that are started from now on run the binary of `paths`.
+    pub fn upgrade(&mut self, paths: &TestPaths) {
+        self.site = paths.clone();
     }
 
     /// Restarts a node with its data and ports, and waits until it is ready.

@@ -72,7 +72,7 @@ pub struct NodeProcess {
 
 impl NodeProcess {
     /// Starts the process. Returns before it listens.
-    pub fn spawn(site: &TestPaths, spec: NodeSpec) -> Result<Self> {
+    pub fn spawn(paths: &TestPaths, spec: NodeSpec) -> Result<Self> {
         std::fs::create_dir_all(&spec.home)
             .with_context(|| format!("cannot create {}", spec.home.display()))?;
         let ready_file = spec.home.join("ready.json");
@@ -81,7 +81,7 @@ impl NodeProcess {
             _ => {}
         }
         let log = open_log(&spec.home)?;
-        let mut command = Command::new(&site.binary);
+        let mut command = Command::new(&paths.binary);
         command
             .arg("serve")
             .arg("--data-dir")
@@ -100,13 +100,13 @@ impl NodeProcess {
         // this variable.
         command.env("STARLING_SHUTDOWN_DELAY", "0s");
         command.args(&spec.args).envs(spec.env.iter().map(|(name, value)| (name, value)));
-        if let Some(library) = &site.onnxruntime {
+        if let Some(library) = &paths.onnxruntime {
             command.env("ORT_DYLIB_PATH", library);
         }
         // The process gets its own group, so that Ctrl-C in a terminal reaches only this program, which then
         // stops the nodes itself.
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
-        let child = command.spawn().with_context(|| format!("cannot start {}", site.binary.display()))?;
+        let child = command.spawn().with_context(|| format!("cannot start {}", paths.binary.display()))?;
         let pid = child
             .id()
             .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
@@ -272,10 +272,10 @@ impl Drop for NodeProcess {
 
 /// Runs `starling` with these arguments until it ends. Returns the exit code, and stdout together with
 /// stderr.
-pub async fn run_to_end(site: &TestPaths, args: &[&str], limit: Duration) -> Result<(Option<i32>, String)> {
-    let mut command = Command::new(&site.binary);
+pub async fn run_to_end(paths: &TestPaths, args: &[&str], limit: Duration) -> Result<(Option<i32>, String)> {
+    let mut command = Command::new(&paths.binary);
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
-    if let Some(library) = &site.onnxruntime {
+    if let Some(library) = &paths.onnxruntime {
         command.env("ORT_DYLIB_PATH", library);
     }
     let output = tokio::time::timeout(limit, command.output())

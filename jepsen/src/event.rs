@@ -77,7 +77,7 @@ pub struct ServedBy {
     pub node_id: u64,
 }
 
-/// From this epoch until that of the next such line, the model's route names no other versions than these.
+/// From this epoch until that of the next such line, the model's route names no versions other than these.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutedVersions {
     pub model: String,

@@ -283,8 +283,8 @@ pub(crate) async fn from_records(
         let index = record.log_index.get();
         let messages = match &record.event {
             Event::Resource(_) => {
-                let of_alerts = alerts::notifications::messages(record);
-                of_alerts.into_iter().chain(automations::notifications::messages(record)).collect()
+                let alert_messages = alerts::notifications::messages(record);
+                alert_messages.into_iter().chain(automations::notifications::messages(record)).collect()
             }
             _ => notify::messages(record, state, history).await?,
         };

@@ -292,8 +292,9 @@ impl Inference {
         let model_id = model.model.id;
         let is_wanted = |example: &ShadowExample| {
             let shadow = example.shadow.id;
-            let is_of_shadow = shadow.model_id == model_id && wanted.is_none_or(|wanted| wanted == shadow);
-            is_of_shadow && example.decision.epoch.get() >= since
+            let is_wanted_shadow =
+                shadow.model_id == model_id && wanted.is_none_or(|wanted| wanted == shadow);
+            is_wanted_shadow && example.decision.epoch.get() >= since
         };
         Ok(self.inner.shadowing.examples().newest(is_wanted, limit))
     }

@@ -210,9 +210,9 @@ mod tests {
     #[test]
     fn the_same_seed_makes_the_same_request_and_another_one_another() {
         let signature = signature(&[("x", "FP32", &[-1, 4])]);
-        let of_seed = |seed| random_request(&signature, &AxisLengths::default(), seed).unwrap();
-        assert_eq!(of_seed(1), of_seed(1));
-        assert_ne!(of_seed(1), of_seed(2));
+        let seeded_request = |seed| random_request(&signature, &AxisLengths::default(), seed).unwrap();
+        assert_eq!(seeded_request(1), seeded_request(1));
+        assert_ne!(seeded_request(1), seeded_request(2));
     }
 
     #[test]

@@ -32,15 +32,15 @@ pub(super) struct Extras {
 }
 
 impl Extras {
-    pub(super) fn prepare(site: &TestPaths, wanted: &[Extra]) -> Result<Self> {
+    pub(super) fn prepare(paths: &TestPaths, wanted: &[Extra]) -> Result<Self> {
         anyhow::ensure!(
-            wanted.is_empty() || site.models.is_dir(),
+            wanted.is_empty() || paths.models.is_dir(),
             "--with needs the models and scripts of a checkout of Starling; run it in one"
         );
         Ok(Self {
             job: wanted.contains(&Extra::Jobs).then(TestJob::prepare).transpose()?,
             #[cfg(feature = "streams")]
-            stream: wanted.contains(&Extra::Streams).then(|| TestStream::prepare(site)).transpose()?,
+            stream: wanted.contains(&Extra::Streams).then(|| TestStream::prepare(paths)).transpose()?,
         })
     }
 

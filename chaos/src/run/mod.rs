@@ -88,7 +88,7 @@ impl Options {
 /// Runs one seed, and fills the report folder. `on_event` gets lines about the progress. An error means that the
 /// run could not be carried out or cannot be trusted, not that a check has failed.
 pub async fn run(
-    site: &TestPaths,
+    paths: &TestPaths,
     options: &Options,
     seed: u64,
     report: &Path,
@@ -102,7 +102,7 @@ pub async fn run(
         duration_s: options.duration.as_secs(),
         faults: kinds(options, &shared_files)?,
         target: options.target,
-        non_voting: testbed::has_flag(site, "--non-voting").await?,
+        non_voting: testbed::has_flag(paths, "--non-voting").await?,
         tls: options.tls,
     });
     let logs =
@@ -110,11 +110,11 @@ pub async fn run(
     let description = describe(options, &schedule);
     on_event(&format!("seed {seed}: {description}"));
 
-    let mut extras = Extras::prepare(site, &options.extras)?;
+    let mut extras = Extras::prepare(paths, &options.extras)?;
     let nodes = schedule.plan.nodes;
     let args = [extras.node_args(), options.node_args.clone()].concat();
     let mut testbed =
-        Box::pin(Testbed::start(site, shared_files, (nodes, schedule.tls), &args, logs)).await?;
+        Box::pin(Testbed::start(paths, shared_files, (nodes, schedule.tls), &args, logs)).await?;
     Box::pin(extras.start(&mut testbed.cluster)).await?;
     let recorder = RunRecorder::create(
         &report.join("history.jsonl"),

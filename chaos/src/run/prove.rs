@@ -23,7 +23,7 @@ pub fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {
 
 /// Each seed gets a folder below `reports`. Returns whether all of them have passed.
 pub async fn prove(
-    site: &TestPaths,
+    paths: &TestPaths,
     options: &Options,
     seeds: RangeInclusive<u64>,
     parallel: usize,
@@ -32,7 +32,7 @@ pub async fn prove(
     std::fs::create_dir_all(reports)?;
     let run_seed = |seed: u64| async move {
         let folder = reports.join(format!("seed-{seed}"));
-        let (has_passed, text) = match Box::pin(run(site, options, seed, &folder, |_| ())).await {
+        let (has_passed, text) = match Box::pin(run(paths, options, seed, &folder, |_| ())).await {
             Ok(judgement) if judgement.conclusion() == Conclusion::Passed => (true, "passed".to_owned()),
             Ok(judgement) => (false, format!("see {}\n{judgement}", folder.display())),
             Err(error) => (false, format!("could not be run: {error:#}")),

@@ -39,7 +39,7 @@ pub(super) struct Testbed {
 impl Testbed {
     /// Returns once all nodes are ready. The nodes have the product's default timings unless `args` sets others.
     pub(super) async fn start(
-        site: &TestPaths,
+        paths: &TestPaths,
         equipment: SharedFiles,
         (nodes, tls): (usize, bool),
         args: &[String],
@@ -51,11 +51,11 @@ impl Testbed {
         let folder = equipment.folder.path().to_owned();
         let secret = equipment.folder.path().join("secret");
         if tls {
-            output(starling(site).args(["secret", "new"]).arg(&secret)).await?;
+            output(starling(paths).args(["secret", "new"]).arg(&secret)).await?;
             config = config.arg("--secret-file", secret.display());
         }
         let mut testbed =
-            Self { cluster: TestCluster::empty(site, config)?, equipment, credentials: None, logs };
+            Self { cluster: TestCluster::empty(paths, config)?, equipment, credentials: None, logs };
         testbed.spawn(&[]).await?;
         testbed.cluster.node(0).ready(START_LIMIT).await?;
         for _ in 1..nodes {
@@ -66,7 +66,7 @@ impl Testbed {
         }
         if tls {
             let server = testbed.address(0, true)?;
-            let mut login = starling(site);
+            let mut login = starling(paths);
             login.env("STARLING_SECRET_FILE", &secret).env("XDG_CONFIG_HOME", &folder);
             output(login.arg("login").arg(server.to_string())).await?;
             testbed.credentials = Some(ClientCredentials::from_login(&folder, &server)?);
@@ -114,13 +114,13 @@ impl Testbed {
 }
 
 /// Whether the binary under test has this flag of `starling serve`.
-pub(super) async fn has_flag(site: &TestPaths, flag: &str) -> Result<bool> {
-    Ok(output(starling(site).args(["serve", "--help"])).await?.contains(flag))
+pub(super) async fn has_flag(paths: &TestPaths, flag: &str) -> Result<bool> {
+    Ok(output(starling(paths).args(["serve", "--help"])).await?.contains(flag))
 }
 
 /// The `starling` command, without the user's credentials for other clusters.
-fn starling(site: &TestPaths) -> Command {
-    let mut command = Command::new(&site.binary);
+fn starling(paths: &TestPaths) -> Command {
+    let mut command = Command::new(&paths.binary);
     command.env_remove("STARLING_TOKEN").env_remove("STARLING_SECRET_FILE").env_remove("STARLING_CA");
     command.stdin(Stdio::null()).kill_on_drop(true);
     command

@@ -44,14 +44,14 @@ spec:
   runbook: https://wiki.example/errors
 ";
 
-pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     let (oncall, oncall_port) = WebhookReceiver::start(None).await?;
     let (manager_receiver, people_port) = WebhookReceiver::start(None).await?;
-    let manager = TestAlertmanager::start(site, people_port).await?;
-    let mut cluster = TestCluster::start(site, ClusterConfig::patient(), 3).await?;
+    let manager = TestAlertmanager::start(paths, people_port).await?;
+    let mut cluster = TestCluster::start(paths, ClusterConfig::patient(), 3).await?;
     // The model answers black images, and fails for all others.
-    cluster.serve_digits("v1", &site.digits("broken")).await?;
+    cluster.serve_digits("v1", &paths.digits("broken")).await?;
     let manifest = cluster.folder().join("alerts.yaml");
     let declared = DECLARED.replace("ONCALL", &oncall_port.to_string()).replace("MANAGER", &manager.url);
     std::fs::write(&manifest, declared)?;
@@ -70,7 +70,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
         oncall.received()
     );
 
-    let failing_load = Load::start(&cluster.targets(), digits::read(&site.models)?, GENTLE, "ill");
+    let failing_load = Load::start(&cluster.targets(), digits::read(&paths.models)?, GENTLE, "ill");
     state(&mut cluster, "pending", FIRES_WITHIN).await?;
     let started = Instant::now();
     let first = kill_the_leader(&mut cluster).await?;

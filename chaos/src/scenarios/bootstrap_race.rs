@@ -18,9 +18,9 @@ const KILLS: u32 = 4;
 const KILL_WITHIN: Duration = Duration::from_millis(700);
 
 /// Runs the scenario. The same seed kills the same nodes after the same pauses.
-pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = TestCluster::empty(site, ClusterConfig::patient())?;
+    let mut cluster = TestCluster::empty(paths, ClusterConfig::patient())?;
     let ports = [cluster.free_ports(0)?, cluster.free_ports(1)?, cluster.free_ports(2)?];
     let seeds: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)).collect();
     let args: Vec<String> =

@@ -32,17 +32,17 @@ pub struct DemoOptions {
 }
 
 /// Runs the demo, and prints its progress.
-pub async fn run(site: &TestPaths, options: DemoOptions) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths, options: DemoOptions) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     println!("Starting three nodes on loopback");
-    let mut cluster = TestCluster::start(site, ClusterConfig::brisk(), 3).await?;
+    let mut cluster = TestCluster::start(paths, ClusterConfig::brisk(), 3).await?;
     for node in cluster.nodes() {
         println!("  {}: gRPC {}, REST {}", node.spec().name, node.grpc(), node.rest());
     }
 
     println!("Pushing version 1 of the digit classifier and routing to it");
-    cluster.serve_digits("v1", &site.digits_v1()).await?;
-    let images = digits::read(&site.models)?;
+    cluster.serve_digits("v1", &paths.digits_v1()).await?;
+    let images = digits::read(&paths.models)?;
     println!("Streaming {} held-back images to all three, again and again", images.len());
     let load = Load::start(&cluster.targets(), images, SWEEP, "v1 at full speed");
     tokio::time::sleep(WATCHED + WATCHED / 2).await;
@@ -70,7 +70,7 @@ pub async fn run(site: &TestPaths, options: DemoOptions) -> Result<ChaosReport> 
     digests_equal(&mut cluster, &mut report).await?;
     println!("{}", report.table());
     if options.keep {
-        keep(cluster, site);
+        keep(cluster, paths);
     }
     Ok(report)
 }
@@ -231,8 +231,8 @@ fn per_node(ledger: &LoadStats, names: &[String]) -> String {
     table.to_string()
 }
 
-fn keep(cluster: TestCluster, site: &TestPaths) {
-    let starling = site.binary.display();
+fn keep(cluster: TestCluster, paths: &TestPaths) {
+    let starling = paths.binary.display();
     let grpc: Vec<String> = cluster.nodes().iter().map(|node| node.grpc().to_string()).collect();
     let rest = cluster.nodes()[0].rest();
     let metrics = cluster.nodes()[0].metrics();

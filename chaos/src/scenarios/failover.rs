@@ -12,10 +12,10 @@ use crate::digits::MODEL;
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
 
-pub async fn run(site: &TestPaths, kills: u32) -> Result<ChaosReport> {
-    let mut cluster = TestCluster::start(site, ClusterConfig::default_timings(), 3).await?;
-    cluster.serve_digits("v1", &site.digits_v1()).await?;
-    cluster.add_version(MODEL, "v2", &site.digits_v2(), 3).await?;
+pub async fn run(paths: &TestPaths, kills: u32) -> Result<ChaosReport> {
+    let mut cluster = TestCluster::start(paths, ClusterConfig::default_timings(), 3).await?;
+    cluster.serve_digits("v1", &paths.digits_v1()).await?;
+    cluster.add_version(MODEL, "v2", &paths.digits_v2(), 3).await?;
     let mut times = Vec::new();
     for kill in 1..=kills {
         // The kill must come at a random point between two heartbeats.

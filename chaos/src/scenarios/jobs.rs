@@ -31,12 +31,12 @@ const TRIPS: u64 = 10;
 const PROGRESS_WITHIN: Duration = Duration::from_secs(400);
 
 /// Runs the scenario. `seed` determines the order of the faults.
-pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut report = ChaosReport::default();
     let job = TestJob::prepare()?;
     let config = ClusterConfig::patient().with_partitions().arg("--job-places", job.location());
-    let mut cluster = TestCluster::start(site, config, 3).await?;
+    let mut cluster = TestCluster::start(paths, config, 3).await?;
     // A second run would append its rows.
     job.declare(&mut cluster, "append").await?;
     let mut runs = request_everywhere(&cluster).await?;

@@ -13,14 +13,14 @@ use crate::wait;
 const ENTRIES_KEPT: u64 = 100;
 const WRITES: u32 = 400;
 
-pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let config = ClusterConfig::patient()
         .arg("--snapshot-every-entries", ENTRIES_KEPT)
         .arg("--log-entries-kept", ENTRIES_KEPT);
-    let mut cluster = TestCluster::start(site, config, 3).await?;
-    cluster.serve_digits("v1", &site.digits_v1()).await?;
+    let mut cluster = TestCluster::start(paths, config, 3).await?;
+    cluster.serve_digits("v1", &paths.digits_v1()).await?;
     let admin = cluster.admin()?;
-    admin.push(MODEL, "v2", &site.digits_v2()).await?;
+    admin.push(MODEL, "v2", &paths.digits_v2()).await?;
     cluster.version_ready(MODEL, "v2", 3, START_LIMIT).await?;
     for step in 1..=WRITES {
         admin.set_route(MODEL, &[("v1", 1_000_000 - step), ("v2", step)]).await?;

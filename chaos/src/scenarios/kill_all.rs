@@ -13,11 +13,11 @@ use crate::site::TestPaths;
 
 const WRITES: u32 = 50;
 
-pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
-    let mut cluster = TestCluster::start(site, ClusterConfig::patient(), 3).await?;
-    cluster.serve_digits("v1", &site.digits_v1()).await?;
+pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
+    let mut cluster = TestCluster::start(paths, ClusterConfig::patient(), 3).await?;
+    cluster.serve_digits("v1", &paths.digits_v1()).await?;
     let admin = cluster.admin()?;
-    admin.push(MODEL, "v2", &site.digits_v2()).await?;
+    admin.push(MODEL, "v2", &paths.digits_v2()).await?;
     cluster.version_ready(MODEL, "v2", 3, START_LIMIT).await?;
     let before = cluster.status_of(0).await?;
     let ids_before: Vec<_> = cluster.nodes().iter().map(|node| node.node_id()).collect();

@@ -8,11 +8,11 @@ use crate::run::{self, FaultKind, Options};
 use crate::site::TestPaths;
 
 /// The report folder is kept only if a check does not pass.
-pub async fn run(site: &TestPaths, kind: FaultKind) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths, kind: FaultKind) -> Result<ChaosReport> {
     let folder = tempfile::Builder::new().prefix("starling-report-").tempdir();
     let folder = folder.context("cannot create a temporary folder")?;
     let options = Options::one_fault_at_the_leader(kind);
-    let judgement = Box::pin(run::run(site, &options, 0, folder.path(), |_| ())).await?;
+    let judgement = Box::pin(run::run(paths, &options, 0, folder.path(), |_| ())).await?;
     let mut report = ChaosReport::default();
     for verdict in judgement.verdicts() {
         let value = verdict.violations.first().map_or_else(|| verdict.summary.clone(), ToString::to_string);

@@ -14,8 +14,8 @@ use crate::rollouts::starling;
 use crate::site::TestPaths;
 use crate::wait;
 
-pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
-    let (mut cluster, load) = serving_three(site, ClusterConfig::patient(), "steady").await?;
+pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
+    let (mut cluster, load) = serving_three(paths, ClusterConfig::patient(), "steady").await?;
     let mut report = ChaosReport::default();
     load.phase("locking");
     lock(&mut cluster, &load).await?;

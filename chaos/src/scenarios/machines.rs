@@ -33,14 +33,14 @@ enum Fault {
 }
 
 /// Runs the scenario. `seed` determines the order of the faults and the nodes that they affect.
-pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
     // Replaced machines are forgotten while the scenario runs, not after days.
     let config = ClusterConfig::patient().env("STARLING_FORGET_AFTER", "20s");
-    let mut cluster = TestCluster::start(site, config, 3).await?;
+    let mut cluster = TestCluster::start(paths, config, 3).await?;
     let mut report = ChaosReport::default();
     report.info("seed", seed.to_string());
-    let mut writes = Writes { site, labels: Vec::new() };
+    let mut writes = Writes { site: paths, labels: Vec::new() };
     writes.more(&mut cluster, 2).await?;
 
     let mut faults = [Fault::ReplaceAll, Fault::OlderDisk, Fault::Copied, Fault::OtherAddress];

@@ -40,10 +40,10 @@ const GENTLE: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(3), draw: Draw::InTurn };
 
 /// Starts three nodes that serve the strong digit model, with moderate traffic.
-async fn serving_three(site: &TestPaths, config: ClusterConfig, phase: &str) -> Result<(TestCluster, Load)> {
-    let mut cluster = TestCluster::start(site, config, 3).await?;
-    cluster.serve_digits("v2", &site.digits_v2()).await?;
-    let load = Load::start(&cluster.targets(), digits::read(&site.models)?, GENTLE, phase);
+async fn serving_three(paths: &TestPaths, config: ClusterConfig, phase: &str) -> Result<(TestCluster, Load)> {
+    let mut cluster = TestCluster::start(paths, config, 3).await?;
+    cluster.serve_digits("v2", &paths.digits_v2()).await?;
+    let load = Load::start(&cluster.targets(), digits::read(&paths.models)?, GENTLE, phase);
     answers_more(&load, 200).await?;
     Ok((cluster, load))
 }

@@ -18,10 +18,10 @@ use crate::{caller, wait};
 
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
 
-pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let (mut cluster, load) =
-        serving_three(site, ClusterConfig::patient().with_partitions(), "steady").await?;
-    cluster.add_version(MODEL, "v1", &site.digits_v1(), 3).await?;
+        serving_three(paths, ClusterConfig::patient().with_partitions(), "steady").await?;
+    cluster.add_version(MODEL, "v1", &paths.digits_v1(), 3).await?;
     let epoch_before = load.ledger()?.newest_epoch;
 
     let isolated = cluster.leader(FAILOVER_LIMIT).await?;
@@ -61,7 +61,7 @@ pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
         report.check("the minority refuses a write", refusal, false);
     }
 
-    let images = digits::read(&site.models)?;
+    let images = digits::read(&paths.models)?;
     let address = cluster.nodes()[isolated].grpc();
     let mut client = caller::RetryingClient::new(caller::Targets::new(vec![address]), 0);
     let answer = client.infer(&images[0].request(), |_| {}).await;

@@ -8,8 +8,8 @@ use crate::cluster::ClusterConfig;
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
 
-pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
-    let (mut cluster, load) = serving_three(site, ClusterConfig::patient(), "steady").await?;
+pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
+    let (mut cluster, load) = serving_three(paths, ClusterConfig::patient(), "steady").await?;
     let voters = cluster.status_of(0).await?.voters;
     let mut report = ChaosReport::default();
     load.phase("rolling restart");

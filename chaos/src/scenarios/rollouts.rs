@@ -94,21 +94,21 @@ struct Outcome {
 }
 
 /// Runs the scenario, and prints its progress.
-pub async fn run(site: &TestPaths) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     println!("Starting three nodes on loopback, and pushing four versions of the digit classifier");
-    let mut cluster = TestCluster::start(site, ClusterConfig::brisk(), 3).await?;
-    cluster.serve_digits("v1", &site.digits_v1()).await?;
+    let mut cluster = TestCluster::start(paths, ClusterConfig::brisk(), 3).await?;
+    cluster.serve_digits("v1", &paths.digits_v1()).await?;
     let admin = cluster.admin()?;
     for (label, file) in
-        [("v2", site.digits_v2()), ("broken", site.digits("broken")), ("wrong", site.digits("wrong"))]
+        [("v2", paths.digits_v2()), ("broken", paths.digits("broken")), ("wrong", paths.digits("wrong"))]
     {
         admin.push(MODEL, label, &file).await?;
         cluster.version_ready(MODEL, label, 3, START_LIMIT).await?;
     }
     let (rewards, received) = mpsc::channel(REWARDS_MAX);
     let sending = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
-    let images = digits::read(&site.models)?;
+    let images = digits::read(&paths.models)?;
     let load = Load::start_with_rewards(&cluster.targets(), images, TRAFFIC, "before", Some(rewards));
     answers_more(&load, 200).await?;
 

@@ -28,12 +28,12 @@ const DEAD_LETTERS: &str = "scores.dead-letters";
 const ANSWERED_WITHIN: Duration = Duration::from_secs(180);
 
 /// Runs the scenario. `seed` determines the order of the faults, and `faults` their number.
-pub async fn run(site: &TestPaths, seed: u64, faults: usize) -> Result<ChaosReport> {
+pub async fn run(paths: &TestPaths, seed: u64, faults: usize) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut report = ChaosReport::default();
-    let mut stream = TestStream::prepare(site)?;
+    let mut stream = TestStream::prepare(paths)?;
     let config = ClusterConfig::patient().with_partitions().arg("--job-places", stream.location());
-    let mut cluster = TestCluster::start(site, config, 3).await?;
+    let mut cluster = TestCluster::start(paths, config, 3).await?;
     stream.start(&mut cluster, OUTSIDE).await?;
 
     // `None` is a crash of the broker.
@@ -71,8 +71,8 @@ pub(crate) struct TestStream {
 }
 
 impl TestStream {
-    pub(crate) fn prepare(site: &TestPaths) -> Result<Self> {
-        Ok(Self { broker: Broker::start(site)?, writing: None })
+    pub(crate) fn prepare(paths: &TestPaths) -> Result<Self> {
+        Ok(Self { broker: Broker::start(paths)?, writing: None })
     }
 
     /// The value of `--job-places` that the nodes need.

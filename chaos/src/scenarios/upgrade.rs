@@ -13,10 +13,10 @@ use crate::report::ChaosReport;
 use crate::site::TestPaths;
 use crate::wait;
 
-/// Upgrades from the binary `older` to that of `site`.
-pub async fn run(site: &TestPaths, older: &Path) -> Result<ChaosReport> {
+/// Upgrades from the binary `older` to that of `paths`.
+pub async fn run(paths: &TestPaths, older: &Path) -> Result<ChaosReport> {
     let older = std::path::absolute(older)?;
-    let old_site = TestPaths { binary: older, ..site.clone() };
+    let old_site = TestPaths { binary: older, ..paths.clone() };
     let (mut cluster, load) = serving_three(&old_site, ClusterConfig::patient(), "steady").await?;
     let mut report = ChaosReport::default();
     load.phase("rolling upgrade");
@@ -25,8 +25,8 @@ pub async fn run(site: &TestPaths, older: &Path) -> Result<ChaosReport> {
         let status = cluster.node(index).terminate(STOP_LIMIT).await?;
         report.check(format!("node {} exits cleanly", index + 1), status.to_string(), status.success());
         // Nodes of both builds decide this write, and the restarted node reads it from the log.
-        cluster.admin()?.push(MODEL, &label, &site.digits_v1()).await?;
-        cluster.upgrade(site);
+        cluster.admin()?.push(MODEL, &label, &paths.digits_v1()).await?;
+        cluster.upgrade(paths);
         cluster.restart(index).await?;
         cluster.settled(SETTLE_LIMIT).await?;
         cluster.version_ready(MODEL, &label, 3, SETTLE_LIMIT).await?;

@@ -172,7 +172,7 @@ async fn nonsense_is_refused_with_the_reason_and_leaves_the_log_alone() -> Resul
         worth(&torn, Said::Value(1.0)),
         worth("AAAA", Said::Value(1.0)),
     ];
-    // The feedback goes to another node than the one that made the decisions.
+    // The feedback goes to a different node than the one that made the decisions.
     let results = send_feedback(cluster.nodes()[1].grpc(), items, false).await?;
     let verdicts: Vec<FeedbackVerdict> = results.iter().map(FeedbackResult::verdict).collect();
     use FeedbackVerdict::{Invalid, OutOfRange};

@@ -52,7 +52,7 @@ const EXPANSION_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The bytes were written by a newer binary, or not by Starling. They must not be skipped, or this node
-    /// would have another state than the others.
+    /// would have a different state than the others.
     #[error(
         "stored {what} has type number {number:#06x}, which this binary does not know; update starling on this node"
     )]
@@ -171,9 +171,9 @@ pub fn known_types() -> Vec<(&'static str, u16, u16)> {
         ("outcome", Outcome::known()),
         ("state", State::known()),
     ];
-    let of_kind =
+    let with_kind =
         |(kind, known): (_, Vec<_>)| known.into_iter().map(move |(number, version)| (kind, number, version));
-    kinds.into_iter().flat_map(of_kind).collect()
+    kinds.into_iter().flat_map(with_kind).collect()
 }
 
 /// Stores a type in the encoding of another one.

@@ -302,7 +302,7 @@ impl LocalModel {
         self.run_bytes == SAVED_MODEL_RUN_BYTES
     }
 
-    /// Returns the first row of the model's own sample or else made-up values, to try the model without real
+    /// Returns the first row of the model's own sample or else synthetic values, to try the model without real
     /// rows. `None` if an input is too large for that.
     pub fn synthetic_row(&self) -> Option<Vec<TableInput>> {
         let synthetic = probe_request::synthetic(&self.signature);
@@ -416,8 +416,9 @@ impl LocalModel {
             ended.collect::<Result<Vec<_>, _>>()
         })?;
         let joined = (0..self.signature.outputs.len()).map(|output| {
-            let of_parts: Vec<&OutputColumn> = answers.iter().filter_map(|part| part.get(output)).collect();
-            OutputColumn::join_rows(&of_parts)
+            let part_columns: Vec<&OutputColumn> =
+                answers.iter().filter_map(|part| part.get(output)).collect();
+            OutputColumn::join_rows(&part_columns)
         });
         let differ = || {
             InferError::Internal(

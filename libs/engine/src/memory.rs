@@ -51,8 +51,8 @@ fn strictest_group(membership: &str, root: &Path) -> Option<GroupMemory> {
             let bytes = |file: &str| text(file).trim().parse::<u64>().ok();
             let statistics = text("memory.stat");
             // Version 1 shows here the limit of a parent that a container cannot see.
-            let of_parents = field(&statistics, "hierarchical_memory_limit").map(|limit| limit as u64);
-            let limits = limits.iter().filter_map(|file| bytes(file)).chain(of_parents);
+            let parent_limit = field(&statistics, "hierarchical_memory_limit").map(|limit| limit as u64);
+            let limits = limits.iter().filter_map(|file| bytes(file)).chain(parent_limit);
             let limit = limits.filter(|limit| (1..NO_LIMIT_FROM).contains(limit)).min()?;
             let files = field(&statistics, files).unwrap_or_default() as u64;
             Some(GroupMemory { limit, used: bytes(usage).map(|used| used.saturating_sub(files)) })

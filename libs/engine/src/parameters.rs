@@ -83,8 +83,10 @@ pub fn is_for_server(name: &str) -> bool {
 }
 
 pub fn remove_internal(request: &mut ModelInferRequest) {
-    let of_inputs = request.inputs.iter_mut().map(|input| &mut input.parameters);
-    for parameters in of_inputs.chain([&mut request.parameters]).filter(|parameters| !parameters.is_empty()) {
+    let input_parameters = request.inputs.iter_mut().map(|input| &mut input.parameters);
+    for parameters in
+        input_parameters.chain([&mut request.parameters]).filter(|parameters| !parameters.is_empty())
+    {
         parameters.retain(|name, _| !is(Kind::Internal, name));
     }
 }

@@ -75,12 +75,12 @@ fn sizes(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, u64> {
     let bytes = |pid: i32, file: &str, name: &str| {
         Some(field(&String::from_utf8_lossy(&read(pid, file)?), name)? as u64 * 1024)
     };
-    let of_group = |pids: &[i32]| {
+    let group_memory = |pids: &[i32]| {
         // Forked workers share most of their pages. The kernel takes longer to divide these among them.
         let shared_out = |pid| (pids.len() > 1).then(|| bytes(pid, "smaps_rollup", "Pss:"))?;
         pids.iter().filter_map(|pid| shared_out(*pid).or_else(|| bytes(*pid, "status", "VmRSS:"))).sum()
     };
-    members.into_iter().map(|(leader, pids)| (leader, of_group(&pids))).collect()
+    members.into_iter().map(|(leader, pids)| (leader, group_memory(&pids))).collect()
 }
 
 /// The name of a process is in parentheses, and may have any characters.

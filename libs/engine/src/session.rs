@@ -352,8 +352,8 @@ impl ModelSession {
     pub(crate) fn compilation(&self) -> Option<Compilation> {
         let part = self.python_part();
         let compiled = if part.is_compiled() { part.trees().cloned() } else { None };
-        let is_of_python = compiled.is_some() || part.has_process();
-        is_of_python.then(|| Compilation { compiled, engine_note: part.engine_note.clone() })
+        let is_python_model = compiled.is_some() || part.has_process();
+        is_python_model.then(|| Compilation { compiled, engine_note: part.engine_note.clone() })
     }
 
     /// For a tree model or a saved Python model: the engine that runs it and, if that is not the native one, the reason.
@@ -703,7 +703,7 @@ impl ModelSession {
         }
     }
 
-    /// Fills the buffers for the next run with made-up rows, one for each item of `kinds`. Other dynamic axes
+    /// Fills the buffers for the next run with synthetic rows, one for each item of `kinds`. Other dynamic axes
     /// have length 1. If the model has a sample, the rows are taken from there. A remote version fails such a run without
     /// a call.
     pub fn fill_with_samples<R: Into<SyntheticRow>>(

@@ -24,7 +24,7 @@ pub(crate) struct TrialResult {
     pub influence: RowInfluence,
 }
 
-/// Tries made-up rows, and `samples` of one row each, which must fit together. If `large_numbers_allowed` is
+/// Tries synthetic rows, and `samples` of one row each, which must fit together. If `large_numbers_allowed` is
 /// set, also tries rows with larger numbers than most models are made for. Blocking.
 pub(crate) fn run(
     session: &mut ModelSession,

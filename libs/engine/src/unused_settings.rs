@@ -7,19 +7,19 @@ use starling_domain::models::{DeviceKind, InstanceMode, VersionSettings};
 /// requests share runs.
 pub(crate) fn notice(settings: &VersionSettings, batchable: bool) -> Option<String> {
     let waits = ("max_queue_delay", settings.max_queue_delay_micros > 0);
-    let of_batches = [("max_batch", settings.max_batch > 1), waits];
+    let batch_settings = [("max_batch", settings.max_batch > 1), waits];
     if settings.batching_disabled {
-        return without_effect(&of_batches, "batching is disabled");
+        return without_effect(&batch_settings, "batching is disabled");
     }
     if !batchable {
-        return without_effect(&of_batches, "the axes of the model let no requests share runs");
+        return without_effect(&batch_settings, "the axes of the model let no requests share runs");
     }
     // Local mode runs a model on the serving cores, so it does not apply to a version that requires a GPU.
     if settings.mode != InstanceMode::Local || settings.device == DeviceKind::Gpu {
         return None;
     }
-    let of_instances = [waits, ("threads", settings.threads > 1), ("instances", settings.instances > 1)];
-    without_effect(&of_instances, "with mode local a core runs what it has at once, on one thread")
+    let instance_settings = [waits, ("threads", settings.threads > 1), ("instances", settings.instances > 1)];
+    without_effect(&instance_settings, "with mode local a core runs what it has at once, on one thread")
 }
 
 fn without_effect(settings: &[(&str, bool)], because: &str) -> Option<String> {

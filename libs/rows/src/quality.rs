@@ -148,11 +148,11 @@ impl RowReceiver for ScoreCollector {
             }
             self.add_label(&label, class.as_deref())?;
             for (all, values) in [(&mut self.scores, &scores), (&mut self.numbers, &numbers)] {
-                let of_row = values.as_ref().map_or(&class_number[..], |values| {
+                let row_values = values.as_ref().map_or(&class_number[..], |values| {
                     let width = values.len() / rows.num_rows();
                     &values[row * width..(row + 1) * width]
                 });
-                all.add(&label, of_row);
+                all.add(&label, row_values);
             }
         }
         Ok(())

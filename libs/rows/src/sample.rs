@@ -75,9 +75,10 @@ fn declared_dtypes(path: &Path) -> Option<HashMap<String, String>> {
     // Only pandas' metadata distinguishes its nullable types, such as `Float32` and `float[pyarrow]`, from
     // those of numpy.
     let notes = file.metadata().file_metadata().key_value_metadata().into_iter().flatten();
-    let of_pandas = notes.filter(|note| note.key == "pandas").find_map(|note| note.value.as_deref());
-    let of_pandas: Value = of_pandas.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
-    for column in of_pandas["columns"].as_array().into_iter().flatten() {
+    let pandas_metadata = notes.filter(|note| note.key == "pandas").find_map(|note| note.value.as_deref());
+    let pandas_metadata: Value =
+        pandas_metadata.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
+    for column in pandas_metadata["columns"].as_array().into_iter().flatten() {
         let noted = column["numpy_type"].as_str().unwrap_or_default();
         let is_nullable =
             noted.starts_with(char::is_uppercase) || noted.ends_with("[pyarrow]") || noted == "boolean";

@@ -63,7 +63,7 @@ pub enum DriftMethod {
     JensenShannon,
     /// The distance between two mean vectors, as a share of the reference's spread.
     MeanDistance,
-    /// 1 if vectors have another length than those of the reference.
+    /// 1 if vectors have a different length than those of the reference.
     OtherLength,
 }
 

@@ -40,8 +40,8 @@ impl<'a> Scalar<'a> {
     pub fn to_element(self, data_type: DataType) -> Option<Vec<u8>> {
         let is_text = matches!(self, Self::Text(_) | Self::Bytes(_));
         let mut builder = TensorBuilder::new(data_type, coercion::VALUES, 1);
-        let is_of_its_kind = self != Self::Null && is_text == (data_type == DataType::Bytes);
-        (is_of_its_kind && builder.push(self).is_ok() && builder.nulls.is_empty()).then_some(builder.raw)
+        let has_matching_type = self != Self::Null && is_text == (data_type == DataType::Bytes);
+        (has_matching_type && builder.push(self).is_ok() && builder.nulls.is_empty()).then_some(builder.raw)
     }
 
     /// Parses a number for a tensor of this type, so that a long integer keeps its digits.

@@ -59,7 +59,7 @@ enum Elements {
 }
 
 impl Elements {
-    /// Adds a value of another kind than those before it.
+    /// Adds a value of a different kind than those before it.
     fn push_mixed(&mut self, value: Scalar<'_>) {
         let push = |raw: &mut Vec<u8>, value: Scalar<'_>| {
             let text = match value {

@@ -17,8 +17,8 @@ const UNITS: [(&str, u64); 8] = [
 /// Parses `500us`, `1.5s`, `1h 30m`, `14d`, `2 hours` or `PT5M`. A number without a unit is refused, since its
 /// meaning is unclear. The result fits into 64 bits of milliseconds.
 pub fn parse(text: &str) -> Option<Duration> {
-    let of_jiff = || text.trim().parse::<jiff::SignedDuration>().ok()?.try_into().ok();
-    sum_of_parts(text).or_else(of_jiff).filter(|duration| u64::try_from(duration.as_millis()).is_ok())
+    let parse_with_jiff = || text.trim().parse::<jiff::SignedDuration>().ok()?.try_into().ok();
+    sum_of_parts(text).or_else(parse_with_jiff).filter(|duration| u64::try_from(duration.as_millis()).is_ok())
 }
 
 /// Like [`parse`], and reads a bare number as seconds.

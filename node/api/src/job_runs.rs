@@ -25,11 +25,15 @@ impl RunView {
                 .filter_map(move |detail| Some((detail.about.strip_prefix(prefix)?, &detail.json)))
         };
         let to_view = |(id, json): (&str, &String)| {
-            let of_run = named("part ").filter_map(|(about, json)| {
+            let run_partitions = named("part ").filter_map(|(about, json)| {
                 let number = about.strip_prefix(id)?.strip_prefix('/')?;
                 Some((number.to_owned(), serde_json::from_str(json).ok()?))
             });
-            Some(Self { id: id.to_owned(), run: serde_json::from_str(json).ok()?, parts: of_run.collect() })
+            Some(Self {
+                id: id.to_owned(),
+                run: serde_json::from_str(json).ok()?,
+                parts: run_partitions.collect(),
+            })
         };
         named("run ").filter_map(to_view).collect()
     }

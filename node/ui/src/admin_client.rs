@@ -206,10 +206,10 @@ impl AdminApi {
         let known = self.leader.events.last().await.unwrap_or_default();
         let request = async {
             let from_index = known.first().map_or(0, |newest| newest.log_index + 1);
-            let question = EventsRequest { newest: NEWEST_EVENTS, from_index, ..EventsRequest::default() };
-            let mut question = self.shared(question);
-            question.set_timeout(timeout);
-            let mut events = Admin::events(&self.service, question).await?.into_inner();
+            let api_request = EventsRequest { newest: NEWEST_EVENTS, from_index, ..EventsRequest::default() };
+            let mut api_request = self.shared(api_request);
+            api_request.set_timeout(timeout);
+            let mut events = Admin::events(&self.service, api_request).await?.into_inner();
             let mut newest = Vec::new();
             while let Some(event) = events.next().await {
                 match event {

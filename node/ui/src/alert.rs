@@ -231,9 +231,9 @@ fn sees(readings: &[Reading], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
-    let alert = gather(&visit.api, name, visit.view.now).await?;
-    visit.page(&alert.resource.name, &show(&alert, &visit.view))
+pub(super) async fn page(page_request: PageRequest, Path(name): Path<String>) -> Page {
+    let alert = gather(&page_request.api, name, page_request.view.now).await?;
+    page_request.page(&alert.resource.name, &show(&alert, &page_request.view))
 }
 
 #[cfg(test)]

@@ -49,25 +49,25 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
         id.parse().map_err(|error| Status::invalid_argument(format!("{id}: {error}")))?;
     let reason = api.explain(ExplainRequest { decision: id.clone(), ..ExplainRequest::default() }).await;
     let model = reason.as_ref().map(|reason| reason.model.clone()).unwrap_or_default();
-    let question = ListDecisionsRequest {
+    let api_request = ListDecisionsRequest {
         model: model.clone(),
         decision: id.clone(),
         // Only the node that routed the request has its record.
         node_id: decision.node.get(),
         ..ListDecisionsRequest::default()
     };
-    let records = api.list_decisions(question).await.map(|answer| answer.records);
+    let records = api.list_decisions(api_request).await.map(|answer| answer.records);
     // The event history may be too short to explain the decision. The model is then taken from the routing record.
     let noted = records.as_ref().ok().and_then(|records| records.first());
     let model =
         if model.is_empty() { noted.map_or("", |noted| noted.model.as_str()) } else { model.as_str() };
     let (recorded, factors) = if wants_record && !model.is_empty() {
-        let question =
+        let api_request =
             |columns| question_of(columns, model, &decision, noted.map(|noted| noted.arrived_unix_us));
         let recorded = async {
-            match rows(api, question(WITH_THUMBNAILS)).await {
+            match rows(api, api_request(WITH_THUMBNAILS)).await {
                 // The log has no inputs, or no outputs.
-                Err(status) if status.code() == Code::InvalidArgument => rows(api, question("*")).await,
+                Err(status) if status.code() == Code::InvalidArgument => rows(api, api_request("*")).await,
                 recorded => recorded,
             }
         };
@@ -257,11 +257,11 @@ fn recorded_row(row: &LoggedRow) -> Markup {
 }
 
 /// The page does not refresh, because a past prediction does not change.
-pub(super) async fn page(visit: PageRequest, Path(id): Path<String>, headers: HeaderMap) -> Page {
+pub(super) async fn page(page_request: PageRequest, Path(id): Path<String>, headers: HeaderMap) -> Page {
     // A link from another site must not start a query of the inference log.
-    let wants_record = visit.view.may("Query") && query::is_own(&headers);
-    let decided = gather(&visit.api, id, wants_record).await?;
-    Ok(layout::page(&visit.view, "Prediction", false, &show(&decided, &visit.view)))
+    let wants_record = page_request.view.may("Query") && query::is_own(&headers);
+    let decided = gather(&page_request.api, id, wants_record).await?;
+    Ok(layout::page(&page_request.view, "Prediction", false, &show(&decided, &page_request.view)))
 }
 
 #[cfg(test)]

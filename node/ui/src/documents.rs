@@ -117,14 +117,14 @@ fn show(kind: &KindInfo, declared: &[Declared], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest, Path(kind): Path<String>) -> Page {
+pub(super) async fn page(page_request: PageRequest, Path(kind): Path<String>) -> Page {
     let unknown = || Status::not_found(format!("There is no kind {kind}"));
     let kind = find_kind(&kind).ok_or_else(unknown)?;
-    let declared = visit.api.all_resources(kind.name).await?.into_iter().map(|resource| {
+    let declared = page_request.api.all_resources(kind.name).await?.into_iter().map(|resource| {
         let document = resource.document.clone();
         (ResourceRow::new(resource, kind.plural), document)
     });
-    visit.page(&title(kind.plural), &show(kind, &declared.collect::<Vec<_>>(), &visit.view))
+    page_request.page(&title(kind.plural), &show(kind, &declared.collect::<Vec<_>>(), &page_request.view))
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ struct Events {
 }
 
 async fn gather(api: &AdminApi, view: &PageContext) -> Events {
-    let question = EventsRequest {
+    let api_request = EventsRequest {
         newest: EVENTS as u32,
         about: view.parameter("about").to_owned(),
         principal: view.parameter("who").to_owned(),
@@ -41,7 +41,7 @@ async fn gather(api: &AdminApi, view: &PageContext) -> Events {
         ..EventsRequest::default()
     };
     let mut events = Events::default();
-    match api.events(question).await {
+    match api.events(api_request).await {
         Ok(mut records) => {
             while let Some(record) = records.next().await {
                 match record {
@@ -118,8 +118,8 @@ fn row(record: &EventRecord, view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest) -> Page {
-    let PageRequest { view, api } = &visit;
+pub(super) async fn page(page_request: PageRequest) -> Page {
+    let PageRequest { view, api } = &page_request;
     let events = gather(api, view).await;
     // A search may read the whole history, so it does not refresh automatically.
     let is_live = ["about", "who", "kind", "page"].iter().all(|name| view.parameter(name).is_empty());

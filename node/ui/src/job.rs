@@ -331,13 +331,13 @@ fn bad_rows(spec: &Spec) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
-    let job = gather(&visit.api, name, TimeRange::new(&visit.view).seconds).await?;
-    visit.page(&job.resource.name, &show(&job, &visit.view))
+pub(super) async fn page(page_request: PageRequest, Path(name): Path<String>) -> Page {
+    let job = gather(&page_request.api, name, TimeRange::new(&page_request.view).seconds).await?;
+    page_request.page(&job.resource.name, &show(&job, &page_request.view))
 }
 
 pub(super) async fn steer(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path((name, steering)): Path<(String, JobAction)>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {
@@ -346,9 +346,9 @@ pub(super) async fn steer(
         JobAction::Cancel => steer_job_request::Action::Cancel,
         JobAction::Resume => steer_job_request::Action::Resume,
     };
-    let question = SteerJobRequest { name: name.clone(), action: action.into(), request_id: request };
-    visit.api.steer_job(question).await?;
-    visit.done(&["jobs", &name]).await
+    let api_request = SteerJobRequest { name: name.clone(), action: action.into(), request_id: request };
+    page_request.api.steer_job(api_request).await?;
+    page_request.done(&["jobs", &name]).await
 }
 
 #[cfg(test)]

@@ -157,10 +157,10 @@ pub(super) async fn for_model(api: &AdminApi, model: &str, version: Option<&Vers
     };
     let Ok(answers) = api.logs(request).await else { return LogData::default() };
     let mut answers: Vec<LogsResponse> = answers.try_collect().await.unwrap_or_default();
-    let is_of_another = |line: &str| version.is_some_and(|version| names_another(line, version));
-    let is_of_request = |line: &str| OF_REQUESTS.iter().any(|message| line.contains(message));
+    let names_other_version = |line: &str| version.is_some_and(|version| names_another(line, version));
+    let is_request_line = |line: &str| OF_REQUESTS.iter().any(|message| line.contains(message));
     answers.retain(|answer| {
-        answer.model == model && !is_of_request(&answer.line) && !is_of_another(&answer.line)
+        answer.model == model && !is_request_line(&answer.line) && !names_other_version(&answer.line)
     });
     LogData::from(answers.split_off(answers.len().saturating_sub(MODEL_LINES_MAX)))
 }

@@ -163,10 +163,10 @@ fn show(models: &[ModelRow], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest) -> Page {
-    let mut models = gather(&visit.api).await?;
-    add_series(&visit.api, &visit.view, &mut models).await;
-    visit.page("Models", &show(&models, &visit.view))
+pub(super) async fn page(page_request: PageRequest) -> Page {
+    let mut models = gather(&page_request.api).await?;
+    add_series(&page_request.api, &page_request.view, &mut models).await;
+    page_request.page("Models", &show(&models, &page_request.view))
 }
 
 #[cfg(test)]

@@ -204,9 +204,9 @@ fn remove_action(node: &NodeRow, view: &PageContext) -> PageAction<'static> {
     }
 }
 
-pub(super) async fn page(visit: PageRequest, Path(node_id): Path<u64>) -> Page {
-    let page = gather(&visit.api, &visit.view, node_id).await?;
-    visit.page(&format!("Node {node_id}"), &show(&page, &visit.view))
+pub(super) async fn page(page_request: PageRequest, Path(node_id): Path<u64>) -> Page {
+    let page = gather(&page_request.api, &page_request.view, node_id).await?;
+    page_request.page(&format!("Node {node_id}"), &show(&page, &page_request.view))
 }
 
 #[derive(Debug, Deserialize)]

@@ -206,29 +206,29 @@ fn show(nodes: &[NodeRow], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest) -> Page {
-    let PageRequest { api, view } = &visit;
+pub(super) async fn page(page_request: PageRequest) -> Page {
+    let PageRequest { api, view } = &page_request;
     let mut nodes = gather(api).await?;
     rates::add(api, view, &TABLE, "node", &mut nodes, |node, values| node.series = Some(values)).await;
-    visit.page("Nodes", &show(&nodes, view))
+    page_request.page("Nodes", &show(&nodes, view))
 }
 
 pub(super) async fn drain(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(node_id): Path<u64>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {
-    visit.api.drain_node(DrainNodeRequest { node_id, request_id: request }).await?;
-    visit.done(&["nodes"]).await
+    page_request.api.drain_node(DrainNodeRequest { node_id, request_id: request }).await?;
+    page_request.done(&["nodes"]).await
 }
 
 pub(super) async fn undrain(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(node_id): Path<u64>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {
-    visit.api.undrain_node(UndrainNodeRequest { node_id, request_id: request }).await?;
-    visit.done(&["nodes"]).await
+    page_request.api.undrain_node(UndrainNodeRequest { node_id, request_id: request }).await?;
+    page_request.done(&["nodes"]).await
 }
 
 #[cfg(test)]

@@ -339,11 +339,11 @@ fn first_steps(nodes: usize) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest) -> Page {
-    let mut overview = gather(&visit.api).await?;
+pub(super) async fn page(page_request: PageRequest) -> Page {
+    let mut overview = gather(&page_request.api).await?;
     let visible = overview.models.len().min(DISPLAYED_MAX);
-    models::add_series(&visit.api, &visit.view, &mut overview.models[..visible]).await;
-    visit.page(&verdict(&overview), &show(&overview, &visit.view))
+    models::add_series(&page_request.api, &page_request.view, &mut overview.models[..visible]).await;
+    page_request.page(&verdict(&overview), &show(&overview, &page_request.view))
 }
 
 #[cfg(test)]

@@ -178,16 +178,16 @@ fn show(kind: &KindPage, resources: &[ResourceRow], view: &PageContext) -> Marku
     }
 }
 
-pub(super) async fn jobs(visit: PageRequest) -> Page {
-    let PageRequest { api, view } = &visit;
+pub(super) async fn jobs(page_request: PageRequest) -> Page {
+    let PageRequest { api, view } = &page_request;
     let mut jobs = gather(api, &JOBS).await?;
     rates::add(api, view, &TABLE, "job", &mut jobs, |job, values| job.series = Some(values)).await;
-    visit.page(JOBS.title, &show(&JOBS, &jobs, view))
+    page_request.page(JOBS.title, &show(&JOBS, &jobs, view))
 }
 
-pub(super) async fn alerts(visit: PageRequest) -> Page {
-    let alerts = gather(&visit.api, &ALERTS).await?;
-    visit.page(ALERTS.title, &show(&ALERTS, &alerts, &visit.view))
+pub(super) async fn alerts(page_request: PageRequest) -> Page {
+    let alerts = gather(&page_request.api, &ALERTS).await?;
+    page_request.page(ALERTS.title, &show(&ALERTS, &alerts, &page_request.view))
 }
 
 #[cfg(test)]

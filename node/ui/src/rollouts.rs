@@ -174,13 +174,13 @@ fn show(rollouts: &[RolloutRow], view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest) -> Page {
-    let (rollouts, overview) = tokio::join!(gather(&visit.api), visit.api.overview());
+pub(super) async fn page(page_request: PageRequest) -> Page {
+    let (rollouts, overview) = tokio::join!(gather(&page_request.api), page_request.api.overview());
     let mut rollouts = rollouts?;
     if let Ok(overview) = overview {
         mark_waiting(&mut rollouts, &overview.findings);
     }
-    visit.page("Rollouts", &show(&rollouts, &visit.view))
+    page_request.page("Rollouts", &show(&rollouts, &page_request.view))
 }
 
 #[cfg(test)]

@@ -90,8 +90,8 @@ fn show(text: &str, destinations: &[Destination], view: &PageContext) -> Markup 
     }
 }
 
-pub(super) async fn page(visit: PageRequest) -> Response {
-    let PageRequest { view, api } = &visit;
+pub(super) async fn page(page_request: PageRequest) -> Response {
+    let PageRequest { view, api } = &page_request;
     let text = view.parameter("q").trim();
     if text.parse::<Decision>().is_ok() {
         return Redirect::to(&view.link(&["decisions", text])).into_response();

@@ -36,11 +36,11 @@ pub(super) struct Preference {
 /// The form, unless the address has a code of `starling ui`.
 pub(super) async fn page(
     State(node): State<Arc<Node>>,
-    visit: PageRequest,
+    page_request: PageRequest,
     Extension(peer): Extension<Peer>,
     headers: HeaderMap,
 ) -> Response {
-    let view = &visit.view;
+    let view = &page_request.view;
     let code = view.parameter("code");
     let back = view.parameter("back");
     let refusal = match code {
@@ -62,7 +62,7 @@ fn is_link(headers: &HeaderMap) -> bool {
 
 pub(super) async fn sign_in(
     State(node): State<Arc<Node>>,
-    visit: PageRequest,
+    page_request: PageRequest,
     Extension(peer): Extension<Peer>,
     Form(SignIn { token, back }): Form<SignIn>,
 ) -> Response {
@@ -70,7 +70,8 @@ pub(super) async fn sign_in(
         Ok(sealed) => signed_in(&sealed, &peer, &back),
         Err(refusal) => {
             let content = show(&back, &refusal.to_string());
-            (StatusCode::UNAUTHORIZED, layout::page(&visit.view, "Sign in", false, &content)).into_response()
+            (StatusCode::UNAUTHORIZED, layout::page(&page_request.view, "Sign in", false, &content))
+                .into_response()
         }
     }
 }

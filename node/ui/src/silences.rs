@@ -128,24 +128,24 @@ pub(super) struct AddSilenceForm {
 }
 
 pub(super) async fn add(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(alert): Path<String>,
     Form(AddSilenceForm { request, lasts: duration, only, comment }): Form<AddSilenceForm>,
 ) -> ActionResult {
     let invalid = |problem: String| Status::invalid_argument(format!("for: {problem}"));
     let duration = duration::wait(&duration).map_err(invalid)?;
-    let now = visit.api.leaders_time().await.unwrap_or(visit.view.now);
+    let now = page_request.api.leaders_time().await.unwrap_or(page_request.view.now);
     let until = now.checked_add(duration).and_then(|until| until.round(Unit::Second));
     let until = until.map_err(|error| invalid(error.to_string()))?;
     let only = Some(only.trim()).filter(|only| !only.is_empty());
     let (_, document) = Silence::declare(&alert, only, until, comment.trim());
-    let question = PutResourceRequest {
+    let api_request = PutResourceRequest {
         document: document.to_string(),
         request_id: request,
         ..PutResourceRequest::default()
     };
-    visit.api.put_resource(question).await?;
-    visit.done(&["alerts", &alert]).await
+    page_request.api.put_resource(api_request).await?;
+    page_request.done(&["alerts", &alert]).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -155,14 +155,14 @@ pub(super) struct EndSilenceForm {
 }
 
 pub(super) async fn end(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path((alert, name)): Path<(String, String)>,
     Form(EndSilenceForm { request, uid }): Form<EndSilenceForm>,
 ) -> ActionResult {
     let kind = Silence::NAME.to_owned();
-    let question = DeleteResourceRequest { kind, name, uid, dry_run: false, request_id: request };
-    visit.api.delete_resource(question).await?;
-    visit.done(&["alerts", &alert]).await
+    let api_request = DeleteResourceRequest { kind, name, uid, dry_run: false, request_id: request };
+    page_request.api.delete_resource(api_request).await?;
+    page_request.done(&["alerts", &alert]).await
 }
 
 #[cfg(test)]

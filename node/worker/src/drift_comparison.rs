@@ -135,10 +135,10 @@ impl Sample {
         if !self.files.is_empty() {
             return Ok(self);
         }
-        let of_version =
+        let version_suffix =
             versions.first().map(|version| format!(" for version {version}")).unwrap_or_default();
         Err(ScoringError::TooFewRows(format!(
-            "there are {} logged rows {}{of_version}, and at least {ROWS_MIN} are needed; choose other times",
+            "there are {} logged rows {}{version_suffix}, and at least {ROWS_MIN} are needed; choose other times",
             self.source.rows, period.description
         )))
     }
@@ -278,8 +278,8 @@ where
 
     /// Counts all rows, those of jobs, and those that are not the first of their request.
     async fn count(&self, table: &str) -> Result<[f64; 3], Error> {
-        let of_jobs = format!("count(*) FILTER (WHERE {OF_JOBS})");
-        self.numbers(["count(*)", &of_jobs, "count(*) FILTER (WHERE \"row\" > 0)"], table).await
+        let job_count_sql = format!("count(*) FILTER (WHERE {OF_JOBS})");
+        self.numbers(["count(*)", &job_count_sql, "count(*) FILTER (WHERE \"row\" > 0)"], table).await
     }
 
     async fn numbers<const N: usize>(&self, aggregates: [&str; N], table: &str) -> Result<[f64; N], Error> {

@@ -135,10 +135,10 @@ fn compare_measurements(
     let worst = all.into_iter().min_by(|one, other| {
         one.drift.p_value.total_cmp(&other.drift.p_value).then(other.psi.total_cmp(&one.psi))
     });
-    let of_mean = baseline.mean.as_ref().and_then(|mean| mean.read()?.drift(&current.vectors));
+    let mean_drift = baseline.mean.as_ref().and_then(|mean| mean.read()?.drift(&current.vectors));
     // The bins stay those of the measurement that differs most.
     let verdict = |worst: ComparedColumn| {
-        let candidates = [worst.drift.for_embedding(of_mean.is_some())].into_iter().chain(of_mean);
+        let candidates = [worst.drift.for_embedding(mean_drift.is_some())].into_iter().chain(mean_drift);
         let stronger = |one: &Drift, other: &Drift| {
             one.has_drifted.cmp(&other.has_drifted).then(other.p_value.total_cmp(&one.p_value))
         };

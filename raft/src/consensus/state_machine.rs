@@ -147,7 +147,7 @@ impl StateMachine {
         records: &mut Vec<HistoryRecord>,
     ) -> io::Result<ApplyResult> {
         // A command that this binary cannot read must stop the node. If it were skipped, this node would have
-        // another state than the others.
+        // a different state than the others.
         let envelope = CommandEnvelope::decode(&command.0).map_err(|error| {
             let reason = format!("entry {} of the log cannot be applied: {error}", log_id.index);
             io::Error::new(io::ErrorKind::InvalidData, reason)

@@ -117,7 +117,7 @@ pub enum IdentityError {
         path: PathBuf,
         cluster_id: ClusterId,
     },
-    /// The log belongs to another cluster than the one to be founded.
+    /// The log belongs to a different cluster than the one to be founded.
     #[error(
         "the log in {path} belongs to cluster {found}, this node was to found {expected}; start it with an empty data directory"
     )]

@@ -400,7 +400,7 @@ impl ConditionReadings {
                 )
             }
             ConditionTest::Burn { rates } => {
-                let of_rate = rates.iter().zip(&self.burns).map(|(rate, (long, _))| {
+                let rate_descriptions = rates.iter().zip(&self.burns).map(|(rate, (long, _))| {
                     let limit = signal.unit().show(rate.ratio);
                     format!(
                         "{} over {} (threshold: above {limit})",
@@ -408,7 +408,7 @@ impl ConditionReadings {
                         describe_window(rate.long)
                     )
                 });
-                of_rate.collect::<Vec<_>>().join("; ")
+                rate_descriptions.collect::<Vec<_>>().join("; ")
             }
         }
     }

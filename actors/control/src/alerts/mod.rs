@@ -93,9 +93,9 @@ fn model_in(only: &str) -> Option<&str> {
     let of_model = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
     let name = of_model.unwrap_or(only).split(' ').next()?;
     let others = [Per::Node, Per::Rollout, Per::Contact, Per::Job, Per::Token, Per::Automation, Per::Lookup];
-    let is_of_other_kind =
+    let names_other_kind =
         of_model.is_none() && only.contains(' ') && others.iter().any(|per| per.name() == name);
-    (only.contains('=') || !(is_of_other_kind || name.contains('*'))).then_some(name)
+    (only.contains('=') || !(names_other_kind || name.contains('*'))).then_some(name)
 }
 
 /// Whether the episodes of this alert are described by numbers alone.
@@ -132,8 +132,9 @@ impl Kind for Alert {
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
         let condition = spec.and_then(|alert| alert.when.read().ok());
-        let of_models = condition.filter(|it| matches!(it.per, Per::Model | Per::Version | Per::Segment));
-        of_models.and_then(|it| model_in(&it.only?).map(Subject::model)).unwrap_or(Subject::AnyModel)
+        let model_condition =
+            condition.filter(|it| matches!(it.per, Per::Model | Per::Version | Per::Segment));
+        model_condition.and_then(|it| model_in(&it.only?).map(Subject::model)).unwrap_or(Subject::AnyModel)
     }
 
     fn summary(&self) -> String {

@@ -86,8 +86,8 @@ pub fn reminders(context: &mut EvaluationContext<'_>, at: WallTime) -> BTreeMap<
                 episode.why = current.describe(about, &episode.why);
             }
             for name in &episode.notify {
-                let of_contact = by_contact.entry(name.clone()).or_default();
-                of_contact.push(SubjectAlert {
+                let contact_entry = by_contact.entry(name.clone()).or_default();
+                contact_entry.push(SubjectAlert {
                     alert: alert.key.name.to_string(),
                     about,
                     episode: episode.clone(),

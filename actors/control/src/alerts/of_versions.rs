@@ -33,14 +33,14 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
             format!("starling describe model {model}"),
         )
     };
-    let of_fallbacks = fallback_nodes.into_iter().map(|((model, label), nodes)| {
+    let fallback_findings = fallback_nodes.into_iter().map(|((model, label), nodes)| {
         let nodes = nodes.join(" and node ");
         let reason = format!(
             "version {label} runs with other packages than its files ask for on node {nodes}, so its predictions may differ; the log there has the reason"
         );
         finding("environmentFallback", model, reason)
     });
-    let of_instances = short_of_instances.into_iter().map(|(model, label)| {
+    let instance_findings = short_of_instances.into_iter().map(|(model, label)| {
         let reason = format!(
             "requests to version {label} keep queueing while cores are idle; push it with a higher `--instances`, unless its code keeps state between calls"
         );
@@ -50,8 +50,9 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
     let unlogged = BTreeSet::from_iter(
         unlogged.filter_map(|it| Some((&state.models.get(it.model.as_str())?.name, &it.why))),
     );
-    let of_log = unlogged.into_iter().map(|(model, reason)| finding("fieldUnlogged", model, reason.clone()));
-    of_fallbacks.chain(of_instances).chain(of_log).collect()
+    let log_findings =
+        unlogged.into_iter().map(|(model, reason)| finding("fieldUnlogged", model, reason.clone()));
+    fallback_findings.chain(instance_findings).chain(log_findings).collect()
 }
 
 fn named(state: &State, model_id: u64, ordinal: u64) -> Option<(&ModelName, &VersionLabel)> {

@@ -213,8 +213,8 @@ impl<'a> EvaluationContext<'a> {
         match signal {
             Signal::NodeDown => unhealthy_nodes(self),
             Signal::VersionNotServed => {
-                let of_model = |model: &Model| missing_versions(model, self.live, (self.absences)(model));
-                self.cluster().models().flat_map(of_model).collect()
+                let find_missing = |model: &Model| missing_versions(model, self.live, (self.absences)(model));
+                self.cluster().models().flat_map(find_missing).collect()
             }
             Signal::RolloutHeld => waiting_rollouts(self.state, self.reports),
             Signal::NodesWanted => vec![nodes_wanted(self.live_reports())],
@@ -312,7 +312,7 @@ pub(super) mod tests {
     /// Returns the report of a node with the same counts in every window: model, answered requests, failed
     /// requests.
     pub fn report(node_id: u64, counts: &[(u64, u64, u64)]) -> NodeReport {
-        let of_version = |(model_id, answered, errors): &(u64, u64, u64)| Counts {
+        let to_counts = |(model_id, answered, errors): &(u64, u64, u64)| Counts {
             model_id: *model_id,
             ordinal: 1,
             requests: answered + errors,
@@ -323,7 +323,7 @@ pub(super) mod tests {
         let window = |over: &Duration| Window {
             over_ms: over.as_secs() * 1_000,
             seen_ms: over.as_secs() * 1_000,
-            counts: counts.iter().map(of_version).collect(),
+            counts: counts.iter().map(to_counts).collect(),
             only_changes: false,
         };
         let windows = starling_serving::traffic::windows::WINDOWS.iter().map(window).collect();
@@ -387,9 +387,9 @@ pub(super) mod tests {
         let id = cluster.state.models.get("digits").unwrap().id;
         let mut by_version = report(0, &[(id, 90, 0), (id, 0, 30)]).windows.remove(0);
         by_version.counts[1].ordinal = 7;
-        let of_dead = Node { node_id: dead, seen_ms: 10_000, counts: Some(by_version.counts[1].clone()) };
+        let dead_node = Node { node_id: dead, seen_ms: 10_000, counts: Some(by_version.counts[1].clone()) };
         let window =
-            ClusterWindow { by_version: Some(by_version), nodes: vec![of_dead], missing: String::new() };
+            ClusterWindow { by_version: Some(by_version), nodes: vec![dead_node], missing: String::new() };
         let mut reports = [NodeReport { cluster_windows: vec![window], ..report(leader, &[(id, 5, 0)]) }];
         let live = live(&[leader]);
         let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);

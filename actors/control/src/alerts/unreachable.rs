@@ -40,19 +40,19 @@ pub(super) fn findings(state: &State) -> Vec<Problem> {
         let reason = problem(&contacts, names, others)?;
         Some(Problem::new(Signal::ContactFailing.name(), about, reason, command))
     };
-    let of_alerts = all_of::<Alert>(state).filter_map(|alert| {
+    let alert_contacts = all_of::<Alert>(state).filter_map(|alert| {
         let Document { spec } = serde_json::from_str(&alert.document).ok()?;
         let names: Vec<&str> = spec.notify.iter().map(String::as_str).collect();
         let about = ObjectRef::from(&alert.key);
         finding(about.clone(), format!("starling describe {about}"), &names, 0)
     });
-    let of_rollouts = state.rollouts.active().filter_map(|rollout| {
+    let rollout_contacts = state.rollouts.active().filter_map(|rollout| {
         let webhooks = &rollout.spec.webhooks;
         let names: Vec<&str> = webhooks.iter().filter_map(|to| to.strip_prefix(CONTACT)).collect();
         let command = format!("starling rollout status {}", rollout.name);
         finding(ObjectRef::rollout(rollout.name.as_str()), command, &names, webhooks.len() - names.len())
     });
-    of_alerts.chain(of_rollouts).collect()
+    alert_contacts.chain(rollout_contacts).collect()
 }
 
 /// Describes missing contacts. A failing contact has a finding of its own, so it counts here only if nobody

@@ -32,8 +32,8 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
     let Event::Resource(ResourceEvent::ResourceDetailsSet { details }) = &record.event else {
         return Vec::new();
     };
-    let of_automations = details.iter().filter(|update| update.key.kind.as_str() == Automation::NAME);
-    of_automations.flat_map(|update| from_detail(record, update)).collect()
+    let automation_updates = details.iter().filter(|update| update.key.kind.as_str() == Automation::NAME);
+    automation_updates.flat_map(|update| from_detail(record, update)).collect()
 }
 
 fn from_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Message)> {

@@ -40,14 +40,14 @@ pub(super) fn alerts(message: &Message) -> Value {
     }
     // A firing alert has no end time. It is repeated every minute, and the Alertmanager resolves it if it
     // receives no update for five minutes.
-    let of_listed = |listed: &MessageAlert| {
+    let to_alert = |listed: &MessageAlert| {
         let mut alert = alert(message, listed);
         if message.condition == SubjectState::Over {
             alert["endsAt"] = json!(rfc_3339(at));
         }
         alert
     };
-    message.alerts.iter().map(of_listed).collect()
+    message.alerts.iter().map(to_alert).collect()
 }
 
 /// Converts a message that is not about alerts.

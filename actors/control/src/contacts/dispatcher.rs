@@ -258,7 +258,7 @@ fn missing_secrets(missing: &Mutex<BTreeMap<LogIndex, String>>) -> Vec<MissingSe
         .collect()
 }
 
-/// Reads secrets on other threads than those of Raft, because a file may be on a remote disk.
+/// Reads secrets on threads other than those of Raft, because a file may be on a remote disk.
 pub(crate) async fn reading<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, SecretError> + Send + 'static,
 ) -> Result<T, DeliveryError> {

@@ -300,8 +300,8 @@ mod tests {
 
     #[test]
     fn marks_tell_nothing_about_the_lives_of_earlier_releases() {
-        let of_earlier_release = StoredBoots { first: 1, boots: vec![], named_since: 1, marked_since: 0 };
-        let upgraded = Boots::open(3, DAY, Some(of_earlier_release));
+        let legacy_boots = StoredBoots { first: 1, boots: vec![], named_since: 1, marked_since: 0 };
+        let upgraded = Boots::open(3, DAY, Some(legacy_boots));
         let boots = Boots::open(4, DAY, Some(upgraded.stored()));
         let has_all_marks = |boot| boots.has_all_marks_for(DecisionNumber { boot, sequence: 1 });
         assert_eq!([2, 3, 4].map(has_all_marks), [false, true, false]);

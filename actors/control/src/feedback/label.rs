@@ -53,9 +53,9 @@ pub enum ParsedFeedback {
 impl ParsedFeedback {
     /// Returns a receipt with the reason if the message is not valid.
     pub fn from_wire(mut item: FeedbackItem) -> Result<Self, Receipt> {
-        let is_of_batch =
+        let is_batch_prediction =
             || item.decision.parse::<Decision>().is_ok_and(|decision| decision.node == BATCH_NODE);
-        if item.label_for.is_none() && is_of_batch() {
+        if item.label_for.is_none() && is_batch_prediction() {
             let decision = std::mem::take(&mut item.decision);
             item.label_for = Some(LabelTarget { decision, ..LabelTarget::default() });
         }

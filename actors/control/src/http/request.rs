@@ -149,8 +149,8 @@ impl Request {
 
     /// Returns the texts that no error about a response from `url` may contain.
     pub(super) fn secrets(&self, url: &Url) -> Vec<String> {
-        let of_credentials = self.credentials.iter().flat_map(Credentials::secrets);
-        let named = self.secrets.iter().chain(of_credentials).cloned();
+        let credential_secrets = self.credentials.iter().flat_map(Credentials::secrets);
+        let named = self.secrets.iter().chain(credential_secrets).cloned();
         named.chain(secrets_in_query(&self.url)).chain(secrets_in_query(url)).collect()
     }
 }

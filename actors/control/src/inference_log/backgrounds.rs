@@ -61,8 +61,8 @@ impl InferenceLog {
         model: &Model,
         version: &Version,
     ) -> Result<VersionBackground, String> {
-        let of_model = declared(state).into_iter().find(|(.., declared)| declared.id == model.id);
-        let Some((declared, factors, _)) = of_model else {
+        let model_declaration = declared(state).into_iter().find(|(.., declared)| declared.id == model.id);
+        let Some((declared, factors, _)) = model_declaration else {
             return Err(format!(
                 "model '{}' declares no factors; add `explanations` to its manifest",
                 model.name
@@ -78,11 +78,11 @@ impl InferenceLog {
 
 /// Models that declare factors, with the declarations.
 pub(super) fn declared(state: &State) -> Vec<(Arc<Resource>, Factors, Arc<Model>)> {
-    let of_model = |declared: &Arc<Resource>| {
+    let with_spec_and_model = |declared: &Arc<Resource>| {
         let model = state.models.get(declared.key.name.as_str())?;
         Some((Arc::clone(declared), spec_of(declared)?, Arc::clone(model)))
     };
-    all_of::<Factors>(state).filter_map(of_model).collect()
+    all_of::<Factors>(state).filter_map(with_spec_and_model).collect()
 }
 
 pub(super) fn has_changed(before: &State, applied: &AppliedState) -> bool {
@@ -278,8 +278,9 @@ impl InferenceLogInner {
     ) -> Result<u64, InferenceLogError> {
         let state = self.consensus.applied().state;
         let mut erased = 0;
-        let of_model = declared(&state).into_iter().filter(|(.., declared)| declared.name.as_str() == model);
-        for (declared, _, model) in of_model {
+        let model_declarations =
+            declared(&state).into_iter().filter(|(.., declared)| declared.name.as_str() == model);
+        for (declared, _, model) in model_declarations {
             for version in model.versions.values() {
                 let Some(frozen) = frozen::from_version(&declared, version) else { continue };
                 let before = self.read_background(&frozen.sha256).await.map_err(InferenceLogError::Failed)?;

@@ -59,6 +59,7 @@ struct Run {
 }
 
 impl Run {
+    /// Whether `next` can be joined with the requests collected so far.
     fn takes(&self, next: &Captured, bytes: u64, cache: &mut RulesCache) -> bool {
         let first = &self.requests[0];
         let (Some(own), Some(other)) = (columns(first), columns(next)) else { return false };

@@ -21,6 +21,7 @@ use crate::resources::document::spec_of;
 
 /// The cluster notices an unresponsive node within this time.
 const NOTICED_WITHIN: Duration = Duration::from_mins(1);
+/// Maximum number of node ids that a note lists.
 const NAMED_MAX: usize = 3;
 
 /// Times in microseconds since 1970.
@@ -31,9 +32,11 @@ pub(super) const ALL_TIME: Period = i64::MIN..i64::MAX;
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LostRows {
     node: NodeId,
+    /// Number of affected nodes: `node`, plus one for each earlier loss that was merged into this one.
     nodes: u64,
     is_restored: bool,
     period: Period,
+    /// Index of the Raft log entry that recorded the loss.
     index: LogIndex,
 }
 
@@ -46,7 +49,8 @@ struct Read {
 }
 
 impl InferenceLogInner {
-    /// Returns the note for a query about these models and this period. The copies must be up to date.
+    /// Returns the note for a query about these models and this period. This node's replicas of other nodes' inference
+    /// logs must be up to date.
     pub(super) fn note_on_losses(&self, models: &[&str], period: &Period) -> Option<String> {
         let state = self.consensus.applied().state;
         let journal_ttl = self.config.interval * 2 + NOTICED_WITHIN;
@@ -105,12 +109,13 @@ fn gap(loss: &Loss, from: i64) -> LostRows {
 }
 
 fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
-    let is_met = |gap: &&LostRows| {
+    let affects_query = |gap: &&LostRows| {
         reads.iter().any(|Read { period, logs_since }| {
             *logs_since < gap.index && gap.period.start.max(period.start) < gap.period.end.min(period.end)
         })
     };
-    let (restored, removed): (Vec<_>, Vec<_>) = gaps.iter().filter(is_met).partition(|gap| gap.is_restored);
+    let (restored, removed): (Vec<_>, Vec<_>) =
+        gaps.iter().filter(affects_query).partition(|gap| gap.is_restored);
     let notes = [
         sentence(&removed, "removed without handing over", ["its inference log", "their inference logs"]),
         sentence(&restored, "restored from", ["an older disk", "older disks"]).map(|note| {
@@ -120,7 +125,7 @@ fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
     notes.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
 }
 
-fn sentence(affected: &[&LostRows], happened: &str, [of_one, of_several]: [&str; 2]) -> Option<String> {
+fn sentence(affected: &[&LostRows], happened: &str, [singular, plural]: [&str; 2]) -> Option<String> {
     let from = affected.iter().map(|gap| gap.period.start).min()?;
     let until = time(affected.iter().map(|gap| gap.period.end.saturating_add(999_999)).max()?);
     let when = if from == i64::MIN {
@@ -133,9 +138,9 @@ fn sentence(affected: &[&LostRows], happened: &str, [of_one, of_several]: [&str;
     let named = Vec::from_iter(distinct.iter().take(NAMED_MAX).map(|gap| gap.node.to_string()));
     let more = distinct.iter().map(|gap| gap.nodes).sum::<u64>() - named.len() as u64;
     let nodes = match (&named[..], more) {
-        ([node], 0) => format!("node {node} was {happened} {of_one}"),
-        (_, 0) => format!("nodes {} were {happened} {of_several}", named.join(", ")),
-        _ => format!("nodes {} and {more} more were {happened} {of_several}", named.join(", ")),
+        ([node], 0) => format!("node {node} was {happened} {singular}"),
+        (_, 0) => format!("nodes {} were {happened} {plural}", named.join(", ")),
+        _ => format!("nodes {} and {more} more were {happened} {plural}", named.join(", ")),
     };
     Some(format!("rows that were logged {when} may be missing, because {nodes}"))
 }

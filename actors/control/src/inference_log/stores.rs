@@ -200,10 +200,10 @@ fn by_model(cutoffs: &Cutoffs) -> Option<ExpiredRows> {
     for (model, before) in cutoffs {
         before.iter().for_each(|before| by_cutoff.entry(*before).or_default().push(model));
     }
-    let of_models = |(before, models): (&i64, &Vec<&str>)| {
+    let to_condition = |(before, models): (&i64, &Vec<&str>)| {
         Some(format!("{MICROS} < {before} AND {}", is_one_of("model", models)?))
     };
-    let alternatives = Vec::from_iter(by_cutoff.iter().filter_map(of_models));
+    let alternatives = Vec::from_iter(by_cutoff.iter().filter_map(to_condition));
     Some(ExpiredRows { condition: any_of(&alternatives), before: *by_cutoff.last_key_value()?.0 })
 }
 

@@ -428,11 +428,11 @@ impl Kind for Job {
         if self.is_stream() || to_topic {
             return self.check_stream(to_topic);
         }
-        let is_of_database = from.iter().any(|address| address.starts_with(locations::DATABASE));
-        if is_of_database && from.len() > 1 {
+        let reads_database = from.iter().any(|address| address.starts_with(locations::DATABASE));
+        if reads_database && from.len() > 1 {
             return Err(invalid("from", "must be one table, and the only source".to_owned()));
         }
-        if self.query.is_some() && !is_of_database {
+        if self.query.is_some() && !reads_database {
             return Err(invalid(
                 "query",
                 "is for databases, as in from: db://NAME; files have `where`".to_owned(),
@@ -451,7 +451,7 @@ impl Kind for Job {
             return Err(invalid("partitionBy", problem.to_owned()));
         }
         self.csv.check().map_err(|(key, problem)| invalid(&format!("csv.{key}"), problem.to_owned()))?;
-        if self.only_new && (is_of_database || self.to.starts_with(locations::DATABASE)) {
+        if self.only_new && (reads_database || self.to.starts_with(locations::DATABASE)) {
             return Err(invalid("onlyNew", "is for files, into folders and Delta tables".to_owned()));
         }
         if self.only_new && self.write == Some(Write::Replace) {

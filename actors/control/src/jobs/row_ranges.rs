@@ -68,7 +68,7 @@ impl RowRanges {
         self.deaths += 1;
         let Some(range) = self.left.pop() else { return Ok(()) };
         let Some((first, end)) = during.filter(|(first, end)| range.reports_each_batch && first < end) else {
-            // The process may have died for another reason than its rows.
+            // The process may have died for a reason other than its rows.
             self.deaths_at_once += 1;
             self.left.push(RowRange { reports_each_batch: true, ..range });
             return if self.deaths_at_once >= DEATHS_AT_ONCE_MAX {

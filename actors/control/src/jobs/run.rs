@@ -297,7 +297,7 @@ pub fn runs_of(job: &Resource) -> Vec<StoredRun> {
         let Some(id) = about.strip_prefix("run ") else { continue };
         let Ok(run) = serde_json::from_str::<Run>(&detail.text) else { continue };
         let prefix = format!("part {id}/");
-        let of_run = job
+        let run_details = job
             .details
             .range(Arc::from(prefix.as_str())..)
             .take_while(|(about, _)| about.starts_with(&prefix));
@@ -309,7 +309,7 @@ pub fn runs_of(job: &Resource) -> Vec<StoredRun> {
                 StoredPartition { part, index: detail.index, changed_at_micros: detail.at.as_micros() },
             ))
         };
-        let parts = of_run.filter_map(part).collect();
+        let parts = run_details.filter_map(part).collect();
         let id = id.to_owned();
         let index = detail.index;
         let changed_at_micros = detail.at.as_micros();

@@ -169,7 +169,7 @@ fn ignored_date(job: &Job) -> Option<String> {
     }
 }
 
-/// Warns if the job's zone puts a time on another date than the one that is written. Follows the name of the job.
+/// Warns if the job's zone puts a time on a different date than the one that is written. Follows the name of the job.
 fn other_date(job: &Job, time: &str, run: &Run) -> Option<String> {
     let date = job.fill("{date}", run);
     (!time.replace('-', "").starts_with(&date.replace('-', ""))).then(|| {

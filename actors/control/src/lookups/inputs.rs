@@ -136,8 +136,8 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let streak = |(input, binding): (&String, &Binding)| {
             let field = binding.field.as_ref().unwrap_or(input);
             let lookup = &binding.lookup;
-            let of_lookup = reports.iter().filter(|report| report.name == *lookup);
-            let rows: u64 = of_lookup.filter_map(|report| report.default_streaks.get(field)).sum();
+            let lookup_reports = reports.iter().filter(|report| report.name == *lookup);
+            let rows: u64 = lookup_reports.filter_map(|report| report.default_streaks.get(field)).sum();
             (rows >= DEFAULT_ROWS_MIN && binding.default.is_some()).then(|| {
                 format!(
                     "input '{input}' got its default in all of the last {rows} rows; `starling lookup {lookup} ID` shows whether the store has the field '{field}'"
@@ -207,10 +207,10 @@ impl Kind for Inputs {
     }
 
     fn summary(&self) -> String {
-        let of_lookup = |lookup: &str| {
+        let describe_lookup = |lookup: &str| {
             let count = self.0.values().filter(|binding| binding.lookup == lookup).count();
             format!("{count} from lookup {lookup}")
         };
-        self.lookups().into_iter().map(of_lookup).collect::<Vec<_>>().join(", ")
+        self.lookups().into_iter().map(describe_lookup).collect::<Vec<_>>().join(", ")
     }
 }

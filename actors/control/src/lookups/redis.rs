@@ -64,9 +64,9 @@ impl Connection {
                 let receive = async {
                     while let Some((index, reply)) = sent.next().await {
                         replies[index] = reply.or_else(|error| {
-                            let of_server =
+                            let server_error =
                                 error.clone().into_server_errors().and_then(|all| all.first().cloned());
-                            of_server
+                            server_error
                                 .map(|(_, error)| Value::ServerError(error))
                                 .ok_or_else(|| failure(error))
                         });

@@ -264,15 +264,15 @@ impl Connector {
         }
         let (host, port) = announced_node(&slots).filter(|(host, _)| !host.is_empty())?;
         let reason = self.stream(&address.at((host.clone(), port))).await.err()?;
-        let is_of_certificate = reason.starts_with(TLS_FAILED) && reason.contains("certificate");
-        let cure = if is_of_certificate {
+        let is_certificate_error = reason.starts_with(TLS_FAILED) && reason.contains("certificate");
+        let cure = if is_certificate_error {
             "; its certificate must name that address, or set cluster-announce-hostname and `cluster-preferred-endpoint-type hostname` in Redis"
         } else {
             ""
         };
         Some(Diagnosis {
             reason: format!("the cluster announces a node at {host}:{port}: {reason}{cure}"),
-            is_of_certificate,
+            is_of_certificate: is_certificate_error,
         })
     }
 

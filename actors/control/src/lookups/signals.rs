@@ -68,10 +68,13 @@ fn for_each_lookup<'a>(
 ) -> Vec<Reading> {
     let reading = |lookup: &Arc<Resource>| {
         let name = lookup.key.name.as_str();
-        let of_node = |node: &'a NodeReport| {
+        let find_report = |node: &'a NodeReport| {
             Some((node.node_id, node.lookups.iter().find(|report| report.name == name)?))
         };
-        read(ObjectRef::from(&lookup.key), &cluster.live_reports().filter_map(of_node).collect::<Vec<_>>())
+        read(
+            ObjectRef::from(&lookup.key),
+            &cluster.live_reports().filter_map(find_report).collect::<Vec<_>>(),
+        )
     };
     all_of::<Lookup>(cluster.state).filter_map(reading).collect()
 }

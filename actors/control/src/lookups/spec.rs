@@ -150,8 +150,9 @@ impl RedisSpec {
 impl Lookup {
     /// The request fields that identify an entity.
     pub fn key_fields(&self) -> Vec<String> {
-        let of_redis = self.redis.as_ref().and_then(|redis| Some(KeyTemplate::parse(&redis.key)?.fields));
-        of_redis.or_else(|| Some(self.feast.as_ref()?.join_keys().to_vec())).unwrap_or_default()
+        let redis_key_fields =
+            self.redis.as_ref().and_then(|redis| Some(KeyTemplate::parse(&redis.key)?.fields));
+        redis_key_fields.or_else(|| Some(self.feast.as_ref()?.join_keys().to_vec())).unwrap_or_default()
     }
 
     pub(super) fn request_data(&self) -> &[String] {

@@ -1,4 +1,4 @@
-//! Finds out before a rollout starts whether its gates on quality can come to a verdict. Pure.
+//! Finds out before a rollout starts whether its quality gates can come to a verdict. Pure.
 //! To replay a version is to run it on logged requests that another version has served.
 
 use starling_domain::rollouts::spec::{Gate, GateTest};

@@ -357,13 +357,16 @@ impl Kind for Quality {
         if self.k == Some(0) || self.k.is_some() && self.task.is_some() {
             return Err(invalid("k", "must be 1 or more, and is for rankings, which have no `task`"));
         }
-        let of_classes = [
+        let classification_fields = [
             ("prediction", self.prediction.is_some()),
             ("positive", self.positive.is_some()),
             ("threshold", self.threshold.is_some()),
             ("classes", !self.classes.is_empty()),
         ];
-        match of_classes.iter().find(|(_, is_set)| *is_set && self.task == Some(QualityTask::Regression)) {
+        match classification_fields
+            .iter()
+            .find(|(_, is_set)| *is_set && self.task == Some(QualityTask::Regression))
+        {
             Some((field, _)) => Err(invalid(field, "does not apply to `task: regression`")),
             None => Ok(()),
         }

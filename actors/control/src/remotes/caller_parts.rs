@@ -12,23 +12,24 @@ use super::spec::Format;
 /// Open Inference Protocol parameters that Starling does not use, but that the remote server may need.
 const FOR_TENSOR_SERVERS: [&str; 4] = ["content_type", "sequence_id", "sequence_start", "sequence_end"];
 
+/// Selects the parts to forward. `WANTED`, the parameter that requests SHAP values, is handled by Starling.
 pub(super) fn from_request(
     format: Format,
     request: &ModelInferRequest,
     body: Option<&RawBody>,
 ) -> CallerParts {
-    let is_callers = |name: &str| !is_for_server(name) && name != WANTED;
+    let is_caller_parameter = |name: &str| !is_for_server(name) && name != WANTED;
     if format.has_tensors() {
         // Parameters with these prefixes only describe how the tensor reached this node, so they are not forwarded.
-        let is_of_values =
+        let describes_values =
             |name: &str| !["starling_", "binary_data", "shared_memory"].iter().any(|it| name.starts_with(it));
-        let of_inputs =
-            request.inputs.iter().map(|input| (&input.name, chosen(&input.parameters, is_of_values)));
+        let input_parameters =
+            request.inputs.iter().map(|input| (&input.name, chosen(&input.parameters, describes_values)));
         return CallerParts {
             parameters: chosen(&request.parameters, |name| {
-                is_callers(name) || FOR_TENSOR_SERVERS.contains(&name)
+                is_caller_parameter(name) || FOR_TENSOR_SERVERS.contains(&name)
             }),
-            of_inputs: of_inputs
+            of_inputs: input_parameters
                 .filter(|(_, own)| !own.is_empty())
                 .map(|(name, own)| (name.clone(), own))
                 .collect(),
@@ -42,11 +43,12 @@ pub(super) fn from_request(
         without_keys(sent, |key| key == "routing_key" || key == WANTED || key.starts_with("starling_"));
     let body = body.filter(|body| takes(format, body.form())).cloned();
     let has_parameters = body.is_none() && matches!(format, Format::Mlflow | Format::KserveV1);
-    let is_in_body = |name: &str| has_parameters && is_callers(name) && keys(sent).all(|key| key != name);
+    let is_in_body =
+        |name: &str| has_parameters && is_caller_parameter(name) && keys(sent).all(|key| key != name);
     CallerParts { body, query, parameters: chosen(&request.parameters, is_in_body), ..CallerParts::default() }
 }
 
-/// Whether the service gets such a body as it is. Callers of the other forms rely on their translation.
+/// Whether a body of this form is forwarded unchanged. Other bodies are translated to the service's format.
 fn takes(format: Format, form: BodyForm) -> bool {
     match form {
         BodyForm::None => false,
@@ -60,7 +62,7 @@ fn takes(format: Format, form: BodyForm) -> bool {
     }
 }
 
-/// A caller cannot override the keys of the service's own address.
+/// Removes the query keys that the service's URL already sets, so that a caller cannot override them.
 pub(super) fn query_for(url: &Url, query: &str) -> String {
     without_keys(query, |key| url.query_pairs().any(|(own, _)| own == key))
 }
@@ -77,7 +79,8 @@ fn keys(query: &str) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
     url::form_urlencoded::parse(query.as_bytes()).map(|(key, _)| key)
 }
 
-/// The other pairs stay as they are written. Some servers also split at a semicolon.
+/// Removes the matching pairs from a query string, and leaves the others unchanged. Some servers also split at a
+/// semicolon.
 fn without_keys(query: &str, is_left_out: impl Fn(&str) -> bool) -> String {
     let has_such_key = |pair: &str| pair.split(';').flat_map(keys).any(|key| is_left_out(&key));
     Vec::from_iter(query.split('&').filter(|pair| !has_such_key(pair))).join("&")

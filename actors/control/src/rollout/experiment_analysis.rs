@@ -106,7 +106,7 @@ pub fn analyze(
     let versions = control_first(rollout);
     let empty_sums = ArmSums::default();
     let numbered = || (PRIMARY + 1..).zip(&experiment.guardrails);
-    let of_metric = |metric, version| measures.guardrails.get(&(metric, version)).unwrap_or(&empty_sums);
+    let guardrail_sums = |metric, version| measures.guardrails.get(&(metric, version)).unwrap_or(&empty_sums);
     let arms: Vec<ArmData<'_>> = versions
         .iter()
         .map(|version| ArmData {
@@ -116,7 +116,7 @@ pub fn analyze(
                     if sees_only_events(guardrail, metric, measures, rollout.stable(), *version) {
                         &empty_sums
                     } else {
-                        of_metric(metric, *version)
+                        guardrail_sums(metric, *version)
                     }
                 })
                 .collect(),
@@ -128,7 +128,7 @@ pub fn analyze(
         correction: correction_of(experiment.correction),
         samples_min: experiment.min_rewards.max(1),
         guardrails: numbered()
-            .map(|(metric, guardrail)| to_spec(guardrail, of_metric(metric, rollout.stable())))
+            .map(|(metric, guardrail)| to_spec(guardrail, guardrail_sums(metric, rollout.stable())))
             .collect(),
         ..Design::new(metric_of(Some(&experiment.metric)))
     };

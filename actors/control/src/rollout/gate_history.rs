@@ -177,8 +177,8 @@ impl GateHistory {
     pub(super) fn get(&self, rollout: &Rollout) -> Vec<GateSeries> {
         let plan_gates = gates_of_plan(&rollout.spec);
         let run = rollout.started_at.get();
-        let of_run = self.points.iter().filter(|((started_at, ..), _)| *started_at == run);
-        let series = of_run.filter_map(|((_, gate, ordinal), points)| {
+        let run_points = self.points.iter().filter(|((started_at, ..), _)| *started_at == run);
+        let series = run_points.filter_map(|((_, gate, ordinal), points)| {
             let requirement = plan_gates.get(usize::try_from(*gate).ok()?)?.clone();
             Some(GateSeries { requirement, version: Ordinal::new(*ordinal), points: points.clone() })
         });
@@ -218,12 +218,12 @@ impl GateHistory {
 /// All gates of a plan: its own, those of each stage, and the guardrails. A gate that is in several stages is
 /// identified by its first index.
 pub(super) fn gates_of_plan(spec: &RolloutSpec) -> Vec<GateRequirement> {
-    let of_stages = spec.stages().into_iter().flat_map(|stage| stage.gates);
+    let stage_gates = spec.stages().into_iter().flat_map(|stage| stage.gates);
     let guardrails = match &spec.strategy {
         Strategy::AbTest(experiment) => experiment.guardrails.clone(),
         _ => Vec::new(),
     };
-    let gates = spec.gates.iter().cloned().chain(of_stages).map(GateRequirement::Gate);
+    let gates = spec.gates.iter().cloned().chain(stage_gates).map(GateRequirement::Gate);
     gates.chain(guardrails.into_iter().map(GateRequirement::Guardrail)).collect()
 }
 

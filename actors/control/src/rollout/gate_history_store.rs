@@ -114,9 +114,10 @@ impl GateHistoryStore {
         let answer = tokio::time::timeout(COPY_TIMEOUT, call).await;
         let answer = answer.map_err(|_| format!("no answer within {COPY_TIMEOUT:?}"))?;
         let points = answer.map_err(|status| status.message().to_owned())?.into_inner();
-        let of_points = points.series.iter().filter_map(|series| Some(series.points.last()?.unix_us));
-        let newest =
-            of_points.chain(points.last_looks.iter().map(|look| look.unix_us)).fold(after_unix_us, u64::max);
+        let last_point_times = points.series.iter().filter_map(|series| Some(series.points.last()?.unix_us));
+        let newest = last_point_times
+            .chain(points.last_looks.iter().map(|look| look.unix_us))
+            .fold(after_unix_us, u64::max);
         self.history.lock().merge(points);
         if started_at_index == 0 {
             *self.copied.lock() = Some((leader, newest));

@@ -56,7 +56,7 @@ pub struct GateResult {
     pub rewards_are_rates: bool,
     /// Whether a reward gate has many rewards, all of which are successes.
     pub sees_only_successes: bool,
-    /// Set for a gate on quality that has no verdict yet.
+    /// Set for a quality gate that has no verdict yet.
     pub quality: Option<QualityProgress>,
     /// The reason for a verdict on quality, if its numbers do not show it.
     pub reason: Option<VerdictReason>,

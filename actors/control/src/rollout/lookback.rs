@@ -129,8 +129,8 @@ impl Counts {
 /// first weights, the rollout is still in its first stage.
 fn stage_started(rollout: &Rollout) -> LogTime {
     let Some(newest) = rollout.epochs.last() else { return rollout.started };
-    let of_stage = rollout.epochs.iter().rev().take_while(|known| known.stratum == newest.stratum);
-    let (count, first) = of_stage.fold((0, newest), |(count, _), known| (count + 1, known));
+    let stage_epochs = rollout.epochs.iter().rev().take_while(|known| known.stratum == newest.stratum);
+    let (count, first) = stage_epochs.fold((0, newest), |(count, _), known| (count + 1, known));
     let is_first_stage = newest.stratum == 0 && count == rollout.epochs.len();
     if is_first_stage { rollout.started } else { first.since }
 }

@@ -41,7 +41,7 @@ pub struct Measures {
     /// Units of an A/B test that got a response, for each stretch of equal weights. The arms are in the order
     /// of [`control_first`].
     pub exposures: Vec<StratumCounts>,
-    /// For gates on quality that have no verdict yet, by their index.
+    /// For quality gates that have no verdict yet, by their index.
     pub quality: BTreeMap<u32, super::quality_gate::QualityProgress>,
 }
 

@@ -349,9 +349,9 @@ mod tests {
         let metrics = RolloutMetrics::register(&registry).unwrap();
         let world = World::start(canary(vec![max_error_rate(10_000)]));
         metrics.observe(&world.cluster.state, &ledger(&world));
-        let of_arm = ["digits", "v2", "digits-v2", "candidate"];
-        metrics.posterior_mean.with_label_values(&of_arm);
-        metrics.probability_best.with_label_values(&of_arm);
+        let arm_labels = ["digits", "v2", "digits-v2", "candidate"];
+        metrics.posterior_mean.with_label_values(&arm_labels);
+        metrics.probability_best.with_label_values(&arm_labels);
         metrics.gate.with_label_values(&["digits", "v2", "digits-v2", "errorRate"]);
         metrics.steps.with_label_values(&["advance", "taken"]);
         webhook_outcomes(&registry).unwrap();

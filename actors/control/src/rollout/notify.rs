@@ -137,8 +137,9 @@ mod tests {
     }
 
     fn messages_for(world: &World, index: u64) -> Vec<(String, Message)> {
-        let of_entry = world.cluster.events.iter().filter(|(context, _)| context.log_index.get() == index);
-        let records = of_entry.map(|(context, event)| HistoryRecord::new(context, event.clone()));
+        let entry_events =
+            world.cluster.events.iter().filter(|(context, _)| context.log_index.get() == index);
+        let records = entry_events.map(|(context, event)| HistoryRecord::new(context, event.clone()));
         records.flat_map(|record| block_on(messages(&record, &world.cluster.state, world)).unwrap()).collect()
     }
 

@@ -99,7 +99,7 @@ pub enum ManualAction {
     Approval(String),
     /// An A/B test with `decide: manual` has a winner.
     Winner(String),
-    /// A gate on quality cannot come to its verdict.
+    /// A quality gate cannot come to its verdict.
     Obstacle(String),
 }
 

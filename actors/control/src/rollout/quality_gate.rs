@@ -1,4 +1,4 @@
-//! Turns a comparison of two versions into the verdict of a gate on quality, and a stored verdict into a test result.
+//! Turns a comparison of two versions into the verdict of a quality gate, and a stored verdict into a test result.
 //! Pure. An obstacle is anything other than too few labels that prevents a verdict. Events are the units (such as
 //! users) whose label is of the rarer class.
 
@@ -47,7 +47,7 @@ impl QualityProgress {
     }
 }
 
-/// The gates on quality that the present stage waits for.
+/// The quality gates that the present stage waits for.
 pub(super) fn undecided(rollout: &Rollout) -> Vec<Gate> {
     let Some(stage) = rollout.current_stage() else { return Vec::new() };
     let is_open =

@@ -148,8 +148,8 @@ mod tests {
             let leader_and = |is_included: bool| [leader].into_iter().chain(is_included.then_some(other));
             let health =
                 ClusterHealth { healthy: leader_and(is_healthy).collect(), ..ClusterHealth::default() };
-            let of_node = |id: NodeId| NodeReport { node_id: id.get(), ..report(1, 0.5, 0.0, 0, 0) };
-            let reports: Vec<NodeReport> = leader_and(has_load).map(of_node).collect();
+            let node_report = |id: NodeId| NodeReport { node_id: id.get(), ..report(1, 0.5, 0.0, 0, 0) };
+            let reports: Vec<NodeReport> = leader_and(has_load).map(node_report).collect();
             let voters: Vec<NodeId> = leader_and(is_voter).collect();
             let seen =
                 observation(&cluster.state, &voters, &health, &leader_and(is_live).collect(), &reports);

@@ -97,7 +97,7 @@ impl Reading {
         self.describe_as(signal, signal.name())
     }
 
-    /// A custom metric has another name than its signal.
+    /// A custom metric has a different name than its signal.
     pub(crate) fn describe_as(&self, signal: Signal, name: &str) -> String {
         let gap = match (self.is_incomplete, signal.is_of_requests()) {
             (false, _) => String::new(),

@@ -251,14 +251,14 @@ mod tests {
             "1_Pooling/config.json",
             "openvino/openvino_model.xml",
         ];
-        let of_text = [
+        let text_model_files = [
             "config.json",
             "onnx/model.onnx",
             "onnx/model.onnx_data",
             "tokenizer.json",
             "1_Pooling/config.json",
         ];
-        assert_eq!(names(&all, None), of_text);
+        assert_eq!(names(&all, None), text_model_files);
         assert_eq!(names(&all, Some("onnx")), ["model.onnx", "model.onnx_data"]);
         assert_eq!(names(&all, Some("on")), Vec::<&str>::new());
         let weights = ["config.json", "model.safetensors"];

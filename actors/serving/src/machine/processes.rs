@@ -93,10 +93,10 @@ impl Reading {
     }
 
     fn since(&self, earlier: &Self) -> CpuTime {
-        let of_child = |(id, ticks): (&u32, &u64)| {
+        let child_ticks = |(id, ticks): (&u32, &u64)| {
             ticks.saturating_sub(earlier.serving_children.get(id).copied().unwrap_or_default())
         };
-        let children: u64 = self.serving_children.iter().map(of_child).sum();
+        let children: u64 = self.serving_children.iter().map(child_ticks).sum();
         let serving = self.own.saturating_sub(earlier.own) + children;
         // The total falls if a descendant is orphaned.
         let total = self.total.saturating_sub(earlier.total).max(serving);

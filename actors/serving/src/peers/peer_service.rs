@@ -131,7 +131,7 @@ impl Backend {
         let Some(mut request) = forwarded.request else {
             return Err(InferError::InvalidArgument("a forwarded request without the request".to_owned()));
         };
-        let is_of_older_node = forwarded.facts.is_none();
+        let is_from_older_node = forwarded.facts.is_none();
         let facts = wire::read_facts(forwarded.facts, &mut request);
         let mut permit = self.admission.enter(&request)?;
         permit.add_body(&facts)?;
@@ -172,7 +172,7 @@ impl Backend {
         let notes = answer.notes.map(Arc::unwrap_or_clone);
         let mut answer =
             ForwardResponse { reply: answer.reply, ..wire::write_answer(answer.response, notes) };
-        if is_of_older_node {
+        if is_from_older_node {
             wire::move_notes_to_parameters(&mut answer);
         }
         Ok(answer)

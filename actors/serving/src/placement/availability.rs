@@ -230,6 +230,7 @@ impl<'a> PlacementView<'a> {
 }
 
 impl Capacity {
+    /// Whether the version fits in the memory budget once the model's `freed` versions are unloaded.
     fn takes(&self, id: VersionId, footprint: Footprint, freed: &[Ordinal]) -> bool {
         let mut staying = Residents::default();
         for (other, footprint) in &self.residents {

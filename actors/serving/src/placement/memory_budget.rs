@@ -27,8 +27,8 @@ pub struct MemoryBudget {
 impl MemoryBudget {
     /// `configured` is 0 for the default. `limit` is the memory that the node may use, if that is known.
     pub fn new(configured: u64, limit: Option<u64>) -> Self {
-        let of_limit = |limit: u64| limit.saturating_sub(RESERVE_MIN.max(limit / 5)).max(limit / 2);
-        let bytes = if configured > 0 { configured } else { limit.map_or(u64::MAX, of_limit) };
+        let budget_for = |limit: u64| limit.saturating_sub(RESERVE_MIN.max(limit / 5)).max(limit / 2);
+        let bytes = if configured > 0 { configured } else { limit.map_or(u64::MAX, budget_for) };
         Self { bytes, is_strict: configured > 0 }
     }
 

@@ -135,6 +135,7 @@ impl Capacity {
         self.budget.saturating_sub(self.residents.bytes())
     }
 
+    /// Whether there is enough memory to load a version with this footprint.
     fn takes(&self, footprint: Footprint) -> bool {
         if self.has_best_order {
             self.residents.fit_with(footprint, self.budget)

@@ -4,8 +4,8 @@
 //! For each model, the plan wants the versions that its route names, and the newest
 //! [`VERSIONS_KEPT_WARM_MAX`] others that have not failed and are not retired. A rollback then finds its
 //! target warm, and a model with a thousand versions does not fill the memory. An older version is wanted only
-//! while it is in use on any node. So is an [outdated](is_outdated) one and, if the model has an idle time, every ready
-//! version outside a rollout.
+//! while it is in use on any node. The same applies to an [outdated](is_outdated) version and, if the model has an idle
+//! time, every ready version outside a rollout.
 //!
 //! Loading takes cores and memory from the versions that answer requests. If a model already answers on a
 //! node, the node waits for its turn to load further versions of it. Peers take turns in waves, each of them
@@ -58,7 +58,7 @@ pub struct LocalState {
 pub enum Urgency {
     /// Requests are waiting for the version.
     Requested,
-    /// A push waits for the version, or no node that stays has it.
+    /// A push waits for the version, or no node that is eligible for placement has loaded it.
     Needed,
     /// Other nodes already serve the version.
     Spare,
@@ -134,7 +134,7 @@ pub(super) fn routed_and_newest(state: &State, model: &Model) -> Vec<Ordinal> {
     let in_route = |ordinal: Ordinal| has_traffic(state, model, ordinal);
     let versions = || model.versions.values().filter(may_be_loaded);
     let routed = versions().map(|version| version.ordinal).filter(|ordinal| in_route(*ordinal));
-    // A recalled version comes first, because the user who recalled it waits for it.
+    // A version that was recalled from retirement comes first, because a user is waiting for it.
     let recency = |version: &Arc<Version>| (version.phase == Phase::Registered, version.ordinal);
     let mut others: Vec<_> = versions()
         .filter(|it| !in_route(it.ordinal) && !is_outdated(state, model, it.ordinal))

@@ -133,16 +133,16 @@ impl NodeReadiness {
         changed.extend(differences(&older.warnings, &self.warnings).map(|(id, _)| *id));
         changed.extend(differences(&older.remotes, &self.remotes).map(|(id, _)| *id));
         changed.extend(differences(&older.failed, &self.failed).map(|(id, _)| *id));
-        let of_requests = older.in_use.diff(&self.in_use).chain(older.awaited.diff(&self.awaited));
-        let of_loads = older.loading.diff(&self.loading).chain(older.displaced.diff(&self.displaced));
-        for item in of_loads.chain(of_requests) {
+        let usage_changes = older.in_use.diff(&self.in_use).chain(older.awaited.diff(&self.awaited));
+        let load_changes = older.loading.diff(&self.loading).chain(older.displaced.diff(&self.displaced));
+        for item in load_changes.chain(usage_changes) {
             let (DiffItem::Add(id) | DiffItem::Remove(id)) = item;
             changed.insert(*id);
         }
         changed
     }
 
-    /// Whether the version is loaded with other packages than its files ask for, because those have failed.
+    /// Whether the version is loaded with different packages than its files ask for, because those have failed.
     pub fn has_fallen_back(&self, id: VersionId) -> bool {
         self.warnings.get(&id).is_some_and(|warnings| starling_engine::has_fallen_back(warnings))
     }

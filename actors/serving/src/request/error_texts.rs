@@ -155,8 +155,8 @@ impl ErrorTexts {
     /// The messages of all versions of a model, in no particular order.
     pub(crate) fn for_model(&self, model_id: u64) -> Vec<(Ordinal, ErrorText)> {
         let by_version = self.by_version.lock();
-        let of_model = by_version.iter().filter(|(version, _)| version.model_id == model_id);
-        of_model
+        let model_errors = by_version.iter().filter(|(version, _)| version.model_id == model_id);
+        model_errors
             .flat_map(|(version, texts)| texts.iter().map(|text| (version.ordinal, text.clone())))
             .collect()
     }

@@ -344,6 +344,7 @@ fn loading(model: &RoutedModel, view: &ReadinessView) -> Loading {
     Loading::Failed(reason.unwrap_or_else(|| "it has no version".to_owned()))
 }
 
+/// Finds the model and the version to describe.
 fn described<'a>(
     table: &'a RoutingTable,
     model: &str,

@@ -182,11 +182,11 @@ fn scores_in(response: &ModelInferResponse, output: &str, column: usize) -> Opti
 /// Keeps only the returned rows in the outputs and their explanations, and lists these rows in the response.
 pub(super) fn cut(list: &ServedList, signature: &Signature, response: &mut ModelInferResponse) {
     let best = list.returned();
-    let is_of_items = |name: &str| {
+    let has_item_axis = |name: &str| {
         let declared = signature.outputs.iter().find(|output| output.name == name);
         declared.is_none_or(|output| list.item_axis.is_in(&output.shape))
     };
-    keep_rows(response, list.order.len(), best, is_of_items);
+    keep_rows(response, list.order.len(), best, has_item_axis);
     if let Some(factors) = response.parameters.get_mut(FACTORS)
         && let Ok(mut all) = serde_json::from_str::<Map<String, Value>>(factors.as_text().unwrap_or_default())
         && let Some(Value::Array(rows)) = all.get_mut("rows")

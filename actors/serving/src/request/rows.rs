@@ -132,7 +132,7 @@ impl<'a> Call<'a> {
         (self.emit)(RowsOutcome::Alone(index, answer));
     }
 
-    /// A version with more traffic has longer runs, which would make it look slower. So for a gate on latency the first
+    /// A version with more traffic has longer runs, which would make it look slower. So for a latency gate the first
     /// rows are answered one after the other, like requests, and only they count. They are taken out of `rows`.
     async fn answer_timed_rows(&self, rows: &mut Vec<Row<'_>>) {
         if !rows[0].routed.rollout().is_some_and(|rollout| rollout.compares_latency) {

@@ -80,7 +80,7 @@ impl RequestSchema {
     }
 
     /// Like [`Self::fit`], but returns `None` if the request lacks an input that the version needs, or has a
-    /// matrix whose columns the version would read in another order than the live one.
+    /// matrix whose columns the version would read in a different order than the live one.
     pub fn fitted(&self, request: &ModelInferRequest, version: &Version) -> Option<ModelInferRequest> {
         if let Some((live, own)) = self.matrices.first().zip(version.signature.matrix.as_ref())
             && live.columns != own.columns

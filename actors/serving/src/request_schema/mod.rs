@@ -464,8 +464,8 @@ fn roles(state: &State, model: &Model, pinned: Option<Ordinal>) -> impl Fn(Ordin
         let prepared = route.fence.iter().flat_map(|fence| &fence.prepared).flat_map(|next| &next.weights);
         let weighted = weights.iter().chain(prepared).filter(|(_, weight)| weight.get() > 0);
         roles.extend(weighted.map(|(ordinal, _)| (*ordinal, Role::Routed)));
-        let of_rollout = state.rollouts.owner_of(&model.name).map(|rollout| rollout.versions());
-        roles.extend(of_rollout.into_iter().flatten().map(|ordinal| (ordinal, Role::Routed)));
+        let rollout_versions = state.rollouts.owner_of(&model.name).map(|rollout| rollout.versions());
+        roles.extend(rollout_versions.into_iter().flatten().map(|ordinal| (ordinal, Role::Routed)));
     }
     let rank = |version: &&Arc<Version>| {
         let weight = weights.iter().find(|(ordinal, _)| *ordinal == version.ordinal);

@@ -25,6 +25,7 @@ impl Portion {
         Bucket::from_key(&self.salt, key)
     }
 
+    /// Whether the routing key falls within the sampled share of requests.
     fn takes(&self, key: &[u8]) -> bool {
         self.of_million == PartsPerMillion::ALL || self.bucket(key).get() < self.of_million.get()
     }
@@ -144,9 +145,9 @@ impl<'a> KnownConditions<'a> {
 
     /// Reuses the compiled conditions for `source`, or compiles them. `whose` names the rule or shadow for the log.
     pub(crate) fn take(&self, source: &[Condition], model: &ModelName, whose: &str) -> Arc<Conditions> {
-        let of_rules = self.rules.iter().map(|rule| &rule.conditions);
-        let of_shadows = self.shadows.iter().map(|shadow| &shadow.conditions);
-        match of_rules.chain(of_shadows).find(|known| known.source() == source) {
+        let rule_conditions = self.rules.iter().map(|rule| &rule.conditions);
+        let shadow_conditions = self.shadows.iter().map(|shadow| &shadow.conditions);
+        match rule_conditions.chain(shadow_conditions).find(|known| known.source() == source) {
             Some(known) => Arc::clone(known),
             None => Arc::new(Conditions::new(source, &format!("{whose} of the route of model '{model}'"))),
         }

@@ -42,7 +42,7 @@ pub struct Routed {
     pub sticky: bool,
     /// The model has a fence and this node is partitioned from the cluster, so the weights may have changed.
     pub cut_off: bool,
-    /// The request is answered among other rows of a stream, so its time is left out of gates on latency.
+    /// The request is answered among other rows of a stream, so its time is left out of latency gates.
     pub is_crowded: bool,
 }
 

@@ -208,8 +208,8 @@ impl RoutedModel {
             let Some(version) = self.by_ordinal.get(&shadow.version) else { continue };
             let whose = format!("shadow '{}'", version.version.label);
             let conditions = known.take(&shadow.when, &self.model.name, &whose);
-            let of_rollout = is_added(shadow.version);
-            self.shadows.push(Arc::new(RoutedShadow::new(shadow, version, conditions, of_rollout)));
+            let is_rollout_shadow = is_added(shadow.version);
+            self.shadows.push(Arc::new(RoutedShadow::new(shadow, version, conditions, is_rollout_shadow)));
         }
         self.shadows.sort_by_key(|shadow| shadow.version.id.ordinal);
     }

@@ -163,16 +163,16 @@ impl LoadGate {
 
 /// Limit for requests that arrive in a burst.
 fn burst(full_run: Duration, parallelism: Parallelism) -> Duration {
-    let of_fast = time_of(BURST_REQUESTS_OF_FAST, full_run, parallelism).min(FAST_BURST_MAX);
-    time_of(BURST_REQUESTS, full_run, parallelism).max(of_fast).max(BURST_MIN)
+    let fast_burst_time = time_of(BURST_REQUESTS_OF_FAST, full_run, parallelism).min(FAST_BURST_MAX);
+    time_of(BURST_REQUESTS, full_run, parallelism).max(fast_burst_time).max(BURST_MIN)
 }
 
 /// Time for the run in progress, one that is ready for the next free instance, and this many requests of one
 /// row.
 fn time_of(requests: u32, full_run: Duration, parallelism: Parallelism) -> Duration {
     let max_rows = u32::try_from(parallelism.max_rows.max(1)).unwrap_or(u32::MAX);
-    let of_requests = shared_time(full_run.saturating_mul(requests) / max_rows, parallelism);
-    full_run.saturating_add(shared_time(full_run, parallelism)).saturating_add(of_requests)
+    let requests_time = shared_time(full_run.saturating_mul(requests) / max_rows, parallelism);
+    full_run.saturating_add(shared_time(full_run, parallelism)).saturating_add(requests_time)
 }
 
 #[cfg(test)]

@@ -223,11 +223,11 @@ impl ClusterTraffic {
             ClusterCounts { exposures: self.exposures.for_models(&wanted), ..ClusterCounts::default() };
         counts.reported_by.extend(self.by_node.keys());
         for ledgers in self.all_ledgers() {
-            let of_wanted = |key: &CellKey| wanted(key.version.model_id);
-            for (key, cell) in ledgers.drawn.cells().filter(|(key, _)| of_wanted(key)) {
+            let is_wanted = |key: &CellKey| wanted(key.version.model_id);
+            for (key, cell) in ledgers.drawn.cells().filter(|(key, _)| is_wanted(key)) {
                 counts.requests.entry(*key).or_default().merge(cell);
             }
-            for (key, cell) in ledgers.shadows.cells().filter(|(key, _)| of_wanted(key)) {
+            for (key, cell) in ledgers.shadows.cells().filter(|(key, _)| is_wanted(key)) {
                 counts.shadows.entry(*key).or_default().merge(cell);
             }
         }

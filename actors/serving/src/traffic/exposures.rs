@@ -56,8 +56,8 @@ impl Exposures {
 
     /// Units of the `wanted` models.
     pub fn for_models(&self, wanted: impl Fn(u64) -> bool) -> Self {
-        let of_wanted = self.sets.iter().filter(|(route, _)| wanted(route.model_id));
-        Self { sets: of_wanted.map(|(route, units)| (*route, Arc::clone(units))).collect(), dropped: 0 }
+        let wanted_sets = self.sets.iter().filter(|(route, _)| wanted(route.model_id));
+        Self { sets: wanted_sets.map(|(route, units)| (*route, Arc::clone(units))).collect(), dropped: 0 }
     }
 
     /// Merges epochs that assigned every bucket to the same arm, because only rules or shadows have changed.

@@ -205,8 +205,8 @@ fn about(bucket: &Piece, request: &PiecesRequest) -> Option<Piece> {
         return Some(Piece { versions, streams, ..known });
     }
     if request.model_id > 0 {
-        let of_model = bucket.versions.iter().filter(|version| version.model_id == request.model_id);
-        let versions: Vec<_> = of_model.cloned().collect();
+        let model_versions = bucket.versions.iter().filter(|version| version.model_id == request.model_id);
+        let versions: Vec<_> = model_versions.cloned().collect();
         return (!is_cut || !versions.is_empty()).then_some(Piece { versions, ..known });
     }
     if request.job_uid > 0 {

@@ -51,14 +51,14 @@ fn route_of(
         latency_p99_us: cell.latency.quantile_micros(0.99).unwrap_or(0.0),
     });
     let copies = for_model(model.model.id, copies);
-    let of_shadow =
+    let to_shadow_traffic =
         |(key, cell): (&CellKey, &ShadowCell)| shadow_traffic_of(label(key.version.ordinal), key.epoch, cell);
     Some(Route {
         model: model.model.name.to_string(),
         epoch: route.epoch.get(),
         weights: weights.collect(),
         traffic: traffic.collect(),
-        shadow_traffic: copies.into_iter().map(of_shadow).collect(),
+        shadow_traffic: copies.into_iter().map(to_shadow_traffic).collect(),
         reported_by: reported_by.to_vec(),
         ..Route::default()
     })

@@ -85,8 +85,8 @@ impl<K: Ord + Copy> Tiers<K> {
 
     /// All time buckets, each with the number of its tier.
     pub(super) fn buckets(&self) -> Vec<(u32, Arc<TimeBucket<K>>)> {
-        let of_tiers = (0..).zip(&self.0);
-        of_tiers
+        let numbered_tiers = (0..).zip(&self.0);
+        numbered_tiers
             .flat_map(|(number, tier)| tier.buckets.values().map(move |bucket| (number, Arc::clone(bucket))))
             .collect()
     }

@@ -267,7 +267,7 @@ impl LoadedVersion {
     /// Takes no longer than a request may.
     pub(crate) async fn probe(&self) -> Result<(), String> {
         self.version.liveness.probe(&self.version.queue).await?;
-        // A service gets no made-up rows. Its client checks its health.
+        // A service gets no synthetic rows. Its client checks its health.
         let Some((link, _)) = &self.version.plan.remote else { return Ok(()) };
         link.service()?
             .problem()

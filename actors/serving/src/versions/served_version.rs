@@ -421,8 +421,9 @@ impl ServedVersion {
     }
 
     fn check(&self, request: ModelInferRequest, run: &RunContext<'_>) -> Result<Arrival, InferError> {
-        let of_model = &self.plan.input_rules.parameters;
-        let terms = QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters, of_model)?;
+        let model_parameters = &self.plan.input_rules.parameters;
+        let terms =
+            QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters, model_parameters)?;
         self.arrival(request, run, terms, ArrivalKind::Requested)
     }
 

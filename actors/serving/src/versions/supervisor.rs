@@ -68,7 +68,7 @@ pub(crate) struct LoadRequest {
     pub signature: Arc<Signature>,
     pub settings: VersionSettings,
     pub packages: Option<Arc<str>>,
-    /// Whether the version may get another environment than its files describe.
+    /// Whether the version may get a different environment than its files describe.
     pub may_fall_back: bool,
     /// Requests are waiting for the version, so loading it does not yield to other requests.
     pub is_awaited: bool,

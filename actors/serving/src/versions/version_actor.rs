@@ -286,7 +286,7 @@ impl VersionState {
         myself.send_after(delay, move || VersionMessage::Restart(device));
     }
 
-    /// Whether the version still works, or may yet work, on another device than this one.
+    /// Whether the version still works, or may yet work, on a device other than this one.
     fn has_another_device(&self, version: &ServedVersion, broken: Device) -> bool {
         let works = |device: &Device| {
             self.failures.get(device).is_none_or(|failures| !failures.is_broken)

@@ -24,22 +24,22 @@ const PROBE_TERMS: QueuePolicy = QueuePolicy { class: 1, timeout: None };
 
 pub(crate) struct VersionLiveness {
     pub ages: InFlightAges,
-    /// Calls the health monitor, which does not watch idle versions.
+    /// Wakes the health monitor, which does not watch idle versions.
     pub watch_signal: WatchSignal,
     /// Whether something has failed since the last probe began.
     is_in_doubt: AtomicBool,
     max_run_time: Duration,
-    /// A made-up request for probes; `None` if none can be created.
+    /// A synthetic request for probes; `None` if none can be created.
     made_up: Option<Arc<CheckedRequest>>,
-    /// A sample that has worked, which is a better probe than a made-up request.
+    /// A sample that has worked, which is a better probe than a synthetic request.
     sample: OnceLock<Arc<CheckedRequest>>,
     /// A caller's request, if nothing else works as a probe.
     borrowed: ArcSwapOption<CheckedRequest>,
-    /// Until a probe has worked, the model may not accept the made-up request.
+    /// Until a probe has worked, the model may not accept the synthetic request.
     probe_has_worked: AtomicBool,
-    /// Whether the model does not accept the made-up request, or none could be created.
+    /// Whether the model does not accept the synthetic request, or none could be created.
     lacks_sample: AtomicBool,
-    /// False for a model that must get nothing but requests.
+    /// False for a model that must receive only real requests.
     sends_probes: bool,
     problem: ArcSwapOption<String>,
 }
@@ -74,7 +74,7 @@ impl VersionLiveness {
         }
     }
 
-    /// Records that a request that fits into one run was answered at this moment. If no made-up request
+    /// Records that a request that fits into one run was answered at this moment. If no synthetic request
     /// works, probes use this one from now on.
     pub(crate) fn has_answered(&self, request: &Arc<CheckedRequest>, now: Instant) {
         self.ages.succeed(now);
@@ -114,7 +114,7 @@ impl VersionLiveness {
     }
 
     /// Sends an inference through the queue, like a request, for as long as a request may take. If the model
-    /// refuses a made-up request and no probe has worked before, this is not an error, because everything
+    /// refuses a synthetic request and no probe has worked before, this is not an error, because everything
     /// else has worked.
     pub(crate) async fn probe(&self, queue: &RequestQueue) -> Result<(), String> {
         self.is_in_doubt.store(false, SeqCst);

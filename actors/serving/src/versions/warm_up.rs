@@ -16,7 +16,7 @@ const RUNS_PER_SIZE: usize = 3;
 const PASSES: usize = 4;
 
 /// Runs the session a few times, so that the first request finds it warm. Returns how long runs take (without
-/// `batching`, only for one row). If a model refuses made-up rows, it stays cold. Blocking, for
+/// `batching`, only for one row). If a model refuses synthetic rows, it stays cold. Blocking, for
 /// `max_run_time` at most; on a GPU that limit applies to each size.
 pub(crate) fn warm_up(session: &mut ModelSession, batching: bool, max_run_time: Duration) -> RunTimes {
     let rows_max = if session.native_bytes().is_some() { NATIVE_ROWS_MAX } else { ROWS_MAX };
@@ -47,7 +47,7 @@ pub(crate) fn warm_up_another(session: &mut ModelSession, rows: usize, max_run_t
     with_time_limit(max_run_time, |stop| {
         for rows in [1, rows, 1] {
             session.fill_with_samples(0..rows);
-            // If a model refuses made-up rows, it stays cold.
+            // If a model refuses synthetic rows, it stays cold.
             let _ = session.run(stop);
         }
     });
@@ -59,7 +59,7 @@ struct RunTimer<'a> {
     give_up_at: Duration,
     /// The largest size that has run.
     warm_rows: usize,
-    /// The size that has failed, and not because of its made-up values.
+    /// The size that has failed, and not because of its synthetic values.
     failed_rows: Option<usize>,
 }
 

@@ -32,7 +32,7 @@ pub const EVENT_GUARDRAILS_SINCE: FeatureLevel = FeatureLevel::new(19);
 const REWARD_MAX: Micro = Micro((1 << 24) * 1_000_000);
 /// Maximum number of labels of one reward.
 pub const LABELS_MAX: usize = 256;
-/// The most labelled rows that a gate on quality may wait for. No more are replayed for a comparison.
+/// The most labelled rows that a quality gate may wait for. No more are replayed for a comparison.
 pub const QUALITY_LABELS_MAX: u64 = 100_000;
 
 /// A problem with one field of a plan. Add new variants at the end. They need a feature level.

@@ -104,7 +104,7 @@ pub enum RolloutCommand {
         winner: Option<Ordinal>,
     },
     RecordFeedback(FeedbackDelta),
-    /// Sent by the leader when a gate on quality has enough labels. Only the first one for a gate counts.
+    /// Sent by the leader when a quality gate has enough labels. Only the first one for a gate counts.
     RecordVerdict {
         name: RolloutName,
         /// The log entry that started the run that was measured.
@@ -254,7 +254,7 @@ pub enum RolloutEvent {
         /// Number of dropped rewards.
         rewards: i64,
     },
-    /// A gate on quality has made its verdict.
+    /// A quality gate has made its verdict.
     RolloutMeasured {
         name: RolloutName,
         verdict: QualityVerdict,

@@ -220,7 +220,7 @@ pub struct Gate {
     /// Probability of a wrong verdict, over all evaluations of one window together.
     pub alpha: PartsPerMillion,
     /// The gate evaluates the last requests within this time, or the entire stage if these are too few for a
-    /// verdict. With [`WAIT_MAX`] it evaluates only the entire stage. Gates on rewards have no window.
+    /// verdict. With [`WAIT_MAX`] it evaluates only the entire stage. Reward gates have no window.
     pub window: Millis,
 }
 

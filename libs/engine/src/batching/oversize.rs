@@ -228,9 +228,9 @@ fn join_missing(parts: &[ModelInferResponse], output: usize) -> Vec<usize> {
 fn join_raw(parts: &[ModelInferResponse]) -> Vec<Bytes> {
     let outputs = parts.first().map_or(0, |first| first.raw_output_contents.len());
     let joined = |output: usize| {
-        let of_parts = || parts.iter().filter_map(move |part| part.raw_output_contents.get(output));
-        let mut joined = BytesMut::with_capacity(of_parts().map(Bytes::len).sum());
-        of_parts().for_each(|raw| joined.extend_from_slice(raw));
+        let part_contents = || parts.iter().filter_map(move |part| part.raw_output_contents.get(output));
+        let mut joined = BytesMut::with_capacity(part_contents().map(Bytes::len).sum());
+        part_contents().for_each(|raw| joined.extend_from_slice(raw));
         joined.freeze()
     };
     (0..outputs).map(joined).collect()

@@ -138,8 +138,10 @@ pub fn keep_rows(
 ) {
     for (index, output) in response.outputs.iter_mut().enumerate().filter(|(_, it)| is_wanted(&it.name)) {
         let InferOutputTensor { datatype, shape, parameters, contents, .. } = output;
-        let of_typed = || message_tensors::encode(DataType::from_name(datatype)?, contents.as_ref()?);
-        let Some(raw) = response.raw_output_contents.get(index).cloned().or_else(of_typed) else { continue };
+        let encode_typed = || message_tensors::encode(DataType::from_name(datatype)?, contents.as_ref()?);
+        let Some(raw) = response.raw_output_contents.get(index).cloned().or_else(encode_typed) else {
+            continue;
+        };
         let raw = match Column::new(datatype, shape, raw, parameters, row_count) {
             Some(column) => column.take(rows, shape, parameters),
             None if shape.first() == Some(&(row_count as i64)) && shape.contains(&0) => {

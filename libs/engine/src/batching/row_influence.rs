@@ -139,13 +139,13 @@ fn on_output(
         // If no finite number comes out, the trial cannot show that rows change any.
         return RowInfluence::Unknown;
     }
-    let of_row = |column: &OutputColumn| column.raw_rows(&(row..row + 1));
+    let row_bytes = |column: &OutputColumn| column.raw_rows(&(row..row + 1));
     let difference_to = |other: &Bytes| {
-        let difference = largest_difference(alone.data_type, &of_row(with_others), other)?;
+        let difference = largest_difference(alone.data_type, &row_bytes(with_others), other)?;
         Some(if difference == 0.0 { 0.0 } else { difference / largest.unwrap_or_default() })
     };
     // Runs with the same number of rows use the same kernels in the same way, so their results must be equal.
-    match (difference_to(&of_row(with_itself)), difference_to(&alone.raw)) {
+    match (difference_to(&row_bytes(with_itself)), difference_to(&alone.raw)) {
         (Some(0.0), Some(part)) if part <= rounding_max => RowInfluence::Absent,
         (Some(one), Some(other)) if one.max(other) <= SLIGHT_MAX => RowInfluence::Slight(one.max(other)),
         _ => RowInfluence::Gross,

@@ -65,8 +65,8 @@ impl PythonForm {
         if ignored.keeps(path, &path.join(MODEL)) {
             return Ok(None);
         }
-        let of_mlflow = path.join("MLmodel");
-        if ignored.keeps(path, &of_mlflow) && !has_onnx_flavor(&of_mlflow)? {
+        let mlmodel_path = path.join("MLmodel");
+        if ignored.keeps(path, &mlmodel_path) && !has_onnx_flavor(&mlmodel_path)? {
             return Ok(Some(Self::MlFlow));
         }
         let has_onnx = !files_with_extension(path, "onnx")?.is_empty();

@@ -102,14 +102,14 @@ impl ChainSession {
 
     fn link_to(&mut self, part: &ChainPart, signature: &Signature, is_new: bool) -> Result<Link, LinkError> {
         let link = Link::new(&self.declared.outputs, self.last().part.output.as_deref(), &signature.inputs)?;
-        // A model may refuse made-up rows, and still be right.
+        // A model may refuse synthetic rows, and still be right.
         if is_new && let Ok(output) = self.try_rows(None) {
             link.request(&output.columns, &part.name, signature)?;
         }
         Ok(link)
     }
 
-    /// Runs these rows, or made-up ones, through the parts that are open so far.
+    /// Runs these rows, or synthetic ones, through the parts that are open so far.
     pub(super) fn try_rows(&mut self, rows: Option<CheckedRequest>) -> Result<RunOutput, RunError> {
         match rows {
             Some(rows) => self.fill(&[Arc::new(rows)]),

@@ -45,7 +45,7 @@ fn a_push_with_a_sample_that_holds_is_taken_and_one_that_does_not_is_refused() {
     inspect(folder_with(&generous).path()).unwrap();
 }
 
-/// One row for `offset_lookup`, whose runs fail with made-up numbers.
+/// One row for `offset_lookup`, whose runs fail with synthetic numbers.
 fn sample_of_lookup(number: i64, row: [f64; 2]) -> Value {
     json!({
         "request": {"inputs": [{"name": "number", "datatype": "INT64", "shape": [1], "data": [number]}]},

@@ -78,7 +78,7 @@ fn cuda_major(build_info: &str) -> Option<u32> {
 /// The libraries of this major version of CUDA, relative to the folder `nvidia`. Each comes after those that it needs.
 /// cuDNN finds its further libraries by itself.
 fn in_load_order(major: u32) -> Vec<PathBuf> {
-    let of_cuda = [
+    let cuda_libraries = [
         ("cuda_runtime", "cudart", major),
         ("cublas", "cublasLt", major),
         ("cublas", "cublas", major),
@@ -88,7 +88,7 @@ fn in_load_order(major: u32) -> Vec<PathBuf> {
         ("cufft", "cufft", major.saturating_sub(1)),
     ];
     let shared_folder = (major >= SHARED_FOLDER_SINCE).then(|| format!("cu{major}"));
-    let paths = of_cuda.into_iter().map(|(package, name, version)| {
+    let paths = cuda_libraries.into_iter().map(|(package, name, version)| {
         format!("{}/lib/lib{name}.so.{version}", shared_folder.as_deref().unwrap_or(package))
     });
     paths.chain(["cudnn/lib/libcudnn.so.9".to_owned()]).map(PathBuf::from).collect()

@@ -112,8 +112,8 @@ impl GpuOptions {
 
     /// Returns the devices that the version may use, or the reason against the first if there are none.
     pub fn among(&self, mut devices: Vec<Device>) -> Result<Vec<Device>, LoadError> {
-        let of_first = devices.first().map_or(Ok(()), |first| self.allows(*first));
+        let first_device_check = devices.first().map_or(Ok(()), |first| self.allows(*first));
         devices.retain(|device| self.allows(*device).is_ok());
-        if devices.is_empty() { of_first.map(|()| devices) } else { Ok(devices) }
+        if devices.is_empty() { first_device_check.map(|()| devices) } else { Ok(devices) }
     }
 }

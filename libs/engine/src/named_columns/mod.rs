@@ -80,7 +80,7 @@ pub fn to_listed_form<'r, 'a>(
     }
 }
 
-/// Converts the numbers that a version with named columns accepts in other types than its own.
+/// Converts the numbers that a version with named columns accepts in types other than its own.
 fn with_listed_types(mut request: ModelInferRequest, signature: &Signature) -> ModelInferRequest {
     if signature.matrix.is_none() || !make_raw(&mut request) {
         return request;

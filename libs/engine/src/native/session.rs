@@ -210,8 +210,8 @@ impl TreeSession {
         let inputs: Vec<Input> = (0..specs.len()).map(input).collect();
         let mut columns =
             self.model.predict(&inputs, rows, &self.scores, RunThreads { threads: self.threads, stop })?;
-        let of_further = columns.split_off(self.model.declared.outputs.len());
-        let extras = self.scores.iter().map(|name| (*name).to_owned()).zip(of_further).collect();
+        let further_columns = columns.split_off(self.model.declared.outputs.len());
+        let extras = self.scores.iter().map(|name| (*name).to_owned()).zip(further_columns).collect();
         Ok(RunOutput { columns, extras, relayed: None, started, ended: Instant::now() })
     }
 

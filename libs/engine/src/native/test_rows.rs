@@ -108,9 +108,10 @@ pub(super) fn draw(
         };
         let request_rows = if plan.own_code.is_some() { OWN_CODE_REQUEST_ROWS } else { REQUEST_ROWS };
         drawn.accepted.extend(table.chunks(request_rows).map(|rows| request(inputs, rows)));
-        let of_column =
+        let refused_positions =
             |(column, choices): (usize, &Choices<'_>)| (0..choices.refused.len()).map(move |at| (column, at));
-        let mut refused: Vec<(usize, usize)> = columns.iter().enumerate().flat_map(of_column).collect();
+        let mut refused: Vec<(usize, usize)> =
+            columns.iter().enumerate().flat_map(refused_positions).collect();
         refused.shuffle(&mut random);
         for ((column, at), row) in refused.into_iter().zip(&table).take(REFUSED_ROWS_MAX / 2) {
             let mut row = row.clone();

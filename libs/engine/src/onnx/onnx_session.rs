@@ -162,7 +162,7 @@ impl OnnxSession {
         }
     }
 
-    /// Fills the buffers for the next run with made-up rows, one for each item of `kinds`. Other dynamic axes
+    /// Fills the buffers for the next run with synthetic rows, one for each item of `kinds`. Other dynamic axes
     /// have length 1, or the usual length of TensorRT's profile.
     pub(crate) fn fill_with_samples<R: Into<SyntheticRow>>(
         &mut self,

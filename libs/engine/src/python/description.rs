@@ -26,6 +26,7 @@ pub(crate) struct Description {
     /// Reason why the rows of a call may change each other's predictions; `None` if the model is known or
     /// declared to treat them independently.
     pub may_mix_rows: Option<String>,
+    /// Describes a bug fix that may make the model predict differently than in an earlier Starling release.
     pub correction: Option<String>,
     pub feature_names: Vec<String>,
     pub mlflow_form: Option<String>,
@@ -45,7 +46,7 @@ pub(crate) struct Description {
     pub refuses_probes: bool,
     /// Number of sample rows on which the model has reproduced its training predictions; 0 if none were supplied.
     pub trained_rows: u16,
-    /// `None` if no export was tried.
+    /// The result of exporting the model to run without Python; `None` if no export was tried.
     pub(super) plan: Option<DescribedPlan>,
 }
 

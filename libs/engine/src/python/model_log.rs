@@ -77,8 +77,8 @@ fn summary(lines: &VecDeque<String>) -> String {
     let crash = lines.iter().skip_while(|line| !line.starts_with(CRASH));
     let Some(reason) = crash.clone().next() else { return lines.back().cloned().unwrap_or_default() };
     // The folder of the model is stripped from paths, so only its own files have no path.
-    let is_of_model = |line: &&String| line.trim_start().starts_with("File \"") && !line.contains("\"/");
-    match crash.clone().find(is_of_model) {
+    let is_model_frame = |line: &&String| line.trim_start().starts_with("File \"") && !line.contains("\"/");
+    match crash.clone().find(is_model_frame) {
         Some(location) => format!("{reason}, {}", location.trim()),
         None => reason.clone(),
     }

@@ -131,7 +131,7 @@ impl PythonSession {
         CheckedRequest { id: String::new(), inputs, rows, concatenable: true, raw: true, wanted: None }
     }
 
-    /// Runs made-up rows. Whatever the model prints about them is dropped. Blocking.
+    /// Runs synthetic rows. Whatever the model prints about them is dropped. Blocking.
     pub(crate) fn try_rows(
         &mut self,
         request: &Arc<CheckedRequest>,

@@ -61,8 +61,8 @@ impl RunFolder {
             let mut files = listing.map_err(|error| error.to_string())?.files;
             for part in chain_parts(model).map_err(|error| error.to_string())? {
                 // Other engines read these files, which may be large.
-                let of_part = part.files().map_err(|error| error.to_string())?;
-                files.retain(|_, file| !of_part.contains(file));
+                let part_files = part.files().map_err(|error| error.to_string())?;
+                files.retain(|_, file| !part_files.contains(file));
             }
             for (name, file) in files {
                 link_or_copy(&file, &folder.path().join(MODEL).join(name), may_link).map_err(cannot_fill)?;

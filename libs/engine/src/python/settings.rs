@@ -42,7 +42,7 @@ pub struct PythonSettings {
     /// it.
     #[serde(default)]
     pub forbids_fallback: bool,
-    /// Whether the model serves in a cluster, where other packages than the stored ones are an error.
+    /// Whether the model serves in a cluster, where different packages than the stored ones are an error.
     #[serde(default)]
     pub is_node: bool,
 }
@@ -50,7 +50,7 @@ pub struct PythonSettings {
 /// The first words of the runner's warning about a fallback. Older nodes send them too.
 const FALLBACK_WARNING: &str = "This version does not load in the environment that its files describe";
 
-/// Whether a version with these warnings runs with other packages than its files ask for.
+/// Whether a version with these warnings runs with different packages than its files ask for.
 pub fn has_fallen_back(warnings: &[String]) -> bool {
     warnings.iter().any(|warning| warning.starts_with(FALLBACK_WARNING))
 }

@@ -69,10 +69,10 @@ impl Variables {
         };
         let (mut all, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
             of_node.into_iter().partition(|(name, _)| is_for_model(name));
-        let of_installers: BTreeMap<_, _> =
+        let installer_variables: BTreeMap<_, _> =
             others.into_iter().filter(|(name, _)| is_for_installers(name)).collect();
-        let names = of_installers.keys().cloned().collect();
-        all.extend(of_installers);
+        let names = installer_variables.keys().cloned().collect();
+        all.extend(installer_variables);
         all.extend(OF_THREADS.map(|name| (name.to_owned(), threads.to_string().into())));
         all.insert(GPUS.to_owned(), gpu.into());
         // The node's own value is in `all` only if the settings name the variable.
@@ -98,13 +98,13 @@ mod tests {
     #[test]
     fn a_model_gets_what_programs_need_and_what_the_settings_name() {
         let node = ["PATH", "AWS_SECRET_ACCESS_KEY", "HF_HOME", "PIP_INDEX_URL", "HTTPS_PROXY"];
-        let of_node = || node.map(|name| (name.to_owned(), OsString::from("x"))).into();
+        let node_variables = || node.map(|name| (name.to_owned(), OsString::from("x"))).into();
         let settings = |environments| PythonSettings {
             variables: vec!["HF_HOME".to_owned(), "HTTPS_PROXY".to_owned()],
             environments,
             ..PythonSettings::new("python3".into())
         };
-        let installed = Variables::choose(of_node(), &settings(None), 2, Device::Cpu);
+        let installed = Variables::choose(node_variables(), &settings(None), 2, Device::Cpu);
         let names: Vec<&str> = installed.all.keys().map(String::as_str).collect();
         assert_eq!(
             names,
@@ -129,7 +129,7 @@ mod tests {
         );
         assert_eq!(installed.all["OMP_NUM_THREADS"], "2");
         assert_eq!(installed.of_installers, Vec::<String>::new());
-        let installing = Variables::choose(of_node(), &settings(Some("/envs".into())), 1, Device::Cpu);
+        let installing = Variables::choose(node_variables(), &settings(Some("/envs".into())), 1, Device::Cpu);
         assert_eq!(installing.of_installers, ["PIP_INDEX_URL"]);
         assert!(installing.all.contains_key("PIP_INDEX_URL"));
     }

@@ -86,7 +86,7 @@ pub trait RemoteService: Send + Sync {
         Ok(RemoteMetadata::default())
     }
 
-    /// Fails unless the service may get repeated and made-up rows. Blocking.
+    /// Fails unless the service may get repeated and synthetic rows. Blocking.
     fn check_repeatable(&self) -> Result<(), String>;
 
     /// Maximum number of calls of this node at a time.
@@ -116,7 +116,7 @@ pub struct RemoteAnswer {
     pub outputs: Vec<(String, OutputColumn)>,
     /// Set if a body was passed on.
     pub reply: Option<Box<RawReply>>,
-    /// Whether the format promises its callers another form than the reply has.
+    /// Whether the format promises its callers a different form than the reply has.
     pub is_rewritten: bool,
     /// Warnings for the user who pushes the version.
     pub notices: Vec<String>,

@@ -140,7 +140,7 @@ impl InputColumn {
         }
     }
 
-    /// Fills in made-up contents for trials and warming up. Rows differ, and so do their ranges. Otherwise, a
+    /// Fills in synthetic contents for trials and warming up. Rows differ, and so do their ranges. Otherwise, a
     /// trial would not notice a model that uses the largest number of all rows. `kinds` lists the rows, and
     /// is repeated if the shape has more.
     pub(crate) fn fill_with_samples<R: Into<SyntheticRow>>(

@@ -139,8 +139,8 @@ impl InputRules {
         request: &ModelInferRequest,
     ) -> Vec<(&usize, &Arc<KnownCategories>, Cells)> {
         let with_cells = request.inputs.iter().filter_map(|input| {
-            let is_of_workbook = input.parameters.get(CELLS_PARAMETER)?.as_text() == Some(OF_WORKBOOK);
-            Some((input.name.as_str(), if is_of_workbook { Cells::OfWorkbook } else { Cells::OfText }))
+            let is_from_workbook = input.parameters.get(CELLS_PARAMETER)?.as_text() == Some(OF_WORKBOOK);
+            Some((input.name.as_str(), if is_from_workbook { Cells::OfWorkbook } else { Cells::OfText }))
         });
         let with_cells: BTreeMap<&str, Cells> = with_cells.collect();
         let cells = self.categories.iter().filter_map(|(index, known)| {

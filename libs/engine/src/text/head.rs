@@ -199,8 +199,8 @@ fn graph_output(outputs: &[TensorSpec], classifies: bool) -> Result<GraphOutput,
         named("logits").or_else(only).map(GraphOutput::OfTexts)
     } else {
         let states = || named("last_hidden_state").or_else(|| named("token_embeddings"));
-        let is_of_words = named("logits").is_some();
-        let only = || if is_of_words { None } else { only() };
+        let has_logits = named("logits").is_some();
+        let only = || if has_logits { None } else { only() };
         named("sentence_embedding")
             .map(GraphOutput::OfTexts)
             .or_else(|| states().or_else(only).map(GraphOutput::States))

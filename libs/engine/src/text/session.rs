@@ -152,7 +152,7 @@ impl TextSession {
         self.rows = rows.map(|rows| rows.into_iter().flatten().collect());
     }
 
-    /// Takes made-up texts of usual length for the next run.
+    /// Takes synthetic texts of usual length for the next run.
     pub(crate) fn fill_with_samples(&mut self, texts: usize) {
         let text = Bytes::from_static(SAMPLE.as_bytes());
         let has_query = self.model.head.query == QueryInput::Required;
@@ -287,13 +287,13 @@ impl TextModel {
 
     /// Divides a request into its texts. A single query, or name of a prompt, is for all of them.
     fn rows(&self, request: &CheckedRequest) -> Result<Vec<TextRow>, String> {
-        let of_input = |name: &str| {
+        let input_elements = |name: &str| {
             let index = self.declared.inputs.iter().position(|input| input.name == name)?;
             elements(request.inputs.get(index)?)
         };
-        let texts = of_input("text").unwrap_or_default();
-        let queries = of_input("query");
-        let names = of_input(PROMPT_NAME);
+        let texts = input_elements("text").unwrap_or_default();
+        let queries = input_elements("query");
+        let names = input_elements(PROMPT_NAME);
         for (name, extra) in [("query", &queries), (PROMPT_NAME, &names)] {
             let count = extra.as_ref().map_or(1, Vec::len);
             if count != 1 && count != texts.len() {

@@ -30,7 +30,7 @@ pub(super) fn without_end(query: &str) -> &str {
 
 /// Length of the first token, and whether the query needs it. `None` if the token has no end.
 fn token(rest: &str, first: char) -> Option<(usize, bool)> {
-    let is_of_word = |letter: char| letter.is_alphanumeric() || letter == '_' || letter == '$';
+    let is_word_character = |letter: char| letter.is_alphanumeric() || letter == '_' || letter == '$';
     // Length up to the next closing `mark`, after an opening mark of `begin` bytes.
     let until = |begin: usize, mark: &str| Some((begin + rest[begin..].find(mark)? + mark.len(), true));
     if rest.starts_with("--") {
@@ -54,8 +54,8 @@ fn token(rest: &str, first: char) -> Option<(usize, bool)> {
             _ => Some((1, true)),
         },
         _ if first.is_whitespace() => Some((first.len_utf8(), false)),
-        _ if is_of_word(first) => {
-            Some((rest.find(|letter: char| !is_of_word(letter)).unwrap_or(rest.len()), true))
+        _ if is_word_character(first) => {
+            Some((rest.find(|letter: char| !is_word_character(letter)).unwrap_or(rest.len()), true))
         }
         _ => Some((first.len_utf8(), true)),
     }

@@ -248,10 +248,10 @@ impl DatabaseAddress {
         for (index, part) in parts.iter().enumerate() {
             let columns = self.schema(session, part)?;
             let from = session.name(part);
-            let of_table = |name: &str| known.as_ref().and_then(|known| known.field_with_name(name).ok());
+            let table_field = |name: &str| known.as_ref().and_then(|known| known.field_with_name(name).ok());
             let value = |field: &FieldRef| match vectors.iter().find(|column| column.name == *field.name()) {
                 Some(column) => column.value(),
-                None => postgresql::value(field, of_table(field.name())),
+                None => postgresql::value(field, table_field(field.name())),
             };
             let (mut names, mut values): (Vec<String>, Vec<String>) =
                 columns.fields().iter().map(|field| (sql::quoted(field.name()), value(field))).unzip();
@@ -358,8 +358,8 @@ impl DatabaseAddress {
             let schemas = as_json(schema.fields().get(1)?, catalogs.column(1)).ok()?;
             for schemas in schemas.as_string_opt::<i32>()?.iter().flatten() {
                 let schemas: Vec<Value> = serde_json::from_str(schemas).ok()?;
-                let of_schema = schemas.iter().filter_map(|schema| schema["db_schema_tables"].as_array());
-                let names = of_schema.flatten().filter_map(|table| table["table_name"].as_str());
+                let schema_tables = schemas.iter().filter_map(|schema| schema["db_schema_tables"].as_array());
+                let names = schema_tables.flatten().filter_map(|table| table["table_name"].as_str());
                 tables.extend(names.filter(is_earlier).map(|name| self.sibling(session, name)));
             }
         }

@@ -44,11 +44,11 @@ pub(super) fn facts<'a>(files: impl Iterator<Item = Option<&'a [u8]>>) -> Result
     let mut numbers = [const { Vec::new() }; 4];
     for file in files.map(|file| file.filter(|file| !file.is_empty())) {
         let (format, picture) = file.map(read).unzip();
-        let of_picture = |number: fn(&Picture) -> f64| picture.as_ref()?.as_ref().map(number);
+        let measure_picture = |number: fn(&Picture) -> f64| picture.as_ref()?.as_ref().map(number);
         let row = [
-            of_picture(|it| it.size.0 as f64),
-            of_picture(|it| it.size.1 as f64),
-            of_picture(Picture::brightness),
+            measure_picture(|it| it.size.0 as f64),
+            measure_picture(|it| it.size.1 as f64),
+            measure_picture(Picture::brightness),
             file.map(|file| file.len() as f64),
         ];
         numbers.iter_mut().zip(row).for_each(|(column, number)| column.push(number));

@@ -143,16 +143,16 @@ impl RowCondition {
     ) -> Result<String, RowsError> {
         match equality(expr) {
             Some((path, values)) if is_widened(path) => {
-                let of_twin = twin(path).map(|twin| columns(table, &twin)).unwrap_or_default();
-                let columns = [columns(table, path), of_twin].concat();
+                let twin_columns = twin(path).map(|twin| columns(table, &twin)).unwrap_or_default();
+                let columns = [columns(table, path), twin_columns].concat();
                 if columns.is_empty() {
                     predicate.missing.insert(named(path));
                 }
-                let of_column = |Column { sql, field, unless }: &Column<'_>| {
+                let column_condition = |Column { sql, field, unless }: &Column<'_>| {
                     let equal = equal(sql, &storable(field.data_type()), &values, &*self.hash)?;
                     Some(unless.iter().fold(equal, |sql, own| format!("(({sql}) AND {own} IS NULL)")))
                 };
-                let all: Vec<String> = columns.iter().filter_map(of_column).collect();
+                let all: Vec<String> = columns.iter().filter_map(column_condition).collect();
                 Ok(if all.is_empty() { "FALSE".to_owned() } else { format!("({})", all.join(" OR ")) })
             }
             _ => {
@@ -196,7 +196,7 @@ fn quote_field_names(tokens: &mut [Token]) {
     }
 }
 
-/// Writes `inputs['age']` as `inputs.age`. Stops at any other path than a column or one of its fields, because its
+/// Writes `inputs['age']` as `inputs.age`. Stops at any path other than a column or one of its fields, because its
 /// values could be hashes.
 struct Paths;
 

@@ -113,7 +113,7 @@ fn mentions_row(condition: &Expr) -> bool {
 
 /// Whether the condition requires `one.decision = other.decision`.
 fn equates_decisions(condition: &Expr, one: &Side, other: &Side) -> bool {
-    let is_of = |expr: &Expr, side: &Side| {
+    let belongs_to = |expr: &Expr, side: &Side| {
         let Expr::CompoundIdentifier(parts) = expr else { return false };
         matches!(&parts[..], [table, column] if table.value == side.alias.value && column.value == DECISION)
     };
@@ -123,7 +123,8 @@ fn equates_decisions(condition: &Expr, one: &Side, other: &Side) -> bool {
             equates_decisions(left, one, other) || equates_decisions(right, one, other)
         }
         Expr::BinaryOp { left, op: BinaryOperator::Eq, right } => {
-            (is_of(left, one) && is_of(right, other)) || (is_of(left, other) && is_of(right, one))
+            (belongs_to(left, one) && belongs_to(right, other))
+                || (belongs_to(left, other) && belongs_to(right, one))
         }
         _ => false,
     }

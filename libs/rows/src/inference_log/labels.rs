@@ -60,10 +60,11 @@ async fn select(
 /// Selects the columns by which labels are matched with a model's predictions. `decision` is the prediction id.
 pub(super) fn logged(model: &str, predictions: DataFrame) -> Result<DataFrame, RowsError> {
     let columns = ["time", "decision", "row", "request_id", "outcome", "arm"].map(ident);
-    let of_rankings =
+    let ranking_columns =
         [or_null(&predictions, "rank", DataType::Int32), or_null(&predictions, "item_key", DataType::Utf8)];
-    Ok(predictions
-        .select(Vec::from_iter([lit(model).alias("model")].into_iter().chain(columns).chain(of_rankings)))?)
+    Ok(predictions.select(Vec::from_iter(
+        [lit(model).alias("model")].into_iter().chain(columns).chain(ranking_columns),
+    ))?)
 }
 
 /// A column that not all tables have.

@@ -187,11 +187,11 @@ impl InferenceLogRows {
             return;
         }
         let accepted = requests.iter().filter(|request| is_ok(request)).flat_map(|request| &request.inputs);
-        let of_table =
+        let binary_inputs =
             fields_of(table, "inputs").iter().filter(|it| type_name(it.data_type()).starts_with("binary"));
         let known: HashSet<String> =
             (accepted.filter(|value| is_binary(value)).map(|value| value.name.as_str()))
-                .chain(of_table.map(|field| field.name().as_str()))
+                .chain(binary_inputs.map(|field| field.name().as_str()))
                 .map(column_names::folded)
                 .collect();
         for request in requests.iter_mut().filter(|request| !is_ok(request)) {
@@ -488,8 +488,8 @@ fn lengths(value: &LoggedValue, rows: usize) -> Option<Vec<usize>> {
         return Some(Vec::new());
     }
     let innermost = inner.get((inner.len() + 1).saturating_sub(depth)..).unwrap_or_default();
-    let of_innermost: usize = innermost.iter().product();
-    let first = per_row.checked_div(of_innermost).unwrap_or(0);
+    let innermost_size: usize = innermost.iter().product();
+    let first = per_row.checked_div(innermost_size).unwrap_or(0);
     let missing = depth - 1 - innermost.len();
     Some([first].into_iter().chain(repeat_n(1, missing)).chain(innermost.iter().copied()).collect())
 }

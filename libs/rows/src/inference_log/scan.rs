@@ -214,11 +214,11 @@ impl LogFiles {
             self.index_of(column).find(name).map(|found| LogField::named(column, found))
         };
         let prefixed = wanted.split_once('.').and_then(|(column, name)| inside(column, name));
-        let of_request = || {
+        let request_field = || {
             let field = OF_REQUEST.iter().find_map(|column| inside(column, wanted))?;
             Some(LogField { columns: OF_REQUEST.map(str::to_owned).into(), ..field })
         };
-        let found = prefixed.or_else(of_request).or_else(|| inside("outputs", wanted));
+        let found = prefixed.or_else(request_field).or_else(|| inside("outputs", wanted));
         let found = found.unwrap_or_else(|| LogField::column(wanted));
         let types = self.types_of(&found);
         if types.iter().any(|data_type| data_type.is_nested()) {

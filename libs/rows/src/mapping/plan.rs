@@ -431,13 +431,13 @@ fn existing(column: &str, names: &Names<'_>, option: &'static str) -> Result<Str
 /// Finds columns for the model's only input when no column has its name.
 fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, RowsError> {
     let wanted = if input.element == Element::Bytes { Kind::Text } else { Kind::Number };
-    let of_kind = |kind: Kind| -> Vec<String> {
+    let columns_of_kind = |kind: Kind| -> Vec<String> {
         let columns = free.iter().filter(|column| kind_of(column.data_type()) == kind);
         columns.map(|column| column.name().clone()).collect()
     };
     let values = values_of_row(input);
     if values != Some(1)
-        && let [only] = &of_kind(Kind::List)[..]
+        && let [only] = &columns_of_kind(Kind::List)[..]
     {
         return Ok(InputColumns::Column(only.clone()));
     }
@@ -466,7 +466,7 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
     } else {
         Vec::new()
     };
-    let sure = of_kind(wanted);
+    let sure = columns_of_kind(wanted);
     let mut available = match &sure[..] {
         [] => format!("there are none of {kind}"),
         _ => format!("there are {} of {kind}: {}", sure.len(), listed(sure.iter().map(String::as_str))),

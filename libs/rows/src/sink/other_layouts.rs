@@ -6,7 +6,7 @@ use crate::RowsError;
 use crate::address::{EnclosingTable, Partition, PartitionValue, TableKind, parse_equal, partition_value};
 use crate::storage::Folder;
 
-/// Returns another folder than `name` whose files readers count to the same partition. A folder that cannot be listed
+/// Returns a folder other than `name` whose files readers count to the same partition. A folder that cannot be listed
 /// is taken to have none, because a process may have access only to its partition.
 pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<String> {
     let (root, Partition(wanted)) = Partition::at_end_of(name, |_| true);

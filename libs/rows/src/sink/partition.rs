@@ -53,7 +53,7 @@ impl PartitionBinding {
         (0..self.complete.fields().len()).filter(is_other).collect()
     }
 
-    /// The first column in which a row has another value than the address.
+    /// The first column in which a row has a different value than the address.
     pub(super) fn differing_column(&self, rows: &RecordBatch) -> Result<Option<&str>, RowsError> {
         if rows.num_rows() == 0 {
             return Ok(None);

@@ -59,9 +59,9 @@ impl SinkTarget {
                 "it is inside the {kind:?} table {root}, which cannot be written to; write to another folder, and load its files with the tool that made the table"
             ));
         }
-        let is_of_table = is_folder && self.format.is_none_or(|format| format == SinkFormat::Delta);
+        let may_be_table = is_folder && self.format.is_none_or(|format| format == SinkFormat::Delta);
         match inside.iter().map(|segment| partition_value(segment)).collect() {
-            Some(values) if is_of_table => self.placement.partition = Partition(values),
+            Some(values) if may_be_table => self.placement.partition = Partition(values),
             _ if inside.is_empty() => {
                 return refused("it is a Delta table; other files would not belong to it".to_owned());
             }
@@ -143,7 +143,7 @@ impl SinkTarget {
         Ok(())
     }
 
-    /// Keeps the partition columns in the files if some rows have other values than the address, because
+    /// Keeps the partition columns in the files if some rows have different values than the address, because
     /// chunks cannot agree on that later. `kept` are the columns of `source` that reach the output.
     pub async fn fit_to(&mut self, source: Source, kept: &[String]) -> Result<(), RowsError> {
         let columns = Vec::from_iter(

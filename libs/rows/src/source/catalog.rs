@@ -226,7 +226,7 @@ struct PlannedFile {
     /// Tag of the stored file, which changes when the file does.
     tag: String,
     rows: u64,
-    /// Set if a table's log has other values than the names of the folders.
+    /// Set if a table's log has different values than the names of the folders.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     partitions: Option<Vec<PartitionValue>>,
 }

@@ -42,6 +42,7 @@ impl FileFilter {
         filter
     }
 
+    /// Whether the file matches the partition and all patterns.
     fn takes(&self, table: &Schema, file: &LogicalFileView) -> bool {
         let values = file.partition_values_map();
         let path = file.path();

@@ -22,8 +22,11 @@ impl ClassSample {
         let measure = |(class, labelled_rows): (usize, u64)| {
             let own = SharedRanking::new();
             let (metrics, ranking) = if self.is_binary() && class == 1 {
-                let of_positive = overall.iter().filter(|(metric, _)| METRICS.contains(metric));
-                (of_positive.map(|(metric, measured)| (*metric, measured.clone())).collect(), shared)
+                let positive_class_metrics = overall.iter().filter(|(metric, _)| METRICS.contains(metric));
+                (
+                    positive_class_metrics.map(|(metric, measured)| (*metric, measured.clone())).collect(),
+                    shared,
+                )
             } else {
                 let metrics = if self.is_binary() { &METRICS[..OF_PREDICTED] } else { &METRICS };
                 (LabelledSample::Classes(self.against_rest(class)).measure_all(metrics, units, &own), &own)

@@ -115,9 +115,11 @@ impl ClassSample {
     pub(super) fn require_denominator(&self, metric: Metric, units: &Units) -> Result<(), String> {
         let rows = self.labels.len();
         let first = self.labels.first().copied().unwrap_or_default();
-        let is_of_ranks = matches!(metric, Metric::Auc | Metric::AveragePrecision);
+        let is_rank_metric = matches!(metric, Metric::Auc | Metric::AveragePrecision);
         let needs_positives = self.is_binary() && matches!(metric, Metric::Recall | Metric::Calibration);
-        if (is_of_ranks || needs_positives && first == 0) && self.labels.iter().all(|label| *label == first) {
+        if (is_rank_metric || needs_positives && first == 0)
+            && self.labels.iter().all(|label| *label == first)
+        {
             return Err(format!(
                 "only one class: all {rows} labels are '{}'",
                 self.classes[usize::from(first)]
@@ -126,13 +128,15 @@ impl ClassSample {
         if !self.is_binary() {
             return Ok(());
         }
-        let of_class = |class: u16| {
+        let require_class = |class: u16| {
             let what = format!("labels of class '{}'", self.classes[usize::from(class)]);
             units.require(rows, &what, |row| self.labels[row] == class)
         };
         let what = match metric {
-            Metric::Auc | Metric::AveragePrecision => return of_class(0).and_then(|()| of_class(1)),
-            Metric::Recall | Metric::Calibration => return of_class(1),
+            Metric::Auc | Metric::AveragePrecision => {
+                return require_class(0).and_then(|()| require_class(1));
+            }
+            Metric::Recall | Metric::Calibration => return require_class(1),
             Metric::Precision => "predictions",
             Metric::F1 => "labels and predictions",
             _ => return Ok(()),
@@ -367,10 +371,10 @@ impl ClassSample {
         }
         let share = 1.0 / classes.len() as f64;
         for &class in &classes {
-            let of_rare = self.variance_if_rare(counts[class].min(rows as u64 - counts[class]));
-            let weight = if of_rare.is_some() { 0.0 } else { share };
+            let rare_variance = self.variance_if_rare(counts[class].min(rows as u64 - counts[class]));
+            let weight = if rare_variance.is_some() { 0.0 } else { share };
             mean.value += metric(&self.ranking(scores, class), &mut mean.terms, weight);
-            mean.rare_variance += of_rare.unwrap_or_default() * share * share;
+            mean.rare_variance += rare_variance.unwrap_or_default() * share * share;
         }
         Ok(Linearized { value: mean.value / classes.len() as f64, ..mean })
     }

@@ -59,13 +59,13 @@ impl Coverage {
     fn by_class(&self, errors_min: f64) -> Option<String> {
         let rows = self.classes.iter().map(|class| class.rows as f64).sum::<f64>();
         let labelled = self.classes.iter().map(|class| class.labelled_rows as f64).sum::<f64>();
-        let of_all = labelled / rows;
+        let overall_share = labelled / rows;
         self.classes.iter().filter(|class| class.rows >= CLASS_ROWS_MIN).find_map(|class| {
             let count = class.rows as f64;
             let with_label = class.labelled_rows as f64;
             let own = with_label / count;
             let others = (labelled - with_label) / (rows - count);
-            let error = (of_all * (1.0 - of_all) * (1.0 / count + 1.0 / (rows - count))).sqrt();
+            let error = (overall_share * (1.0 - overall_share) * (1.0 / count + 1.0 / (rows - count))).sqrt();
             let difference = (own - others).abs();
             let is_clear = difference > DIFFERENCE_MIN || own.max(others) > RATIO_MIN * own.min(others);
             (is_clear && difference > errors_min * error).then(|| {

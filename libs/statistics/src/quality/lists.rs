@@ -121,10 +121,10 @@ pub fn compare(sides: [&[DrawnList]; 2]) -> ListComparison {
         Ok(Estimate::normal(estimate, variance.sqrt(), -most, most))
     });
     let units = measured.each_ref().map(|side| Units::new(side.iter().map(|(list, _)| list.unit)));
-    let of_side =
+    let side_metrics =
         |side: usize| metrics(&Vec::from_iter(measured[side].iter().map(|(_, it)| *it)), &units[side]);
     ListComparison {
-        metrics: [0, 1].map(of_side),
+        metrics: [0, 1].map(side_metrics),
         differences,
         requests: measured.each_ref().map(|side| side.len() as u64),
         units: [0, 1].map(|side| units[side].len(measured[side].len()) as u64),

@@ -1,4 +1,4 @@
-//! Simulations with fixed seeds: the gate on quality passes a model that is worse by its margin at most 5% of the time,
+//! Simulations with fixed seeds: the quality gate passes a model that is worse by its margin at most 5% of the time,
 //! and an equal one at least 80% of the time with the recommended number of labels.
 
 use rand::rngs::StdRng;

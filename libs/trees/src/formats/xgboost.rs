@@ -262,10 +262,10 @@ impl Estimator {
             return Ok(None);
         }
         let integer = |label: &Value| {
-            let of_float = label.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 1e15);
+            let integral_float = label.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 1e15);
             label
                 .as_i64()
-                .or_else(|| of_float.map(|number| number as i64))
+                .or_else(|| integral_float.map(|number| number as i64))
                 .or_else(|| label.as_bool().map(i64::from))
         };
         let strings =

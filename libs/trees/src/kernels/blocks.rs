@@ -72,12 +72,12 @@ pub(super) struct Blocks<F: Float> {
 
 impl<F: Float> Blocks<F> {
     pub(super) fn heap_bytes(&self) -> usize {
-        let of_tree = |tree: &ByteTree| {
+        let tree_bytes = |tree: &ByteTree| {
             bytes_of(&tree.level_splits) + bytes_of(&tree.upper_splits) + bytes_of(&tree.last_splits)
         };
         bytes_with(&self.tables, |tables| bytes_with(tables, |table| size_of_val(&*table.limits)))
             + self.sets.heap_bytes()
-            + bytes_with(&self.trees, of_tree)
+            + bytes_with(&self.trees, tree_bytes)
     }
 
     /// Returns `None` if a tree has more leaves than a byte can number, or if the sets are too large.

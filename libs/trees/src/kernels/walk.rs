@@ -233,8 +233,8 @@ impl<F: Float> WalkKernel<F> {
 /// Reads one element of each cache line. Memory delivers lines in order much faster than at random.
 #[inline(always)]
 fn prefetch<T: Copy>(elements: &[T], bits: impl Fn(T) -> u64) {
-    let of_each_line = elements.iter().step_by((64 / size_of::<T>()).max(1));
-    std::hint::black_box(of_each_line.fold(0, |all, element| all ^ bits(*element)));
+    let one_per_cache_line = elements.iter().step_by((64 / size_of::<T>()).max(1));
+    std::hint::black_box(one_per_cache_line.fold(0, |all, element| all ^ bits(*element)));
 }
 
 /// Returns the location of each set, and the bits of all. The first bit belongs to no set.

@@ -182,8 +182,8 @@ impl Expression {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let of_edges = if let Operation::Bin(edges) = &self.operation { bytes_of(edges) } else { 0 };
-        of_edges + bytes_with(&self.operands, |operand| operand.block().map_or(0, Block::heap_bytes))
+        let edge_bytes = if let Operation::Bin(edges) = &self.operation { bytes_of(edges) } else { 0 };
+        edge_bytes + bytes_with(&self.operands, |operand| operand.block().map_or(0, Block::heap_bytes))
     }
 
     pub(super) fn read_operands(

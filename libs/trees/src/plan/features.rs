@@ -185,12 +185,12 @@ impl Table {
 
 impl Block {
     pub(super) fn heap_bytes(&self) -> usize {
-        let of_source = match &self.source {
+        let source_bytes = match &self.source {
             Source::Number => 0,
             Source::Table(table) => bytes_of(&table.others),
             Source::Terms { terms, .. } => bytes_of(terms),
         };
-        bytes_of(&self.ops) + of_source
+        bytes_of(&self.ops) + source_bytes
     }
 
     pub(super) fn number_column(&self) -> Option<usize> {

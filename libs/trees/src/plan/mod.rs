@@ -129,16 +129,16 @@ impl Plan {
 
     /// Returns the members in the order in which they run.
     fn all_members(&self) -> impl Iterator<Item = &Member> {
-        let of_predictions = self.added.iter().flat_map(|added| match &added.computation {
+        let prediction_members = self.added.iter().flat_map(|added| match &added.computation {
             Computation::Prediction(prediction) => &prediction.model.members[..],
             Computation::Projection(_) | Computation::Expression(_) => &[],
         });
-        of_predictions.chain(&self.model.members)
+        prediction_members.chain(&self.model.members)
     }
 
     fn all_features(&self) -> impl Iterator<Item = &Features> {
-        let of_projections = self.projections().map(|projection| &projection.features);
-        of_projections.chain([&self.checked]).chain(self.all_members().map(|member| &member.features))
+        let projection_features = self.projections().map(|projection| &projection.features);
+        projection_features.chain([&self.checked]).chain(self.all_members().map(|member| &member.features))
     }
 
     /// Whether the plan reads string columns as strings, and the others as numbers. `is_text` has an entry per

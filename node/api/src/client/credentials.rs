@@ -60,14 +60,14 @@ impl UserAuth {
     /// Finds the user's credentials for a server.
     pub fn new(server: &str) -> Result<Self, ClientError> {
         let login = Login::read()?.filter(|login| login.holds_for(server));
-        let of_login = login.map(Login::credentials).transpose()?;
-        let mut credentials = match (token_from_environment(), of_login, secrets()?) {
-            (Some(token), of_login, _) => {
+        let login_credentials = login.map(Login::credentials).transpose()?;
+        let mut credentials = match (token_from_environment(), login_credentials, secrets()?) {
+            (Some(token), login_credentials, _) => {
                 // The login still determines which authorities to trust.
-                let authorities = of_login.unwrap_or_default().authorities;
+                let authorities = login_credentials.unwrap_or_default().authorities;
                 Self { token: Some(token), is_explicit: true, authorities, ..Self::default() }
             }
-            (_, Some(of_login), _) => of_login,
+            (_, Some(login_credentials), _) => login_credentials,
             (_, _, Some(known)) => Self::from_secrets(&known.secrets, known.is_explicit)?,
             _ => Self::default(),
         };

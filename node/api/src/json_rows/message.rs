@@ -186,8 +186,9 @@ fn choose_forms(
                 && schema.fields[*at].presence != Presence::Optional
                 && !feeds.contains_key(at)
         };
-        let is_of_main = schema.main.matrix.as_ref().is_some_and(|own| own.name == matrix.input.name);
-        let has_none = (is_of_main || namesake.is_none()) && !columns.iter().any(|at| feeds.contains_key(at));
+        let is_main_matrix = schema.main.matrix.as_ref().is_some_and(|own| own.name == matrix.input.name);
+        let has_none =
+            (is_main_matrix || namesake.is_none()) && !columns.iter().any(|at| feeds.contains_key(at));
         if mapped.contains(&target) || has_none || columns.iter().any(is_lacking) {
             columns.iter().chain(&namesake).for_each(|at| drop(feeds.remove(at)));
             in_matrices.extend(columns);

@@ -213,11 +213,11 @@ fn read_json<'j>(
             // here.
             let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS.len() + 1;
             let entries: Vec<Entry<'_>> = body.entries().take(entries_max).collect();
-            // Together with other fields, a key may also be the input of another version than the main one.
-            let is_of_envelope = |name: &str| ENVELOPES.contains(&name) || ENVELOPE_KEYS.contains(&name);
+            // Together with other fields, a key may also be the input of a version other than the main one.
+            let is_envelope_key = |name: &str| ENVELOPES.contains(&name) || ENVELOPE_KEYS.contains(&name);
             let is_field = |key: &str| {
                 schema.main_knows(key)
-                    || schema.knows(key) && !entries.iter().all(|(name, _)| is_of_envelope(name))
+                    || schema.knows(key) && !entries.iter().all(|(name, _)| is_envelope_key(name))
             };
             let has = |key: &str| {
                 entries.iter().any(|(name, _)| name == key)

@@ -489,13 +489,14 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     fn find(&self, name: &str) -> Option<usize> {
         let RequestSchema { fields, matrices, .. } = self.schema;
-        let of_matrix = || Some(fields.len() + matrices.iter().position(|matrix| matrix.input.name == name)?);
-        let is_of_main = self.schema.main.matrix.as_ref().is_some_and(|matrix| matrix.name == name);
-        let exact = if is_of_main { None } else { self.schema.position(name) };
+        let matrix_index =
+            || Some(fields.len() + matrices.iter().position(|matrix| matrix.input.name == name)?);
+        let is_main_matrix = self.schema.main.matrix.as_ref().is_some_and(|matrix| matrix.name == name);
+        let exact = if is_main_matrix { None } else { self.schema.position(name) };
         match exact {
             Some(_) if self.prefers_exact_names => exact,
             Some(_) => self.schema.resolve_name(name),
-            None => of_matrix().or_else(|| self.schema.resolve_name(name)),
+            None => matrix_index().or_else(|| self.schema.resolve_name(name)),
         }
     }
 
@@ -570,9 +571,10 @@ pub(super) fn type_in(schema: &RequestSchema, index: usize) -> Option<(DataType,
         return Some((field.data_type?, &field.shape));
     }
     let listed = &schema.matrices[index - schema.fields.len()].input;
-    let of_main = schema.main.matrix.as_ref().filter(|matrix| matrix.name == listed.name);
-    let matrix = of_main.unwrap_or(listed);
+    let main_matrix = schema.main.matrix.as_ref().filter(|matrix| matrix.name == listed.name);
+    let matrix = main_matrix.unwrap_or(listed);
     // If versions differ in their columns, the serving version checks the width.
-    let is_alone = of_main.is_some() || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
+    let is_alone =
+        main_matrix.is_some() || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
     Some((matrix.data_type, if is_alone { &matrix.shape } else { &[-1, -1] }))
 }

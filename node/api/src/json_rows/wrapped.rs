@@ -13,8 +13,8 @@ use crate::RequestError;
 
 /// `None` unless the body has the model's envelope.
 pub(super) fn rows_in<'j>(body: Json<'j>, schema: &RequestSchema, dialect: Dialect) -> Option<Unwrapped<'j>> {
-    let is_of_rest = matches!(dialect, Dialect::Predict | Dialect::Mlflow);
-    if !is_of_rest {
+    let is_rest_dialect = matches!(dialect, Dialect::Predict | Dialect::Mlflow);
+    if !is_rest_dialect {
         return None;
     }
     schema.envelope.as_ref()?.unwrap_request(body)

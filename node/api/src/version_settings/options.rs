@@ -265,13 +265,13 @@ impl ModelOptions {
         file.extend(values.into_iter().filter_map(|(key, value)| Some((key.name().to_owned(), value?))));
         let shapes = self.shape_flags.iter().cloned().chain(self.shapes.clone().into_iter().flatten());
         let shapes: Map<_, _> = shapes.map(|(input, range)| (input, Value::from(range))).collect();
-        let of_gpus = [
+        let gpu_options = [
             ("shapes", (!shapes.is_empty()).then_some(Value::Object(shapes))),
             ("gpus", self.gpus.clone().map(Value::from)),
             ("memory_bytes", self.gpu_memory.map(|size| Value::from(size.0))),
             ("fp16", self.fp16.then_some(Value::Bool(true))),
         ];
-        for (key, value) in of_gpus.into_iter().filter_map(|(key, value)| Some((key, value?))) {
+        for (key, value) in gpu_options.into_iter().filter_map(|(key, value)| Some((key, value?))) {
             object_at(&mut file, OptionKey::GpuOptions)[key] = value;
         }
         let from_flags = self.prompt.iter().map(|(name, prompt)| (name, prompt));

@@ -11,7 +11,7 @@ use starling_engine::output_ref::{
 use super::LiveOptions;
 use super::option_keys::OptionKey;
 
-/// The map for the new file.
+/// The options with their output map updated for the new model.
 pub struct Followed {
     pub options: LiveOptions,
     /// Names each position that has moved, or has stayed without its class being known.
@@ -33,14 +33,15 @@ enum ClassPosition {
     Lost,
 }
 
-/// Whether the map has any position.
+/// Whether any entry of the output map selects an element by its position.
 pub fn has_positions(options: &LiveOptions) -> bool {
     let values = options.values();
     let map = values.get(OptionKey::OutputMap.name()).and_then(Value::as_object);
     map.into_iter().flatten().any(|(_, entry)| position_in(entry).is_some())
 }
 
-/// `old` has the classes of the version `live`, and `new` those of the new file's own outputs.
+/// Updates each position in the output map to that of the same class in the new model. `old` has the classes of the
+/// version `live`, and `new` those of the new file's own outputs.
 pub fn follow(
     options: LiveOptions,
     live: &str,
@@ -90,7 +91,7 @@ pub fn follow(
 
 fn class_position(old: &OutputClasses, new: &OutputClasses) -> ClassPosition {
     let Some(pick) = &old.pick else { return ClassPosition::Unconfirmed };
-    // Numbers from 0 count as no names, because a label encoder reassigns them when a class is added.
+    // Classes numbered from 0 count as unnamed, because a label encoder reassigns the numbers when a class is added.
     let is_named = |class: &str| {
         if old.classes.is_empty() {
             value_of(class) != Some(pick.column.into())

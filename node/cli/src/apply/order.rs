@@ -42,11 +42,11 @@ pub fn steps(
     captures: &BTreeMap<String, String>,
     models: usize,
 ) -> Result<Vec<Step>, String> {
-    let of_kind =
+    let documents_of_kind =
         |kind: &'static str| declared.iter().filter(move |document| document.key.kind.as_str() == kind);
     let mut added = Vec::new();
     let mut rebindings = Vec::new();
-    for document in of_kind(Inputs::NAME) {
+    for document in documents_of_kind(Inputs::NAME) {
         let new = bindings(&document.text);
         let old = stored.get(document.key.name.as_str()).cloned().unwrap_or_default();
         let adds_an_input = new.keys().any(|input| !old.contains_key(input));
@@ -60,7 +60,7 @@ pub fn steps(
     }
     let mut early = Vec::new();
     let mut late = Vec::new();
-    for document in of_kind(Capture::NAME) {
+    for document in documents_of_kind(Capture::NAME) {
         let stored = captures.get(document.key.name.as_str());
         let narrow = stored.map(|stored| narrowed(stored, document)).transpose()?.flatten();
         late.extend(
@@ -75,7 +75,11 @@ pub fn steps(
     let mut steps = vec![
         Step::Write(early),
         Step::Write(
-            [Lookup::NAME, Remote::NAME, Envelope::NAME].into_iter().flat_map(of_kind).cloned().collect(),
+            [Lookup::NAME, Remote::NAME, Envelope::NAME]
+                .into_iter()
+                .flat_map(documents_of_kind)
+                .cloned()
+                .collect(),
         ),
         Step::Write(added),
     ];
@@ -84,7 +88,7 @@ pub fn steps(
     steps.extend(rebindings);
     steps.push(Step::Write(late));
     // The node checks a model's `quality` against the other documents.
-    steps.push(Step::Write(of_kind(Quality::NAME).cloned().collect()));
+    steps.push(Step::Write(documents_of_kind(Quality::NAME).cloned().collect()));
     Ok(steps)
 }
 

@@ -52,7 +52,7 @@ impl ModelPatterns {
     }
 
     /// Whether the token is for this model. A text that is not a model name matches no pattern, because a
-    /// path such as `shop-a/../clinic` may lead to another model than the one that it begins with.
+    /// path such as `shop-a/../clinic` may lead to a model other than the one that it begins with.
     pub(crate) fn have(&self, model: &str) -> bool {
         self.cover("*") || model.parse().is_ok_and(|name| self.allow(&name))
     }

@@ -409,9 +409,9 @@ fn is_of_other_site<B>(request: &Request<B>) -> bool {
     let requested = requested(request);
     let is_elsewhere =
         site.is_some_and(|site| !["same-origin", "none"].contains(&site)) && !is_link_to_page(request);
-    let is_of_other =
+    let is_cross_origin =
         origin.is_some_and(|origin| origin.split_once("://").is_none_or(|(_, host)| host != requested));
-    is_elsewhere || is_of_other || !is_own_name(requested)
+    is_elsewhere || is_cross_origin || !is_own_name(requested)
 }
 
 /// Whether somebody follows a link to a page, such as one in a chat. Reading a page changes nothing.

@@ -83,16 +83,21 @@ fn table(versions: &[OfVersion]) -> Markup {
     }
 }
 
-pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
-    let versions = newest(&find(&visit.api, &name).await?);
+pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
+    let versions = newest(&find(&page_request.api, &name).await?);
     // A link from another site must not start a query of the inference log.
     let answer = if query::is_own(&headers) {
         let request = ModelFactorsRequest { model: name.clone(), versions: versions.clone() };
-        Some(visit.api.model_factors(request).await)
+        Some(page_request.api.model_factors(request).await)
     } else {
         None
     };
-    Ok(layout::page(&visit.view, &name, false, &show(&name, &versions, answer.as_ref(), &visit.view)))
+    Ok(layout::page(
+        &page_request.view,
+        &name,
+        false,
+        &show(&name, &versions, answer.as_ref(), &page_request.view),
+    ))
 }
 
 #[cfg(test)]

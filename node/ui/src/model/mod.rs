@@ -291,18 +291,18 @@ fn reasons(errors: &ListErrorsResponse, name: &str, is_recorded: bool, view: &Pa
     }
 }
 
-pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
-    let span = TimeRange::new(&visit.view);
-    let model = gather(&visit.api, &name, span, &visit.view).await?;
-    visit.page(&name, &show(&model, span, &visit.view))
+pub(super) async fn page(page_request: PageRequest, Path(name): Path<String>) -> Page {
+    let span = TimeRange::new(&page_request.view);
+    let model = gather(&page_request.api, &name, span, &page_request.view).await?;
+    page_request.page(&name, &show(&model, span, &page_request.view))
 }
 
 /// The numbers of the plots as a file.
 pub(super) async fn numbers(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
 ) -> Result<impl IntoResponse, PageError> {
-    let series = visit.api.series(plots::question(&name, TimeRange::new(&visit.view))).await?;
+    let series = page_request.api.series(plots::question(&name, TimeRange::new(&page_request.view))).await?;
     Ok(([(header::CONTENT_TYPE, "text/csv; charset=utf-8")], plots::csv(&series)))
 }
 

@@ -287,12 +287,12 @@ fn refused(model: &Model, typed: &Fields, reason: &str, view: &PageContext) -> M
 
 /// Takes the weights from the address, where the button "Roll back" has them, or from the form.
 pub(crate) async fn set(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
     Query(mut fields): Query<Vec<(String, String)>>,
     Form(sent): Form<Vec<(String, String)>>,
 ) -> Result<Response, PageError> {
-    let PageRequest { api, view } = &visit;
+    let PageRequest { api, view } = &page_request;
     let is_rollback = !fields.is_empty();
     fields.extend(sent);
     let written = async { api.set_route(question(&name, &fields)?).await };

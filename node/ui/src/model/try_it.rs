@@ -115,8 +115,8 @@ fn example(tensor: &Tensor) -> String {
 }
 
 fn sent<'a>(fields: &'a Fields, tensor: &Tensor) -> Option<&'a str> {
-    let is_of_it = |name: &str| name.strip_prefix(INPUT) == Some(tensor.name.as_str());
-    fields.iter().find(|(name, _)| is_of_it(name)).map(|(_, value)| value.as_str())
+    let names_this_input = |name: &str| name.strip_prefix(INPUT) == Some(tensor.name.as_str());
+    fields.iter().find(|(name, _)| names_this_input(name)).map(|(_, value)| value.as_str())
 }
 
 /// The form with what was typed before, or with the model's sample. Without fields, values are made up.
@@ -399,11 +399,11 @@ fn show(model: &Model, inputs: &[Tensor], fields: &Fields, answers: &Markup, vie
     }
 }
 
-pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
-    let model = find(&visit.api, &name).await?;
-    let trial = sample::gather(&visit.api, &model, &visit.view).await;
-    let content = show(&model, &trial.inputs, &trial.fields, &Markup::default(), &visit.view);
-    Ok(layout::page(&visit.view, &name, false, &content))
+pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>) -> Page {
+    let model = find(&page_request.api, &name).await?;
+    let trial = sample::gather(&page_request.api, &model, &page_request.view).await;
+    let content = show(&model, &trial.inputs, &trial.fields, &Markup::default(), &page_request.view);
+    Ok(layout::page(&page_request.view, &name, false, &content))
 }
 
 pub(crate) async fn submit(

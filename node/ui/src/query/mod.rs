@@ -69,8 +69,9 @@ pub(super) fn is_own(headers: &HeaderMap) -> bool {
 }
 
 async fn run(api: &AdminApi, sql: &str) -> Result<QueryResult, Status> {
-    let question = QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Json.into(), keep_nan: false };
-    answer::read(api.query(question).await?).await
+    let api_request =
+        QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Json.into(), keep_nan: false };
+    answer::read(api.query(api_request).await?).await
 }
 
 fn show(page: &QueryPage, view: &PageContext) -> Markup {
@@ -183,8 +184,8 @@ fn cell(column: &Column, value: &Value, view: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest, headers: HeaderMap) -> Page {
-    let PageRequest { view, api } = &visit;
+pub(super) async fn page(page_request: PageRequest, headers: HeaderMap) -> Page {
+    let PageRequest { view, api } = &page_request;
     let sql = view.parameter("sql");
     let answered = async {
         match (sql.trim().is_empty(), is_own(&headers)) {
@@ -205,11 +206,11 @@ pub(super) async fn page(visit: PageRequest, headers: HeaderMap) -> Page {
 
 /// The complete result as a file. It is passed on in chunks, since it may be larger than the memory.
 pub(super) async fn file(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, PageError> {
-    let PageRequest { view, api } = &visit;
+    let PageRequest { view, api } = &page_request;
     let Some((_, format, kind)) = FILES.into_iter().find(|(known, ..)| *known == name) else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };

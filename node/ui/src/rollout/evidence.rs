@@ -49,18 +49,18 @@ pub(super) fn show(
 
 type GateEvidence<'a> = (Cow<'a, RolloutGateReport>, &'a [GatePoint]);
 
-/// Gates with a history come first. Gates of earlier stages, and of a rollout that is over, keep their last
-/// values.
+/// Pairs each gate's report with its history. Gates with a history come first. Gates of earlier stages, and of a
+/// rollout that is over, keep their last values.
 fn seen<'a>(reports: &'a [RolloutGateReport], series: &'a [GateSeries]) -> Vec<GateEvidence<'a>> {
-    let is_of = |report: &RolloutGateReport, series: &GateSeries| {
+    let is_same_gate = |report: &RolloutGateReport, series: &GateSeries| {
         (&report.gate, &report.guardrail, &report.version)
             == (&series.gate, &series.guardrail, &series.version)
     };
     let with_points = series.iter().map(|series| {
-        let report = reports.iter().find(|report| is_of(report, series));
+        let report = reports.iter().find(|report| is_same_gate(report, series));
         (report.map_or_else(|| Cow::Owned(last_seen(series)), Cow::Borrowed), series.points.as_slice())
     });
-    let others = reports.iter().filter(|report| !series.iter().any(|series| is_of(report, series)));
+    let others = reports.iter().filter(|report| !series.iter().any(|series| is_same_gate(report, series)));
     with_points.chain(others.map(|report| (Cow::Borrowed(report), &[][..]))).collect()
 }
 
@@ -185,7 +185,7 @@ pub(super) struct Drawing<'a> {
     pub(super) limit: &'a str,
 }
 
-/// Nothing if there are fewer than two points.
+/// Renders nothing if there are fewer than two points.
 pub(super) fn plot(
     &Drawing { title, unit, class, limit }: &Drawing<'_>,
     points: &[GatePoint],

@@ -179,9 +179,9 @@ fn next(rollout: &Rollout) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest, Path(name): Path<String>) -> Page {
-    let known = gather(&visit.api, &name).await?;
-    visit.page(&name, &show(&known, &visit.view))
+pub(super) async fn page(page_request: PageRequest, Path(name): Path<String>) -> Page {
+    let known = gather(&page_request.api, &name).await?;
+    page_request.page(&name, &show(&known, &page_request.view))
 }
 
 #[cfg(test)]

@@ -120,7 +120,7 @@ fn offers(rollout: &Rollout) -> Vec<Offer> {
     [Some(first), promotion(rollout), Some(abort)].into_iter().flatten().collect()
 }
 
-/// Nothing for experiments, where each arm can win, and for a stage that was approved.
+/// Renders nothing for experiments, where each arm can win, and for a stage that was approved.
 fn promotion(rollout: &Rollout) -> Option<Offer> {
     let candidate = candidate(rollout);
     let stable = stable(rollout);
@@ -197,63 +197,63 @@ impl RolloutActionForm {
     }
 }
 
-async fn done(visit: &PageRequest, name: &str, answer: WriteResponse) -> ActionResult {
+async fn done(page_request: &PageRequest, name: &str, answer: WriteResponse) -> ActionResult {
     if !answer.changed {
         let before = format!("Rollout {name} was already in that state. Someone else changed it first.");
         return Err(Status::aborted(before).into());
     }
-    visit.done(&["rollouts", name]).await
+    page_request.done(&["rollouts", name]).await
 }
 
 pub(crate) async fn pause(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
-    let answer = visit.api.pause_rollout(confirmed.into_request(&name)).await?;
-    done(&visit, &name, answer).await
+    let answer = page_request.api.pause_rollout(confirmed.into_request(&name)).await?;
+    done(&page_request, &name, answer).await
 }
 
 pub(crate) async fn resume(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
-    let answer = visit.api.resume_rollout(confirmed.into_request(&name)).await?;
-    done(&visit, &name, answer).await
+    let answer = page_request.api.resume_rollout(confirmed.into_request(&name)).await?;
+    done(&page_request, &name, answer).await
 }
 
 pub(crate) async fn undo(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
-    let answer = visit.api.undo_rollout(confirmed.into_request(&name)).await?;
-    done(&visit, &name, answer).await
+    let answer = page_request.api.undo_rollout(confirmed.into_request(&name)).await?;
+    done(&page_request, &name, answer).await
 }
 
 pub(crate) async fn abort(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.into_request(&name);
     let request =
         AbortRolloutRequest { name: name.clone(), request_id, expected_revision, ..Default::default() };
-    let answer = visit.api.abort_rollout(request).await?;
-    done(&visit, &name, answer).await
+    let answer = page_request.api.abort_rollout(request).await?;
+    done(&page_request, &name, answer).await
 }
 
 pub(crate) async fn promote(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
     confirmed: Form<RolloutActionForm>,
 ) -> ActionResult {
-    promote_winner(visit, Path((name, String::new())), confirmed).await
+    promote_winner(page_request, Path((name, String::new())), confirmed).await
 }
 
 pub(crate) async fn promote_winner(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path((name, winner)): Path<(String, String)>,
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
@@ -265,6 +265,6 @@ pub(crate) async fn promote_winner(
         expected_revision,
         ..Default::default()
     };
-    let answer = visit.api.promote_rollout(request).await?;
-    done(&visit, &name, answer).await
+    let answer = page_request.api.promote_rollout(request).await?;
+    done(&page_request, &name, answer).await
 }

@@ -89,10 +89,10 @@ pub(crate) fn columns(
             schema.filter(|schema| schema.main.has_column_names).and_then(|schema| schema.matrices.first());
         let spec = with_names(spec(name, datatype, shape)?, named);
         let field = schema.and_then(|schema| schema.field(name));
-        let is_of_lookup = field.is_some_and(|field| field.is_lookup_key || field.looked_up.is_some());
+        let is_lookup_field = field.is_some_and(|field| field.is_lookup_key || field.looked_up.is_some());
         Ok(ColumnSpec {
-            optional: !is_of_lookup && field.is_some_and(|field| field.presence == Presence::Optional),
-            takes_gaps: !is_of_lookup || spec.element == Element::Bytes,
+            optional: !is_lookup_field && field.is_some_and(|field| field.presence == Presence::Optional),
+            takes_gaps: !is_lookup_field || spec.element == Element::Bytes,
             ..spec
         })
     };

@@ -170,8 +170,9 @@ mod tests {
     type Points = BTreeMap<(EventClass, u64), bool>;
 
     fn points<'a>(gaps: impl IntoIterator<Item = &'a HistoryGap>) -> Points {
-        let of_gap = |gap: &'a HistoryGap| gap.indexes.clone().map(|index| ((gap.class, index), gap.is_lost));
-        gaps.into_iter().flat_map(of_gap).collect()
+        let gap_entries =
+            |gap: &'a HistoryGap| gap.indexes.clone().map(|index| ((gap.class, index), gap.is_lost));
+        gaps.into_iter().flat_map(gap_entries).collect()
     }
 
     fn any_gaps() -> impl Strategy<Value = Vec<HistoryGap>> {

@@ -138,10 +138,10 @@ impl Bounds {
 
 /// Converts a reward. If it is absent, it is 0 or 1, where 1 is better.
 pub fn reward(form: Option<RewardForm>) -> Parsed<Reward> {
-    let of_kind = |kind| Reward { kind, higher_is_better: true, labels: Vec::new(), missing: None };
+    let new_reward = |kind| Reward { kind, higher_is_better: true, labels: Vec::new(), missing: None };
     match form {
-        None => Ok(of_kind(RewardKind::Conversion)),
-        Some(RewardForm::Otherwise(kind)) => Ok(of_kind(kind.0)),
+        None => Ok(new_reward(RewardKind::Conversion)),
+        Some(RewardForm::Otherwise(kind)) => Ok(new_reward(kind.0)),
         Some(RewardForm::Object(fields)) => fields.reward(RewardKind::Conversion),
     }
 }

@@ -151,14 +151,14 @@ mod tests {
 
     /// Creates the responses of a run for callers on these cores, with their receivers.
     fn run_for(homes: &[Option<usize>]) -> (RunReplies, Replies) {
-        let mut of_run = RunReplies::default();
+        let mut run_replies = RunReplies::default();
         let replies = homes.iter().enumerate().map(|(number, home)| {
             let (reply, receiver) = oneshot::channel();
-            of_run.add(*home, reply, answer(number));
+            run_replies.add(*home, reply, answer(number));
             receiver
         });
         let replies = replies.collect();
-        (of_run, replies)
+        (run_replies, replies)
     }
 
     fn ids(replies: &mut Replies) -> Vec<Option<String>> {

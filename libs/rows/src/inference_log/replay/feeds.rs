@@ -135,11 +135,11 @@ impl<'a> Feeds<'a> {
         };
         let parameters =
             if wanted.len() < inputs.len() { log.index_of("parameters").columns } else { Vec::new() };
-        let of_parameters = parameters.iter().map(|name| LogField::named("parameters", name));
+        let parameter_fields = parameters.iter().map(|name| LogField::named("parameters", name));
         Ok(Self {
             inputs,
             feeds,
-            fields: read.into_iter().map(field).chain(of_parameters).collect(),
+            fields: read.into_iter().map(field).chain(parameter_fields).collect(),
             parameters,
         })
     }

@@ -91,8 +91,8 @@ impl Skipped {
     fn leave_out(&mut self, request: &Request, cause: &LeftOut) {
         self.left_out.extend(request.chosen.iter().map(|(_, index)| *index));
         let cause = cause.to_string();
-        let is_of_kind = |known: &String| known.split('\'').next() == cause.split('\'').next();
-        if !self.causes.iter().any(is_of_kind) {
+        let is_same_kind = |known: &String| known.split('\'').next() == cause.split('\'').next();
+        if !self.causes.iter().any(is_same_kind) {
             self.causes.push(cause);
         }
     }

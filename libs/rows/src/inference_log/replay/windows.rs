@@ -106,8 +106,8 @@ impl<'a> Windows<'a> {
             return batch.map(Some);
         }
         let Some(group) = self.unread.front().map(|first| first.group) else { return Ok(None) };
-        let of_group = self.unread.iter().take_while(|wanted| wanted.group == group);
-        let positions = Vec::from_iter(of_group.map(|wanted| wanted.position));
+        let unread_in_group = self.unread.iter().take_while(|wanted| wanted.group == group);
+        let positions = Vec::from_iter(unread_in_group.map(|wanted| wanted.position));
         let reader = self.groups[group as usize].read(self.fields, Some(&positions)).await?;
         self.reader.insert(reader).next().transpose()
     }

@@ -100,10 +100,10 @@ pub(super) async fn add_to(
             continue;
         }
         let chosen = Vec::from_iter(wanted.iter().map(|case| {
-            let is_of_other =
+            let has_other_prediction =
                 matches!(case.predictions[1 - side], Some((Source::Served | Source::Shadow, _)));
             let LogPosition { group, position, time, .. } = case.origin;
-            ChosenRow { group, position, sent_at: is_of_other.then_some(time) }
+            ChosenRow { group, position, sent_at: has_other_prediction.then_some(time) }
         }));
         let replayed = async {
             let model = pair.loader.load(side).await?;
@@ -228,13 +228,13 @@ async fn add_shadows(
         else {
             return Ok(());
         };
-        let is_of_model = Codes::new(models)?.is_any_of(&[model]);
+        let matches_model = Codes::new(models)?.is_any_of(&[model]);
         let shadows = Codes::new(shadows)?;
         let ids = prediction_ids(decisions, Some(&integers(rows)?))?;
         let outputs = outputs.batch(others)?;
         for (side, version) in versions.iter().enumerate() {
-            let is_of_version = shadows.is_any_of(&[version]);
-            let rows = (0..batch.rows).filter(|row| is_of_model[*row] && is_of_version[*row]);
+            let matches_version = shadows.is_any_of(&[version]);
+            let rows = (0..batch.rows).filter(|row| matches_model[*row] && matches_version[*row]);
             let (rows, matches): (Vec<u32>, Vec<u32>) =
                 rows.filter_map(|row| Some((row as u32, *by_id.get(&ids[row])?))).unzip();
             let mut shared = shared.lock();

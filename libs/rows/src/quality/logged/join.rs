@@ -355,10 +355,10 @@ impl Join<'_> {
     fn wanted_rows(&self, outcomes: &Codes, versions: &Codes) -> Vec<bool> {
         let mut is_wanted = outcomes.is_any_of(&["OK"]);
         if !self.query.versions.is_empty() && !self.keeps_origins {
-            let of_versions = versions.is_any_of(&self.query.versions);
+            let matches_versions = versions.is_any_of(&self.query.versions);
             is_wanted
                 .iter_mut()
-                .zip(of_versions)
+                .zip(matches_versions)
                 .for_each(|(is_wanted, is_of_version)| *is_wanted &= is_of_version);
         }
         is_wanted

@@ -339,12 +339,12 @@ fn compare<Loader>(
             *difference = Err(reason);
         }
     }
-    let of_baseline = baseline.served_rows;
-    let of_candidate = candidate.served_rows;
+    let baseline_rows = baseline.served_rows;
+    let candidate_rows = candidate.served_rows;
     let [stable, other] = versions;
     let notes = &mut report.notes;
     notes.push(format!(
-        "Each version is measured on its own requests: {of_baseline} of {stable}, and {of_candidate} of {other}."
+        "Each version is measured on its own requests: {baseline_rows} of {stable}, and {candidate_rows} of {other}."
     ));
     notes.extend(((scale - 1.0).abs() > 1e-9).then(|| {
         format!("The discounted gains of both versions are divided by {scale:.3}, with which {stable} keeps its NDCG. That of {other} can exceed 1.")
@@ -362,7 +362,7 @@ fn compare<Loader>(
         notes.push(format!("Label coverage differs, so the metrics may be biased: it is {of_stable:.1}% for {stable}, and {of_other:.1}% for {other}."));
     }
     // Reports the smaller count, so that a rollout's quality gate waits until both versions have enough requests.
-    let measured_rows = if is_randomized { of_baseline.min(of_candidate) } else { 0 };
+    let measured_rows = if is_randomized { baseline_rows.min(candidate_rows) } else { 0 };
     PairedComparison {
         baseline,
         candidate,

@@ -123,9 +123,9 @@ impl QualityMeasurement<'_> {
         };
 
         let is_number = |field: &LogField| log.types_of(field).iter().any(|data_type| data_type.is_numeric());
-        let of_versions =
+        let version_classes =
             query.version_classes.values().flatten().flat_map(|it| it.classes.iter().chain(&it.picked));
-        let classes = query.classes.iter().chain(of_versions);
+        let classes = query.classes.iter().chain(version_classes);
         let rules = JoinRules {
             are_logged_as_numbers: key.iter().map(is_number).collect(),
             is_per_request: ["decision", "request_id"].iter().any(|id| key == [LogField::column(id)]),

@@ -116,9 +116,9 @@ fn newest(
         let rows = integers(rows)?;
         let ranks = integers(ranks)?;
         let decisions = cast(decisions, &DataType::Utf8)?;
-        let is_of_version = Codes::new(versions)?.is_any_of(&[version]);
+        let matches_version = Codes::new(versions)?.is_any_of(&[version]);
         let (requests, count, from) = &mut *kept.lock();
-        for at in (0..batch.rows).filter(|at| is_of_version[*at] && ranks.is_valid(*at)) {
+        for at in (0..batch.rows).filter(|at| matches_version[*at] && ranks.is_valid(*at)) {
             if !(*from..measurement.query.until_us).contains(&times.value(at)) {
                 continue;
             }
@@ -174,9 +174,9 @@ async fn add_shadow(
         let decisions = cast(decisions, &DataType::Utf8)?;
         let rows = integers(rows)?;
         let outputs = outputs.batch(others)?;
-        let is_of_version = Codes::new(versions)?.is_any_of(candidate);
+        let matches_version = Codes::new(versions)?.is_any_of(candidate);
         let mut by_id = by_id.lock();
-        for at in (0..batch.rows).filter(|at| is_of_version[*at]) {
+        for at in (0..batch.rows).filter(|at| matches_version[*at]) {
             let Some(candidates) = by_id.get_mut(decisions.as_string::<i32>().value(at)) else { continue };
             if let Ok(found) = candidates.binary_search_by_key(&rows.value(at), |candidate| candidate.row) {
                 candidates[found].score = score_of(outputs.score(at).1);

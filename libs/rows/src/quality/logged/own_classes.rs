@@ -16,7 +16,7 @@ pub(super) struct OwnClasses {
 }
 
 impl OwnClasses {
-    /// Returns `None` if the query lists the classes, or if the version predicts other classes than the known
+    /// Returns `None` if the query lists the classes, or if the version predicts classes other than the known
     /// ones, for example because its last step renames them. `predicted` has the name of each predicted class
     /// by its number.
     pub(super) fn new(

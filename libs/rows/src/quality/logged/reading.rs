@@ -478,11 +478,11 @@ impl<'a> QueryReader<'a> {
             (None, _) => Err(format!("{}; set `threshold`", range.no_probability())),
         };
         let own = own.unwrap_or_else(|| positive.clone());
-        let of_label = |label: &String| {
+        let label_index = |label: &String| {
             if *has_many { u16::from(*label == positive) } else { index_in(&classes, label) }
         };
         let classifier = Classifier {
-            of_label: labels.iter().map(of_label).collect(),
+            of_label: labels.iter().map(label_index).collect(),
             of_output: version.predicted.iter().map(|class| u16::from(*class == own)).collect(),
             of_column: (0..width.max(2)).map(|index| u16::from(Some(index) == column)).collect(),
             predicted,

@@ -191,10 +191,10 @@ fn numbers_as_names(
     let indexes: Vec<usize> = (0..cells.len()).filter(|index| cells[*index].number.is_some()).collect();
     let all = |test: &dyn Fn(&Cell<'_>) -> bool| indexes.iter().all(|index| test(&cells[*index]));
     let most_rows = |test: &dyn Fn(&[f64]) -> bool| {
-        let of_row = |row: &Record| {
+        let row_numbers = |row: &Record| {
             indexes.iter().filter_map(|index| any_number(row.get(*index)?)).collect::<Vec<_>>()
         };
-        rows.iter().filter(|row| test(&of_row(row))).count() * 2 > rows.len()
+        rows.iter().filter(|row| test(&row_numbers(row))).count() * 2 > rows.len()
     };
     let count = numbers.len();
     let step = even_step(numbers);

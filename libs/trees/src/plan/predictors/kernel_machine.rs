@@ -73,11 +73,11 @@ impl KernelMachine {
         let vectors = StoredRows::read(&vectors, kernel.measure(), features, data)?;
         let coefficients = data.floats(coefficients)?;
         let mut end = 0;
-        let of_class = |count: &u32| {
+        let class_range = |count: &u32| {
             end += *count as usize;
             end - *count as usize..end
         };
-        let classes: Vec<_> = counts.iter().map(of_class).collect();
+        let classes: Vec<_> = counts.iter().map(class_range).collect();
         let fits = end == vectors.len()
             && classes_of(intercepts.len()) == Some(classes.len().max(2))
             && coefficients.len() == (classes.len().max(2) - 1) * end;

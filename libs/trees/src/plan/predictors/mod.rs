@@ -60,13 +60,13 @@ impl Predictor {
         features: &Features,
         data: &Data<'_>,
     ) -> Result<(Self, Option<Ensemble>), TreeError> {
-        let of_trees = |mut trees: Ensemble| {
+        let from_trees = |mut trees: Ensemble| {
             Ok::<_, TreeError>((Self::Trees(Box::new(Trees::new(&mut trees, features, data)?)), Some(trees)))
         };
         let (predictor, trees) = match stored {
-            StoredPredictor::Xgboost(file) => of_trees(read_xgboost(data.bytes(file)?)?.ensemble)?,
-            StoredPredictor::Lightgbm(file) => of_trees(read_lightgbm(data.bytes(file)?)?.ensemble)?,
-            StoredPredictor::Trees(arrays) => of_trees(arrays.read(data)?)?,
+            StoredPredictor::Xgboost(file) => from_trees(read_xgboost(data.bytes(file)?)?.ensemble)?,
+            StoredPredictor::Lightgbm(file) => from_trees(read_lightgbm(data.bytes(file)?)?.ensemble)?,
+            StoredPredictor::Trees(arrays) => from_trees(arrays.read(data)?)?,
             StoredPredictor::Linear(it) => (Self::Linear(Linear::read(&it, features, data)?), None),
             StoredPredictor::Gaussian(it) => (Self::Gaussian(Gaussian::read(&it, features, data)?), None),
             StoredPredictor::KernelMachine(it) => {

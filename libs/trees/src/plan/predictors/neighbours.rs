@@ -114,13 +114,13 @@ impl Neighbours {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let of_targets = match &self.targets {
+        let target_bytes = match &self.targets {
             Targets::Classes(all) => bytes_of(all),
             Targets::Numbers(all) => bytes_of(all),
         };
         match &self.search {
-            Search::BruteForce(rows) => rows.heap_bytes() + of_targets,
-            Search::KdTree(tree) => tree.heap_bytes() + of_targets,
+            Search::BruteForce(rows) => rows.heap_bytes() + target_bytes,
+            Search::KdTree(tree) => tree.heap_bytes() + target_bytes,
         }
     }
 

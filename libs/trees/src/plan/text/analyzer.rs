@@ -196,8 +196,8 @@ impl Analyzer {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let of_stop_words: usize = self.stop_words().map(|word| size_of::<Box<[u8]>>() + word.len()).sum();
-        self.replacements.heap_bytes() + self.classes.heap_bytes() + of_stop_words
+        let stop_word_bytes: usize = self.stop_words().map(|word| size_of::<Box<[u8]>>() + word.len()).sum();
+        self.replacements.heap_bytes() + self.classes.heap_bytes() + stop_word_bytes
     }
 }
 

@@ -37,9 +37,9 @@ impl Classes {
         let classes = data.bytes(stored.classes)?.to_vec();
         let fits = starts.first() == Some(&0) && starts.is_sorted() && starts.len() == classes.len();
         require(fits, "its classes of characters are corrupt")?;
-        let of_ascii =
+        let ascii_classes =
             std::array::from_fn(|code| classes[starts.partition_point(|start| *start <= code as u32) - 1]);
-        Ok(Self { starts, classes, of_ascii })
+        Ok(Self { starts, classes, of_ascii: ascii_classes })
     }
 
     pub(super) fn get(&self, character: char) -> u8 {
@@ -89,12 +89,12 @@ pub(super) struct Replacements {
 impl Replacements {
     pub(super) fn read(stored: StoredReplacements, data: &Data<'_>) -> Result<Self, TreeError> {
         let damaged = || invalid("its replacements of characters are corrupt");
-        let mut of_ascii = std::array::from_fn(|code| code as u8);
+        let mut ascii_table = std::array::from_fn(|code| code as u8);
         let mut others = HashMap::default();
         for (code, text) in data.indexes(stored.characters)?.into_iter().zip(data.texts(&stored.texts)?) {
             match (char::from_u32(code).ok_or_else(damaged)?, text) {
                 (character, [byte]) if character.is_ascii() && byte.is_ascii() => {
-                    of_ascii[code as usize] = *byte
+                    ascii_table[code as usize] = *byte
                 }
                 (character, _) if !character.is_ascii() && text.len() <= REPLACEMENT_BYTES_MAX => {
                     others.insert(character, str::from_utf8(text).map_err(|_| damaged())?.into());
@@ -108,7 +108,7 @@ impl Replacements {
             if is_bounded { Ok((text, classes)) } else { Err(damaged()) }
         };
         let final_sigma = stored.final_sigma.map(read).transpose()?;
-        Ok(Self { of_ascii, others, drops_others: stored.drops_others, final_sigma })
+        Ok(Self { of_ascii: ascii_table, others, drops_others: stored.drops_others, final_sigma })
     }
 
     /// Overwrites `replaced` with the normalised text, which is valid UTF-8.

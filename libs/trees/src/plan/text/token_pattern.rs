@@ -1,5 +1,5 @@
-//! Finds the words of a text by a vectorizer's `token_pattern`. The pattern runs on one class byte per character,
-//! instead of on the text. The two usual patterns need no regular expression.
+//! Finds the words of a text by a vectorizer's `token_pattern`. Each character is mapped to a byte for its character
+//! class. The pattern runs on these bytes instead of on the text. The two usual patterns need no regular expression.
 
 use std::ops::Range;
 
@@ -19,7 +19,7 @@ const USUAL: [(&str, usize); 2] = [(r"\b[\x61](?:[\x61]){1,}\b", 2), (r"\b(?:[\x
 pub(super) enum TokenPattern {
     /// Each run of at least this many word characters.
     Runs(usize),
-    /// Only the classes of word characters are ASCII letters, digits or `_`, so its `\b` is Python's.
+    /// Any other pattern. Only word characters map to ASCII letters, digits or `_`, so `\b` matches as in Python.
     Regex(Regex),
 }
 
@@ -40,7 +40,7 @@ impl TokenPattern {
         Ok(Self::Regex(regex))
     }
 
-    /// May append zeros to `classes`.
+    /// Calls `take` with the character range of each word. May append zeros to `classes`.
     pub(super) fn for_each_word(&self, classes: &mut Vec<u8>, mut take: impl FnMut(Range<usize>)) {
         match self {
             Self::Runs(shortest) => for_each_run(classes, *shortest, take),

@@ -1,4 +1,4 @@
-//! Checks that callers are ready for a version that takes other inputs than the one that serves them now.
+//! Checks that callers are ready for a version that takes different inputs than the one that serves them now.
 //! That current version is the *stable* one. *Drawn* requests are those whose version the traffic split chose.
 
 use std::time::Duration;

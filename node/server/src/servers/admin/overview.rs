@@ -63,7 +63,7 @@ struct Survey {
     has_quorum: bool,
 }
 
-/// With `only`, findings about other objects than this model may be missing or wrong.
+/// With `only`, findings about objects other than this model may be missing or wrong.
 async fn survey(
     running: &RunningNode,
     only: Option<&str>,

@@ -263,10 +263,10 @@ pub(super) fn require_outputs(
 ) -> Result<(), Status> {
     let outputs: Vec<&str> = version.signature.outputs.iter().map(|output| output.name.as_str()).collect();
     let is_ignored = |name: &str| comparison.rule_for(name) == Agreement::Ignore;
-    let is_of_candidate = |name: &str| {
+    let is_candidate_output = |name: &str| {
         candidate.is_some_and(|it| it.signature.outputs.iter().any(|output| output.name == name))
     };
-    let is_known = |name: &str| outputs.contains(&name) || is_ignored(name) && is_of_candidate(name);
+    let is_known = |name: &str| outputs.contains(&name) || is_ignored(name) && is_candidate_output(name);
     match comparison.outputs.iter().find(|(name, _)| !is_known(name)) {
         None if !outputs.is_empty() && outputs.iter().all(|name| is_ignored(name)) => {
             Err(Status::invalid_argument(format!(

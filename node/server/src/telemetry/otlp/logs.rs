@@ -146,8 +146,8 @@ impl Visit for Fields {
 }
 
 fn is_exported(target: &str) -> bool {
-    let is_of = |name: &&str| target.split("::").next() == Some(*name);
-    !target.starts_with(EXPORTER) && !LIBRARIES.iter().any(is_of)
+    let is_target_crate = |name: &&str| target.split("::").next() == Some(*name);
+    !target.starts_with(EXPORTER) && !LIBRARIES.iter().any(is_target_crate)
 }
 
 fn severity(level: Level) -> SeverityNumber {

@@ -50,6 +50,7 @@ impl Sampler {
         }
     }
 
+    /// Whether this trace is sampled.
     fn takes(self, trace_id: u128) -> bool {
         (trace_id as u64) >> 1 < self.taken
     }

@@ -26,6 +26,7 @@ pub(super) fn message(spans: Vec<Message>, resource: &Resource) -> ExportTraceSe
     }
 }
 
+/// Converts a span to its OTLP message.
 pub(super) fn described(span: Span, clock: Clock) -> Message {
     let mut attributes = Vec::new();
     if let Some(routed) = &span.routed {

@@ -293,8 +293,8 @@ fn histogram(column: &ColumnDrift, baseline: &str) -> Markup {
     }
 }
 
-pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
-    let PageRequest { api, view } = &visit;
+pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
+    let PageRequest { api, view } = &page_request;
     let (model, stored, is_recorded) =
         tokio::join!(find(api, &name), api.all_resources(DriftReference::NAME), is_recorded(api, &name));
     let model = model?;

@@ -334,8 +334,8 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
     }
 }
 
-pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
-    let PageRequest { api, view } = &visit;
+pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
+    let PageRequest { api, view } = &page_request;
     let model = find(api, &name).await?;
     let title = format!("Quality of {name}");
     let revision = declared(api, &name).await;

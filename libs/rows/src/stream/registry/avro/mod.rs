@@ -159,11 +159,11 @@ impl Codec for Avro {
     fn decode(&mut self, values: &[&[u8]]) -> Vec<DecodeResult> {
         let mut rows: Vec<DecodeResult> = values.iter().map(|value| self.split(value)).collect();
         for (index, record) in &self.records {
-            let of_record = rows.iter().enumerate().filter_map(|(position, row)| match row {
+            let record_rows = rows.iter().enumerate().filter_map(|(position, row)| match row {
                 Ok(Some(row)) if row.record == *index => Some((position, row.inputs.as_slice())),
                 _ => None,
             });
-            let (indexes, encoded): (Vec<usize>, Vec<&[u8]>) = of_record.unzip();
+            let (indexes, encoded): (Vec<usize>, Vec<&[u8]>) = record_rows.unzip();
             if indexes.is_empty() {
                 continue;
             }

@@ -127,10 +127,10 @@ fn rewrite_messages(
                 implicit.insert(format!("{name}.{}", field.name()));
             }
         }
-        let of_enums = message.enum_type.iter_mut().filter_map(|one| one.options.as_mut());
-        let of_enums = of_enums.map(|options| &mut options.uninterpreted_option);
+        let enum_options = message.enum_type.iter_mut().filter_map(|one| one.options.as_mut());
+        let enum_options = enum_options.map(|options| &mut options.uninterpreted_option);
         for options in
-            of_enums.chain(message.options.as_mut().map(|options| &mut options.uninterpreted_option))
+            enum_options.chain(message.options.as_mut().map(|options| &mut options.uninterpreted_option))
         {
             options.retain(|option| !is_named(option, "features"));
         }

@@ -46,8 +46,8 @@ pub(super) fn output_type(
     let prefix = if old.is_empty() { ".".to_owned() } else { format!(".{old}.") };
     let moved = |name: &str| {
         let rest = name.strip_prefix(&prefix)?;
-        let is_of_file = types.contains(rest.split('.').next().unwrap_or_default());
-        is_of_file.then(|| format!(".{package}.{rest}"))
+        let is_declared_in_file = types.contains(rest.split('.').next().unwrap_or_default());
+        is_declared_in_file.then(|| format!(".{package}.{rest}"))
     };
     file.message_type.iter_mut().for_each(|message| move_types(message, &moved));
 

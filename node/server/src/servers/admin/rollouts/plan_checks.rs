@@ -163,6 +163,6 @@ fn versions(spec: &RolloutSpec<VersionRef>) -> Vec<(String, &VersionRef)> {
 
 fn unused_gate(spec: &RolloutSpec<VersionRef>) -> Option<usize> {
     let is_shadow = matches!(spec.strategy, Strategy::Shadow { .. });
-    let is_of_latency = |test: &GateTest| matches!(test, GateTest::LatencyRatio { .. });
-    spec.gates.iter().position(|gate| is_shadow && is_of_latency(&gate.test))
+    let is_latency_gate = |test: &GateTest| matches!(test, GateTest::LatencyRatio { .. });
+    spec.gates.iter().position(|gate| is_shadow && is_latency_gate(&gate.test))
 }
