@@ -24,7 +24,7 @@ use crate::site::TestPaths;
 /// Number of keys. The order of messages is checked for each key.
 const KEYS: u64 = 50;
 /// Time that the broker gets to acknowledge the last messages of a writer.
-const TAKEN_WITHIN: Duration = Duration::from_secs(60);
+const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITE_EVERY: Duration = Duration::from_millis(2);
 /// If no message comes for this long, the topic is read completely.
 const QUIET: Duration = Duration::from_secs(3);
@@ -69,7 +69,7 @@ impl Broker {
     }
 
     /// Address on which the broker itself listens. The proxy forwards to it.
-    pub fn behind(&self) -> SocketAddr {
+    pub fn listen_address(&self) -> SocketAddr {
         SocketAddr::from((Ipv4Addr::LOCALHOST, self.port.port))
     }
 
@@ -104,7 +104,8 @@ impl Broker {
         let mut config = self.config();
         // Messages are retried for as long as the broker is away.
         config.set("enable.idempotence", "true").set("message.timeout.ms", "0");
-        let producer: BaseProducer<Taken> = config.create_with_context(Taken::default())?;
+        let producer: BaseProducer<AcceptedMessages> =
+            config.create_with_context(AcceptedMessages::default())?;
         let is_over = Arc::new(AtomicBool::new(false));
         let over = Arc::clone(&is_over);
         let topic = topic.to_owned();
@@ -124,7 +125,7 @@ impl Broker {
                 }
                 producer.poll(WRITE_EVERY);
             }
-            producer.flush(TAKEN_WITHIN)?;
+            producer.flush(ACK_TIMEOUT)?;
             let mut accepted = producer.context().0.lock().clone();
             accepted.sort_unstable();
             Ok(accepted)
@@ -187,11 +188,11 @@ impl TopicWriter {
 
 /// Numbers of the messages that the broker has accepted.
 #[derive(Default)]
-struct Taken(Mutex<Vec<u64>>);
+struct AcceptedMessages(Mutex<Vec<u64>>);
 
-impl ClientContext for Taken {}
+impl ClientContext for AcceptedMessages {}
 
-impl ProducerContext for Taken {
+impl ProducerContext for AcceptedMessages {
     type DeliveryOpaque = Box<u64>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, number: Box<u64>) {

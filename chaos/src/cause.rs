@@ -46,7 +46,7 @@ impl Cause {
             {
                 return Self::Unsent;
             }
-            if source.downcast_ref::<h2::Error>().is_some_and(is_of_a_node_that_stops) {
+            if source.downcast_ref::<h2::Error>().is_some_and(is_node_stopping) {
                 return Self::Unsent;
             }
             if let Some(error) = source.downcast_ref::<io::Error>()
@@ -84,7 +84,7 @@ impl fmt::Display for Cause {
 
 /// Whether the server is stopping without an error, and the request came after the last one that it takes
 /// (RFC 9113, 6.8). The request and the GOAWAY frame have crossed on their way.
-fn is_of_a_node_that_stops(error: &h2::Error) -> bool {
+fn is_node_stopping(error: &h2::Error) -> bool {
     error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
 }
 

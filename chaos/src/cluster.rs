@@ -41,7 +41,7 @@ impl ClusterConfig {
     }
 
     /// Elections after 300 to 600 ms, for the demo.
-    pub fn brisk() -> Self {
+    pub fn fast_elections() -> Self {
         Self::with_elections(300, 600)
     }
 

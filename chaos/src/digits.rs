@@ -82,7 +82,7 @@ pub struct DigitPrediction {
     /// Rollout that the request was part of; empty if there was none.
     pub rollout: String,
     /// Whether the routing node had lost contact to the cluster.
-    pub cut_off: bool,
+    pub is_partitioned: bool,
 }
 
 impl DigitPrediction {
@@ -112,7 +112,7 @@ impl DigitPrediction {
             node: parameter(response, "starling_node")?,
             decision: parameter(response, "starling_decision")?,
             rollout: parameter(response, "starling_rollout").unwrap_or_default(),
-            cut_off: parameter(response, "starling_cut_off").is_ok_and(|value| value == "true"),
+            is_partitioned: parameter(response, "starling_cut_off").is_ok_and(|value| value == "true"),
         })
     }
 }

@@ -12,9 +12,9 @@ use crate::scenarios::SETTLE_LIMIT;
 
 /// Length of a pause or network partition. It is long enough for the node's job parts and Kafka partitions to be
 /// reassigned.
-const SILENCE: Duration = Duration::from_secs(25);
+const OUTAGE_DURATION: Duration = Duration::from_secs(25);
 /// Index in the network, after the three nodes, of an external system such as a broker.
-pub const OUTSIDE: usize = 3;
+pub const EXTERNAL_INDEX: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobFault {
@@ -26,7 +26,7 @@ pub enum JobFault {
     KillAll,
     /// Pauses a node for longer than the others wait for it.
     PauseNode,
-    /// Partitions a node for `SILENCE`. The node continues to work, and its messages arrive afterwards.
+    /// Partitions a node for `OUTAGE_DURATION`. The node continues to work, and its messages arrive afterwards.
     CutOff,
 }
 
@@ -71,13 +71,13 @@ pub async fn inject(cluster: &mut TestCluster, fault: JobFault, random: &mut Std
         }
         JobFault::PauseNode => {
             cluster.node(victim).pause()?;
-            tokio::time::sleep(SILENCE).await;
+            tokio::time::sleep(OUTAGE_DURATION).await;
             cluster.node(victim).resume()?;
         }
         JobFault::CutOff => {
-            let others: Vec<usize> = (0..=OUTSIDE).filter(|other| *other != victim).collect();
+            let others: Vec<usize> = (0..=EXTERNAL_INDEX).filter(|other| *other != victim).collect();
             cluster.network().partition(&[&[victim], &others]);
-            tokio::time::sleep(SILENCE).await;
+            tokio::time::sleep(OUTAGE_DURATION).await;
             cluster.network().heal();
         }
     }

@@ -18,7 +18,7 @@ use crate::load::SentReward;
 const BATCH_MAX: usize = 500;
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 const BATCH_LIMIT: Duration = Duration::from_secs(60);
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Sends all rewards from the channel, and returns the number of accepted ones. Fails if no node accepts a
 /// batch within a minute.
@@ -53,7 +53,7 @@ async fn record(targets: &Targets, node: &mut usize, request: &RecordRequest) ->
             bail!("no node took a batch of rewards within {BATCH_LIMIT:?}; the last one: {last_error}");
         }
         *node += 1;
-        tokio::time::sleep(AGAIN_AFTER).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

@@ -27,12 +27,12 @@ pub struct LoadConfig {
     /// Pause between a response and the next request.
     pub pause: Duration,
     /// Order of the images.
-    pub draw: Draw,
+    pub draw: ImageOrder,
 }
 
 /// Order of the images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Draw {
+pub enum ImageOrder {
     /// All images in order, and then again from the first one.
     InTurn,
     /// A random image each time.
@@ -159,7 +159,7 @@ struct Inner {
     stop: AtomicBool,
     next_image: AtomicUsize,
     images: Vec<Digit>,
-    draw: Draw,
+    draw: ImageOrder,
     pause_us: AtomicU64,
     /// Receiver of the feedback about predictions.
     rewards: Option<mpsc::Sender<SentReward>>,
@@ -168,8 +168,8 @@ struct Inner {
 impl Inner {
     fn draw(&self) -> &Digit {
         let position = match self.draw {
-            Draw::InTurn => self.next_image.fetch_add(1, Ordering::Relaxed) % self.images.len(),
-            Draw::WithReplacement => rand::random_range(0..self.images.len()),
+            ImageOrder::InTurn => self.next_image.fetch_add(1, Ordering::Relaxed) % self.images.len(),
+            ImageOrder::WithReplacement => rand::random_range(0..self.images.len()),
         };
         &self.images[position]
     }
@@ -292,7 +292,7 @@ async fn work(
             Ok(response) => {
                 let prediction = DigitPrediction::read(&response)?;
                 let correct = prediction.label == i64::from(image.label);
-                count_answer(&mut ledger.lock(), started_in, home, &prediction, correct, latency_us)?;
+                count_response(&mut ledger.lock(), started_in, home, &prediction, correct, latency_us)?;
                 if let Some(rewards) = inner.rewards.as_ref()
                     && !prediction.rollout.is_empty()
                 {
@@ -310,7 +310,7 @@ async fn work(
     Ok(())
 }
 
-fn count_answer(
+fn count_response(
     ledger: &mut LoadStats,
     started_in: String,
     home: usize,

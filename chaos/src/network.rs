@@ -82,7 +82,9 @@ impl Network {
         let accepting = tokio::spawn(async move {
             loop {
                 match listener.accept().await {
-                    Ok((stream, source)) => drop(tokio::spawn(proxy.clone().carry(stream, source))),
+                    Ok((stream, source)) => {
+                        drop(tokio::spawn(proxy.clone().proxy_connection(stream, source)))
+                    }
                     Err(_) => tokio::time::sleep(ACCEPT_AGAIN_AFTER).await,
                 }
             }
@@ -166,7 +168,7 @@ impl Proxy {
         found
     }
 
-    async fn carry(self, mut from_peer: TcpStream, source: SocketAddr) {
+    async fn proxy_connection(self, mut from_peer: TcpStream, source: SocketAddr) {
         let dialled = match self.dialler(source).await {
             Dialler::Node(dialler) => Some((dialler, self.node)),
             Dialler::Stranger => None,

@@ -29,7 +29,7 @@ pub struct WebhookReceiver {
 #[derive(Debug, Default)]
 struct Inbox {
     /// Whether webhooks are refused with status 503.
-    is_unwell: bool,
+    is_refusing: bool,
     refused: usize,
     received: Vec<Value>,
 }
@@ -71,7 +71,7 @@ impl WebhookReceiver {
     fn take(&self, body: &[u8]) -> StatusCode {
         let mut inbox = self.inbox.lock();
         let Ok(message) = serde_json::from_slice(body) else { return StatusCode::BAD_REQUEST };
-        if inbox.is_unwell {
+        if inbox.is_refusing {
             inbox.refused += 1;
             return StatusCode::SERVICE_UNAVAILABLE;
         }
@@ -79,8 +79,8 @@ impl WebhookReceiver {
         StatusCode::OK
     }
 
-    pub fn set_refusing(&self, is_unwell: bool) {
-        self.inbox.lock().is_unwell = is_unwell;
+    pub fn set_refusing(&self, is_refusing: bool) {
+        self.inbox.lock().is_refusing = is_refusing;
     }
 
     /// Waits until a notification was refused.

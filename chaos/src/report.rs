@@ -12,7 +12,7 @@ struct Finding {
     what: String,
     value: String,
     /// Whether the check passed; `None` for a value without a check.
-    held: Option<bool>,
+    has_passed: Option<bool>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -23,23 +23,25 @@ pub struct ChaosReport {
 impl ChaosReport {
     /// Adds a value without a check.
     pub fn info(&mut self, what: impl Into<String>, value: impl Into<String>) {
-        self.findings.push(Finding { what: what.into(), value: value.into(), held: None });
+        self.findings.push(Finding { what: what.into(), value: value.into(), has_passed: None });
     }
 
-    pub fn check(&mut self, what: impl Into<String>, value: impl Into<String>, held: bool) {
-        self.findings.push(Finding { what: what.into(), value: value.into(), held: Some(held) });
+    pub fn check(&mut self, what: impl Into<String>, value: impl Into<String>, has_passed: bool) {
+        self.findings.push(Finding { what: what.into(), value: value.into(), has_passed: Some(has_passed) });
     }
 
     /// Whether there was at least one check, and all have passed.
     pub fn passed(&self) -> bool {
-        let mut claims = self.findings.iter().filter_map(|finding| finding.held).peekable();
-        claims.peek().is_some() && claims.all(|held| held)
+        let mut claims = self.findings.iter().filter_map(|finding| finding.has_passed).peekable();
+        claims.peek().is_some() && claims.all(|has_passed| has_passed)
     }
 
     /// The description of each check, with its result.
     pub fn checks(&self) -> impl Iterator<Item = (String, bool)> {
         let checks = self.findings.iter();
-        checks.filter_map(|Finding { what, value, held }| Some((format!("{what}: {value}"), (*held)?)))
+        checks.filter_map(|Finding { what, value, has_passed }| {
+            Some((format!("{what}: {value}"), (*has_passed)?))
+        })
     }
 
     /// Returns 0 if all checks have passed.
@@ -51,12 +53,12 @@ impl ChaosReport {
         let mut table = Table::new();
         table.load_style(UTF8_FULL_CONDENSED).set_header(["what", "value", "held"]);
         for finding in &self.findings {
-            let held = match finding.held {
+            let has_passed = match finding.has_passed {
                 None => "",
                 Some(true) => "yes",
                 Some(false) => "NO",
             };
-            table.add_row([finding.what.as_str(), finding.value.as_str(), held]);
+            table.add_row([finding.what.as_str(), finding.value.as_str(), has_passed]);
         }
         table.to_string()
     }
@@ -79,9 +81,9 @@ impl ChaosReport {
             self.info("retries", "none");
         }
         for (kind, misses) in &ledger.retried {
-            let held = allowed(kind);
-            let value = if held { misses.count.to_string() } else { example(misses) };
-            self.check(format!("retried in {}", reported(kind, names)), value, held);
+            let has_passed = allowed(kind);
+            let value = if has_passed { misses.count.to_string() } else { example(misses) };
+            self.check(format!("retried in {}", reported(kind, names)), value, has_passed);
         }
     }
 }

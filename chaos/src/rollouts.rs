@@ -92,15 +92,15 @@ pub async fn history(admin: &Admin, name: &str) -> Result<Vec<ObservedEvent>> {
     let rollout_records = records.into_iter().filter(|record| record.kind.starts_with("Rollout"));
     let mut events = Vec::new();
     for record in rollout_records {
-        let happening = happening(record)?;
-        if happening.fields.name == name {
-            events.push(happening);
+        let parse_event = parse_event(record)?;
+        if parse_event.fields.name == name {
+            events.push(parse_event);
         }
     }
     Ok(events)
 }
 
-fn happening(record: wire::EventRecord) -> Result<ObservedEvent> {
+fn parse_event(record: wire::EventRecord) -> Result<ObservedEvent> {
     let fields = serde_json::from_str(&record.json)
         .with_context(|| format!("event {} at {}: {}", record.kind, record.log_index, record.json))?;
     let wire::EventRecord { log_index, log_time_us, wall_time_us, kind, .. } = record;
@@ -108,7 +108,7 @@ fn happening(record: wire::EventRecord) -> Result<ObservedEvent> {
 }
 
 /// Waits until a rollout has at least `at_least` events of this kind.
-pub async fn happened(
+pub async fn wait_for_events(
     cluster: &mut TestCluster,
     name: &str,
     kind: &str,
@@ -118,9 +118,9 @@ pub async fn happened(
     let admin = cluster.admin()?;
     wait::until(&format!("{kind} of {name}"), limit, || async {
         let events = history(&admin, name).await?;
-        let count = events.iter().filter(|happening| happening.kind == kind).count();
+        let count = events.iter().filter(|parse_event| parse_event.kind == kind).count();
         if count < at_least {
-            let last = events.last().map_or("nothing", |happening| happening.kind.as_str());
+            let last = events.last().map_or("nothing", |parse_event| parse_event.kind.as_str());
             bail!("{count} of {at_least} times; the last thing that happened is {last}");
         }
         Ok(events)
@@ -129,16 +129,20 @@ pub async fn happened(
 }
 
 /// Waits until a rollout has finished.
-pub async fn over(cluster: &mut TestCluster, name: &str, limit: Duration) -> Result<Vec<ObservedEvent>> {
-    happened(cluster, name, "RolloutFinished", 1, limit).await
+pub async fn wait_until_finished(
+    cluster: &mut TestCluster,
+    name: &str,
+    limit: Duration,
+) -> Result<Vec<ObservedEvent>> {
+    wait_for_events(cluster, name, "RolloutFinished", 1, limit).await
 }
 
 /// Checks that every stage began once, in order, and that the rollout finished once.
 pub fn each_step_once(events: &[ObservedEvent]) -> Result<()> {
-    let stages: Vec<u32> = events.iter().filter_map(|happening| happening.fields.stage).collect();
+    let stages: Vec<u32> = events.iter().filter_map(|parse_event| parse_event.fields.stage).collect();
     let expected: Vec<u32> = (1..=stages.len() as u32).collect();
     ensure!(stages == expected, "the stages entered are {stages:?}");
-    let ends = events.iter().filter(|happening| happening.kind == "RolloutFinished").count();
+    let ends = events.iter().filter(|parse_event| parse_event.kind == "RolloutFinished").count();
     ensure!(ends == 1, "it ended {ends} times");
     Ok(())
 }

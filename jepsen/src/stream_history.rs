@@ -22,31 +22,31 @@ pub struct StreamEvent {
 pub struct StreamVerdict {
     answered: usize,
     lost: Vec<u64>,
-    doubled: Vec<u64>,
+    duplicated: Vec<u64>,
     /// Answers that were followed by the answer to an older message with the same key.
-    early: Vec<u64>,
+    out_of_order: Vec<u64>,
     /// Answers to messages that were never sent, or whose key has changed.
-    strange: Vec<u64>,
+    unexpected: Vec<u64>,
 }
 
 impl StreamVerdict {
     /// Whether there were messages, and all of them were answered correctly.
     pub fn is_exactly_once(&self) -> bool {
-        let Self { answered, lost, doubled, early, strange } = self;
-        *answered > 0 && [lost, doubled, early, strange].iter().all(|invalid| invalid.is_empty())
+        let Self { answered, lost, duplicated, out_of_order, unexpected } = self;
+        *answered > 0 && [lost, duplicated, out_of_order, unexpected].iter().all(|invalid| invalid.is_empty())
     }
 }
 
 impl fmt::Display for StreamVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { answered, lost, doubled, early, strange } = self;
+        let Self { answered, lost, duplicated, out_of_order, unexpected } = self;
         write!(f, "{answered} messages answered: ")?;
         if self.is_exactly_once() {
             return write!(f, "each once, and in the order of its key");
         }
         write!(f, "NOT as promised")?;
         for (what, which) in
-            [("lost", lost), ("doubled", doubled), ("out of order", early), ("strange", strange)]
+            [("lost", lost), ("doubled", duplicated), ("out of order", out_of_order), ("strange", unexpected)]
         {
             if let Some(first) = which.first() {
                 write!(f, "; {} {what}, {first} first", which.len())?;
@@ -70,15 +70,15 @@ pub fn check(history: &[StreamEvent]) -> StreamVerdict {
     for line in history {
         let Some(number) = line.read else { continue };
         if sent.get(&number) != Some(&line.key.as_str()) {
-            verdict.strange.push(number);
+            verdict.unexpected.push(number);
         }
         if !seen.insert(number) {
-            verdict.doubled.push(number);
+            verdict.duplicated.push(number);
             continue;
         }
         let newest = newest.entry(line.key.as_str()).or_insert(number);
         if number < *newest {
-            verdict.early.push(*newest);
+            verdict.out_of_order.push(*newest);
         }
         *newest = number.max(*newest);
     }

@@ -6,7 +6,7 @@ use starling_api::process::exit;
 
 fn main() {
     let code = std::panic::catch_unwind(|| {
-        let cli = starling_cli::Cli::typed();
+        let cli = starling_cli::Cli::parse_command_line();
         if cli.has_memory_limit() {
             allocator::purge_soon();
         }

@@ -51,7 +51,7 @@ pub use self::events::EventReader;
 pub use self::last_copy::{LastCopies, LastCopy};
 pub use self::peer_acceptor::{FORWARDING_MARK, ForwardingAcceptor};
 pub use self::restore::NOTIFIED_FILE;
-pub use self::watchdog::Vital;
+pub use self::watchdog::CriticalGuard;
 pub use crate::log::log_store::Durability;
 
 /// Time limit for the calls of peers when the node stops. Raft has ended and predictions are answered by
@@ -239,7 +239,7 @@ impl ClusterNode {
     }
 
     /// Marks a part that the node cannot do without: [`ClusterNode::fatal`] resolves if it panics.
-    pub fn vital(&self, part: &'static str) -> Vital {
+    pub fn vital(&self, part: &'static str) -> CriticalGuard {
         self.watchdog.vital(part)
     }
 

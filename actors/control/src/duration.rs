@@ -51,7 +51,7 @@ pub fn wait(text: &str) -> Result<Duration, String> {
 }
 
 /// Like [`wait`], for a time that counts back from now.
-pub fn past(text: &str) -> Result<Duration, String> {
+pub fn parse_lookback(text: &str) -> Result<Duration, String> {
     at_most(wait(text)?, PAST_DAYS_MAX, text)
 }
 

@@ -102,7 +102,7 @@ impl Notifier {
     async fn notify_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
         self.reports.sync_notify_progress().await;
         let history_due = Instant::now() + HISTORY_TIMEOUT;
-        let mut pending = self.left_over(history_due).await?;
+        let mut pending = self.unfinished_notifications(history_due).await?;
         let mut checked_deferred = Instant::now();
         let permits = Semaphore::new(AT_ONCE_MAX);
         let mut under_way = FuturesUnordered::new();
@@ -127,7 +127,7 @@ impl Notifier {
     }
 
     /// Returns the notifications that the previous leader has not finished.
-    async fn left_over(&self, history_due: Instant) -> std::io::Result<Pending> {
+    async fn unfinished_notifications(&self, history_due: Instant) -> std::io::Result<Pending> {
         let mut pending = Pending::default();
         let state = self.consensus.applied().state;
         let unsent = self.reports.notified.get().unsent;
@@ -243,7 +243,7 @@ impl Notifier {
 
     /// Records the result of one delivery attempt.
     fn note(&self, pending: &mut Pending, notification: &Notification, answer: &Result<(), DeliveryError>) {
-        let outcome = pending.outbox.ended(&notification.to, answer, Instant::now());
+        let outcome = pending.outbox.finish_attempt(&notification.to, answer, Instant::now());
         let (outcome_label, will_be_tried_again) = match outcome {
             SendOutcome::Delivered => ("delivered", false),
             SendOutcome::Retried => ("retried", true),

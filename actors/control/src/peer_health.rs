@@ -19,7 +19,7 @@ pub(crate) fn problem(health: &ClusterHealth, node: NodeId) -> Option<&NodeProbl
 }
 
 /// Returns the reason why `from` should not wait for `to`. `None` if nothing is known to be wrong.
-pub fn obstacle(health: &ClusterHealth, from: NodeId, to: NodeId) -> Option<String> {
+pub fn unreachable_reason(health: &ClusterHealth, from: NodeId, to: NodeId) -> Option<String> {
     let is_cut = health.broken_links.contains(&(from, to));
     let broken_link = || is_cut.then(|| format!("the link from node {from} to node {to} is down"));
     problem(health, to).map(ToString::to_string).or_else(broken_link)
@@ -32,7 +32,7 @@ pub async fn while_healthy<T>(peers: &Peers, to: NodeId, call: impl Future<Outpu
     let unhealthy = async {
         tokio::time::sleep(CALL_TIME_MIN).await;
         loop {
-            let found = obstacle(&health.borrow_and_update(), from, to);
+            let found = unreachable_reason(&health.borrow_and_update(), from, to);
             if let Some(reason) = found {
                 return reason;
             }
@@ -61,7 +61,7 @@ pub fn staying(state: &State, health: &ClusterHealth, from: NodeId, leaving: Nod
     };
     let members = state.members.iter().filter(|member| !is_non_voting(member) && stays(member.node_id));
     let mut members =
-        Vec::from_iter(members.filter(|member| obstacle(health, from, member.node_id).is_none()));
+        Vec::from_iter(members.filter(|member| unreachable_reason(health, from, member.node_id).is_none()));
     members.sort_by_key(|member| (member.draining, rank(member.node_id, leaving)));
     members.into_iter().map(|member| member.node_id).collect()
 }
@@ -72,7 +72,8 @@ fn rank(custodian: NodeId, source: NodeId) -> u64 {
 }
 
 fn choose(ordinary: impl Iterator<Item = NodeId>, health: &ClusterHealth, from: NodeId) -> Option<NodeId> {
-    let reachable = ordinary.filter(|node| *node != from && obstacle(health, from, *node).is_none());
+    let reachable =
+        ordinary.filter(|node| *node != from && unreachable_reason(health, from, *node).is_none());
     reachable.min_by_key(|node| (health.stopping.contains(node), rank(*node, from)))
 }
 

@@ -27,7 +27,7 @@ pub enum PeriodError {
 
 /// How a time range is divided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Every {
+pub enum PeriodLength {
     /// Periods of this length, counted back from the end of the range.
     Length(Duration),
     /// Days, weeks from Monday, or months.
@@ -52,7 +52,7 @@ pub fn time_in(zone: &TimeZone, text: &str) -> Option<Timestamp> {
     text.parse().ok().or_else(in_zone).filter(|time: &Timestamp| time.as_second() > 0)
 }
 
-impl Every {
+impl PeriodLength {
     /// Reads the value of `--every`.
     pub fn parse(text: &str) -> Result<Self, String> {
         if let Some((_, calendar)) = CALENDARS.iter().find(|(name, _)| *name == text) {
@@ -148,7 +148,7 @@ mod tests {
     fn starts(every: &str, zone: &str, from: &str, until: &str) -> Result<Vec<String>, PeriodError> {
         let zone = time_zone(zone)?;
         let [from_us, until_us] = [from, until].map(|time| time_in(&zone, time).unwrap().as_microsecond());
-        let periods = Every::parse(every).unwrap().divide(Period { from_us, until_us }, &zone, 4)?;
+        let periods = PeriodLength::parse(every).unwrap().divide(Period { from_us, until_us }, &zone, 4)?;
         Ok(periods
             .iter()
             .map(|period| format!("{:.0}", Timestamp::from_microsecond(period.from_us).unwrap()))

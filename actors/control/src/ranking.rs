@@ -6,7 +6,7 @@ use serde::Deserialize;
 use starling_domain::models::OutputClasses;
 use starling_domain::rollouts::CLICKS_SINCE;
 use starling_domain::{FeatureLevel, Signature, State};
-use starling_serving::request_schema::ranking::{RANKING_KIND, RankRules, Unranked};
+use starling_serving::request_schema::ranking::{RANKING_KIND, RankRules, RankScoreError};
 use starling_serving::request_schema::{RequestSchema, declared};
 
 use crate::pass_through::PassThrough;
@@ -44,7 +44,7 @@ impl Ranking {
         &self,
         signature: &Signature,
         classes: &[OutputClasses],
-    ) -> Result<Option<String>, Unranked> {
+    ) -> Result<Option<String>, RankScoreError> {
         let outputs = &signature.outputs;
         let served = &outputs[self.rules().served_score_in(outputs, classes)?.output].name;
         let doubt = self.rules().score_in(outputs, classes).err();

@@ -9,7 +9,7 @@ const SHORT_NAME_CHARACTERS: usize = 54;
 
 /// The known state of the version and its rollouts.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Situation<'a> {
+pub struct ReleaseState<'a> {
     /// A rollout of the version is under way, or has ended as part of this release.
     pub has_own_rollout: bool,
     /// The version has all traffic.
@@ -19,7 +19,7 @@ pub struct Situation<'a> {
     /// A user has requested a new rollout even if an earlier one was refused.
     pub again: bool,
     /// Another rollout that has the model's route, or the name that is needed.
-    pub in_the_way: Option<&'a str>,
+    pub blocking_rollout: Option<&'a str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,12 +35,12 @@ pub enum ReleaseStep<'a> {
 
 /// An existing rollout takes precedence over `is_live`, because its last stage gives the version all traffic and can
 /// still roll back.
-pub fn next_step(situation: Situation<'_>) -> ReleaseStep<'_> {
+pub fn next_step(situation: ReleaseState<'_>) -> ReleaseStep<'_> {
     match situation {
-        Situation { has_own_rollout: true, .. } => ReleaseStep::Follow,
-        Situation { is_live: true, .. } => ReleaseStep::Nothing,
-        Situation { was_refused: true, again: false, .. } => ReleaseStep::Refuse,
-        Situation { in_the_way: Some(other), .. } => ReleaseStep::WaitFor(other),
+        ReleaseState { has_own_rollout: true, .. } => ReleaseStep::Follow,
+        ReleaseState { is_live: true, .. } => ReleaseStep::Nothing,
+        ReleaseState { was_refused: true, again: false, .. } => ReleaseStep::Refuse,
+        ReleaseState { blocking_rollout: Some(other), .. } => ReleaseStep::WaitFor(other),
         _ => ReleaseStep::Start,
     }
 }

@@ -79,7 +79,7 @@ pub struct Token {
 
 impl Token {
     /// Whether callers with this token may push models that are code.
-    pub fn brings_code(&self) -> bool {
+    pub fn may_push_code(&self) -> bool {
         self.code.unwrap_or(self.role == Role::Admin)
     }
 }
@@ -123,7 +123,7 @@ impl Kind for Token {
         let models =
             if self.models.is_empty() { String::new() } else { format!(" of {}", self.models.join(", ")) };
         let until = self.expires.as_ref().map(|until| format!(" until {until}")).unwrap_or_default();
-        let code = match (self.role, self.brings_code()) {
+        let code = match (self.role, self.may_push_code()) {
             (Role::Admin, false) => " without code",
             (Role::Deployer, true) => " with code",
             _ => "",
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn code_comes_from_admins_and_from_those_who_were_told_so() {
-        for (role, code, brings_code, summary, needs) in [
+        for (role, code, may_push_code, summary, needs) in [
             ("deployer", json!(null), false, "deployer", 8),
             ("deployer", json!(true), true, "deployer with code", 10),
             ("admin", json!(null), true, "admin", 8),
@@ -209,8 +209,8 @@ mod tests {
         ] {
             let spec = json!({ "role": role, "sha256": "0".repeat(64), "code": code });
             let token: Token = serde_json::from_value(spec).unwrap();
-            let found = (token.brings_code(), token.summary(), token.needs());
-            assert_eq!(found, (brings_code, summary.to_owned(), FeatureLevel::new(needs)), "{role} {code}");
+            let found = (token.may_push_code(), token.summary(), token.needs());
+            assert_eq!(found, (may_push_code, summary.to_owned(), FeatureLevel::new(needs)), "{role} {code}");
             assert!(token.check().is_ok());
         }
     }

@@ -60,13 +60,13 @@ pub struct RequestContext<'a> {
     /// The value of [`starling_engine::parameters::MAPPED`].
     pub mapped: Option<Arc<str>>,
     /// The node itself sends this request to test a version. It has every input and is not ranked.
-    pub is_own: bool,
-    pub as_sent: AsSent,
+    pub is_self_test: bool,
+    pub as_sent: SentDetails,
 }
 
 /// Details of how the request was sent that its tensors do not show.
 #[derive(Debug, Clone, Default)]
-pub struct AsSent {
+pub struct SentDetails {
     /// The caller sent all fields by name, and the node joined them into the request's matrix.
     pub has_joined_columns: bool,
     /// The texts of a ranking's ids, before any conversion for the model. They are raw BYTES elements, with
@@ -93,8 +93,8 @@ impl RequestContext<'_> {
             defaults_in_outage: false,
             is_ranked: Some(true),
             mapped: None,
-            is_own: false,
-            as_sent: AsSent::default(),
+            is_self_test: false,
+            as_sent: SentDetails::default(),
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 use starling_domain::decision::Decision;
-use starling_tensors::names::are_one;
+use starling_tensors::names::are_same_name;
 
 /// An erasure request. It is sent between nodes and stored on disk as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl ErasedRequests<'_> {
     pub fn ids_of<'s>(&'s self, columns: &'s [&str], field: &'s str) -> impl Iterator<Item = &'s str> {
         let is_match = move |path: &str| {
             path.split_once('.')
-                .is_some_and(|(column, name)| columns.contains(&column) && are_one(name, field))
+                .is_some_and(|(column, name)| columns.contains(&column) && are_same_name(name, field))
         };
         self.erasure
             .ids

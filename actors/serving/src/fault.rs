@@ -52,7 +52,7 @@ impl Fault {
 
     /// The fault for a request whose caller went away. A client also leaves when its deadline is over, and
     /// its clock may be slightly ahead of this node's.
-    pub fn from_departure(arrived: Instant, deadline: Option<Instant>, now: Instant) -> Self {
+    pub fn from_disconnect(arrived: Instant, deadline: Option<Instant>, now: Instant) -> Self {
         let time = |until: Instant| until.saturating_duration_since(arrived);
         let nearly = |all: Duration| all / 10 * 9;
         match deadline {
@@ -125,8 +125,8 @@ mod tests {
     fn whoever_leaves_at_its_deadline_had_no_more_time() {
         let arrived = Instant::now();
         let after = |millis| arrived + Duration::from_millis(millis);
-        assert_eq!(Fault::from_departure(arrived, Some(after(100)), after(98)), Fault::Shortage);
-        assert_eq!(Fault::from_departure(arrived, Some(after(100)), after(20)), Fault::Caller);
-        assert_eq!(Fault::from_departure(arrived, None, after(60_000)), Fault::Caller);
+        assert_eq!(Fault::from_disconnect(arrived, Some(after(100)), after(98)), Fault::Shortage);
+        assert_eq!(Fault::from_disconnect(arrived, Some(after(100)), after(20)), Fault::Caller);
+        assert_eq!(Fault::from_disconnect(arrived, None, after(60_000)), Fault::Caller);
     }
 }

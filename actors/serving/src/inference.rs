@@ -14,7 +14,7 @@ use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use tokio::sync::Semaphore;
 
-use crate::explanations::Explaining;
+use crate::explanations::ExplanationRegistry;
 use crate::fence::renewal::LeaseDeps as LeaseParts;
 use crate::fence::{self, LeaseManager};
 use crate::inference_log::InferenceLogger;
@@ -35,7 +35,7 @@ use crate::request::error_texts::{ErrorText, ErrorTexts};
 use crate::request::recent_decisions::{DecisionRecord, DecisionRing, RecentDecisions, RecordFilter};
 use crate::request::route::WAITERS_MAX;
 use crate::request::serve::{Inference, InferenceConfig, InferenceInner};
-use crate::request::underived::Underived;
+use crate::request::underived::SignatureMismatches;
 use crate::routing::decision_ids::DecisionIds;
 use crate::routing::router::{find_model, find_version};
 use crate::routing::routing_feed::RoutingFeed;
@@ -92,7 +92,7 @@ impl Inference {
             board: Arc::clone(&board),
             max_run_time: config.max_run_time,
             outcomes: metrics.forwarded.clone(),
-            ways: metrics.forwards_by_transport.clone(),
+            by_transport: metrics.forwards_by_transport.clone(),
         };
         let history = TrafficStore::open(cluster.data_dir().join(SERIES_FILE));
         let (copies, holder) = CountCopies::open(cluster.data_dir(), &consensus);
@@ -106,7 +106,7 @@ impl Inference {
             report.fallbacks =
                 report_board.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
         });
-        let underived = Arc::new(Underived::register(registry).map_err(internal)?);
+        let underived = Arc::new(SignatureMismatches::register(registry).map_err(internal)?);
         let reported = Arc::clone(&underived);
         reports.add_section(move |report| report.unlogged_fields.extend(reported.recent()));
         let inference_logger = Arc::new(InferenceLogger::default());
@@ -197,7 +197,7 @@ impl Inference {
     /// itself or through a peer. A node that has caught up once and then loses its quorum stays ready.
     pub fn ready(&self) -> bool {
         let inner = &*self.inner;
-        if inner.admission.is_closed() || !inner.catching_up.is_over() {
+        if inner.admission.is_closed() || !inner.catching_up.is_caught_up() {
             return false;
         }
         let members: BTreeSet<NodeId> =
@@ -213,7 +213,7 @@ impl Inference {
             now: Instant::now(),
             load_timeout: inner.config.load_timeout,
         };
-        node_ready.judge(&input)
+        node_ready.evaluate_readiness(&input)
     }
 
     /// Takes the versions out of service that ONNX Runtime runs on a GPU, so that their requests go to other nodes.
@@ -233,7 +233,7 @@ impl Inference {
 
     /// Whether this node knows everything that was committed when it started.
     pub fn has_caught_up(&self) -> bool {
-        self.inner.catching_up.is_over()
+        self.inner.catching_up.is_caught_up()
     }
 
     /// Routes with the traffic of the whole cluster, as the leader knows it. Fails with `Unavailable` if no
@@ -310,7 +310,7 @@ impl Inference {
     }
 
     /// Access for the component that supplies background data for SHAP values.
-    pub fn explaining(&self) -> &Explaining {
+    pub fn explaining(&self) -> &ExplanationRegistry {
         &self.inner.explaining
     }
 
@@ -378,9 +378,11 @@ impl InferenceInner {
         });
         let leases = Arc::clone(&self.leases);
         self.tasks.supervise("leases", move || Arc::clone(&leases).run());
-        let book = Arc::clone(&self.leases.book);
+        let lease_reports = Arc::clone(&self.leases.lease_reports);
         let consensus = self.consensus.clone();
-        self.tasks.supervise("fences", move || fence::controller::run(consensus.clone(), Arc::clone(&book)));
+        self.tasks.supervise("fences", move || {
+            fence::controller::run(consensus.clone(), Arc::clone(&lease_reports))
+        });
         let local = Arc::clone(&self.local);
         let interval = self.config.health_probe_interval;
         self.tasks.supervise("health", move || health_monitor::run(Arc::clone(&local), interval));

@@ -33,7 +33,7 @@ const SALT: &[u8] = b"capture";
 /// Approximate size of a request and a response without their tensors.
 const ENVELOPE_BYTES: u64 = 1_024;
 /// Maximum time that a response waits until it is recorded.
-const RECORDED_WITHIN: Duration = Duration::from_secs(10);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of bytes of predictions that are held back for streams, which may still discard them.
 const HELD_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of groups of such predictions that the sink has at the same time.
@@ -178,17 +178,17 @@ pub struct InferenceLogger {
     /// Entries that wait for their stream transaction to commit, keyed by group.
     held: DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
     /// Limits the groups that are being written to `GROUPS_AT_ONCE`.
-    group_turns: Arc<Semaphore>,
+    group_permits: Arc<Semaphore>,
 }
 
 impl Default for InferenceLogger {
     fn default() -> Self {
-        let group_turns = Arc::new(Semaphore::new(GROUPS_AT_ONCE));
+        let group_permits = Arc::new(Semaphore::new(GROUPS_AT_ONCE));
         Self {
             rules: ArcSwap::default(),
             sink: OnceLock::new(),
             held: DeferredCounts::default(),
-            group_turns,
+            group_permits,
         }
     }
 }
@@ -245,7 +245,7 @@ impl InferenceLogger {
     pub(super) async fn record_held(&self, group: &str) -> Result<(), InferError> {
         let Some(sink) = self.sink.get() else { return Ok(()) };
         let written = async {
-            let permit = Arc::clone(&self.group_turns).acquire_owned().await;
+            let permit = Arc::clone(&self.group_permits).acquire_owned().await;
             let held = self.held.take(group)?;
             // Predictions that did not fit into the buffer may still be in the sink's queue.
             if !held.is_empty() || !self.rules.load().is_empty() {
@@ -255,9 +255,9 @@ impl InferenceLogger {
             }
             Ok(())
         };
-        tokio::time::timeout(RECORDED_WITHIN, written).await.map_err(|_| {
+        tokio::time::timeout(RECORD_TIMEOUT, written).await.map_err(|_| {
             InferError::Unavailable(format!(
-                "the inference log has not written the predictions within {RECORDED_WITHIN:?}"
+                "the inference log has not written the predictions within {RECORD_TIMEOUT:?}"
             ))
         })?
     }
@@ -304,7 +304,7 @@ impl PendingLogEntry<'_> {
         // This includes predictions for streams, because their responses may not leave before they are
         // recorded. Boxed, because every request holds space for the largest of its futures.
         let recorded = tokio::time::timeout(
-            RECORDED_WITHIN,
+            RECORD_TIMEOUT,
             pending.sink.take_surely(CaptureEntry::Prediction(captured)),
         );
         let recorded = Box::pin(recorded).await;
@@ -312,7 +312,7 @@ impl PendingLogEntry<'_> {
             Ok(Ok(Ok(()))) => return Ok(()),
             Ok(Ok(Err(reason))) => reason,
             Ok(Err(_)) => "the inference log is closed".to_owned(),
-            Err(_) => format!("the disk has not taken it within {RECORDED_WITHIN:?}"),
+            Err(_) => format!("the disk has not taken it within {RECORD_TIMEOUT:?}"),
         };
         // If the request has already failed, the caller gets that error, which is more informative.
         if !is_answered {
@@ -366,7 +366,7 @@ impl PendingLogEntry<'_> {
             latency,
             outcome: answer.err().map_or("OK", code_of),
             error: answer.err().map(InferError::reason),
-            answered_by: answered.map(|answered| answered.by),
+            answered_by: answered.map(|answered| answered.serving_node),
         }))
     }
 }

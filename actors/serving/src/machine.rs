@@ -40,7 +40,7 @@ struct Cpu {
 impl Machine {
     /// Returns the use of the processors over the last minute, and that of the memory without cached files,
     /// which the kernel can drop. Both are shares from 0 to 1. Reads a few small files of the kernel.
-    fn look(&mut self, now: Instant) -> (Option<f64>, Option<f64>) {
+    fn measure_usage(&mut self, now: Instant) -> (Option<f64>, Option<f64>) {
         let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
         let group = control_group(&read(Path::new("/proc/self/cgroup")));
         let read_cgroup_file = |file: &str| read(&group.join(file));
@@ -73,7 +73,7 @@ pub(crate) fn section(
     let machine = Mutex::new(Machine::default());
     move |report: &mut NodeReport| {
         let section = report.machine.get_or_insert_default();
-        (section.cpu, section.memory) = machine.lock().look(Instant::now());
+        (section.cpu, section.memory) = machine.lock().measure_usage(Instant::now());
         section.disk_free = disk_free(&data_dir);
         section.open_files = open_files();
         pressure.report(section, Instant::now().into());
@@ -164,14 +164,14 @@ mod tests {
     fn the_share_is_that_of_the_last_minute() {
         let mut machine = Machine::default();
         let started = Instant::now();
-        let mut look = |seconds: u64, busy_seconds: f64| {
+        let mut measure_usage = |seconds: u64, busy_seconds: f64| {
             machine.share(started + Duration::from_secs(seconds), Cpu { busy_seconds, processors: 2.0 })
         };
-        assert_eq!(look(0, 100.0), None);
-        assert_eq!(look(10, 105.0), Some(0.25));
-        assert_eq!(look(60, 120.0), Some(20.0 / 120.0));
-        assert_eq!(look(70, 220.0), Some(115.0 / 120.0));
-        assert_eq!(look(200, 220.0), None);
+        assert_eq!(measure_usage(0, 100.0), None);
+        assert_eq!(measure_usage(10, 105.0), Some(0.25));
+        assert_eq!(measure_usage(60, 120.0), Some(20.0 / 120.0));
+        assert_eq!(measure_usage(70, 220.0), Some(115.0 / 120.0));
+        assert_eq!(measure_usage(200, 220.0), None);
     }
 
     #[test]
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn this_machine_has_memory_in_use() {
-        let (_, memory) = Machine::default().look(Instant::now());
+        let (_, memory) = Machine::default().measure_usage(Instant::now());
         assert!(memory.is_some_and(|memory| memory > 0.0 && memory <= 1.0), "{memory:?}");
     }
 }

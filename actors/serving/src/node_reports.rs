@@ -61,11 +61,11 @@ pub struct NodeReports {
     /// this lock.
     delivered_here: Mutex<Option<Delivered>>,
     /// Caches the reports of all nodes for read-only queries.
-    looked_at: tokio::sync::Mutex<Option<LookedAt>>,
+    cached_reports: tokio::sync::Mutex<Option<CachedReports>>,
 }
 
 /// The reports that the leader sent last, with their arrival time.
-type LookedAt = (Instant, Arc<Vec<NodeReport>>);
+type CachedReports = (Instant, Arc<Vec<NodeReport>>);
 
 /// Fills one section of this node's report.
 type Section = Box<dyn Fn(&mut NodeReport) + Send + Sync>;
@@ -128,7 +128,7 @@ impl NodeReports {
             latest: Mutex::default(),
             delivered: Mutex::default(),
             delivered_here: Mutex::default(),
-            looked_at: tokio::sync::Mutex::default(),
+            cached_reports: tokio::sync::Mutex::default(),
         }
     }
 

@@ -59,7 +59,7 @@ impl ServedLists {
 
     /// A list with a rounded id is left out, because a valid click on it would not match.
     pub(crate) fn remember(&self, decision: Decision, list: &ServedList, unix_micros: u64) {
-        if !is_drawn(&decision) || list.ids.contains(&ItemId::Rounded) {
+        if !is_hash_assigned(&decision) || list.ids.contains(&ItemId::Rounded) {
             return;
         }
         let items = list.ids.iter().filter_map(ItemId::text).map(fingerprint).collect();
@@ -76,7 +76,7 @@ impl ServedLists {
 
     /// `None` if the list is not known. Counts the click.
     pub(crate) fn has_served(&self, decision: &Decision, item: u32) -> Option<bool> {
-        let shard = is_drawn(decision).then(|| self.shard(decision).lock())?;
+        let shard = is_hash_assigned(decision).then(|| self.shard(decision).lock())?;
         let origin = |decision: &Decision| -> (NodeId, u32) { (decision.node, decision.boot) };
         let list = shard.lists.get(&decision.sequence).filter(|it| origin(&it.decision) == origin(decision));
         let result = list.map(|list| list.items.contains(&item));
@@ -98,7 +98,7 @@ impl ServedLists {
 }
 
 /// Whether the request was assigned by hash, and not by a rule or a pinned version.
-fn is_drawn(decision: &Decision) -> bool {
+fn is_hash_assigned(decision: &Decision) -> bool {
     decision.arm.is_some() || decision.enrolment.is_some()
 }
 

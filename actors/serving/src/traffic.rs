@@ -168,7 +168,7 @@ impl TrafficCell {
     }
 
     /// Number of requests that show how well the version works: successes and errors.
-    pub fn judged(&self) -> u64 {
+    pub fn evaluated_requests(&self) -> u64 {
         self.latency.count().saturating_add(self.errors)
     }
 
@@ -417,7 +417,10 @@ mod tests {
             .cells()
             .map(|(key, cell)| {
                 let TrafficCell { requests, errors, turned_away, refused, .. } = *cell;
-                (key.version.ordinal.get(), [requests, errors, turned_away, refused, cell.judged()])
+                (
+                    key.version.ordinal.get(),
+                    [requests, errors, turned_away, refused, cell.evaluated_requests()],
+                )
             })
             .collect();
         assert_eq!(counts, [(1, [6, 1, 2, 1, 2]), (2, [1, 1, 0, 0, 1])]);

@@ -64,7 +64,7 @@ impl<'a> Injector<'a> {
             let fault =
                 FaultEvent { number, began_ns: self.recorder.now_ns(), ..fault_of(step, &self.roles()) };
             on_event(&fault);
-            match self.strike(step, fault).await {
+            match self.inject_and_repair(step, fault).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
                 Err(error) => {
@@ -78,7 +78,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Causes and repairs one fault. Returns whether the cluster has healed. An error means that a node misbehaved.
-    async fn strike(&mut self, step: &FaultStep, mut fault: FaultEvent) -> Result<bool> {
+    async fn inject_and_repair(&mut self, step: &FaultStep, mut fault: FaultEvent) -> Result<bool> {
         self.recorder.record(HistoryEvent::Fault(fault.clone()));
         self.apply(step, &fault).await.with_context(|| fault.description.clone())?;
         fault.applied_ns = Some(self.recorder.now_ns());

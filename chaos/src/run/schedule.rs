@@ -15,7 +15,7 @@ pub(super) const SCALE_STEP: usize = 3;
 const STARTED_NODES_MAX: usize = 90;
 /// Duration of a long fault. It exceeds the time that the checks give the cluster to notice a fault and to accept
 /// writes again.
-const LASTING_S: std::ops::RangeInclusive<u64> = 22..=25;
+const LONG_FAULT_S: std::ops::RangeInclusive<u64> = 22..=25;
 const BRIEF_S: std::ops::RangeInclusive<u64> = 2..=5;
 /// Time that is planned for causing a fault and for healing after it. The next fault waits if it takes longer.
 const RECOVERY_S: u64 = 6;
@@ -220,7 +220,8 @@ impl Schedule {
             // The first fault is a long one, so that even a short run can be evaluated.
             let is_brief = !steps.is_empty() && random.random_bool(0.4);
             let action = action(kind, is_brief, &plan, &mut size, &mut random);
-            let wanted_s = random.random_range(if duration(action, is_brief) { LASTING_S } else { BRIEF_S });
+            let wanted_s =
+                random.random_range(if duration(action, is_brief) { LONG_FAULT_S } else { BRIEF_S });
             let duration_s = wanted_s.min(plan.duration_s.saturating_sub(at_s).max(1));
             let has_jump = kind == FaultKind::Clock
                 || (plan.faults.contains(&FaultKind::Clock) && random.random_bool(0.15));
@@ -318,7 +319,7 @@ fn action(
     }
 }
 
-/// Whether the fault gets a long duration (`LASTING_S`) instead of a brief one.
+/// Whether the fault gets a long duration (`LONG_FAULT_S`) instead of a brief one.
 fn duration(action: FaultAction, is_brief: bool) -> bool {
     match action {
         FaultAction::Join | FaultAction::Leave | FaultAction::ScaleOut { .. } | FaultAction::Clock => false,
@@ -376,7 +377,7 @@ mod tests {
             assert!(schedules.iter().flat_map(|one| &one.steps).any(|step| step.kind == *kind), "{kind}");
         }
         for Schedule { steps, .. } in &schedules {
-            assert!(steps[0].kind.exercises_all_checks() && LASTING_S.contains(&steps[0].lasts_s));
+            assert!(steps[0].kind.exercises_all_checks() && LONG_FAULT_S.contains(&steps[0].lasts_s));
             assert!(steps.iter().all(|step| step.at_s + step.lasts_s <= 120));
         }
     }

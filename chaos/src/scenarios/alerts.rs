@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::{FAILOVER_LIMIT, GENTLE, SETTLE_LIMIT, answers_more, time_without_leader};
+use super::{FAILOVER_LIMIT, LIGHT_LOAD, SETTLE_LIMIT, time_without_leader, wait_for_responses};
 use crate::alertmanager::TestAlertmanager;
 use crate::cluster::{ClusterConfig, TestCluster};
 use crate::digits::{self, Digit};
@@ -19,9 +19,9 @@ use crate::wait;
 
 const FIRES_WITHIN: Duration = Duration::from_secs(60);
 /// The requests from before the recovery have to leave the alert's window of one minute.
-const OVER_WITHIN: Duration = Duration::from_secs(150);
+const RESOLVES_WITHIN: Duration = Duration::from_secs(150);
 /// Time for several evaluations by a new leader, in which no second notification may come.
-const WATCHED: Duration = Duration::from_secs(15);
+const OBSERVATION_TIME: Duration = Duration::from_secs(15);
 
 const DECLARED: &str = "
 apiVersion: starling/v1
@@ -61,8 +61,8 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     })
     .await?;
     starling(&mut cluster, &["apply", "-f", &manifest.display().to_string()]).await?;
-    let healthy_load = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well");
-    answers_more(&healthy_load, 100).await?;
+    let healthy_load = Load::start(&cluster.targets(), vec![Digit::black()], LIGHT_LOAD, "well");
+    wait_for_responses(&healthy_load, 100).await?;
     healthy_load.stop().await?;
     ensure!(
         oncall.received().is_empty(),
@@ -70,7 +70,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         oncall.received()
     );
 
-    let failing_load = Load::start(&cluster.targets(), digits::read(&paths.models)?, GENTLE, "ill");
+    let failing_load = Load::start(&cluster.targets(), digits::read(&paths.models)?, LIGHT_LOAD, "ill");
     state(&mut cluster, "pending", FIRES_WITHIN).await?;
     let started = Instant::now();
     let first = kill_the_leader(&mut cluster).await?;
@@ -83,19 +83,19 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         "from pending to the first notification, with the leader killed",
         format!("{:.1} s", started.elapsed().as_secs_f64()),
     );
-    back(&mut cluster, first).await?;
+    restart_and_settle(&mut cluster, first).await?;
     let second = kill_the_leader(&mut cluster).await?;
-    tokio::time::sleep(WATCHED).await;
+    tokio::time::sleep(OBSERVATION_TIME).await;
     report.check(
         "notifications from the next leader",
         oncall.received().len().saturating_sub(1).to_string(),
         oncall.received().len() == 1,
     );
-    back(&mut cluster, second).await?;
+    restart_and_settle(&mut cluster, second).await?;
     failing_load.stop().await?;
 
-    let healthy_load = Load::start(&cluster.targets(), vec![Digit::black()], GENTLE, "well again");
-    wait::until("the notification that the alert is resolved", OVER_WITHIN, || async {
+    let healthy_load = Load::start(&cluster.targets(), vec![Digit::black()], LIGHT_LOAD, "well again");
+    wait::until("the notification that the alert is resolved", RESOLVES_WITHIN, || async {
         let is_over = |received: Vec<Value>| received.len() > 1;
         ensure!(is_over(oncall.received()) && is_over(manager_receiver.received()), "nobody was");
         Ok(())
@@ -139,7 +139,7 @@ async fn kill_the_leader(cluster: &mut TestCluster) -> Result<usize> {
     Ok(leader)
 }
 
-async fn back(cluster: &mut TestCluster, index: usize) -> Result<()> {
+async fn restart_and_settle(cluster: &mut TestCluster, index: usize) -> Result<()> {
     cluster.restart(index).await?;
     cluster.settled(SETTLE_LIMIT).await
 }

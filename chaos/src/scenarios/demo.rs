@@ -7,23 +7,23 @@ use anyhow::{Context, Result};
 use comfy_table::{CellAlignment, Table, presets::UTF8_FULL_CONDENSED};
 
 use super::{
-    FAILOVER_LIMIT, SETTLE_LIMIT, STOP_LIMIT, answers_more, digests_equal, milliseconds, only_refused,
-    time_without_leader,
+    FAILOVER_LIMIT, SETTLE_LIMIT, STOP_LIMIT, digests_equal, milliseconds, only_refused, time_without_leader,
+    wait_for_responses,
 };
 use crate::cause::Cause;
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::{self, MODEL};
-use crate::load::{Draw, Load, LoadConfig, LoadStats};
+use crate::load::{ImageOrder, Load, LoadConfig, LoadStats};
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
 use crate::wait;
 
 /// Each request is sent as soon as the previous one is answered.
-const SWEEP: LoadConfig = LoadConfig { workers_per_node: 1, pause: Duration::ZERO, draw: Draw::InTurn };
+const SWEEP: LoadConfig = LoadConfig { workers_per_node: 1, pause: Duration::ZERO, draw: ImageOrder::InTurn };
 /// This pause leaves enough processor time for three nodes, their elections and the clients.
 const STEADY_PAUSE: Duration = Duration::from_millis(2);
 /// Time for which traffic runs after a step, before the next step begins.
-const WATCHED: Duration = Duration::from_millis(1_500);
+const OBSERVATION_TIME: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DemoOptions {
@@ -35,7 +35,7 @@ pub struct DemoOptions {
 pub async fn run(paths: &TestPaths, options: DemoOptions) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     println!("Starting three nodes on loopback");
-    let mut cluster = TestCluster::start(paths, ClusterConfig::brisk(), 3).await?;
+    let mut cluster = TestCluster::start(paths, ClusterConfig::fast_elections(), 3).await?;
     for node in cluster.nodes() {
         println!("  {}: gRPC {}, REST {}", node.spec().name, node.grpc(), node.rest());
     }
@@ -45,9 +45,9 @@ pub async fn run(paths: &TestPaths, options: DemoOptions) -> Result<ChaosReport>
     let images = digits::read(&paths.models)?;
     println!("Streaming {} held-back images to all three, again and again", images.len());
     let load = Load::start(&cluster.targets(), images, SWEEP, "v1 at full speed");
-    tokio::time::sleep(WATCHED + WATCHED / 2).await;
+    tokio::time::sleep(OBSERVATION_TIME + OBSERVATION_TIME / 2).await;
     // Each image is sent at least once, even on a slow machine.
-    answers_more(&load, 450).await?;
+    wait_for_responses(&load, 450).await?;
     load.pause(STEADY_PAUSE);
     load.phase("push v2");
     println!("{}", per_node(&load.ledger()?, &cluster.names()));
@@ -85,8 +85,8 @@ async fn move_route(cluster: &mut TestCluster, load: &Load) -> Result<()> {
         cluster.applied(index, epoch, SETTLE_LIMIT).await?;
     }
     load.phase("v2");
-    tokio::time::sleep(WATCHED).await;
-    answers_more(load, 450).await
+    tokio::time::sleep(OBSERVATION_TIME).await;
+    wait_for_responses(load, 450).await
 }
 
 /// Drains the leader, which is the most difficult node to replace. Returns the index of the new leader.
@@ -105,7 +105,7 @@ async fn drain_and_undrain(
     time_without_leader(cluster, &others, drained_id, Instant::now())
         .await
         .context("a drained node still leads")?;
-    tokio::time::sleep(WATCHED).await;
+    tokio::time::sleep(OBSERVATION_TIME).await;
     load.phase("undrain");
     admin.undrain(drained_id).await?;
     cluster.version_ready(MODEL, "v2", 3, SETTLE_LIMIT).await?;
@@ -140,7 +140,7 @@ async fn kill_and_return(
         milliseconds(leaderless),
         leaderless < FAILOVER_LIMIT,
     );
-    tokio::time::sleep(WATCHED).await;
+    tokio::time::sleep(OBSERVATION_TIME).await;
 
     println!("Starting it again");
     load.phase("return");
@@ -169,7 +169,7 @@ async fn restart_one_by_one(cluster: &mut TestCluster, load: &Load, report: &mut
         cluster.settled(SETTLE_LIMIT).await?;
         cluster.version_ready(MODEL, "v2", 3, SETTLE_LIMIT).await?;
     }
-    answers_more(load, 100).await
+    wait_for_responses(load, 100).await
 }
 
 fn versions_served(ledger: &LoadStats, report: &mut ChaosReport) {

@@ -159,7 +159,7 @@ impl TestJob {
         };
         report.check("the run is done", ended.clone(), ended == "done");
         let to = self.lake.path().join("out");
-        let rows = answers(&to)?;
+        let rows = output_counts(&to)?;
         let all = FILES * ROWS_PER_FILE;
         let twice = rows.values().filter(|count| **count > 1).count();
         let missing = all - rows.keys().filter(|id| **id < all).count() as u64;
@@ -186,7 +186,7 @@ fn write_files(lake: &Path) -> Result<()> {
 }
 
 /// Number of output rows for each id.
-fn answers(folder: &Path) -> Result<BTreeMap<u64, u64>> {
+fn output_counts(folder: &Path) -> Result<BTreeMap<u64, u64>> {
     let mut rows = BTreeMap::new();
     for entry in std::fs::read_dir(folder)? {
         let path: PathBuf = entry?.path();

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{SETTLE_LIMIT, STOP_LIMIT, answers_more, digests_equal, only_refused, serving_three};
+use super::{SETTLE_LIMIT, STOP_LIMIT, digests_equal, only_refused, serving_three, wait_for_responses};
 use crate::cluster::{ClusterConfig, TestCluster};
 use crate::digits::MODEL;
 use crate::load::Load;
@@ -19,10 +19,10 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     load.phase("locking");
     lock(&mut cluster, &load).await?;
-    strangers_stay_out(&mut cluster, &mut report).await?;
+    check_foreign_nodes_refused(&mut cluster, &mut report).await?;
     load.phase("another secret");
     change_the_secret(&mut cluster, &load).await?;
-    strangers_stay_out(&mut cluster, &mut report).await?;
+    check_foreign_nodes_refused(&mut cluster, &mut report).await?;
     digests_equal(&mut cluster, &mut report).await?;
     let ledger = load.stop().await?;
     report.traffic(&ledger, &cluster.names(), only_refused);
@@ -45,7 +45,7 @@ pub(super) async fn lock(cluster: &mut TestCluster, load: &Load) -> Result<()> {
             cluster.start_as(index, spec).await?;
             cluster.settled(SETTLE_LIMIT).await?;
             cluster.version_ready(MODEL, "v2", 3, SETTLE_LIMIT).await?;
-            answers_more(load, 50).await?;
+            wait_for_responses(load, 50).await?;
         }
     }
     Ok(())
@@ -67,7 +67,7 @@ async fn change_the_secret(cluster: &mut TestCluster, load: &Load) -> Result<()>
             Ok(())
         })
         .await?;
-        answers_more(load, 50).await?;
+        wait_for_responses(load, 50).await?;
     }
     // Only new connections use the new secret.
     for index in 0..3 {
@@ -85,7 +85,7 @@ fn times_read(home: &Path) -> Result<usize> {
 
 /// Starts a node without a secret, and one with the secret of another cluster. Both must fail to join, and
 /// report why.
-async fn strangers_stay_out(cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
+async fn check_foreign_nodes_refused(cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
     let other = cluster.folder().join(format!("other-{}", cluster.nodes().len())).display().to_string();
     starling(cluster, &["secret", "new", &other]).await?;
     let join = cluster.node(0).peer().to_string();

@@ -18,7 +18,7 @@ use crate::site::TestPaths;
 use crate::wait;
 
 /// Pause between two replacements, like that of an operator or a tool.
-const LOOK: Duration = Duration::from_secs(5);
+const REPLACEMENT_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -41,7 +41,7 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     report.info("seed", seed.to_string());
     let mut writes = Writes { site: paths, labels: Vec::new() };
-    writes.more(&mut cluster, 2).await?;
+    writes.push_versions(&mut cluster, 2).await?;
 
     let mut faults = [Fault::ReplaceAll, Fault::OlderDisk, Fault::Copied, Fault::OtherAddress];
     faults.shuffle(&mut random);
@@ -70,7 +70,7 @@ struct Writes<'a> {
 }
 
 impl Writes<'_> {
-    async fn more(&mut self, cluster: &mut TestCluster, count: usize) -> Result<()> {
+    async fn push_versions(&mut self, cluster: &mut TestCluster, count: usize) -> Result<()> {
         for _ in 0..count {
             let label = format!("w{}", self.labels.len());
             cluster.admin()?.push(MODEL, &label, &self.site.digits_v1()).await?;
@@ -98,8 +98,8 @@ async fn strike(
                 }
                 let new = cluster.add(&[]).await?;
                 cluster.node(new).ready(START_LIMIT).await?;
-                writes.more(cluster, 1).await.context("after a machine was replaced")?;
-                tokio::time::sleep(LOOK).await;
+                writes.push_versions(cluster, 1).await.context("after a machine was replaced")?;
+                tokio::time::sleep(REPLACEMENT_PAUSE).await;
             }
         }
         Fault::OlderDisk => {
@@ -109,7 +109,7 @@ async fn strike(
             copy_folder(&data, &older)?;
             cluster.restart(victim).await?;
             cluster.settled(SETTLE_LIMIT).await?;
-            writes.more(cluster, 3).await?;
+            writes.push_versions(cluster, 3).await?;
             cluster.node(victim).kill().await?;
             fs::remove_dir_all(&data)?;
             fs::rename(&older, &data)?;
@@ -121,7 +121,7 @@ async fn strike(
             spec.home = cluster.folder().join("copy");
             copy_folder(&cluster.node(victim).spec().home.join("data"), &spec.home.join("data"))?;
             cluster.restart(victim).await?;
-            writes.more(cluster, 3).await?;
+            writes.push_versions(cluster, 3).await?;
             let others = cluster.running().into_iter().filter(|node| *node != victim);
             let join: Vec<String> = others.map(|node| cluster.nodes()[node].peer().to_string()).collect();
             let ports = cluster.free_ports(victim)?;
@@ -142,7 +142,7 @@ async fn strike(
         }
     }
     all_alive(cluster).await?;
-    writes.more(cluster, 1).await
+    writes.push_versions(cluster, 1).await
 }
 
 /// Waits until all running nodes are members, have the same log and are reachable, and there are no other

@@ -23,7 +23,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::cause::Cause;
 use crate::cluster::{ClusterConfig, TestCluster};
-use crate::load::{Draw, Load, LoadConfig, MissKind};
+use crate::load::{ImageOrder, Load, LoadConfig, MissKind};
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
 use crate::{digits, wait};
@@ -36,20 +36,20 @@ pub const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 pub const STOP_LIMIT: Duration = Duration::from_secs(40);
 
 /// Load that leaves enough processor time for elections.
-const GENTLE: LoadConfig =
-    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(3), draw: Draw::InTurn };
+const LIGHT_LOAD: LoadConfig =
+    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(3), draw: ImageOrder::InTurn };
 
 /// Starts three nodes that serve the strong digit model, with moderate traffic.
 async fn serving_three(paths: &TestPaths, config: ClusterConfig, phase: &str) -> Result<(TestCluster, Load)> {
     let mut cluster = TestCluster::start(paths, config, 3).await?;
     cluster.serve_digits("v2", &paths.digits_v2()).await?;
-    let load = Load::start(&cluster.targets(), digits::read(&paths.models)?, GENTLE, phase);
-    answers_more(&load, 200).await?;
+    let load = Load::start(&cluster.targets(), digits::read(&paths.models)?, LIGHT_LOAD, phase);
+    wait_for_responses(&load, 200).await?;
     Ok((cluster, load))
 }
 
 /// Waits until the load has received `count` more answers.
-pub async fn answers_more(load: &Load, count: u64) -> Result<()> {
+pub async fn wait_for_responses(load: &Load, count: u64) -> Result<()> {
     let wanted = load.ledger()?.answered + count;
     wait::until("traffic to go on", SETTLE_LIMIT, || async {
         let answered = load.ledger()?.answered;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tonic::Code;
 
-use super::{FAILOVER_LIMIT, SETTLE_LIMIT, answers_more, digests_equal, serving_three};
+use super::{FAILOVER_LIMIT, SETTLE_LIMIT, digests_equal, serving_three, wait_for_responses};
 use crate::admin::Admin;
 use crate::cause::Cause;
 use crate::cluster::ClusterConfig;
@@ -74,7 +74,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         format!("{} at epoch {}", prediction.version, prediction.epoch),
         prediction.version == "v2" && prediction.epoch == epoch_before,
     );
-    answers_more(&load, 200).await?;
+    wait_for_responses(&load, 200).await?;
 
     load.phase("healed");
     cluster.network().heal();

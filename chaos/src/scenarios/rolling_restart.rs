@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use super::{SETTLE_LIMIT, STOP_LIMIT, answers_more, digests_equal, only_refused, serving_three};
+use super::{SETTLE_LIMIT, STOP_LIMIT, digests_equal, only_refused, serving_three, wait_for_responses};
 use crate::cluster::ClusterConfig;
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
@@ -18,11 +18,11 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         report.check(format!("node {} exits cleanly", index + 1), status.to_string(), status.success());
         let kept = cluster.status_of((index + 1) % 3).await?.voters;
         report.check(format!("node {} stays a member", index + 1), format!("{kept:?}"), kept == voters);
-        answers_more(&load, 50).await?;
+        wait_for_responses(&load, 50).await?;
         cluster.restart(index).await?;
         cluster.settled(SETTLE_LIMIT).await?;
         cluster.version_ready(crate::digits::MODEL, "v2", 3, SETTLE_LIMIT).await?;
-        answers_more(&load, 50).await?;
+        wait_for_responses(&load, 50).await?;
     }
     let ledger = load.stop().await?;
     report.traffic(&ledger, &cluster.names(), only_refused);

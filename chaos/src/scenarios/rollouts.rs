@@ -8,27 +8,27 @@ use comfy_table::{Table, presets::UTF8_FULL_CONDENSED};
 use tokio::sync::mpsc;
 
 use super::{
-    FAILOVER_LIMIT, SETTLE_LIMIT, answers_more, digests_equal, milliseconds, only_refused,
-    time_without_leader,
+    FAILOVER_LIMIT, SETTLE_LIMIT, digests_equal, milliseconds, only_refused, time_without_leader,
+    wait_for_responses,
 };
 use crate::cause::Cause;
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::{self, MODEL};
 use crate::feedback;
-use crate::load::{Draw, Load, LoadConfig};
+use crate::load::{ImageOrder, Load, LoadConfig};
 use crate::report::ChaosReport;
-use crate::rollouts::{ObservedEvent, apply, each_step_once, happened, over, starling};
+use crate::rollouts::{ObservedEvent, apply, each_step_once, starling, wait_for_events, wait_until_finished};
 use crate::site::TestPaths;
 
 /// This load leaves enough processor time for three nodes, their elections and the clients.
 const TRAFFIC: LoadConfig =
-    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::WithReplacement };
+    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: ImageOrder::WithReplacement };
 /// Longest time that a rollout of the demo may take.
 const ROLLOUT_LIMIT: Duration = Duration::from_secs(90);
 const REWARDS_MAX: usize = 10_000;
 
 /// One rollout of the scenario, with its expected outcome.
-struct Play {
+struct RolloutCase {
     /// Name of the strategy in manifests.
     strategy: &'static str,
     /// Name of the rollout, and path of its manifest below examples/rollouts.
@@ -37,67 +37,67 @@ struct Play {
     /// Expected result.
     ending: &'static str,
     /// Version that must get all traffic afterwards.
-    left: &'static str,
+    final_version: &'static str,
     /// Whether the route is set back to the previous version afterwards.
     undone: bool,
 }
 
-const PLAYS: [Play; 5] = [
-    Play {
+const ROLLOUT_CASES: [RolloutCase; 5] = [
+    RolloutCase {
         strategy: "shadow",
         name: "digits-shadow",
         manifest: "shadow.yaml",
         ending: "completed",
-        left: "v1",
+        final_version: "v1",
         undone: false,
     },
-    Play {
+    RolloutCase {
         strategy: "blueGreen",
         name: "digits-blue-green",
         manifest: "blue-green.yaml",
         ending: "promoted",
-        left: "v2",
+        final_version: "v2",
         undone: false,
     },
-    Play {
+    RolloutCase {
         strategy: "canary",
         name: "digits-canary",
         manifest: "canary.yaml",
         ending: "rolledBack",
-        left: "v2",
+        final_version: "v2",
         undone: false,
     },
-    Play {
+    RolloutCase {
         strategy: "abTest",
         name: "digits-ab",
         manifest: "ab-test.yaml",
         ending: "promoted",
-        left: "v2",
+        final_version: "v2",
         undone: true,
     },
-    Play {
+    RolloutCase {
         strategy: "bandit",
         name: "digits-bandit",
         manifest: "bandit.yaml",
         ending: "promoted",
-        left: "v2",
+        final_version: "v2",
         undone: false,
     },
 ];
 
 struct Outcome {
-    play: &'static Play,
+    rollout_case: &'static RolloutCase,
     took: Duration,
     leaderless: Duration,
     killed: usize,
-    happenings: Vec<ObservedEvent>,
+    observed_events: Vec<ObservedEvent>,
 }
 
 /// Runs the scenario, and prints its progress.
 pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     println!("Starting three nodes on loopback, and pushing four versions of the digit classifier");
-    let mut cluster = TestCluster::start(paths, ClusterConfig::brisk(), 3).await?;
+    let mut cluster = TestCluster::start(paths, ClusterConfig::fast_elections(), 3).await?;
     cluster.serve_digits("v1", &paths.digits_v1()).await?;
     let admin = cluster.admin()?;
     for (label, file) in
@@ -110,23 +110,23 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let sending = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&paths.models)?;
     let load = Load::start_with_rewards(&cluster.targets(), images, TRAFFIC, "before", Some(rewards));
-    answers_more(&load, 200).await?;
+    wait_for_responses(&load, 200).await?;
 
     let mut outcomes = Vec::new();
-    for play in &PLAYS {
-        let outcome = run_one(&mut cluster, &load, play).await.with_context(|| play.name)?;
-        println!("{}", story(&outcome));
+    for rollout_case in &ROLLOUT_CASES {
+        let outcome = run_one(&mut cluster, &load, rollout_case).await.with_context(|| rollout_case.name)?;
+        println!("{}", describe_events(&outcome));
         check(&mut cluster, &outcome, &mut report).await?;
         outcomes.push(outcome);
         // The A/B test and the bandit start with the weaker model.
-        if play.name == "digits-canary" {
+        if rollout_case.name == "digits-canary" {
             starling(&mut cluster, &["rollout", "undo", "digits-blue-green"]).await?;
         }
-        if play.undone {
-            starling(&mut cluster, &["rollout", "undo", play.name]).await?;
+        if rollout_case.undone {
+            starling(&mut cluster, &["rollout", "undo", rollout_case.name]).await?;
         }
         load.phase("between");
-        answers_more(&load, 100).await?;
+        wait_for_responses(&load, 100).await?;
     }
 
     println!("Stopping the traffic and comparing the nodes' states");
@@ -134,7 +134,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let accepted_rewards = sending.await.context("the sender of rewards has panicked")??;
     report.check("rewards accepted", accepted_rewards.to_string(), accepted_rewards > 0);
     let killed: Vec<(&str, usize)> =
-        outcomes.iter().map(|outcome| (outcome.play.strategy, outcome.killed)).collect();
+        outcomes.iter().map(|outcome| (outcome.rollout_case.strategy, outcome.killed)).collect();
     report.traffic(&ledger, &cluster.names(), |kind| {
         only_refused(kind)
             || (killed.contains(&(kind.phase.as_str(), kind.node)) && kind.cause == Cause::Broken)
@@ -145,13 +145,17 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     Ok(report)
 }
 
-async fn run_one(cluster: &mut TestCluster, load: &Load, play: &'static Play) -> Result<Outcome> {
-    println!("{}: applying examples/rollouts/{}", play.strategy, play.manifest);
-    load.phase(play.strategy);
+async fn run_one(
+    cluster: &mut TestCluster,
+    load: &Load,
+    rollout_case: &'static RolloutCase,
+) -> Result<Outcome> {
+    println!("{}: applying examples/rollouts/{}", rollout_case.strategy, rollout_case.manifest);
+    load.phase(rollout_case.strategy);
     let started = Instant::now();
-    apply(cluster, &cluster.site().examples().join("rollouts").join(play.manifest)).await?;
-    happened(cluster, play.name, "RolloutStarted", 1, SETTLE_LIMIT).await?;
-    answers_more(load, 50).await?;
+    apply(cluster, &cluster.site().examples().join("rollouts").join(rollout_case.manifest)).await?;
+    wait_for_events(cluster, rollout_case.name, "RolloutStarted", 1, SETTLE_LIMIT).await?;
+    wait_for_responses(load, 50).await?;
 
     let killed = cluster.leader(FAILOVER_LIMIT).await?;
     let gone = cluster.node(killed).node_id().context("a leader without an id")?;
@@ -161,26 +165,26 @@ async fn run_one(cluster: &mut TestCluster, load: &Load, play: &'static Play) ->
     let leaderless = time_without_leader(cluster, &others, gone, killed_at).await?;
     cluster.restart(killed).await?;
 
-    let happenings = over(cluster, play.name, ROLLOUT_LIMIT).await?;
+    let observed_events = wait_until_finished(cluster, rollout_case.name, ROLLOUT_LIMIT).await?;
     let took = started.elapsed();
     cluster.settled(SETTLE_LIMIT).await?;
-    Ok(Outcome { play, took, leaderless, killed, happenings })
+    Ok(Outcome { rollout_case, took, leaderless, killed, observed_events })
 }
 
 async fn check(cluster: &mut TestCluster, outcome: &Outcome, report: &mut ChaosReport) -> Result<()> {
-    let Play { strategy, ending, left, .. } = outcome.play;
-    let last = outcome.happenings.iter().rev().find(|event| event.kind == "RolloutFinished");
+    let RolloutCase { strategy, ending, final_version, .. } = outcome.rollout_case;
+    let last = outcome.observed_events.iter().rev().find(|event| event.kind == "RolloutFinished");
     let reported = last.and_then(|last| last.fields.ending.clone()).unwrap_or_default();
     report.check(format!("{strategy} ends as it should"), reported.clone(), reported == *ending);
-    let once = each_step_once(&outcome.happenings);
+    let once = each_step_once(&outcome.observed_events);
     let value = once.as_ref().err().map_or_else(|| "yes".to_owned(), ToString::to_string);
     report.check(format!("{strategy}: each step happened once"), value, once.is_ok());
     let routes = cluster.admin()?.routes(MODEL).await?;
     let weights = routes.first().map(|route| route.weights.clone()).unwrap_or_default();
-    let has_all_traffic = matches!(weights.as_slice(), [only] if only.version == *left);
+    let has_all_traffic = matches!(weights.as_slice(), [only] if only.version == *final_version);
     let value = weights.iter().map(|weight| format!("{} {}", weight.version, weight.weight_ppm));
     report.check(
-        format!("{strategy}: {left} has the route"),
+        format!("{strategy}: {final_version} has the route"),
         value.collect::<Vec<_>>().join(", "),
         has_all_traffic,
     );
@@ -189,10 +193,10 @@ async fn check(cluster: &mut TestCluster, outcome: &Outcome, report: &mut ChaosR
 }
 
 /// Describes the events of a rollout with their reasons.
-fn story(outcome: &Outcome) -> String {
-    let since = outcome.happenings.first().map_or(0, |first| first.log_time_us);
+fn describe_events(outcome: &Outcome) -> String {
+    let since = outcome.observed_events.first().map_or(0, |first| first.log_time_us);
     let mut lines = Vec::new();
-    for event in &outcome.happenings {
+    for event in &outcome.observed_events {
         let at = (event.log_time_us - since) as f64 / 1e6;
         let evidence: Vec<String> = event.fields.evidence.iter().map(ToString::to_string).collect();
         let numbers = if evidence.is_empty() { String::new() } else { format!(" [{}]", evidence.join("; ")) };
@@ -205,12 +209,12 @@ fn table(outcomes: &[Outcome]) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_FULL_CONDENSED).set_header(["strategy", "ended", "after", "because"]);
     for outcome in outcomes {
-        let last = outcome.happenings.iter().rev().find(|event| event.kind == "RolloutFinished");
+        let last = outcome.observed_events.iter().rev().find(|event| event.kind == "RolloutFinished");
         let (ending, reason) = last
             .map(|last| (last.fields.ending.clone().unwrap_or_default(), last.fields.why.clone()))
             .unwrap_or_default();
         table.add_row([
-            outcome.play.strategy.to_owned(),
+            outcome.rollout_case.strategy.to_owned(),
             ending,
             format!("{:.1} s", outcome.took.as_secs_f64()),
             reason,

@@ -15,7 +15,7 @@ use starling_jepsen::stream_history::{self, StreamEvent};
 use super::SETTLE_LIMIT;
 use crate::broker::{Broker, TopicWriter, key};
 use crate::cluster::{ClusterConfig, TestCluster};
-use crate::faults::{JobFault, OUTSIDE, inject};
+use crate::faults::{EXTERNAL_INDEX, JobFault, inject};
 use crate::report::ChaosReport;
 use crate::rollouts::starling;
 use crate::site::TestPaths;
@@ -34,7 +34,7 @@ pub async fn run(paths: &TestPaths, seed: u64, faults: usize) -> Result<ChaosRep
     let mut stream = TestStream::prepare(paths)?;
     let config = ClusterConfig::patient().with_partitions().arg("--job-places", stream.location());
     let mut cluster = TestCluster::start(paths, config, 3).await?;
-    stream.start(&mut cluster, OUTSIDE).await?;
+    stream.start(&mut cluster, EXTERNAL_INDEX).await?;
 
     // `None` is a crash of the broker.
     let mut schedule: Vec<Option<JobFault>> = JobFault::ALL.into_iter().map(Some).chain([None]).collect();
@@ -85,7 +85,7 @@ impl TestStream {
         let broker = &self.broker;
         let brokers = self.location();
         let model = cluster.site().digits_v2();
-        cluster.network().start_proxy(index, broker.address(), broker.behind()).await?;
+        cluster.network().start_proxy(index, broker.address(), broker.listen_address()).await?;
         broker.topics(&["payments", "scores", DEAD_LETTERS], PARTITIONS).await?;
         cluster.serve_digits("v1", &model).await?;
         let from = format!("{brokers}/payments");

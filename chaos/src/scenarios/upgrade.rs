@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use super::locking::lock;
-use super::{SETTLE_LIMIT, STOP_LIMIT, answers_more, digests_equal, only_refused, serving_three};
+use super::{SETTLE_LIMIT, STOP_LIMIT, digests_equal, only_refused, serving_three, wait_for_responses};
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
 use crate::report::ChaosReport;
@@ -31,7 +31,7 @@ pub async fn run(paths: &TestPaths, older: &Path) -> Result<ChaosReport> {
         cluster.settled(SETTLE_LIMIT).await?;
         cluster.version_ready(MODEL, &label, 3, SETTLE_LIMIT).await?;
         cluster.admin()?.set_route(MODEL, &[("v2", 900_000), (&label, 100_000)]).await?;
-        answers_more(&load, 50).await?;
+        wait_for_responses(&load, 50).await?;
         digests_equal(&mut cluster, &mut report).await?;
         if index == 0 {
             // Only the first node has the new build, and it has not led since its restart.

@@ -6,15 +6,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, history, manifest, over, starling};
+use starling_chaos::load::{ImageOrder, Load, LoadConfig};
+use starling_chaos::rollouts::{apply, history, manifest, starling, wait_until_finished};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 
 use crate::site;
 
 const LOAD: LoadConfig =
-    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::WithReplacement };
+    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: ImageOrder::WithReplacement };
 const NODES: usize = 3;
 
 #[tokio::test]
@@ -30,7 +30,7 @@ async fn blue_is_freed_everywhere_when_its_time_is_over_and_undo_brings_it_back_
     let plan = "{ blueGreen: { steps: [50, 100], every: 1s, keepBlueWarm: 3s } }";
     let manifest = manifest(&cluster, "swap", &format!("to: v2, strategy: {plan}, interval: 200ms"))?;
     apply(&mut cluster, &manifest).await?;
-    over(&mut cluster, "swap", Duration::from_secs(60)).await?;
+    wait_until_finished(&mut cluster, "swap", Duration::from_secs(60)).await?;
     wait::until("blue to be freed on every node", SETTLE_LIMIT, || async {
         let versions = admin.versions(MODEL).await?;
         let blue = versions.iter().find(|version| version.label == "v1").context("it is not listed")?;

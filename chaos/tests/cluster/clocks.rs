@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, each_step_once, happened, manifest, over};
+use starling_chaos::load::{ImageOrder, Load, LoadConfig};
+use starling_chaos::rollouts::{apply, each_step_once, manifest, wait_for_events, wait_until_finished};
 use starling_chaos::scenarios::FAILOVER_LIMIT;
 use starling_chaos::wait::HANG_LIMIT;
 use tempfile::TempDir;
@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::{shared_library, site};
 
 const LOAD: LoadConfig =
-    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::InTurn };
+    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: ImageOrder::InTurn };
 const STEP_MAX: Duration = Duration::from_secs(90);
 const HOUR_SECONDS: i64 = 3_600;
 const HOUR_US: u64 = 3_600_000_000;
@@ -78,12 +78,12 @@ async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Re
     let started = Instant::now();
     apply(&mut cluster, &manifest).await?;
     for (advanced, hours) in [(1, 1), (2, -1)] {
-        happened(&mut cluster, "try", "RolloutAdvanced", advanced, HANG_LIMIT).await?;
+        wait_for_events(&mut cluster, "try", "RolloutAdvanced", advanced, HANG_LIMIT).await?;
         let leader = cluster.leader(FAILOVER_LIMIT).await?;
         clocks.shift(leader, hours * HOUR_SECONDS)?;
         clocks.shift((leader + 1) % cluster.nodes().len(), -5 * hours * HOUR_SECONDS)?;
     }
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     let took = started.elapsed();
 
     each_step_once(&happenings)?;

@@ -9,16 +9,16 @@ use serde_json::Value;
 use starling_chaos::admin::channel;
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, manifest, over, starling, starling_exit};
-use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
+use starling_chaos::load::{ImageOrder, Load, LoadConfig};
+use starling_chaos::rollouts::{apply, manifest, starling, starling_exit, wait_until_finished};
+use starling_chaos::scenarios::{SETTLE_LIMIT, wait_for_responses};
 use starling_chaos::{feedback, wait};
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 
 use crate::site;
 
 const LOAD: LoadConfig =
-    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(2), draw: Draw::WithReplacement };
+    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(2), draw: ImageOrder::WithReplacement };
 /// With the discount of this bandit, rewards are stored in slices of a second.
 const SLICE: Duration = Duration::from_secs(1);
 
@@ -87,7 +87,7 @@ async fn a_dry_run_says_what_would_happen_by_what_each_version_has_shown_so_far(
     let bad = manifest(&cluster, "bad", &spec("broken"))?;
     apply(&mut cluster, &bad).await?;
     send_request(&cluster, "", 100).await?;
-    over(&mut cluster, "bad", SETTLE_LIMIT).await?;
+    wait_until_finished(&mut cluster, "bad", SETTLE_LIMIT).await?;
     let (output, verdict, _) = dry_run(&mut cluster, &["bad", "--again"]).await?;
     assert_eq!(verdict, "failed", "it has not become better since: {output}");
     assert!(output.contains("next: v1 gets everything back: error rate: broken is at 100% ("), "{output}");
@@ -104,7 +104,7 @@ async fn learn(cluster: &TestCluster, answers: u64) -> Result<u64> {
     let sending = tokio::spawn(feedback::send_rewards(cluster.targets(), received));
     let images = digits::read(&cluster.site().models)?;
     let load = Load::start_with_rewards(&cluster.targets(), images, LOAD, "all", Some(rewards));
-    answers_more(&load, answers).await?;
+    wait_for_responses(&load, answers).await?;
     load.stop().await?;
     sending.await?
 }

@@ -149,7 +149,7 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
         cluster.admin()?.set_route(model, &[("v1", 600_000), ("v2", 400_000)]).await?;
     }
     let alone = follower(&mut cluster).await?;
-    let cut_off = cluster.node(alone).node_id().context("a node without an id")?;
+    let is_partitioned = cluster.node(alone).node_id().context("a node without an id")?;
     let others: Vec<usize> = (0..3).filter(|index| *index != alone).collect();
     let admin = Admin::new(&others.iter().map(|index| cluster.nodes()[*index].grpc()).collect::<Vec<_>>())?;
     cluster.network().partition(&[&[alone], &others]);
@@ -164,10 +164,10 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
     let mut stable = BTreeSet::new();
     for _ in 0..40 {
         let answer = send_request(&mut client, &image_of(&cluster, "frozen")?).await?;
-        assert!(answer.epoch < switched && answer.cut_off, "{answer:?}");
+        assert!(answer.epoch < switched && answer.is_partitioned, "{answer:?}");
         frozen.insert(answer.version);
         let answer = send_request(&mut client, &image_of(&cluster, "stable")?).await?;
-        assert!(answer.cut_off, "{answer:?}");
+        assert!(answer.is_partitioned, "{answer:?}");
         stable.insert(answer.version);
     }
     assert_eq!(frozen, ["v1", "v2"].map(str::to_owned).into());
@@ -180,14 +180,14 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
     let events = admin.events(1).await?;
     let activated = events.iter().rfind(|event| event.kind == "RouteActivated");
     let witnesses = &activated.context("an activation")?.json;
-    assert!(witnesses.contains(&format!("\"cutOff\":[{cut_off}]")), "{witnesses}");
+    assert!(witnesses.contains(&format!("\"cutOff\":[{is_partitioned}]")), "{witnesses}");
 
     cluster.network().heal();
     wait::until("the node to follow again", SETTLE_LIMIT, || async {
         let mut client = connect(cluster.nodes()[alone].grpc()).await?;
         for (model, _) in policies {
             let answer = send_request(&mut client, &image_of(&cluster, model)?).await?;
-            ensure!(answer.version == "v2" && !answer.cut_off, "{model}: {answer:?}");
+            ensure!(answer.version == "v2" && !answer.is_partitioned, "{model}: {answer:?}");
         }
         Ok(())
     })
@@ -349,7 +349,7 @@ async fn each_stage_of_a_rollout_behind_a_fence_is_settled_before_the_next() -> 
         });
     }
     rollouts::apply(&mut cluster, &manifest).await?;
-    let happenings = rollouts::over(&mut cluster, "try", SETTLE_LIMIT).await?;
+    let happenings = rollouts::wait_until_finished(&mut cluster, "try", SETTLE_LIMIT).await?;
     assert_eq!(happenings.last().and_then(|last| last.fields.ending.as_deref()), Some("promoted"));
     let events = cluster.admin()?.events(1).await?;
     let steps: Vec<&str> = events.iter().map(|event| event.kind.as_str()).collect();

@@ -5,15 +5,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, Digit, MODEL};
-use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, happened, manifest, over, starling};
+use starling_chaos::load::{ImageOrder, Load, LoadConfig};
+use starling_chaos::rollouts::{apply, manifest, starling, wait_for_events, wait_until_finished};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait::{self, HANG_LIMIT};
 
 use crate::site;
 
 const LOAD: LoadConfig =
-    LoadConfig { workers_per_node: 4, pause: Duration::from_millis(2), draw: Draw::InTurn };
+    LoadConfig { workers_per_node: 4, pause: Duration::from_millis(2), draw: ImageOrder::InTurn };
 
 /// Starts a node with these versions. `v2` has the whole route.
 pub(crate) async fn serving(candidates: &[(&str, &str)]) -> Result<TestCluster> {
@@ -57,7 +57,7 @@ async fn a_candidate_that_breaks_after_thousands_of_good_answers_is_judged_by_it
     assert_eq!(load.stop().await?.failures(), 0);
 
     let load = Load::start(&cluster.targets(), digits::read(&cluster.site().models)?, LOAD, "images");
-    let last = over(&mut cluster, "late", HANG_LIMIT).await?.pop().context("an end")?;
+    let last = wait_until_finished(&mut cluster, "late", HANG_LIMIT).await?.pop().context("an end")?;
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
     let rate = last.fields.evidence.iter().find(|measure| measure.what == "errorRate").context("a number")?;
     assert!(rate.samples < GOOD, "the good answers of before are not among them: {rate}");
@@ -74,7 +74,8 @@ async fn one_broken_arm_is_taken_out_and_the_others_go_on() -> Result<()> {
     for strategy in ["abTest", "bandit"] {
         let arms = "{ arms: { v2: 40%, v3: 40%, bad: 20% } }";
         begin(&mut cluster, strategy, &format!("strategy: {{ {strategy}: {arms} }}, {gates}")).await?;
-        let happenings = happened(&mut cluster, strategy, "RolloutArmsQuarantined", 1, HANG_LIMIT).await?;
+        let happenings =
+            wait_for_events(&mut cluster, strategy, "RolloutArmsQuarantined", 1, HANG_LIMIT).await?;
         let taken_out = happenings.last().context("an event")?;
         assert!(taken_out.fields.why.starts_with("error rate: bad is at "), "{}", taken_out.fields.why);
         let shares: Vec<u32> = taken_out.fields.weights.iter().map(|(_, weight)| *weight).collect();

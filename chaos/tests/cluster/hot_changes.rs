@@ -7,9 +7,9 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Load, LoadConfig, LoadStats};
+use starling_chaos::load::{ImageOrder, Load, LoadConfig, LoadStats};
 use starling_chaos::process::run_to_end;
-use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
+use starling_chaos::scenarios::{SETTLE_LIMIT, wait_for_responses};
 use starling_chaos::wait::{self, HANG_LIMIT};
 use starling_proto::admin as wire;
 use tokio::sync::Mutex;
@@ -20,7 +20,7 @@ use crate::site;
 /// A model that creates 128 MiB of numbers while it is loaded.
 const SLOW_TO_LOAD: &str = "large";
 const TOTAL_PPM: u32 = 1_000_000;
-const LOAD: LoadConfig = LoadConfig { workers_per_node: 3, pause: Duration::ZERO, draw: Draw::InTurn };
+const LOAD: LoadConfig = LoadConfig { workers_per_node: 3, pause: Duration::ZERO, draw: ImageOrder::InTurn };
 
 fn assert_untroubled(ledger: &LoadStats) {
     assert_eq!(ledger.failures(), 0, "{:?}", ledger.failed);
@@ -35,7 +35,7 @@ async fn a_switch_and_the_deletion_of_the_old_version_right_after_it_fail_nothin
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "before");
-    answers_more(&load, 300).await?;
+    wait_for_responses(&load, 300).await?;
 
     load.phase("loading");
     admin.push(MODEL, "v2", &site.digits_v2()).await?;
@@ -48,9 +48,9 @@ async fn a_switch_and_the_deletion_of_the_old_version_right_after_it_fail_nothin
         cluster.applied(index, switched.log_index, SETTLE_LIMIT).await?;
     }
     // After these answers, all requests from before the switch have ended.
-    answers_more(&load, 100).await?;
+    wait_for_responses(&load, 100).await?;
     load.phase("after");
-    answers_more(&load, 600).await?;
+    wait_for_responses(&load, 600).await?;
     let ledger = load.stop().await?;
     assert_untroubled(&ledger);
     assert!(ledger.served_in("before", "v1").count >= 300);
@@ -100,7 +100,7 @@ async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_w
     })
     .await?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "all");
-    answers_more(&load, 300).await?;
+    wait_for_responses(&load, 300).await?;
     let mut old = "v1";
     let mut new = "v2";
     for _ in 0..4 {
@@ -109,7 +109,7 @@ async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_w
         cluster.version_ready(MODEL, new, 1, START_LIMIT).await?;
         admin.set_route(MODEL, &[(new, TOTAL_PPM)]).await?;
         admin.delete_version(MODEL, old).await?;
-        answers_more(&load, 200).await?;
+        wait_for_responses(&load, 200).await?;
         std::mem::swap(&mut old, &mut new);
     }
     assert_untroubled(&load.stop().await?);
@@ -123,7 +123,7 @@ async fn a_version_that_does_not_work_never_gets_traffic() -> Result<()> {
     cluster.serve_digits("v1", &site.digits_v1()).await?;
     let admin = cluster.admin()?;
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "all");
-    answers_more(&load, 100).await?;
+    wait_for_responses(&load, 100).await?;
 
     // The version does not reproduce this golden sample, so the push must refuse it and show the difference.
     let folder = tempfile::tempdir()?;
@@ -158,7 +158,7 @@ async fn a_version_that_does_not_work_never_gets_traffic() -> Result<()> {
         Ok(())
     })
     .await?;
-    answers_more(&load, 100).await?;
+    wait_for_responses(&load, 100).await?;
     let ledger = load.stop().await?;
     assert_untroubled(&ledger);
     assert_eq!(ledger.served_in("all", "v1").count, ledger.answered);

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use starling_chaos::caller::{RetryingClient, Targets};
 use starling_chaos::cluster::TestCluster;
 use starling_chaos::digits::{self, Digit, DigitPrediction, MODEL};
-use starling_chaos::rollouts::{ObservedEvent, over, starling, starling_exit};
+use starling_chaos::rollouts::{ObservedEvent, starling, starling_exit, wait_until_finished};
 use starling_chaos::wait::HANG_LIMIT;
 use starling_proto::admin::RouteRule;
 use starling_proto::feedback::feedback_item::Said;
@@ -47,7 +47,7 @@ async fn end_of(cluster: &mut TestCluster, name: &str, opinion: Opinion) -> Resu
     let image = digits::read(&cluster.site().models)?.remove(0);
     let node = cluster.nodes()[0].grpc();
     let happenings = tokio::select! {
-        happenings = over(cluster, name, HANG_LIMIT) => happenings?,
+        happenings = wait_until_finished(cluster, name, HANG_LIMIT) => happenings?,
         stopped = predict_and_reward(node, image, opinion) => match stopped? {},
     };
     happenings.into_iter().last().context("an end")

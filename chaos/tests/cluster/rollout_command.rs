@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Load, LoadConfig};
+use starling_chaos::load::{ImageOrder, Load, LoadConfig};
 use starling_chaos::rollouts::{manifest, starling_exit};
 use starling_chaos::wait::HANG_LIMIT;
 use starling_proto::admin::rollouts_client::RolloutsClient;
@@ -40,7 +40,8 @@ impl Scene {
 
     /// Moderate traffic, until it is stopped.
     fn load(&self) -> Result<Load> {
-        let config = LoadConfig { workers_per_node: 1, pause: Duration::from_millis(20), draw: Draw::InTurn };
+        let config =
+            LoadConfig { workers_per_node: 1, pause: Duration::from_millis(20), draw: ImageOrder::InTurn };
         Ok(Load::start(&self.cluster.targets(), digits::read(&self.cluster.site().models)?, config, "all"))
     }
 

@@ -9,16 +9,18 @@ use serde_json::Value;
 use starling_chaos::caller::{RetryingClient, Targets};
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Load, LoadConfig};
-use starling_chaos::rollouts::{apply, each_step_once, happened, history, over, starling, starling_exit};
-use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more, time_without_leader};
+use starling_chaos::load::{ImageOrder, Load, LoadConfig};
+use starling_chaos::rollouts::{
+    apply, each_step_once, history, starling, starling_exit, wait_for_events, wait_until_finished,
+};
+use starling_chaos::scenarios::{SETTLE_LIMIT, time_without_leader, wait_for_responses};
 use starling_chaos::wait::HANG_LIMIT;
 use starling_chaos::{feedback, wait};
 
 use crate::{shared_library, site};
 
 const LOAD: LoadConfig =
-    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::WithReplacement };
+    LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: ImageOrder::WithReplacement };
 /// The controller checks every 200 ms the counts that nodes report every second. The remaining 2 s are a
 /// reserve for busy machines.
 const ROLLED_BACK_WITHIN: Duration = Duration::from_millis(200 + 1_000 + 2_000);
@@ -84,12 +86,12 @@ async fn weights(cluster: &mut TestCluster) -> Result<Vec<(String, u32)>> {
 async fn a_candidate_that_fails_every_image_is_rolled_back_and_nobody_notices() -> Result<()> {
     let mut cluster = serving(3, "broken").await?;
     let load = load_of(&cluster, &cluster.targets())?;
-    answers_more(&load, 200).await?;
+    wait_for_responses(&load, 200).await?;
     let steps = "{ weight: 20%, pause: 30s }, { weight: 100%, pause: 30s }";
     let rest = "  retryOnStable: true\n  gates: [{ errorRate: { max: 2% } }]\n";
     let manifest = canary(&cluster, "broken", steps, rest)?;
     apply(&mut cluster, &manifest).await?;
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     let first = happenings.first().context("a start")?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
@@ -113,12 +115,12 @@ async fn a_candidate_that_fails_every_image_is_rolled_back_and_nobody_notices() 
 async fn without_a_second_try_only_requests_of_the_failing_candidate_fail() -> Result<()> {
     let mut cluster = serving(3, "broken").await?;
     let load = load_of(&cluster, &cluster.targets())?;
-    answers_more(&load, 200).await?;
+    wait_for_responses(&load, 200).await?;
     let steps = "{ weight: 20%, pause: 30s }, { weight: 100%, pause: 30s }";
     let manifest = canary(&cluster, "broken", steps, "  gates: [{ errorRate: { max: 2% } }]\n")?;
     apply(&mut cluster, &manifest).await?;
-    over(&mut cluster, "try", HANG_LIMIT).await?;
-    answers_more(&load, 200).await?;
+    wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
+    wait_for_responses(&load, 200).await?;
     let ledger = load.stop().await?;
     let admin = cluster.admin()?;
     // Nodes report their counts every second.
@@ -148,11 +150,11 @@ async fn without_a_second_try_only_requests_of_the_failing_candidate_fail() -> R
 async fn a_candidate_that_is_much_slower_is_rolled_back() -> Result<()> {
     let mut cluster = serving(1, "slow").await?;
     let load = load_of(&cluster, &cluster.targets())?;
-    answers_more(&load, 200).await?;
+    wait_for_responses(&load, 200).await?;
     let steps = "{ weight: 30%, pause: 60s }, { weight: 100%, pause: 60s }";
     let manifest = canary(&cluster, "slow", steps, "  gates: [{ latencyP99: { maxRatio: 1.5 } }]\n")?;
     apply(&mut cluster, &manifest).await?;
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
     assert!(last.fields.evidence.iter().any(|measure| measure.what.starts_with("latency")), "{last:?}");
@@ -165,13 +167,13 @@ async fn a_candidate_that_is_much_slower_is_rolled_back() -> Result<()> {
 async fn a_green_whose_copies_give_way_is_validated_and_promoted() -> Result<()> {
     let mut cluster = serving(1, "v3").await?;
     // The load is so high that copies have to wait for requests, since they take far longer.
-    let busy = LoadConfig { workers_per_node: 3, pause: Duration::ZERO, draw: Draw::WithReplacement };
+    let busy = LoadConfig { workers_per_node: 3, pause: Duration::ZERO, draw: ImageOrder::WithReplacement };
     let load = Load::start(&cluster.targets(), digits::read(&cluster.site().models)?, busy, "all");
-    answers_more(&load, 200).await?;
+    wait_for_responses(&load, 200).await?;
     let manifest = cluster.folder().join("rollout.yaml");
     std::fs::write(&manifest, BLUE_GREEN)?;
     apply(&mut cluster, &manifest).await?;
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.fields.ending.as_deref(), Some("promoted"), "{last:?}");
@@ -193,7 +195,7 @@ async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Res
     for (run, (candidate, ending)) in [("wrong", "rolledBack"), ("v3", "promoted")].into_iter().enumerate() {
         let manifest = canary(&cluster, candidate, steps, rest)?;
         starling(&mut cluster, &["rollout", "start", "--again", "-f", path_of(&manifest)?]).await?;
-        let happenings = happened(&mut cluster, "try", "RolloutFinished", run + 1, HANG_LIMIT).await?;
+        let happenings = wait_for_events(&mut cluster, "try", "RolloutFinished", run + 1, HANG_LIMIT).await?;
         let last = happenings.last().context("an end")?;
         assert_eq!(last.fields.ending.as_deref(), Some(ending), "{last:?}");
     }
@@ -218,18 +220,18 @@ async fn a_candidate_that_kills_the_node_it_runs_on_is_rolled_back_and_nobody_no
 
     let others = (0..victim).map(|index| cluster.nodes()[index].grpc());
     let load = load_of(&cluster, &Targets::new(others.collect()))?;
-    answers_more(&load, 100).await?;
+    wait_for_responses(&load, 100).await?;
     let steps = "{ weight: 20%, pause: 60s }, { weight: 100%, pause: 60s }";
     let manifest = canary(&cluster, "crashing", steps, "  retryOnStable: true\n")?;
     apply(&mut cluster, &manifest).await?;
     let status = cluster.node(victim).ended(SETTLE_LIMIT).await?;
     assert!(!status.success(), "the candidate has ended it");
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
     assert!(last.fields.why.starts_with("no live node has crashing loaded any more"), "{}", last.fields.why);
     assert_eq!(weights(&mut cluster).await?, [("v2".to_owned(), 1_000_000)]);
-    answers_more(&load, 100).await?;
+    wait_for_responses(&load, 100).await?;
     let ledger = load.stop().await?;
     assert_eq!((ledger.failures(), ledger.retried.len()), (0, 0), "{:?} {:?}", ledger.failed, ledger.retried);
     Ok(())
@@ -257,7 +259,7 @@ async fn a_candidate_that_cannot_be_loaded_again_is_rolled_back_with_the_reason(
     spec.args.drain(index..index + 2);
     cluster.node(0).terminate(SETTLE_LIMIT).await?;
     cluster.start_as(0, spec).await?;
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
     assert!(last.fields.why.contains("CrashOnLight"), "the operator is named: {}", last.fields.why);
@@ -319,7 +321,7 @@ async fn without_traffic_a_rollout_waits_says_what_for_and_goes_on_once_there_is
     assert_eq!(happenings.len(), 1, "silence promotes nobody: {happenings:?}");
 
     let load = load_of(&cluster, &cluster.targets())?;
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
     assert_eq!(happenings.last().context("an end")?.fields.ending.as_deref(), Some("promoted"));
     assert_eq!(load.stop().await?.failures(), 0);
@@ -337,7 +339,7 @@ async fn a_leader_that_is_killed_again_and_again_takes_each_step_once_and_none_t
     let manifest = canary(&cluster, "v3", &steps.join(", "), rest)?;
     apply(&mut cluster, &manifest).await?;
     for kill in 1..=3 {
-        happened(&mut cluster, "try", "RolloutAdvanced", kill, HANG_LIMIT).await?;
+        wait_for_events(&mut cluster, "try", "RolloutAdvanced", kill, HANG_LIMIT).await?;
         let leader = cluster.leader(FAILOVER_LIMIT).await?;
         let gone = cluster.node(leader).node_id().context("a leader without an id")?;
         cluster.node(leader).kill().await?;
@@ -345,7 +347,7 @@ async fn a_leader_that_is_killed_again_and_again_takes_each_step_once_and_none_t
         time_without_leader(&cluster, &others, gone, std::time::Instant::now()).await?;
         cluster.restart(leader).await?;
     }
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
     assert_eq!(happenings.last().context("an end")?.fields.ending.as_deref(), Some("promoted"));
     let steps = happenings.iter().filter(|step| step.kind != "RolloutPaused");
@@ -365,12 +367,12 @@ async fn traffic_that_reaches_followers_only_decides_as_well() -> Result<()> {
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
     let followers = (0..3).filter(|index| *index != leader).map(|index| cluster.nodes()[index].grpc());
     let load = load_of(&cluster, &Targets::new(followers.collect()))?;
-    answers_more(&load, 100).await?;
+    wait_for_responses(&load, 100).await?;
     let steps = "{ weight: 50%, pause: 60s }, { weight: 100%, pause: 60s }";
     let rest = "  retryOnStable: true\n  gates: [{ errorRate: { max: 5% } }]\n";
     let manifest = canary(&cluster, "broken", steps, rest)?;
     apply(&mut cluster, &manifest).await?;
-    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
+    let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     assert_eq!(happenings.last().context("an end")?.fields.ending.as_deref(), Some("rolledBack"));
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
@@ -388,7 +390,7 @@ async fn a_route_has_one_owner_and_goes_back_to_what_was_before() -> Result<()> 
 
     starling(&mut cluster, &["rollout", "promote", "try", "--full"]).await?;
     let load = load_of(&cluster, &cluster.targets())?;
-    over(&mut cluster, "try", HANG_LIMIT).await?;
+    wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     assert_eq!(load.stop().await?.failures(), 0);
     assert_eq!(weights(&mut cluster).await?, [("v3".to_owned(), 1_000_000)]);
     let again = apply(&mut cluster, &manifest).await?;

@@ -10,7 +10,7 @@ use starling_chaos::admin::{Admin, channel};
 use starling_chaos::caller::RetryingClient;
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::rollouts::{apply, happened};
+use starling_chaos::rollouts::{apply, wait_for_events};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 use starling_proto::admin as wire;
@@ -118,7 +118,7 @@ async fn an_arm_that_loses_units_holds_the_test_and_before_that_there_is_no_alar
 
     // A rule sends half of the second arm's units to another version.
     send_request(&cluster, &[2], others, |unit| unit.version == "v2" && unit.bucket % 2 == 0).await?;
-    let happenings = happened(&mut cluster, "shares", "RolloutHeld", 1, HOLD_LIMIT).await?;
+    let happenings = wait_for_events(&mut cluster, "shares", "RolloutHeld", 1, HOLD_LIMIT).await?;
     let held = happenings.last().context("it was held")?;
     let named = |what: &str| held.fields.evidence.iter().find(|measure| measure.what == what).cloned();
     let p_value = named("sampleRatioPValue").context("the number behind it")?;

@@ -9,16 +9,16 @@ use serde_json::Value;
 use starling_chaos::admin::Admin;
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
-use starling_chaos::load::{Draw, Load, LoadConfig, LoadStats};
+use starling_chaos::load::{ImageOrder, Load, LoadConfig, LoadStats};
 use starling_chaos::process::run_to_end;
-use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
+use starling_chaos::scenarios::{SETTLE_LIMIT, wait_for_responses};
 use starling_chaos::wait::{self, HANG_LIMIT};
 use starling_proto::admin as wire;
 
 use crate::site;
 
 const LOAD: LoadConfig =
-    LoadConfig { workers_per_node: 1, pause: Duration::from_millis(3), draw: Draw::InTurn };
+    LoadConfig { workers_per_node: 1, pause: Duration::from_millis(3), draw: ImageOrder::InTurn };
 /// Number of answers in each phase whose latencies are compared.
 const MEASURED: u64 = 500;
 /// Time after which a copy is abandoned. A request that waited for a copy would take this long.
@@ -188,14 +188,14 @@ async fn a_shadow_that_fails_and_one_that_hangs_trouble_nobody_and_their_copies_
     .await?;
 
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "warming up");
-    answers_more(&load, 100).await?;
+    wait_for_responses(&load, 100).await?;
     load.phase("alone");
-    answers_more(&load, MEASURED).await?;
+    wait_for_responses(&load, MEASURED).await?;
     load.phase("beside one that fails");
     admin.set_shadows(MODEL, vec![shadow("broken")]).await?;
     let broken = counts(&mut cluster, "broken", "errors", |found| found.errors >= 50).await?;
     assert_eq!(broken.compared, 0, "{broken:?}");
-    answers_more(&load, MEASURED).await?;
+    wait_for_responses(&load, MEASURED).await?;
     load.phase("beside one that hangs");
     admin.set_shadows(MODEL, vec![shadow("hanging")]).await?;
     let dropped = |found: &wire::ShadowTraffic, reason: &str, least: u64| {
@@ -206,7 +206,7 @@ async fn a_shadow_that_fails_and_one_that_hangs_trouble_nobody_and_their_copies_
     })
     .await?;
     assert_eq!((hanging.compared, hanging.errors), (0, 0), "that nothing ran is no error: {hanging:?}");
-    answers_more(&load, MEASURED).await?;
+    wait_for_responses(&load, MEASURED).await?;
     let ledger = load.stop().await?;
 
     assert_eq!(ledger.failures(), 0, "{:?}", ledger.failed);

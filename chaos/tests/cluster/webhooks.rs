@@ -10,7 +10,7 @@ use rustls::pki_types::PrivateKeyDer;
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::MODEL;
 use starling_chaos::receiver::WebhookReceiver;
-use starling_chaos::rollouts::{apply, happened, manifest, starling};
+use starling_chaos::rollouts::{apply, manifest, starling, wait_for_events};
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, time_without_leader};
 use starling_chaos::wait::{self, HANG_LIMIT};
 use tokio_rustls::TlsAcceptor;
@@ -55,7 +55,7 @@ async fn start(cluster: &mut TestCluster, name: &str, spec: &str, notify: &str) 
 
 /// Waits until a rollout has this event, and returns its log index.
 async fn position_of(cluster: &mut TestCluster, name: &str, event: &str) -> Result<u64> {
-    let happenings = happened(cluster, name, event, 1, HANG_LIMIT).await?;
+    let happenings = wait_for_events(cluster, name, event, 1, HANG_LIMIT).await?;
     Ok(happenings.last().context("it has happened")?.log_index)
 }
 
@@ -126,7 +126,7 @@ async fn an_ending_is_told_though_the_rollout_is_started_again_before_that() -> 
     starling(&mut cluster, &["rollout", "start", "again", "--again"]).await?;
     receiver.set_refusing(false);
 
-    let endings = happened(&mut cluster, "again", "RolloutFinished", 2, HANG_LIMIT).await?;
+    let endings = wait_for_events(&mut cluster, "again", "RolloutFinished", 2, HANG_LIMIT).await?;
     let endings = endings.iter().filter(|happening| happening.kind == "RolloutFinished");
     let expected: Vec<(String, String, u64)> =
         endings.map(|ending| ("again".to_owned(), "aborted".to_owned(), ending.log_index)).collect();

@@ -41,19 +41,19 @@ pub struct Decision {
     pub arm: Option<Bucket>,
     /// The version that a rollout assigned, and when. With it a reward can be credited even if the weights of
     /// its epoch are no longer known.
-    pub drawn: Option<Drawn>,
+    pub drawn: Option<VersionAssignment>,
 }
 
 /// A rollout's assignment of a request to a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Drawn {
+pub struct VersionAssignment {
     /// The version that was chosen to serve the request.
     pub version: Ordinal,
     /// Log time in milliseconds.
     pub at_millis: u64,
 }
 
-impl Drawn {
+impl VersionAssignment {
     pub fn new(version: Ordinal, at: LogTime) -> Self {
         Self { version, at_millis: at.as_micros() / 1_000 }
     }
@@ -86,7 +86,7 @@ impl DecisionNumber {
 pub struct InvalidDecision(pub String);
 
 const FORMAT: u8 = 1;
-const FORMAT_OF_DRAWN: u8 = 2;
+const FORMAT_WITH_ASSIGNMENT: u8 = 2;
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// Format, six varints of 64 bits, one of 32, rule, two buckets, check byte.
 const BYTES_MAX: usize = 1 + 6 * 10 + 5 + 3 + 2 * 3 + 1;
@@ -102,7 +102,7 @@ impl Decision {
     /// Appends the id to a text without any other allocation.
     pub fn encode_into(&self, to: &mut String) {
         let mut bytes = Bytes { buffer: [0; BYTES_MAX], length: 0 };
-        bytes.push(if self.drawn.is_some() { FORMAT_OF_DRAWN } else { FORMAT });
+        bytes.push(if self.drawn.is_some() { FORMAT_WITH_ASSIGNMENT } else { FORMAT });
         bytes.push_varint(self.node.get());
         bytes.push_varint(u64::from(self.boot));
         bytes.push_varint(self.sequence);
@@ -111,7 +111,7 @@ impl Decision {
         bytes.push_varint(self.rule.map_or(0, |index| u64::from(index) + 1));
         bytes.push_varint(self.enrolment.map_or(0, |bucket| u64::from(bucket.get()) + 1));
         bytes.push_varint(self.arm.map_or(0, |bucket| u64::from(bucket.get()) + 1));
-        if let Some(Drawn { version, at_millis }) = self.drawn {
+        if let Some(VersionAssignment { version, at_millis }) = self.drawn {
             bytes.push_varint(version.get());
             bytes.push_varint(at_millis);
         }
@@ -151,7 +151,7 @@ fn parse(text: &[u8]) -> Option<Decision> {
         return None;
     }
     let (format, mut rest) = content.split_first()?;
-    if ![FORMAT, FORMAT_OF_DRAWN].contains(format) {
+    if ![FORMAT, FORMAT_WITH_ASSIGNMENT].contains(format) {
         return None;
     }
     let decision = Decision {
@@ -163,7 +163,7 @@ fn parse(text: &[u8]) -> Option<Decision> {
         rule: take_rule(&mut rest)?,
         enrolment: take_bucket(&mut rest)?,
         arm: take_bucket(&mut rest)?,
-        drawn: if *format == FORMAT { None } else { Some(take_drawn(&mut rest)?) },
+        drawn: if *format == FORMAT { None } else { Some(take_assignment(&mut rest)?) },
     };
     rest.is_empty().then_some(decision)
 }
@@ -182,8 +182,8 @@ fn take_bucket(rest: &mut &[u8]) -> Option<Option<Bucket>> {
     }
 }
 
-fn take_drawn(rest: &mut &[u8]) -> Option<Drawn> {
-    Some(Drawn { version: Ordinal::new(take_varint(rest)?), at_millis: take_varint(rest)? })
+fn take_assignment(rest: &mut &[u8]) -> Option<VersionAssignment> {
+    Some(VersionAssignment { version: Ordinal::new(take_varint(rest)?), at_millis: take_varint(rest)? })
 }
 
 /// Accepts only the shortest form of a number.

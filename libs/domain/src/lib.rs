@@ -94,7 +94,7 @@ impl Command {
             Self::Route(RouteCommand::Declare { .. }) => routes::declared::DECLARED_ROUTES_SINCE,
             Self::Route(RouteCommand::Fence(_)) => FeatureLevel::new(6),
             Self::Rollout(command) => command.feature_level(),
-            Self::Resource(ResourceCommand::SetDetailsTogether { .. }) => resources::TOGETHER_SINCE,
+            Self::Resource(ResourceCommand::SetDetailsTogether { .. }) => resources::ATOMIC_DETAILS_SINCE,
             Self::Resource(_) => resources::RESOURCES_SINCE,
             Self::Model(ModelCommand::Recall { .. }) => FeatureLevel::new(5),
             Self::Model(ModelCommand::SetOrigin { .. }) => models::ORIGINS_SINCE,
@@ -249,7 +249,7 @@ impl State {
         let now = self.cluster.log_time;
         self.requests.forget_old(now);
         if !command.is_telemetry()
-            && let Some(first_answer) = self.requests.answer_to(context.request_id)
+            && let Some(first_answer) = self.requests.response_to(context.request_id)
         {
             return (Vec::new(), first_answer.clone());
         }

@@ -29,7 +29,7 @@ pub const NON_VOTING_SINCE: FeatureLevel = FeatureLevel::new(12);
 pub const MEMBERS_MAX: usize = 1_000;
 pub const LABELS_MAX: usize = 64;
 /// Maximum number of bytes in a label key, a label value, an address or the version of a member.
-pub const WORD_BYTES_MAX: usize = 256;
+pub const TEXT_BYTES_MAX: usize = 256;
 
 /// Addresses of a node, as `host:port`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode, Serialize)]
@@ -271,7 +271,7 @@ pub(super) fn decide(
                     node: *max_feature_level,
                 });
             }
-            require_short_words(addresses, starling_version)?;
+            require_short_strings(addresses, starling_version)?;
             require_short_labels(labels)?;
             match members.by_uuid(*node_uuid) {
                 Some(member)
@@ -444,11 +444,11 @@ fn next_node_id(state: &State, context: &EntryContext) -> NodeId {
     NodeId::new(NODE_ID_OFFSET + context.log_index.get())
 }
 
-fn require_short_words(addresses: &Addresses, starling_version: &str) -> Result<(), Rejection> {
+fn require_short_strings(addresses: &Addresses, starling_version: &str) -> Result<(), Rejection> {
     let Addresses { peer, grpc, rest, metrics } = addresses;
     let words = [peer.as_str(), grpc, rest, metrics, starling_version];
-    if words.iter().any(|word| word.len() > WORD_BYTES_MAX) {
-        return Err(limit("the length of an address or a starling version, in bytes,", WORD_BYTES_MAX));
+    if words.iter().any(|word| word.len() > TEXT_BYTES_MAX) {
+        return Err(limit("the length of an address or a starling version, in bytes,", TEXT_BYTES_MAX));
     }
     Ok(())
 }
@@ -457,8 +457,8 @@ fn require_short_labels(labels: &BTreeMap<String, String>) -> Result<(), Rejecti
     if labels.len() > LABELS_MAX {
         return Err(limit("the number of labels of a node", LABELS_MAX));
     }
-    if labels.iter().any(|(key, value)| key.len().max(value.len()) > WORD_BYTES_MAX) {
-        return Err(limit("the length of a label's key or value, in bytes,", WORD_BYTES_MAX));
+    if labels.iter().any(|(key, value)| key.len().max(value.len()) > TEXT_BYTES_MAX) {
+        return Err(limit("the length of a label's key or value, in bytes,", TEXT_BYTES_MAX));
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ pub struct RecentRequests {
 
 impl RecentRequests {
     /// `None` if the request is new or its response was dropped.
-    pub fn answer_to(&self, request_id: RequestId) -> Option<&Outcome> {
+    pub fn response_to(&self, request_id: RequestId) -> Option<&Outcome> {
         self.outcomes.get(&request_id)
     }
 

@@ -27,7 +27,7 @@ pub const RESOURCES_MAX: usize = 20_000;
 /// Maximum number of statuses, and of details, in one command.
 pub const STATUSES_MAX: usize = 1_000;
 /// For [`ResourceCommand::SetDetailsTogether`], and the runs that orchestrators request.
-pub const TOGETHER_SINCE: FeatureLevel = FeatureLevel::new(17);
+pub const ATOMIC_DETAILS_SINCE: FeatureLevel = FeatureLevel::new(17);
 
 /// Identifies a resource within the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
@@ -236,7 +236,7 @@ impl Resources {
     }
 
     /// The resource of an update, unless it or the detail has changed since the sender saw them.
-    fn as_seen(&self, update: &DetailUpdate) -> Option<&Arc<Resource>> {
+    fn get_if_unchanged(&self, update: &DetailUpdate) -> Option<&Arc<Resource>> {
         self.get(&update.key).filter(|known| {
             let index = known.details.get(&update.about).map(|before| before.index);
             known.uid == update.uid && index.unwrap_or_default() == update.after
@@ -336,7 +336,7 @@ pub(super) fn decide(state: &State, command: &ResourceCommand) -> Result<Vec<Eve
         }
         ResourceCommand::SetDetails { details } => return decide_details(resources, details),
         ResourceCommand::SetDetailsTogether { details } => {
-            let is_current = details.iter().all(|update| resources.as_seen(update).is_some());
+            let is_current = details.iter().all(|update| resources.get_if_unchanged(update).is_some());
             return decide_details(resources, if is_current { details } else { &[] });
         }
         ResourceCommand::Delete { key, uid, at_once } => {
@@ -367,7 +367,7 @@ fn decide_details(resources: &Resources, details: &[DetailUpdate]) -> Result<Vec
     let mut details_now = resources.details;
     let mut updates = Vec::new();
     for update in details {
-        let Some(known) = resources.as_seen(update) else { continue };
+        let Some(known) = resources.get_if_unchanged(update) else { continue };
         let before = known.details.get(&update.about);
         let is_changed = match (before, update.is_last) {
             (None, is_last) => !is_last,

@@ -32,7 +32,7 @@ impl State {
     }
 
     /// Whether rewards of `home`'s decisions may come from this node.
-    pub(super) fn answers_for(&self, node: NodeId, home: NodeId) -> bool {
+    pub(super) fn is_responsible_for(&self, node: NodeId, home: NodeId) -> bool {
         node == home || self.members.successor(home) == Some(node)
     }
 }

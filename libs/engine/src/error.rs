@@ -174,7 +174,7 @@ impl InferError {
     }
 
     /// Drops the quotation and the reply.
-    pub fn into_described(self) -> Self {
+    pub fn into_description_only(self) -> Self {
         match self {
             Self::Quoted(fault, reason) | Self::Relayed(fault, reason, _) => {
                 fault.with_text(reason.to_string())

@@ -37,7 +37,7 @@ pub fn empty_input(specs: &[TensorSpec], request: &CheckedRequest) -> Option<Str
 
 /// Describes the first difference between the lengths of comparable axes, and returns the request with the
 /// values of the shorter inputs repeated. `None` if there is no difference, or the result would be too large.
-pub fn evened(specs: &[TensorSpec], request: &CheckedRequest) -> Option<(String, CheckedRequest)> {
+pub fn equalize_lengths(specs: &[TensorSpec], request: &CheckedRequest) -> Option<(String, CheckedRequest)> {
     let mut longest: HashMap<Axis<'_>, (i64, &str)> = HashMap::new();
     for (spec, input) in specs.iter().zip(&request.inputs) {
         for (axis, length) in open_axes(spec, input) {
@@ -68,9 +68,9 @@ pub fn evened(specs: &[TensorSpec], request: &CheckedRequest) -> Option<(String,
     let inputs = specs.iter().zip(&request.inputs).zip(shapes);
     let inputs = inputs.map(|((spec, input), shape)| repeated(spec.data_type, input, shape, &mut bytes_left));
     let inputs = inputs.collect::<Option<_>>()?;
-    let evened =
+    let equalize_lengths =
         CheckedRequest { id: String::new(), inputs, rows: 1, concatenable: false, raw: true, wanted: None };
-    Some((difference, evened))
+    Some((difference, equalize_lengths))
 }
 
 /// The number of an axis, and the declared shape of the inputs among which it is compared. First axes are
@@ -160,8 +160,8 @@ mod tests {
 
     fn evened_b(a: &[i64], b: &[i64]) -> Option<(String, Vec<u8>)> {
         let (specs, request) = inputs(a, b);
-        let (difference, evened) = evened(&specs, &request)?;
-        let InputData::Raw(raw) = &evened.inputs[1].data else { panic!("raw is expected") };
+        let (difference, equalize_lengths) = equalize_lengths(&specs, &request)?;
+        let InputData::Raw(raw) = &equalize_lengths.inputs[1].data else { panic!("raw is expected") };
         Some((difference, raw.to_vec()))
     }
 

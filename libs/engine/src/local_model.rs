@@ -16,7 +16,7 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use super::batching::oversize::SplitRequest;
 use super::batching::row_influence::RowInfluence;
 use super::batching::single_row_models::RowBatching;
-use super::bundle::{ModelKind, PythonForm};
+use super::bundle::{ModelKind, PythonModelFormat};
 use super::devices::Device;
 use super::gpu::gpu_options::{GpuOptions, WITHOUT_EFFECT};
 use super::named_columns::checked;
@@ -123,7 +123,10 @@ impl LocalModel {
         let declared = max_batch.or_else(|| python?.declared_rows);
         let is_saved = python.is_some()
             && !is_chain
-            && matches!(PythonForm::new(path), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))));
+            && matches!(
+                PythonModelFormat::new(path),
+                Ok(Some(PythonModelFormat::File(..) | PythonModelFormat::Steps(_)))
+            );
         let threads = if is_saved { runs.clamp(1, SAVED_MODEL_THREADS_MAX) } else { 1 };
         let settings = VersionSettings {
             max_batch: declared.unwrap_or(0),
@@ -132,7 +135,7 @@ impl LocalModel {
         };
         let (Inspection { mut signature, classes, .. }, inspected) =
             runtime.inspect_and_keep(path, &settings)?;
-        let runtime = &runtime.like(&inspected);
+        let runtime = &runtime.for_same_model(&inspected);
         let may_mix_rows = if signature.batchable { inspected.may_mix_rows() } else { None };
         let max_batch = max_batch.or_else(|| inspected.remote().map(|_| REMOTE_ROWS));
         let rows_max = if may_mix_rows.is_some() { declared.or(Some(1)) } else { max_batch };
@@ -160,7 +163,7 @@ impl LocalModel {
                         process_bytes,
                         crate::memory::memory_bytes(),
                     ),
-                    one_until: Instant::now() + started.elapsed(),
+                    single_process_until: Instant::now() + started.elapsed(),
                 };
                 (options, first, Some(processes))
             }
@@ -178,7 +181,7 @@ impl LocalModel {
             first.try_on_gpu(runtime, path, FIRST_RUN_TIME_MAX)?;
         }
         let may_run_together = first.remote().is_none()
-            && signature::declares_one_answer(&first)
+            && signature::declares_one_output_row(&first)
             && trial::run(&mut first, &[], false).influence == RowInfluence::Absent;
         let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
         let sessions_per_batch =
@@ -279,7 +282,7 @@ impl LocalModel {
     /// Whether the rows of a table may run together. Requests share runs by the signature alone, as in a
     /// node.
     pub fn takes_many_rows(&self) -> bool {
-        self.signature.batchable || self.rows_together.as_ref().is_some_and(RowBatching::are_allowed)
+        self.signature.batchable || self.rows_together.as_ref().is_some_and(RowBatching::allows_batching)
     }
 
     /// Maximum number of rows in one run, if they may run together.
@@ -338,7 +341,7 @@ impl LocalModel {
             .as_ref()
             .filter(|trees| !self.maps_outputs && !trees.has_own_code())?
             .run_columns(data_type, columns, &self.stop)?;
-        Some(outputs.map(|outputs| self.with_declared_shapes(outputs)).map_err(as_answer))
+        Some(outputs.map(|outputs| self.with_declared_shapes(outputs)).map_err(convert_run_error))
     }
 
     /// Like [`Self::infer_rows`], for rows whose types differ from those of the signature.
@@ -462,7 +465,7 @@ impl LocalModel {
                     |(request, rows): (&Arc<_>, _)| Ok(respond(&self.signature, request, &ran, Some(rows)));
                 requests.iter().zip(&ranges).map(one).collect()
             }
-            (Err(error), [_]) => vec![Err(as_answer(error))],
+            (Err(error), [_]) => vec![Err(convert_run_error(error))],
             // Each request runs alone, so that the one that caused the failure does not fail the others.
             _ => requests.iter().flat_map(|alone| self.run_together(std::slice::from_ref(alone))).collect(),
         }
@@ -484,7 +487,7 @@ impl LocalModel {
     }
 
     fn run_unsplit(&self, request: &Arc<CheckedRequest>) -> Result<RunOutput, InferError> {
-        self.run(std::slice::from_ref(request)).ok_or(InferError::Cancelled)?.map_err(as_answer)
+        self.run(std::slice::from_ref(request)).ok_or(InferError::Cancelled)?.map_err(convert_run_error)
     }
 
     /// Names the fields that the model has returned for rows of a table although its sample did not produce them.
@@ -513,7 +516,7 @@ impl LocalModel {
         let is_replaced = self.sessions.give_back(session);
         Some(match ran {
             // The scorer halves a refused run. A single row is not to blame, so it fails the job.
-            Err(error) if error.lacks_memory() => {
+            Err(error) if error.is_out_of_memory() => {
                 Err(if has_several_rows { RunError::Invalid(error.into_reason()) } else { error })
             }
             // Rows that raise any exception or end the process are found like those that the model refuses.
@@ -530,13 +533,13 @@ impl LocalModel {
 }
 
 /// Converts the error of a run. The model's own message may quote data, and is kept because there is only one user.
-fn as_answer(error: RunError) -> InferError {
+fn convert_run_error(error: RunError) -> InferError {
     let text = error.to_string();
     match error {
         RunError::Invalid(_) => InferError::RefusedByModel(text),
         RunError::WrongInput(_) | RunError::Declined(..) => InferError::InvalidArgument(text),
         RunError::Failed(_) | RunError::Outage(_) | RunError::Overloaded(_) => InferError::Internal(text),
-        RunError::Relayed(error, _) => as_answer(*error),
+        RunError::Relayed(error, _) => convert_run_error(*error),
         RunError::DeadlineExceeded => InferError::DeadlineExceeded(text),
     }
 }

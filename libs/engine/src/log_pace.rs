@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 #[derive(Debug)]
-pub struct Pace {
+pub struct LogRateLimiter {
     lines_max: u32,
     /// Start of the current one-second window.
     second: Instant,
@@ -11,7 +11,7 @@ pub struct Pace {
     left_out: u32,
 }
 
-impl Pace {
+impl LogRateLimiter {
     pub fn new(now: Instant, lines_max: u32) -> Self {
         Self { lines_max, second: now, lines: 0, left_out: 0 }
     }
@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn of_more_lines_than_a_second_may_have_the_number_is_told() {
         let begin = Instant::now();
-        let mut pace = Pace::new(begin, 200);
+        let mut pace = LogRateLimiter::new(begin, 200);
         assert!((0..200).all(|_| pace.admits(begin)));
         assert!((0..5).all(|_| !pace.admits(begin)));
         assert!(pace.admits(begin + Duration::from_secs(1)));

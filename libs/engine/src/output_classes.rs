@@ -150,7 +150,7 @@ pub(crate) fn add_declared(own: &mut [OutputClasses], path: &Path) -> Result<(),
 
 /// The entries that a version reports and stores: those with names or a pick. Beyond the limit, an entry keeps only its
 /// width and its picked class.
-pub fn to_keep(all: &[OutputClasses]) -> Vec<OutputClasses> {
+pub fn entries_to_store(all: &[OutputClasses]) -> Vec<OutputClasses> {
     let mut kept =
         Vec::from_iter(all.iter().filter(|it| it.pick.is_some() || !it.classes.is_empty()).cloned());
     let mut by_need = Vec::from_iter(&mut kept);

@@ -47,13 +47,13 @@ impl From<ort::Error> for RunError {
 /// The runtime's message about a failed operator has this text before the name of the operator, and the next
 /// one after it.
 const OPERATOR_FAILED: &str = "Non-zero status code returned while running ";
-const ITS_REASON: &str = "Status Message: ";
+const REASON_PREFIX: &str = "Status Message: ";
 /// Precedes the reason in the name of a node that fails on purpose. The Python client adds such nodes to a graph, to
 /// refuse values that the model's library does not accept.
 const GUARD_NAME: &str = "Name:'starling: ";
 /// Causes that are outside the request. If an operator fails for any other reason, its inputs caused the
 /// failure, because everything else in a model is the same in every run.
-const BEYOND_THE_REQUEST: [&str; 7] =
+const NON_REQUEST_CAUSES: [&str; 7] =
     ["terminate flag", "bad_alloc", "CUDA", "CUBLAS", "CUDNN", "cuDNN", "TensorRT EP"];
 /// The runtime's out-of-memory messages, each with the remedy. The first means the limit of a version's arena.
 const MEMORY_ERRORS: [(&str, &str); 4] = [
@@ -67,7 +67,7 @@ const MEMORY_ERRORS: [(&str, &str); 4] = [
 ];
 const FREE_MEMORY: &str =
     "lower the version's maxBatch (--max-batch), or on a GPU limit other versions by --gpu-memory";
-const LACKS_MEMORY: &str = "ONNX Runtime is out of memory";
+const OUT_OF_MEMORY: &str = "ONNX Runtime is out of memory";
 
 impl RunError {
     pub fn into_reason(self) -> Reason {
@@ -99,15 +99,15 @@ impl RunError {
     }
 
     /// Whether ONNX Runtime had too little memory for the run, so that fewer rows may succeed.
-    pub(crate) fn lacks_memory(&self) -> bool {
-        matches!(self, Self::Failed(reason) if reason.to_string().contains(LACKS_MEMORY))
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        matches!(self, Self::Failed(reason) if reason.to_string().contains(OUT_OF_MEMORY))
     }
 
     fn from_runtime(code: ErrorCode, text: &str) -> Self {
         let error = Self::by_operator(code, text);
         match MEMORY_ERRORS.iter().find(|(words, _)| text.contains(words)) {
             Some((_, remedy)) => {
-                Self::Failed(Reason::quoting(LACKS_MEMORY, error).map(|text| format!("{text}; {remedy}")))
+                Self::Failed(Reason::quoting(OUT_OF_MEMORY, error).map(|text| format!("{text}; {remedy}")))
             }
             None => error,
         }
@@ -117,7 +117,7 @@ impl RunError {
         // If operators are nested, the innermost one has failed.
         let operator = text.rsplit_once(OPERATOR_FAILED).map(|(_, operator)| operator);
         let reason = |text| Reason::quoting("ONNX Runtime has reported an error", readable(text));
-        let Some((operator, explanation)) = operator.and_then(|operator| operator.split_once(ITS_REASON))
+        let Some((operator, explanation)) = operator.and_then(|operator| operator.split_once(REASON_PREFIX))
         else {
             return match code {
                 ErrorCode::InvalidArgument => Self::Invalid(reason(text)),
@@ -128,7 +128,7 @@ impl RunError {
         let operator = operator.split_whitespace().next().unwrap_or("?");
         let quoted = Reason::quoting("an operator has failed", readable(explanation));
         let quoted = quoted.map(|text| format!("{text} (operator {operator})"));
-        if BEYOND_THE_REQUEST.iter().any(|cause| explanation.contains(cause)) {
+        if NON_REQUEST_CAUSES.iter().any(|cause| explanation.contains(cause)) {
             return Self::Failed(quoted);
         }
         Self::Invalid(guard.map_or(quoted, Reason::from))
@@ -242,17 +242,20 @@ mod tests {
         let error = |cause: &str| {
             RunError::from_runtime(
                 ErrorCode::InvalidArgument,
-                &format!("{OPERATOR_FAILED}Conv node. {ITS_REASON}{cause}"),
+                &format!("{OPERATOR_FAILED}Conv node. {REASON_PREFIX}{cause}"),
             )
         };
         for cause in
             ["Available memory of 0 is smaller than requested bytes of 256", "CUDA failure 2: out of memory"]
         {
-            assert!(error(cause).lacks_memory(), "{cause}");
+            assert!(error(cause).is_out_of_memory(), "{cause}");
             assert!(error(cause).into_reason().to_string().contains("--gpu-memory"), "{cause}");
         }
         for cause in ["cuDNN is unavailable", "TensorRT EP failed to create an engine"] {
-            assert!(matches!(error(cause), RunError::Failed(_)) && !error(cause).lacks_memory(), "{cause}");
+            assert!(
+                matches!(error(cause), RunError::Failed(_)) && !error(cause).is_out_of_memory(),
+                "{cause}"
+            );
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::gpu::tensorrt::{EnginePlan, RunRows};
 use crate::native::onnx::ENSEMBLE;
 use crate::onnx::onnx_messages::has_operator;
 use crate::process_groups::ProcessGroups;
-use crate::python::{ExportOrder, OpenError, Starting};
+use crate::python::{ExportInstructions, OpenError, StartingProcess};
 use crate::remote::RemoteServices;
 use crate::session_options::SessionOptions;
 use crate::text::StepOptions;
@@ -208,7 +208,7 @@ impl EngineContext {
 
     /// Returns a context for further sessions of the model that `first` has opened, and of no other. A Python model
     /// is then not exported and checked again: they share its compiled form, or stay in Python.
-    pub fn like(&self, first: &ModelSession) -> Self {
+    pub fn for_same_model(&self, first: &ModelSession) -> Self {
         Self { compilation: first.compilation().map(Arc::new), ..self.clone() }
     }
 
@@ -235,7 +235,7 @@ impl EngineContext {
         Self { gpu_options: Some(Arc::new(options)), ..self.clone() }
     }
 
-    /// The plan of the Python model that this context opens, if it was compiled. See [`Self::like`].
+    /// The plan of the Python model that this context opens, if it was compiled. See [`Self::for_same_model`].
     pub(crate) fn plan_file(&self) -> Option<&[u8]> {
         self.compilation.as_ref()?.compiled.as_ref()?.plan_file()
     }
@@ -273,11 +273,11 @@ impl EngineContext {
             return Ok(());
         }
         // Before an export, the process stops in the model's environment until it is told to load.
-        Starting::begin(
+        StartingProcess::begin(
             self,
             path,
             &SessionOptions::INSPECTION,
-            ExportOrder { exports_plan: true, tracing: None },
+            ExportInstructions { exports_plan: true, tracing: None },
         )
         .map(drop)
         .map_err(OpenError::into_reason)

@@ -17,14 +17,14 @@ use super::devices::{Device, DeviceLimits};
 use super::gpu::gpu_context::GpuContext;
 use super::gpu::gpu_options::GpuOptions;
 use super::gpu::tensorrt::EnginePlan;
-use super::native::compiled::{self, Opened};
+use super::native::compiled::{self, OpenedEngine};
 use super::native::{self, TreeSession};
 use super::onnx::onnx_session::{OnnxSession, without_path};
 use super::onnx::output_kind::OutputKind;
 use super::output_classes::{self, OwnOutput};
 use super::output_map::{self, OUTPUT_MAP_SINCE, OutputMap};
 use super::python::PythonSession;
-use super::remote::{CallTerms, DeclaredInputs, RemoteAnswer, RemoteLink, RemoteSession};
+use super::remote::{CallMetadata, DeclaredInputs, RemoteLink, RemoteResponse, RemoteSession};
 use super::run_error::RunError;
 use super::run_stop::RunStop;
 use super::session_options::SessionOptions;
@@ -43,7 +43,7 @@ pub struct RunOutput {
     /// its sample did not produce, as BYTES.
     pub extras: Vec<(String, OutputColumn)>,
     /// Replaces `columns` if the caller gets a service's response as it is.
-    pub relayed: Option<Box<RemoteAnswer>>,
+    pub relayed: Option<Box<RemoteResponse>>,
     pub started: Instant,
     pub ended: Instant,
 }
@@ -250,7 +250,12 @@ impl ModelSession {
                 let mut session = OnnxSession::open(runtime, path, options)?;
                 let is_on_cpu = options.device == Device::Cpu;
                 let trees = is_on_cpu.then(|| {
-                    native::onnx::take_over(&mut session, path, options.threads, runtime.has_tree_engine)
+                    native::onnx::try_native_session(
+                        &mut session,
+                        path,
+                        options.threads,
+                        runtime.has_tree_engine,
+                    )
                 });
                 Ok(match trees.flatten().transpose() {
                     Ok(Some(trees)) => with_trees(trees),
@@ -278,8 +283,8 @@ impl ModelSession {
                 };
                 let opened = compiled::open(runtime, path, options);
                 Ok(match opened.map_err(|reason| LoadError::Code(reason.map(with_note)))? {
-                    Opened::Native(session) => with_trees(session),
-                    Opened::Python(session, reason) => {
+                    OpenedEngine::Native(session) => with_trees(session),
+                    OpenedEngine::Python(session, reason) => {
                         let note = reason.map(|reason| instead("Python", TreeError::Unsupported(reason)));
                         let trained = session.description.trained_note();
                         let note = note.or_else(|| (!trained.is_empty()).then(|| "Python".to_owned()));
@@ -446,7 +451,7 @@ impl ModelSession {
     }
 
     /// Specifies what the next run of a remote version passes on to its service.
-    pub fn set_terms(&mut self, terms: impl FnOnce() -> CallTerms) {
+    pub fn set_call_metadata(&mut self, terms: impl FnOnce() -> CallMetadata) {
         if let Engine::Remote(session) = &mut self.engine {
             session.terms = terms();
         }

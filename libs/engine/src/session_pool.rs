@@ -16,7 +16,7 @@ use crate::EngineContext;
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of processes that may crash in a row. To find a row that crashes them, each half of its run
 /// is tried.
-const LOST_IN_A_ROW_MAX: u32 = 20;
+const CONSECUTIVE_CRASHES_MAX: u32 = 20;
 
 pub(super) struct SessionPool {
     sessions: Mutex<Sessions>,
@@ -32,7 +32,7 @@ struct Sessions {
     loading: usize,
     /// Maximum number of processes at the same time.
     processes_max: usize,
-    lost_in_a_row: u32,
+    consecutive_crashes: u32,
     is_stopped: bool,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Processes {
     pub options: SessionOptions,
     pub count_max: usize,
     /// Time before which no second process is started.
-    pub one_until: Instant,
+    pub single_process_until: Instant,
 }
 
 impl SessionPool {
@@ -53,7 +53,7 @@ impl SessionPool {
             busy: 0,
             loading: 0,
             processes_max: processes.as_ref().map_or(0, |processes| processes.count_max),
-            lost_in_a_row: 0,
+            consecutive_crashes: 0,
             is_stopped: false,
         };
         Self { sessions: Mutex::new(sessions), returned: Condvar::new(), processes }
@@ -70,7 +70,8 @@ impl SessionPool {
             }
             let now = Instant::now();
             let processes = self.processes.as_ref();
-            let processes = processes.filter(|processes| sessions.allow_another(now >= processes.one_until));
+            let processes =
+                processes.filter(|processes| sessions.allow_another(now >= processes.single_process_until));
             let Some(processes) = processes else {
                 self.returned.wait(&mut sessions);
                 continue;
@@ -96,9 +97,10 @@ impl SessionPool {
         let session = Some(session).filter(|session| session.loss().is_none());
         let mut sessions = self.sessions.lock();
         sessions.busy -= 1;
-        sessions.lost_in_a_row = if session.is_some() { 0 } else { sessions.lost_in_a_row + 1 };
-        let is_replaced =
-            session.is_none() && !sessions.is_stopped && sessions.lost_in_a_row <= LOST_IN_A_ROW_MAX;
+        sessions.consecutive_crashes = if session.is_some() { 0 } else { sessions.consecutive_crashes + 1 };
+        let is_replaced = session.is_none()
+            && !sessions.is_stopped
+            && sessions.consecutive_crashes <= CONSECUTIVE_CRASHES_MAX;
         sessions.idle.extend(session);
         self.returned.notify_all();
         is_replaced
@@ -164,7 +166,7 @@ mod tests {
                 busy,
                 loading,
                 processes_max: 3,
-                lost_in_a_row: 0,
+                consecutive_crashes: 0,
                 is_stopped: false,
             };
             assert_eq!(sessions.allow_another(is_worth_it), expected, "{busy} {loading} {is_worth_it}");

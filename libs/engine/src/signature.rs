@@ -127,7 +127,7 @@ pub(crate) fn read(
     let needs_python = ModelKind::new(path).is_ok_and(ModelKind::needs_python);
     if session.loss().is_some() {
         // The trial took too long, and has ended the process.
-        session = ModelSession::open(&runtime.like(&session), path, &options)?;
+        session = ModelSession::open(&runtime.for_same_model(&session), path, &options)?;
     }
     let mut signature = complete(declared, session.output_kinds(), &finding);
     let unused_code = bundle::unused_code(path).map(str::to_owned);
@@ -145,7 +145,7 @@ pub(crate) fn read(
         let is_refuted = finding.influence == RowInfluence::Gross;
         let is_trusted = session.has_independent_rows() && !is_refuted;
         let influence = if is_trusted { RowInfluence::Absent } else { finding.influence };
-        let (batchable, notice) = influence.lets_requests_share_runs(settings);
+        let (batchable, notice) = influence.batching_verdict(settings);
         signature.batchable = batchable;
         let undeclared =
             if is_refuted { None } else { declared_batching::notice(session.may_mix_rows(), settings) };
@@ -154,7 +154,7 @@ pub(crate) fn read(
     golden::try_on(runtime, &mut session, &signature, path)?;
     if runtime.registered().is_none() {
         if session.is_compiled() || session.has_process() {
-            native::check_load_is_sound(path, &signature)?;
+            native::check_native_load(path, &signature)?;
         }
         let gpu_options = GpuOptions::read(path)?;
         notices.push(gpu_options.check_shapes(&signature, settings)?);
@@ -258,7 +258,8 @@ pub(crate) fn inspection_options(
     }
     let devices =
         devices::choose(runtime.devices_for(ModelKind::Python), settings.device).unwrap_or_default();
-    let allowed = GpuOptions::read(path).and_then(|options| options.among(devices)).unwrap_or_default();
+    let allowed =
+        GpuOptions::read(path).and_then(|options| options.allowed_devices(devices)).unwrap_or_default();
     let device = allowed.first().copied().unwrap_or(Device::Cpu);
     let threads = settings.threads.max(1) as usize;
     let max_memory_bytes = settings.max_memory_bytes;
@@ -301,12 +302,12 @@ pub(crate) fn take_any_number_of_rows(inputs: &[Outlet]) -> bool {
         ValueType::Tensor { shape, .. } => shape.first().is_some_and(|length| *length < 0),
         _ => false,
     };
-    !inputs.is_empty() && inputs.iter().all(is_open) && one_symbol(inputs)
+    !inputs.is_empty() && inputs.iter().all(is_open) && share_batch_axis(inputs)
 }
 
 /// Whether outputs are declared with one row, while the rest of the declaration allows many. Some exporters
 /// of tree ensembles write this, although the model gives a prediction for each row.
-pub(crate) fn declares_one_answer(session: &ModelSession) -> bool {
+pub(crate) fn declares_one_output_row(session: &ModelSession) -> bool {
     let declared = session.declared();
     let mut outputs = declared.outputs.iter().map(|spec| spec.shape.first());
     let is_sequence = |kind: &OutputKind| matches!(kind, OutputKind::Sequence(_));
@@ -344,7 +345,7 @@ fn tensor_spec(name: &str, value_type: &ValueType) -> Result<TensorSpec, String>
 }
 
 /// Whether the first axes of all inputs may be one batch. Axes with different names are not.
-fn one_symbol(inputs: &[Outlet]) -> bool {
+fn share_batch_axis(inputs: &[Outlet]) -> bool {
     let mut symbols = inputs.iter().filter_map(|input| match input.dtype() {
         ValueType::Tensor { dimension_symbols, .. } => dimension_symbols.first(),
         _ => None,

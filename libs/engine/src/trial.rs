@@ -12,7 +12,7 @@ use crate::time_limit::with_time_limit;
 
 /// Longest time of a trial. Results that are missing by then count as unknown.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
-const MADE_UP_ROWS: usize = 2;
+const SYNTHETIC_ROWS: usize = 2;
 const LARGE_ROWS: usize = 2;
 /// Longest time of a trial with large numbers. It is shorter, because a model may take a number for a size or
 /// a count of steps, and then runs for long.
@@ -31,7 +31,7 @@ pub(crate) fn run(
     samples: &[Arc<CheckedRequest>],
     large_numbers_allowed: bool,
 ) -> TrialResult {
-    let made_up = try_rows(session, MADE_UP_ROWS, |session, rows| {
+    let made_up = try_rows(session, SYNTHETIC_ROWS, |session, rows| {
         session.fill_with_samples(rows.iter().copied());
     });
     let made_up = match made_up.influence {

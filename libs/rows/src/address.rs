@@ -43,14 +43,17 @@ impl TableKind {
     }
 
     /// Whether a file with this name in that folder marks a table.
-    fn is_sign(self, name: &str) -> bool {
+    fn is_marker_file(self, name: &str) -> bool {
         self != Self::Iceberg || [".metadata.json", "-m0.avro"].iter().any(|it| name.contains(it))
     }
 
     fn is_at(self, root: &Path) -> bool {
         let Ok(entries) = fs::read_dir(root.join(self.folder())) else { return false };
         self == Self::Delta
-            || entries.flatten().take(LISTED_MAX).any(|it| self.is_sign(&it.file_name().to_string_lossy()))
+            || entries
+                .flatten()
+                .take(LISTED_MAX)
+                .any(|it| self.is_marker_file(&it.file_name().to_string_lossy()))
     }
 
     /// A denied listing means that no table is there.
@@ -62,7 +65,7 @@ impl TableKind {
         while let Some(found) = listed.next().await {
             match found {
                 // The marker of an empty folder does not count.
-                Ok(found) if found.location != folder && self.is_sign(found.location.as_ref()) => {
+                Ok(found) if found.location != folder && self.is_marker_file(found.location.as_ref()) => {
                     return Ok(true);
                 }
                 Ok(_) => {}

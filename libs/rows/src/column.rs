@@ -19,7 +19,7 @@ const IMAGE_FILES: &str = "image_files";
 
 /// Facts that decide whether a column may feed an input.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Traits {
+pub(crate) struct ColumnTraits {
     /// A value that is not a number, in a column that may hold numbers. Empty if the column has no values.
     pub odd_value: Option<String>,
     /// A number that can be read in two ways, such as `12.500`, if nothing in the files shows which is
@@ -31,7 +31,7 @@ pub(crate) struct Traits {
     pub has_open_order: bool,
 }
 
-impl Traits {
+impl ColumnTraits {
     pub(crate) fn new(field: &Field) -> Self {
         let get = |key: &str| field.metadata().get(key).cloned();
         Self {
@@ -42,7 +42,7 @@ impl Traits {
         }
     }
 
-    pub(crate) fn put_on(self, field: &Field) -> Field {
+    pub(crate) fn attach_to(self, field: &Field) -> Field {
         let order = self.has_open_order.then(String::new);
         let all = [
             (ODD_VALUE, self.odd_value),
@@ -56,7 +56,7 @@ impl Traits {
     }
 
     /// Removes the traits from the field: they describe the files that were read, not the output.
-    pub(crate) fn take_off(field: &Field) -> Field {
+    pub(crate) fn detach_from(field: &Field) -> Field {
         let mut metadata = field.metadata().clone();
         metadata.retain(|key, _| {
             ![ODD_VALUE, UNCLEAR_VALUE, ABSENT_IN, HAS_OPEN_ORDER, ONLY_DECLARED].contains(&key.as_str())

@@ -18,10 +18,10 @@ use crate::scoring::RowReceiver;
 use crate::sink::as_json;
 
 /// Prefixes for the output names of the first and the second model.
-const ONE: &str = "one_";
-const OTHER: &str = "other_";
+const FIRST_PREFIX: &str = "one_";
+const SECOND_PREFIX: &str = "other_";
 /// Suffix for the name of an input that only the second model of a pair gets.
-const OF_OTHER: &str = " of the second version";
+const SECOND_INPUT_SUFFIX: &str = " of the second version";
 /// Smaller differences are rounding, which depends on the batch size.
 const TOLERANCE: f64 = 1e-5;
 /// Maximum number of rows that are listed by name.
@@ -41,7 +41,7 @@ pub struct ModelPair {
 
 /// The name that a model has for an input of [`ModelPair::separate`].
 pub(crate) fn own_input_name(name: &str) -> &str {
-    name.strip_suffix(OF_OTHER).unwrap_or(name)
+    name.strip_suffix(SECOND_INPUT_SUFFIX).unwrap_or(name)
 }
 
 impl ModelPair {
@@ -62,7 +62,7 @@ impl ModelPair {
             if input.name == PARAMETERS_INPUT {
                 (!by_name(&one).contains_key(PARAMETERS_INPUT)).then(|| input.clone())
             } else {
-                Some(ColumnSpec { name: format!("{}{OF_OTHER}", input.name), ..input.clone() })
+                Some(ColumnSpec { name: format!("{}{SECOND_INPUT_SUFFIX}", input.name), ..input.clone() })
             }
         });
         let inputs = one.inputs().iter().cloned().chain(of_other).collect();
@@ -134,7 +134,7 @@ fn outputs_of(one: &Model, other: &Model) -> Vec<ColumnSpec> {
         let named = |spec: &ColumnSpec| ColumnSpec { name: format!("{prefix}{}", spec.name), ..spec.clone() };
         model.outputs().iter().map(named).collect::<Vec<_>>()
     };
-    [named(one, ONE), named(other, OTHER)].concat()
+    [named(one, FIRST_PREFIX), named(other, SECOND_PREFIX)].concat()
 }
 
 fn by_name(model: &Model) -> HashMap<&str, &ColumnSpec> {
@@ -190,8 +190,9 @@ impl RowModel for ModelPair {
             };
             model.run(inputs.iter().filter_map(own).collect())
         };
-        let suffix = if self.is_separate { OF_OTHER } else { "" };
-        Ok([named(run(&self.one, "")?, ONE), named(run(&self.other, suffix)?, OTHER)].concat())
+        let suffix = if self.is_separate { SECOND_INPUT_SUFFIX } else { "" };
+        Ok([named(run(&self.one, "")?, FIRST_PREFIX), named(run(&self.other, suffix)?, SECOND_PREFIX)]
+            .concat())
     }
 }
 
@@ -222,10 +223,10 @@ impl RowReceiver for Differences {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         let mut by_row = vec![0.0_f64; rows.num_rows()];
         for field in rows.schema_ref().fields() {
-            let Some(name) = field.name().strip_prefix(ONE) else { continue };
+            let Some(name) = field.name().strip_prefix(FIRST_PREFIX) else { continue };
             let totals = self.outputs.entry(name.to_owned()).or_default();
             let one = rows.column_by_name(field.name());
-            let other = rows.column_by_name(&format!("{OTHER}{name}"));
+            let other = rows.column_by_name(&format!("{SECOND_PREFIX}{name}"));
             let differences = match one.zip(other) {
                 Some((one, other)) => differences(one, other)?,
                 // Only one of the models has this output.

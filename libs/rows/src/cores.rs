@@ -17,7 +17,7 @@ pub(crate) fn count() -> usize {
 
 /// Applies `work` to each item, on as many threads as there are cores. The results keep the order of the
 /// items.
-pub(crate) fn on_all<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+pub(crate) fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let threads = count().min(items.len());
     let items = Mutex::new(items.into_iter().enumerate());
     let work_on_some = || {
@@ -46,8 +46,8 @@ mod tests {
 
     #[test]
     fn results_have_the_order_of_the_items() {
-        let doubled = on_all((0..1_000).collect(), |number: u32| number * 2);
+        let doubled = parallel_map((0..1_000).collect(), |number: u32| number * 2);
         assert_eq!(doubled, (0..1_000).map(|number| number * 2).collect::<Vec<_>>());
-        assert!(on_all(Vec::<u32>::new(), |number| number).is_empty());
+        assert!(parallel_map(Vec::<u32>::new(), |number| number).is_empty());
     }
 }

@@ -28,7 +28,7 @@ use crate::source::{Selection, Source};
 const ELEMENTS_MAX: usize = 256;
 /// Maximum number of categories of a feature. A column with more holds identifiers, which are new in every
 /// file.
-const WORDS_MAX: usize = 1_000;
+const CATEGORIES_MAX: usize = 1_000;
 const LONG_TEXTS: &str = "(long texts)";
 
 /// A column, or one element of its lists.
@@ -70,7 +70,7 @@ pub async fn read_baseline(paths: &[String], declared: &DeclaredColumns) -> Resu
     for_each_column(paths, |name, column| survey.add(name, column)).await?;
     let kinds = survey.kinds(declared, &[])?;
     for_each_column(paths, |name, column| features.add(name, column, kinds.get(name))).await?;
-    features.settle();
+    features.finish_baseline();
     Ok(features)
 }
 
@@ -182,7 +182,7 @@ impl FeatureSet {
         if let ColumnValues::Categories(words) = &mut feature.values {
             for text in present() {
                 let word = match text {
-                    _ if words.len() <= WORDS_MAX => text,
+                    _ if words.len() <= CATEGORIES_MAX => text,
                     _ if !self.is_current => break,
                     // No baseline has such a long string as a category.
                     _ if text.len() > CATEGORY_BYTES_MAX => LONG_TEXTS,
@@ -195,12 +195,15 @@ impl FeatureSet {
     }
 
     /// Makes the decisions that need all rows of a baseline.
-    fn settle(&mut self) {
-        self.by_name.values_mut().flat_map(|feature| &mut feature.measured).for_each(Measured::settle_files);
-        let is_identifier = |values: &ColumnValues| matches!(values, ColumnValues::Categories(words) if words.len() > WORDS_MAX);
+    fn finish_baseline(&mut self) {
+        self.by_name
+            .values_mut()
+            .flat_map(|feature| &mut feature.measured)
+            .for_each(Measured::finish_file_baseline);
+        let is_identifier = |values: &ColumnValues| matches!(values, ColumnValues::Categories(words) if words.len() > CATEGORIES_MAX);
         for (name, _) in self.by_name.extract_if(.., |_, feature| is_identifier(&feature.values)) {
             let reason =
-                format!("it has more than {WORDS_MAX} distinct values, so it looks like an identifier");
+                format!("it has more than {CATEGORIES_MAX} distinct values, so it looks like an identifier");
             self.left_out.insert(name, reason);
         }
     }
@@ -238,7 +241,7 @@ mod tests {
         {
             features.add(name, &column, None).unwrap();
         }
-        features.settle();
+        features.finish_baseline();
         let left_out = [
             ("customer", "it has more than 1000 distinct values, so it looks like an identifier"),
             ("pixels", "only the first 256 elements of its lists are compared"),
@@ -292,7 +295,7 @@ mod tests {
         let bitmaps = Vec::from_iter((60 * seed..60 * seed + 60).map(bitmap));
         let mut features = FeatureSet::default();
         features.add("x", &files::facts(bitmaps.iter().map(|it| Some(&it[..]))).unwrap(), None).unwrap();
-        features.settle();
+        features.finish_baseline();
         features
     }
 

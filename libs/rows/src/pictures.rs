@@ -38,13 +38,16 @@ impl Picture {
         let _guard = ONE_AT_A_TIME.lock();
         catch_unwind(|| {
             let Decoded { size, values, exif } = decode(format, file)?;
-            Some(Self::reduced(size, &values)?.turned(exif.as_deref().and_then(orientation).unwrap_or(1)))
+            Some(
+                Self::reduced(size, &values)?
+                    .apply_orientation(exif.as_deref().and_then(orientation).unwrap_or(1)),
+            )
         })
         .ok()?
     }
 
     /// Applies one of the eight orientations of EXIF, as browsers do.
-    fn turned(self, orientation: u16) -> Self {
+    fn apply_orientation(self, orientation: u16) -> Self {
         let (width, height) = self.thumbnail_size;
         let is_swapped = (5..=8).contains(&orientation);
         let is_from_right = [2, 3, 7, 8].contains(&orientation);

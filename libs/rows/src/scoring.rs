@@ -84,7 +84,7 @@ pub async fn score(
         }
     });
     let (sender, mut answers) = mpsc::channel(BATCHES_AHEAD);
-    tasks.spawn(answer_all(Arc::clone(&scorer), threads, batches, sender));
+    tasks.spawn(score_batches(Arc::clone(&scorer), threads, batches, sender));
     let mut is_empty = true;
     while let Some(rows) = answers.recv().await {
         if let Some(rows) = rows? {
@@ -98,26 +98,26 @@ pub async fn score(
     }
     if is_empty {
         // An empty batch shows readers of the output which columns it has.
-        receiver.receive(scorer.answer_to_nothing(columns)?).await?;
+        receiver.receive(scorer.empty_output_batch(columns)?).await?;
     }
     Ok(())
 }
 
-type Answered = Result<Option<RecordBatch>, RowsError>;
+type ScoredBatchResult = Result<Option<RecordBatch>, RowsError>;
 
 /// Sends the predictions for the batches in their order.
-async fn answer_all(
+async fn score_batches(
     scorer: Arc<RowScorer>,
     threads: usize,
     mut batches: mpsc::Receiver<Result<LocatedBatch, RowsError>>,
-    answers: mpsc::Sender<Answered>,
+    answers: mpsc::Sender<ScoredBatchResult>,
 ) {
     let batches = futures::stream::poll_fn(move |context| batches.poll_recv(context));
     let answered = batches.map(move |batch| {
         let scorer = Arc::clone(&scorer);
         async move {
             let batch = batch?;
-            let answered = tokio::task::spawn_blocking(move || scorer.answer(&batch)).await;
+            let answered = tokio::task::spawn_blocking(move || scorer.score_batch(&batch)).await;
             answered.unwrap_or_else(|error| Err(RowsError::Model(error.to_string())))
         }
     });
@@ -152,7 +152,7 @@ impl RowScorer {
     }
 
     /// Scores a batch; `None` if none of its rows could be scored. Blocks the thread.
-    pub(crate) fn answer(&self, batch: &LocatedBatch) -> Result<Option<RecordBatch>, RowsError> {
+    pub(crate) fn score_batch(&self, batch: &LocatedBatch) -> Result<Option<RecordBatch>, RowsError> {
         // Indexes of the rows that are not rejected.
         let mut remaining: Vec<u32> = (0..batch.len() as u32).collect();
         let mut current = batch.fed()?;
@@ -185,7 +185,7 @@ impl RowScorer {
         let tensors = |from: usize, count: usize| -> Vec<Tensor> {
             converted.iter().map(|values| values.tensor(from..from + count)).collect()
         };
-        let mut answers = Answers::new(&self.mapping.kept, self.lists());
+        let mut answers = PredictionCollector::new(&self.mapping.kept, self.lists());
         let mut answered = Vec::with_capacity(remaining.len());
         let mut begin = 0;
         let mut end = 0;
@@ -245,7 +245,7 @@ impl RowScorer {
     }
 
     /// Scores the rows of one request in a single run, and returns the predictions alone. Blocks the thread.
-    pub(crate) fn answer_request(
+    pub(crate) fn score_request(
         &self,
         rows: &RecordBatch,
     ) -> Result<Result<RecordBatch, RequestFailure>, RowsError> {
@@ -307,7 +307,7 @@ impl RowScorer {
             Err(RunFailure::Rows(reason)) => return refused(reason),
             Err(RunFailure::Model(reason)) => return Err(RowsError::Model(reason)),
         };
-        let mut answers = Answers::new(&self.mapping.kept, self.lists());
+        let mut answers = PredictionCollector::new(&self.mapping.kept, self.lists());
         answers.add(&outputs, count)?;
         answers.with_columns(RecordBatch::new_empty(Arc::new(Schema::empty()))).map(Ok)
     }
@@ -324,7 +324,7 @@ impl RowScorer {
     }
 
     /// Builds a batch without rows that has the columns of the output.
-    fn answer_to_nothing(&self, kept: Vec<FieldRef>) -> Result<RecordBatch, RowsError> {
+    fn empty_output_batch(&self, kept: Vec<FieldRef>) -> Result<RecordBatch, RowsError> {
         let kept = RecordBatch::new_empty(Arc::new(Schema::new(kept)));
         let output = |spec: &ColumnSpec| Tensor {
             name: spec.name.clone(),
@@ -334,7 +334,7 @@ impl RowScorer {
             classes: None,
         };
         let outputs: Vec<Tensor> = self.model.outputs().iter().map(output).collect();
-        let mut answers = Answers::new(&self.mapping.kept, self.lists());
+        let mut answers = PredictionCollector::new(&self.mapping.kept, self.lists());
         answers.add(&outputs, 0)?;
         answers.with_columns(kept)
     }
@@ -375,14 +375,14 @@ fn for_each_row(output: Tensor, rows: usize) -> Tensor {
 }
 
 /// Collects the predictions of several runs.
-struct Answers<'a> {
+struct PredictionCollector<'a> {
     kept: &'a [String],
     lists: Vec<String>,
     fields: Vec<FieldRef>,
     columns: Vec<Vec<ArrayRef>>,
 }
 
-impl<'a> Answers<'a> {
+impl<'a> PredictionCollector<'a> {
     fn new(kept: &'a [String], lists: Vec<String>) -> Self {
         Self { kept, lists, fields: Vec::new(), columns: Vec::new() }
     }

@@ -440,7 +440,7 @@ impl Folder {
     /// Removes the folder with all its files.
     pub(crate) async fn remove_folder(&self, name: &str) -> Result<(), RowsError> {
         match &self.local {
-            None => self.remove(self.below(name).await?).await,
+            None => self.remove(self.list_recursive(name).await?).await,
             Some(folder) => match fs::remove_dir_all(folder.join(name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.error(name, &error)),
                 _ => Ok(()),
@@ -449,7 +449,7 @@ impl Folder {
     }
 
     /// Names of all files below a folder, at any depth.
-    pub(crate) async fn below(&self, name: &str) -> Result<Vec<String>, RowsError> {
+    pub(crate) async fn list_recursive(&self, name: &str) -> Result<Vec<String>, RowsError> {
         let found = self.store.list(Some(&path_of(name)));
         let names = found.map_ok(|found| found.location.to_string()).try_collect::<Vec<_>>().await;
         let mut names = names.map_err(|error| self.error(name, &error))?;
@@ -458,7 +458,7 @@ impl Folder {
     }
 
     /// Files that readers of the folder would treat as data.
-    pub(crate) async fn answers(&self) -> Result<Vec<String>, RowsError> {
+    pub(crate) async fn data_files(&self) -> Result<Vec<String>, RowsError> {
         let found = self.store.list_with_delimiter(None).await.map_err(|error| self.error("", &error))?;
         let names = found.objects.into_iter().map(|found| found.location.to_string());
         // The console of S3 marks a new folder with an empty object, whose name is that of the folder.
@@ -522,7 +522,7 @@ impl Folder {
     }
 
     /// Syncs the folder, so that renamed files survive a loss of power.
-    pub(crate) fn settle(&self) -> Result<(), RowsError> {
+    pub(crate) fn sync_folder(&self) -> Result<(), RowsError> {
         let Some(folder) = &self.local else { return Ok(()) };
         File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| self.error("", &error))
     }
@@ -619,7 +619,7 @@ mod tests {
             store: Arc::new(PrefixStore::new(bucket_of_marks(), "scores")),
             local: None,
         };
-        assert_eq!(folder.answers().await.unwrap(), Vec::<String>::new());
+        assert_eq!(folder.data_files().await.unwrap(), Vec::<String>::new());
         assert!(!folder.is_table().await.unwrap());
     }
 

@@ -47,7 +47,7 @@ impl ColumnType {
     fn from_one(text: &str) -> Self {
         if boolean(text).is_some() {
             Self::Boolean
-        } else if is_name_in_digits(text) {
+        } else if is_numeric_identifier(text) {
             Self::Text
         } else if integer(text).is_some() {
             Self::Integer
@@ -128,7 +128,7 @@ pub(crate) fn typed(column: &StringArray, kind: ColumnType) -> (ArrayRef, Vec<(u
 pub(crate) fn is_missing(text: &str) -> bool {
     // Most values are numbers, which this check detects quickly.
     let is_number = text.as_bytes().first().is_some_and(|byte| byte.is_ascii_digit() || *byte == b'-');
-    !is_number && starling_tensors::missing::is_word_for_missing(text)
+    !is_number && starling_tensors::missing::is_missing_marker(text)
 }
 
 pub(crate) fn boolean(text: &str) -> Option<bool> {
@@ -149,7 +149,7 @@ pub(crate) fn number(text: &str) -> Option<f64> {
 
 /// Whether the digits are an identifier, such as a postcode or an account. As a number, it would lose leading
 /// zeros or digits.
-pub(crate) fn is_name_in_digits(text: &str) -> bool {
+pub(crate) fn is_numeric_identifier(text: &str) -> bool {
     has_leading_zeros(text) || is_too_long(text)
 }
 

@@ -6,7 +6,7 @@ use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::json::writer::{Encoder, EncoderFactory, EncoderOptions, NullableEncoder};
 
 use crate::column::written_as;
-use crate::typing::{ColumnType, boolean, is_missing, is_name_in_digits};
+use crate::typing::{ColumnType, boolean, is_missing, is_numeric_identifier};
 
 #[derive(Debug)]
 pub(crate) struct WrittenNumbers;
@@ -55,7 +55,7 @@ fn in_json(text: &str, kind: ColumnType) -> Option<String> {
         return Some(text.to_owned());
     }
     // `.5` can only be a number, but `+49301234567` may be a telephone number.
-    let is_identifier = text.starts_with('+') || is_name_in_digits(text);
+    let is_identifier = text.starts_with('+') || is_numeric_identifier(text);
     if is_identifier {
         return None;
     }

@@ -25,9 +25,9 @@ const KS_DISTANCE_THRESHOLD: f64 = 0.05;
 /// The distance from which the mean vectors of embeddings have drifted.
 const MEAN_DISTANCE_THRESHOLD: f64 = 0.03;
 /// A column with at most this many distinct numbers is treated as categorical.
-const WORDS_MAX: usize = 5;
+const CATEGORICAL_VALUES_MAX: usize = 5;
 /// An alarm is reported only if chance alone would raise it less than once in this many evaluations.
-const LOOKS_PER_FALSE_ALARM: f64 = 1_000.0;
+const CHECKS_PER_FALSE_ALARM: f64 = 1_000.0;
 /// Categories with a smaller expected count are counted together, since they carry little evidence on their
 /// own.
 const EXPECTED_MIN: f64 = 5.0;
@@ -84,7 +84,7 @@ pub struct Drift {
 impl Drift {
     /// Whether to report the drift, if this number of columns is checked repeatedly.
     pub fn is_alarming(&self, columns: usize) -> bool {
-        self.has_drifted && self.p_value * columns as f64 * LOOKS_PER_FALSE_ALARM < 1.0
+        self.has_drifted && self.p_value * columns as f64 * CHECKS_PER_FALSE_ALARM < 1.0
     }
 }
 
@@ -93,7 +93,7 @@ impl DriftMethod {
         matches!(self, Self::KolmogorovSmirnov | Self::ChiSquared)
     }
 
-    fn found(self, score: f64, p_value: f64) -> Drift {
+    fn drift_result(self, score: f64, p_value: f64) -> Drift {
         let threshold = match self {
             Self::KolmogorovSmirnov | Self::ChiSquared => SIGNIFICANCE_LEVEL,
             Self::KolmogorovSmirnovDistance => KS_DISTANCE_THRESHOLD,
@@ -283,8 +283,8 @@ mod tests {
         for (distance, m, n, expected) in
             [(0.1, 20_000, 500, 1.0693428e-04), (0.02, 4_000, 4_000, 4.0051173e-01)]
         {
-            let found = distance_p_value(distance, m, n);
-            assert!((found / expected - 1.0).abs() < 1e-6, "{m} and {n} values: {found}");
+            let drift_result = distance_p_value(distance, m, n);
+            assert!((drift_result / expected - 1.0).abs() < 1e-6, "{m} and {n} values: {drift_result}");
         }
         assert_eq!(distance_p_value(0.0, 50_000, 50_000), 1.0);
     }
@@ -314,7 +314,9 @@ mod tests {
             let mut alarms = 0;
             for _ in 0..100 {
                 for (reference, current) in drawn(before, 0.0).iter().zip(&drawn(now, 0.0)) {
-                    alarms += u32::from(drift(reference, current).is_some_and(|found| found.is_alarming(3)));
+                    alarms += u32::from(
+                        drift(reference, current).is_some_and(|drift_result| drift_result.is_alarming(3)),
+                    );
                 }
             }
             assert!(alarms <= 1, "{alarms} of 300 with {before} and {now} rows");
@@ -322,7 +324,7 @@ mod tests {
                 .iter()
                 .zip(&drawn(now, 1.0))
                 .map(|(reference, current)| {
-                    drift(reference, current).is_some_and(|found| found.is_alarming(3))
+                    drift(reference, current).is_some_and(|drift_result| drift_result.is_alarming(3))
                 })
                 .collect();
             assert!(changed[0] && !changed[2], "{before} and {now} rows: {changed:?}");

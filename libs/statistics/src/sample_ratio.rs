@@ -56,7 +56,7 @@ impl StratumCounts {
 }
 
 /// Counts and shares of the arms with a weight above 0.
-fn in_play(stratum: &StratumCounts) -> impl Iterator<Item = (u64, f64)> {
+fn active_arms(stratum: &StratumCounts) -> impl Iterator<Item = (u64, f64)> {
     stratum
         .counts
         .iter()
@@ -116,7 +116,7 @@ impl SequentialSampleRatio {
     fn log_evidence_of(&self, stratum: &StratumCounts) -> f64 {
         let total = stratum.total() as f64;
         let mut log = ln_gamma(self.concentration) - ln_gamma(self.concentration + total);
-        for (count, share) in in_play(stratum) {
+        for (count, share) in active_arms(stratum) {
             let prior = self.concentration * share;
             log += ln_gamma(prior + count as f64) - ln_gamma(prior) - count as f64 * share.ln();
         }

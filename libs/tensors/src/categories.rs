@@ -3,7 +3,7 @@
 use foldhash::{HashMap, HashSet};
 use serde::Deserialize;
 
-use crate::missing::{MISSING_TEXT, is_word_for_missing};
+use crate::missing::{MISSING_TEXT, is_missing_marker};
 
 /// Parameter of a BYTES input whose elements are cells of a CSV file or a workbook. The serving version
 /// matches them with its categories. Its value is true, or [`OF_WORKBOOK`].
@@ -102,7 +102,7 @@ impl KnownCategories {
         };
         match self.by_trimmed.get(cell.trim_ascii()).or_else(by_value) {
             Some(Some(category)) => category,
-            None if takes_gaps && str::from_utf8(cell).is_ok_and(is_word_for_missing) => MISSING_TEXT,
+            None if takes_gaps && str::from_utf8(cell).is_ok_and(is_missing_marker) => MISSING_TEXT,
             _ => cell,
         }
     }

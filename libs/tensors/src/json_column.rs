@@ -172,7 +172,7 @@ impl<'s> JsonColumn<'s> {
                 self.lengths.push(Some(self.builder.count() - before));
             }
             _ => {
-                self.push_value_gaps();
+                self.push_missing_values();
                 self.push_value(value, 0)?;
             }
         }
@@ -180,7 +180,7 @@ impl<'s> JsonColumn<'s> {
     }
 
     /// If no row had a list, its missing values are those of single values.
-    fn push_value_gaps(&mut self) {
+    fn push_missing_values(&mut self) {
         if self.lengths.iter().all(Option::is_none) {
             let gaps = std::mem::take(&mut self.lengths).len();
             // This cannot fail, because `coercion::ROWS` accepts every null.
@@ -240,7 +240,7 @@ impl<'s> JsonColumn<'s> {
 
     /// Call this after the last row.
     pub fn end(&mut self) {
-        self.push_value_gaps();
+        self.push_missing_values();
     }
 
     /// Takes the values out of the column, which is too large to be moved cheaply.

@@ -2,19 +2,19 @@
 //! a number or a name costs no mispredicted branch.
 
 /// Multiplying a byte by this repeats it in all eight bytes.
-const EACH: u64 = 0x0101_0101_0101_0101;
+const BYTE_BROADCAST: u64 = 0x0101_0101_0101_0101;
 const WORDS: [&[u8]; 6] = [b"null", b"true", b"false", b"NaN", b"Infinity", b"-Infinity"];
 
 /// Sets the top bit of the first byte that is below `limit`, which must not exceed 128. The result is unspecified
 /// for later bytes.
 #[inline(always)]
 fn below(bytes: u64, limit: u8) -> u64 {
-    bytes.wrapping_sub(EACH * u64::from(limit)) & !bytes & (EACH << 7)
+    bytes.wrapping_sub(BYTE_BROADCAST * u64::from(limit)) & !bytes & (BYTE_BROADCAST << 7)
 }
 
 #[inline(always)]
 fn equal(bytes: u64, byte: u8) -> u64 {
-    below(bytes ^ (EACH * u64::from(byte)), 1)
+    below(bytes ^ (BYTE_BROADCAST * u64::from(byte)), 1)
 }
 
 /// Returns the position of the first byte from `at` for which `marks` sets the top bit. The text is padded with
@@ -47,7 +47,7 @@ pub(crate) fn plain_text_end(json: &[u8], at: usize) -> usize {
 pub(crate) fn scalar_end(json: &[u8], at: usize) -> usize {
     // `]` differs from `}` in one bit.
     first_marked(json, at, |bytes| {
-        below(bytes, b'!') | equal(bytes, b',') | equal(bytes | (EACH * 0x20), b'}')
+        below(bytes, b'!') | equal(bytes, b',') | equal(bytes | (BYTE_BROADCAST * 0x20), b'}')
     })
 }
 
@@ -70,8 +70,8 @@ pub(crate) fn string_end(json: &[u8], at: usize) -> Option<usize> {
 #[inline(always)]
 fn digits_end(json: &[u8], at: usize) -> Option<usize> {
     let others = |bytes: u64| {
-        let values = bytes ^ (EACH * u64::from(b'0'));
-        (values | values.wrapping_add(EACH * (128 - 10))) & (EACH << 7)
+        let values = bytes ^ (BYTE_BROADCAST * u64::from(b'0'));
+        (values | values.wrapping_add(BYTE_BROADCAST * (128 - 10))) & (BYTE_BROADCAST << 7)
     };
     Some(first_marked(json, at, others)).filter(|end| *end > at)
 }

@@ -63,7 +63,7 @@ impl Substitute {
 }
 
 /// Whether pandas, R, spreadsheets or databases write this text for a missing value.
-pub fn is_word_for_missing(text: &str) -> bool {
+pub fn is_missing_marker(text: &str) -> bool {
     matches!(
         text.trim(),
         "" | "NA" | "N/A" | "n/a" | "#N/A" | "<NA>" | "NaN" | "nan" | "NULL" | "null" | "None"

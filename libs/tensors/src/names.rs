@@ -42,7 +42,7 @@ pub fn letters(name: &str) -> String {
 }
 
 /// Whether two names are spellings of one.
-pub fn are_one(name: &str, other: &str) -> bool {
+pub fn are_same_name(name: &str, other: &str) -> bool {
     fn from_ascii(name: &str) -> impl Iterator<Item = u8> {
         name.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase())
     }
@@ -75,8 +75,12 @@ mod tests {
     fn two_names_are_one_if_their_letters_are() {
         let names = ["customerId", "Customer ID", "customer", "Straße", "STRASSE", "%", "#", ""];
         for (one, other) in names.iter().flat_map(|one| names.map(|other| (*one, other))) {
-            assert_eq!(are_one(one, other), letters(one) == letters(other), "{one}, {other}");
+            assert_eq!(are_same_name(one, other), letters(one) == letters(other), "{one}, {other}");
         }
-        assert!(are_one("customerId", "Customer ID") && are_one("Straße", "STRASSE") && !are_one("%", "#"));
+        assert!(
+            are_same_name("customerId", "Customer ID")
+                && are_same_name("Straße", "STRASSE")
+                && !are_same_name("%", "#")
+        );
     }
 }

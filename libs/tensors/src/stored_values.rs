@@ -41,7 +41,7 @@ impl<'a> InputBuilder<'a> {
     }
 
     /// Appends a row whose values are all missing. Returns false if its length is not known.
-    pub fn push_gap(&mut self) -> bool {
+    pub fn push_missing_row(&mut self) -> bool {
         let width = self.width.or_else(|| self.is_fixed().then(|| self.fixed_width()));
         self.push_row(|column| {
             (0..width?).try_for_each(|_| column.builder.push(Scalar::Null).ok()).and(width)

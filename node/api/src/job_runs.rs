@@ -125,9 +125,9 @@ impl RunView {
     }
 
     /// Estimates the remaining time, in seconds.
-    pub fn left(&self, now: Timestamp) -> Option<u64> {
-        let left = self.run.expected_rows?.saturating_sub(self.rows() + self.bad_rows());
+    pub fn remaining_seconds(&self, now: Timestamp) -> Option<u64> {
+        let remaining_seconds = self.run.expected_rows?.saturating_sub(self.rows() + self.bad_rows());
         let rate = self.rate(now);
-        (self.run.state == RunStage::Scoring && rate > 0.0).then(|| (left as f64 / rate) as u64)
+        (self.run.state == RunStage::Scoring && rate > 0.0).then(|| (remaining_seconds as f64 / rate) as u64)
     }
 }

@@ -15,7 +15,7 @@ pub const REMOVAL: &str = "starling-removal";
 /// Only `if_safe` has prevented the removal.
 pub const REMOVAL_LOSES_DATA: &str = "loses-data";
 /// The node is still handing over its data.
-pub const REMOVAL_GOES_ON: &str = "goes-on";
+pub const REMOVAL_IN_PROGRESS: &str = "goes-on";
 /// Ends the message of [`REMOVAL_LOSES_DATA`]. Clients that prompt for confirmation leave it out.
 pub const REMOVAL_WITHOUT_FLAG: &str = ", or remove it without --if-safe";
 

@@ -111,7 +111,7 @@ pub fn gate(gate: &RolloutGate) -> String {
         longest if longest >= WAIT_MAX.0 => " in the whole stage".to_owned(),
         window_ms => format!(" in {}", duration::from_millis(window_ms)),
     };
-    demand(gate) + &window
+    gate_condition(gate) + &window
 }
 
 /// The version that a plan rolls out; `None` for an experiment.
@@ -133,7 +133,7 @@ pub fn gate_metric(gate: &starling_proto::admin::QualityGate) -> Option<GateMetr
     gate.custom_metric.parse().ok().map(GateMetric::Custom).filter(|metric| metric.number() == number)
 }
 
-fn demand(gate: &RolloutGate) -> String {
+fn gate_condition(gate: &RolloutGate) -> String {
     match &gate.test {
         Some(Test::ErrorRate(test)) => format!("errorRate <= {}", percent(test.max_ppm)),
         Some(Test::ErrorRateDifference(test)) => {

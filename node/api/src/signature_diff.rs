@@ -3,7 +3,7 @@
 use starling_domain::Signature;
 use starling_domain::models::{NameFinder, TensorSpec};
 use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at, newly_required};
-use starling_tensors::names::are_one;
+use starling_tensors::names::are_same_name;
 
 /// Maximum number of differences that are described in full.
 const SPELT_OUT_MAX: usize = 4;
@@ -25,7 +25,7 @@ pub fn earlier_spelling(old: &Signature, new: &Signature, name: &str) -> Option<
     let new = new.by_column();
     let is_replaced = |input: &&TensorSpec| {
         !input.optional
-            && are_one(&input.name, name)
+            && are_same_name(&input.name, name)
             && new.inputs.iter().all(|other| other.name != input.name)
     };
     let before = old.inputs.iter().find(is_replaced)?;
@@ -56,10 +56,13 @@ fn between(kind: &str, old: &[TensorSpec], new: &[TensorSpec]) -> Vec<String> {
     let in_old = NameFinder::new(old, |spec| spec.name.as_str());
     let in_new = NameFinder::new(new, |spec| spec.name.as_str());
     let changed = new.iter().filter_map(|now| match in_old.get(&now.name) {
-        None => Some(format!("{kind} {} {} is new", name(now), form(now))),
-        Some(before) if form(before) != form(now) => {
-            Some(format!("{kind} {} is {} instead of {}", name(now), form(now), form(before)))
-        }
+        None => Some(format!("{kind} {} {} is new", name(now), format_type_and_shape(now))),
+        Some(before) if format_type_and_shape(before) != format_type_and_shape(now) => Some(format!(
+            "{kind} {} is {} instead of {}",
+            name(now),
+            format_type_and_shape(now),
+            format_type_and_shape(before)
+        )),
         Some(_) => None,
     });
     let gone = old.iter().filter(|before| !in_new.contains(&before.name));
@@ -74,7 +77,7 @@ fn name(spec: &TensorSpec) -> String {
 }
 
 /// Formats type and shape, such as `FP32 [-1,4]`.
-fn form(spec: &TensorSpec) -> String {
+fn format_type_and_shape(spec: &TensorSpec) -> String {
     let lengths: Vec<String> = spec.shape.iter().map(i64::to_string).collect();
     let optional = if spec.optional { ", which may be left out" } else { "" };
     format!("{} [{}]{optional}", spec.data_type.name(), lengths.join(","))

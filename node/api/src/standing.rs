@@ -2,7 +2,7 @@
 
 use starling_domain::models::TrafficLoss;
 
-pub fn word(loss: TrafficLoss) -> &'static str {
+pub fn loss_name(loss: TrafficLoss) -> &'static str {
     match loss {
         TrafficLoss::Replaced => "replaced",
         TrafficLoss::Refused => "refused",
@@ -10,10 +10,10 @@ pub fn word(loss: TrafficLoss) -> &'static str {
     }
 }
 
-/// Warns that `version`, or the version `earlier` with the same file, was rolled back before. `word` names the way
+/// Warns that `version`, or the version `earlier` with the same file, was rolled back before. `loss_name` names the way
 /// in which `earlier` lost its traffic.
-pub fn objection(version: &str, earlier: &str, word: &str) -> String {
-    let by = if word == self::word(TrafficLoss::Refused) { "a rollout" } else { "a person" };
+pub fn objection(version: &str, earlier: &str, loss_name: &str) -> String {
+    let by = if loss_name == self::loss_name(TrafficLoss::Refused) { "a rollout" } else { "a person" };
     if version == earlier {
         format!("{version} was rolled back by {by}")
     } else {

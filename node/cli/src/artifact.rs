@@ -56,13 +56,13 @@ enum Source {
 
 /// The kind of model according to its options, which the files alone may not reveal.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Declared {
+pub enum DeclaredKind {
     Nothing,
     Text,
     Steps,
 }
 
-impl Declared {
+impl DeclaredKind {
     pub fn by(options: &ModelOptions) -> Self {
         if options.has_steps() {
             Self::Steps
@@ -84,7 +84,7 @@ impl LocalArtifact {
     /// Reads a model like [`Self::read`]. `sample` is a file with a request, for a Python model that does not
     /// define its own inputs.
     pub fn with_sample(path: &Path, golden: &[PathBuf], sample: Option<&Path>) -> Result<Self, CliError> {
-        Self::read_as(path, golden, sample, Declared::Nothing)
+        Self::read_as(path, golden, sample, DeclaredKind::Nothing)
     }
 
     /// Reads the model at `path` with the samples and options of a version, whose files are relative to `folder`.
@@ -114,7 +114,7 @@ impl LocalArtifact {
         sample: Option<&Path>,
         options: &ModelOptions,
     ) -> Result<Self, CliError> {
-        Self::read_as(path, golden, sample, Declared::by(options))?.with_options(options)
+        Self::read_as(path, golden, sample, DeclaredKind::by(options))?.with_options(options)
     }
 
     /// Reads a model like [`Self::with_sample`].
@@ -122,15 +122,15 @@ impl LocalArtifact {
         path: &Path,
         golden: &[PathBuf],
         sample: Option<&Path>,
-        declared: Declared,
+        declared: DeclaredKind,
     ) -> Result<Self, CliError> {
-        if declared == Declared::Text && sample.is_none() {
+        if declared == DeclaredKind::Text && sample.is_none() {
             let contents = Contents::from_text_model(path, golden);
             let contents =
                 contents.map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
             return Self::new(Source::Bundle(contents));
         }
-        if declared == Declared::Nothing
+        if declared == DeclaredKind::Nothing
             && let Some(name) = nested_model::find(path)?
         {
             let choice = nested_model::note(&name);
@@ -140,8 +140,8 @@ impl LocalArtifact {
                 ..Self::read_with_options(path, golden, sample, &options)?
             });
         }
-        let artifact = Self::new(source_of(path, golden, sample, declared == Declared::Steps)?)?;
-        let unused = if declared == Declared::Steps { None } else { bundle::unused_code(path) };
+        let artifact = Self::new(source_of(path, golden, sample, declared == DeclaredKind::Steps)?)?;
+        let unused = if declared == DeclaredKind::Steps { None } else { bundle::unused_code(path) };
         Ok(Self { unused, ..artifact })
     }
 
@@ -235,7 +235,7 @@ impl LocalArtifact {
     }
 
     fn new(source: Source) -> Result<Self, CliError> {
-        let mut counted = Counted { hasher: Sha256::new(), size_bytes: 0 };
+        let mut counted = HashingWriter { hasher: Sha256::new(), size_bytes: 0 };
         source.write_to(&mut counted)?;
         Ok(Self {
             source,
@@ -351,7 +351,7 @@ fn source_of(
     let mut contents = match read(path, golden) {
         Ok(contents) => contents,
         Err(BundleError::Io { path: missing, source }) => {
-            let advice = if path == missing { where_it_may_be(path) } else { String::new() };
+            let advice = if path == missing { remote_source_hint(path) } else { String::new() };
             return Err(CliError::Local(format!("{} cannot be read: {source}{advice}", missing.display())));
         }
         Err(error) => return Err(invalid(error)),
@@ -387,25 +387,25 @@ fn sample_name(sample: &Path) -> Result<&'static str, CliError> {
     }
 }
 
-const OF_A_HUB: &str =
+const HUB_HINT: &str =
     "; a push takes a local file or folder: `--from hf:OWNER/NAME/FILE` gets one from Hugging Face";
 
 /// Returns a hint on how to push a model that is not on this machine. Empty if the path looks like a mistyped
 /// one.
-fn where_it_may_be(path: &Path) -> String {
+fn remote_source_hint(path: &Path) -> String {
     let text = path.to_string_lossy();
     match sources::ModelSource::parse(&text) {
         // An address of a web server is often that of a page about the model.
         Ok(source) if !matches!(source, sources::ModelSource::Web(_)) => {
             format!("; `--from {source}` fetches it")
         }
-        _ if is_of_a_hub(path) => OF_A_HUB.to_owned(),
+        _ if looks_like_hub_model(path) => HUB_HINT.to_owned(),
         _ => String::new(),
     }
 }
 
 /// Whether the path looks like the URL of a model, or like OWNER/NAME on a hub, and not like a mistyped path.
-fn is_of_a_hub(path: &Path) -> bool {
+fn looks_like_hub_model(path: &Path) -> bool {
     let text = path.to_string_lossy();
     let owner = text.split_once('/').map(|(owner, _)| owner);
     let is_name = text.matches('/').count() == 1 && !text.ends_with(".onnx");
@@ -413,12 +413,12 @@ fn is_of_a_hub(path: &Path) -> bool {
         || is_name && owner.is_some_and(|owner| !owner.is_empty() && !Path::new(owner).exists())
 }
 
-struct Counted {
+struct HashingWriter {
     hasher: Sha256,
     size_bytes: u64,
 }
 
-impl Write for Counted {
+impl Write for HashingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.hasher.update(bytes);
         self.size_bytes += bytes.len() as u64;

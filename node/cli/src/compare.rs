@@ -38,7 +38,7 @@ pub struct CompareArgs {
     /// The second version, by label or ordinal
     other: String,
     /// Replay the requests of this period
-    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::parse_lookback)]
     last: Duration,
     /// Use only rows that match this SQL condition
     #[arg(long, value_name = "CONDITION")]

@@ -91,7 +91,7 @@ fn row(record: &DecisionRecord) -> Vec<String> {
         record.propensity.to_string(),
         or_dash(&record.rollout),
         or_dash(&record.arm),
-        arrived(record),
+        arrival_time(record),
         format!("{:.2} ms", record.latency_us as f64 / 1_000.0),
         match record.retried_on.as_str() {
             "" => record.outcome.clone(),
@@ -120,7 +120,7 @@ fn document(record: &DecisionRecord) -> Json {
         "routing_key": record.routing_key,
         "parameters": parameters,
         "parameters_left_out": record.parameters_left_out,
-        "arrived": arrived(record),
+        "arrived": arrival_time(record),
         "arrived_unix_us": record.arrived_unix_us,
         "latency_us": record.latency_us,
         "outcome": record.outcome,
@@ -144,7 +144,7 @@ fn value(parameter: &DecisionVariable) -> Json {
     }
 }
 
-fn arrived(record: &DecisionRecord) -> String {
+fn arrival_time(record: &DecisionRecord) -> String {
     let micros = i64::try_from(record.arrived_unix_us).unwrap_or(i64::MAX);
     jiff::Timestamp::from_microsecond(micros).map_or_else(|_| "-".to_owned(), |time| time.to_string())
 }

@@ -97,7 +97,7 @@ pub async fn run(server: &str, args: GetArgs) -> Result<(), CliError> {
             }
             let rows = answer.versions.iter().map(|version| version_row(version, wide)).collect();
             let reasons: Vec<String> = answer.versions.into_iter().map(|version| version.reason).collect();
-            output::print_broken(&output::lines_with_reasons(columns, rows, &reasons))
+            output::print_wrapped(&output::lines_with_reasons(columns, rows, &reasons))
         }
         Listing::Nodes => {
             let answer = client.list_nodes(request).await?.into_inner();

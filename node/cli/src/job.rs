@@ -60,7 +60,7 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
     let table = OutputFormat::Table;
     let (run, name, wait, format, done) = match command {
         JobCommand::Run { name, time: None, run_id: None, wait, output } => {
-            (steer(server, &name, Action::Run).await?, name, wait, output, "starts")
+            (control_run(server, &name, Action::Run).await?, name, wait, output, "starts")
         }
         JobCommand::Run { name, time, run_id, wait, output } => {
             let request = StartJobRunRequest { name: name.clone(), time, run_id };
@@ -71,7 +71,7 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
             (started.run, name, wait, output, if started.joined { "was started before" } else { "starts" })
         }
         JobCommand::Cancel { name, run_id: None } => {
-            (steer(server, &name, Action::Cancel).await?, name, false, table, "is cancelled")
+            (control_run(server, &name, Action::Cancel).await?, name, false, table, "is cancelled")
         }
         JobCommand::Cancel { name, run_id: Some(run) } => {
             let request = CancelJobRunRequest { name: name.clone(), run };
@@ -84,11 +84,11 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
             )
         }
         JobCommand::Resume { name, wait } => {
-            (steer(server, &name, Action::Resume).await?, name, wait, table, "goes on")
+            (control_run(server, &name, Action::Resume).await?, name, wait, table, "goes on")
         }
     };
     if matches!(format, OutputFormat::Json | OutputFormat::Yaml) {
-        let view = look(server, &name, &run, wait).await?;
+        let view = fetch_run(server, &name, &run, wait).await?;
         output::print_document(format, &view.to_json(&name))?;
         return result(&name, &view).map(drop);
     }
@@ -99,7 +99,7 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
 }
 
 /// Returns the id of the run.
-pub async fn steer(server: &str, name: &str, action: Action) -> Result<String, CliError> {
+pub async fn control_run(server: &str, name: &str, action: Action) -> Result<String, CliError> {
     let request =
         SteerJobRequest { name: name.to_owned(), action: action.into(), request_id: new_request_id() };
     Ok(resources(server).await?.steer_job(request).await?.into_inner().run)
@@ -107,7 +107,7 @@ pub async fn steer(server: &str, name: &str, action: Action) -> Result<String, C
 
 /// Shows the progress of a run until it is over, then its result.
 pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> {
-    output::print_done(&result(name, &look(server, name, id, true).await?)?)
+    output::print_done(&result(name, &fetch_run(server, name, id, true).await?)?)
 }
 
 /// Describes a run, as an error if it has failed or was cancelled.
@@ -120,7 +120,7 @@ fn result(name: &str, view: &RunView) -> Result<String, CliError> {
 }
 
 /// Returns a run as it is now, or with `wait` when it is over.
-async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView, CliError> {
+async fn fetch_run(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView, CliError> {
     let bar = indicatif::ProgressBar::new_spinner();
     bar.enable_steady_tick(Duration::from_millis(200));
     let request = GetResourceRequest { kind: "Job".to_owned(), name: name.to_owned(), stale: false };

@@ -19,7 +19,7 @@ pub enum Listing {
     Resources(&'static KindInfo),
 }
 
-const WORDS: &[(&str, &str, Listing)] = &[
+const LISTING_NAMES: &[(&str, &str, Listing)] = &[
     ("models", "model", Listing::Models),
     ("versions", "version", Listing::Versions),
     ("nodes", "node", Listing::Nodes),
@@ -36,23 +36,23 @@ const TAKE_A_KIND: [&str; 3] = ["get", "describe", "delete"];
 
 /// Accepts each word in the plural or the singular.
 pub fn any() -> impl TypedValueParser<Value = Listing> {
-    resources_and(WORDS)
+    resources_and(LISTING_NAMES)
 }
 
 /// Accepts models, and the kinds that users declare in documents.
 pub fn deletable() -> impl TypedValueParser<Value = Listing> {
-    resources_and(&WORDS[..1])
+    resources_and(&LISTING_NAMES[..1])
 }
 
 fn resources_and(words: &[(&'static str, &'static str, Listing)]) -> impl TypedValueParser<Value = Listing> {
     let words = words.iter().map(|(plural, singular, _)| PossibleValue::new(*plural).alias(*singular));
     PossibleValuesParser::new(words.chain(KINDS.iter().map(possible)).collect::<Vec<_>>())
-        .try_map(|word| called(&word).ok_or("it is not a known kind"))
+        .try_map(|word| listing_by_name(&word).ok_or("it is not a known kind"))
 }
 
-fn called(word: &str) -> Option<Listing> {
+fn listing_by_name(word: &str) -> Option<Listing> {
     let word = if EXPLANATIONS.contains(&word) { Factors::PLURAL } else { word };
-    let known = WORDS.iter().find(|(plural, singular, _)| [*plural, *singular].contains(&word));
+    let known = LISTING_NAMES.iter().find(|(plural, singular, _)| [*plural, *singular].contains(&word));
     known.map(|(_, _, listing)| *listing).or_else(|| find_kind(word).map(Listing::Resources))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use indicatif::HumanCount;
 use starling_rows::RowsError;
-use starling_rows::inference_log::replay::{FetchedLog, ReplayedModel, Skipped};
+use starling_rows::inference_log::replay::{FetchedLog, ReplayedModel, SkippedRows};
 use starling_rows::model::{RowModel, Tensor};
 use starling_rows::scoring::RowReceiver;
 use starling_worker::scoring::local_scorer::LocalScorer;
@@ -61,7 +61,7 @@ impl LoggedRows {
         &self,
         model: Arc<dyn RowModel>,
         receiver: &mut impl RowReceiver,
-    ) -> Result<Skipped, CliError> {
+    ) -> Result<SkippedRows, CliError> {
         let replayed = self.log.replay(&ReplayedModel { model, ..self.versions.clone() }, receiver).await;
         replayed.map_err(about_versions)
     }
@@ -88,7 +88,7 @@ fn about_versions(error: RowsError) -> CliError {
     }
 }
 
-pub(super) fn refused(skipped: &Skipped) -> Option<String> {
+pub(super) fn refused(skipped: &SkippedRows) -> Option<String> {
     let first = skipped.refusal.as_ref()?;
     Some(format!(
         "{} rows could not be scored by both versions. The first: {first}",
@@ -96,7 +96,7 @@ pub(super) fn refused(skipped: &Skipped) -> Option<String> {
     ))
 }
 
-pub(super) fn left_out(skipped: &Skipped) -> Option<String> {
+pub(super) fn left_out(skipped: &SkippedRows) -> Option<String> {
     let count = HumanCount(skipped.left_out.len() as u64);
     let causes = skipped.causes.join("; a version ");
     (!causes.is_empty()).then(|| format!("{count} rows were left out: a version {causes}"))

@@ -77,7 +77,7 @@ pub async fn run(args: LoginArgs) -> Result<(), CliError> {
 /// Returns the token of an earlier login at this server, or at another node of its cluster.
 fn kept_token(server: &str) -> Option<String> {
     let known = Login::read().ok().flatten()?;
-    let has_token = known.holds_for(server) && known.secret_file.is_none();
+    let has_token = known.applies_to_server(server) && known.secret_file.is_none();
     Some(known.token).filter(|token| has_token && !token.is_empty())
 }
 

@@ -24,7 +24,7 @@ pub(super) fn note(name: &str) -> String {
 fn choose(project: &Path, found: &[NestedFile]) -> Result<Option<String>, CliError> {
     let refuse = |reason: String| Err(CliError::Local(format!("{}: {reason}", project.display())));
     let mlflow_hint =
-        found.iter().find(|file| file.is_of_mlflow).and_then(|file| Path::new(&file.name).parent());
+        found.iter().find(|file| file.is_mlflow_model).and_then(|file| Path::new(&file.name).parent());
     let mlflow_hint = mlflow_hint
         .map(|folder| format!("`{}` is an MLflow model; name that folder", project.join(folder).display()));
     match (found, mlflow_hint) {

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write};
 
 use clap::{Args, Subcommand};
 use starling_api::client::connection::{Channel, admin, new_request_id};
-use starling_api::protocol::{REMOVAL_GOES_ON, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG, is_removal};
+use starling_api::protocol::{REMOVAL_IN_PROGRESS, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG, is_removal};
 use starling_domain::handover::HANDOVER_SINCE;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{
@@ -107,7 +107,7 @@ async fn request_removal(
     let removal = async {
         loop {
             match client.remove_node(request.clone()).await {
-                Err(status) if is_removal(&status, REMOVAL_GOES_ON) => {}
+                Err(status) if is_removal(&status, REMOVAL_IN_PROGRESS) => {}
                 answer => return answer,
             }
         }

@@ -117,18 +117,18 @@ pub fn with_suggestion(mut error: Error, known: &Command, typed: impl Iterator<I
     if !matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::InvalidValue) {
         return error;
     }
-    if let Some(ours) = ours(known, typed) {
+    if let Some(equivalent_command) = equivalent_command(known, typed) {
         // clap suggests words that only look similar, which would mislead.
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedValue);
-        let tip = format!("`{ours}` does that");
+        let tip = format!("`{equivalent_command}` does that");
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
 }
 
 /// `typed` does not include the name of the program.
-fn ours(known: &Command, typed: impl Iterator<Item = String>) -> Option<&'static str> {
+fn equivalent_command(known: &Command, typed: impl Iterator<Item = String>) -> Option<&'static str> {
     let mut command = known;
     let mut before = String::new();
     let mut words = typed;
@@ -140,7 +140,7 @@ fn ours(known: &Command, typed: impl Iterator<Item = String>) -> Option<&'static
             before = next.get_name().to_owned();
         } else if !word.starts_with('-') {
             let is_match = |(parent, theirs, _): &&Row| *parent == before && theirs.contains(&word.as_str());
-            return ROWS.iter().find(is_match).map(|(.., ours)| *ours);
+            return ROWS.iter().find(is_match).map(|(.., equivalent_command)| *equivalent_command);
         }
     }
     None
@@ -179,14 +179,18 @@ mod tests {
 
     #[test]
     fn every_row_is_about_a_command_that_does_not_exist_and_names_one_that_does() {
-        for (before, theirs, ours) in ROWS {
+        for (before, theirs, equivalent_command) in ROWS {
             for word in *theirs {
-                assert!(refusal(&format!("{before} {word} x")).contains(ours), "{before} {word}");
+                assert!(
+                    refusal(&format!("{before} {word} x")).contains(equivalent_command),
+                    "{before} {word}"
+                );
             }
-            let words = ours.split_whitespace().map(|word| if word == "ID" { "1" } else { word });
+            let words =
+                equivalent_command.split_whitespace().map(|word| if word == "ID" { "1" } else { word });
             match Cli::try_parse_from(words) {
                 Err(error) if !matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
-                    assert!(ours.starts_with("rm "), "{ours}: {error}");
+                    assert!(equivalent_command.starts_with("rm "), "{equivalent_command}: {error}");
                 }
                 _ => {}
             }

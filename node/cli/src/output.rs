@@ -108,15 +108,15 @@ pub fn lines_with_reasons(columns: &[&str], rows: Vec<Vec<String>>, reasons: &[S
 }
 
 /// Prints lines. On a terminal, long reasons are word-wrapped. Programs get each reason in one line.
-pub fn print_broken(lines: &[String]) -> Result<(), CliError> {
+pub fn print_wrapped(lines: &[String]) -> Result<(), CliError> {
     if !std::io::stdout().is_terminal() {
         return print_line(&lines.join("\n"));
     }
-    let lines: Vec<String> = lines.iter().map(|line| broken(line, TERMINAL_CHARACTERS)).collect();
+    let lines: Vec<String> = lines.iter().map(|line| wrap_line(line, TERMINAL_CHARACTERS)).collect();
     print_line(&lines.join("\n"))
 }
 
-fn broken(line: &str, characters_max: usize) -> String {
+fn wrap_line(line: &str, characters_max: usize) -> String {
     if line.chars().count() <= characters_max || !line.starts_with(INDENT) {
         return line.to_owned();
     }
@@ -223,8 +223,8 @@ mod tests {
         let rows = vec![vec!["a".to_owned()], vec!["b".to_owned()]];
         let lines = lines_with_reasons(&["name"], rows, &["one two\nthree four".to_owned(), String::new()]);
         assert_eq!(lines, ["NAME", "a", "  one two three four", "b"]);
-        assert_eq!(broken(&lines[2], 12), "  one two\n    three\n    four");
-        assert_eq!(broken("  one two th", 12), "  one two th");
-        assert_eq!(broken("a row of the table", 12), "a row of the table");
+        assert_eq!(wrap_line(&lines[2], 12), "  one two\n    three\n    four");
+        assert_eq!(wrap_line("  one two th", 12), "  one two th");
+        assert_eq!(wrap_line("a row of the table", 12), "a row of the table");
     }
 }

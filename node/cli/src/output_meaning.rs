@@ -1,7 +1,7 @@
 //! Describes how a model's quality metrics interpret the outputs of each version.
 
 use starling_control::quality::Quality;
-use starling_control::quality::meaning::Meaning;
+use starling_control::quality::meaning::OutputSemantics;
 use starling_control::resources::Kind;
 use starling_control::resources::document::spec;
 use starling_domain::models::{DataType, TensorSpec};
@@ -33,5 +33,5 @@ fn meaning(quality: &Quality, version: &Version) -> String {
             optional: false,
         })
     });
-    Meaning::new(quality, &Vec::from_iter(outputs), &classes).describe()
+    OutputSemantics::new(quality, &Vec::from_iter(outputs), &classes).describe()
 }

@@ -6,7 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use indicatif::HumanBytes;
-use starling_engine::bundle::{IGNORE_FILE, LeftOut};
+use starling_engine::bundle::{ExcludedFolder, IGNORE_FILE};
 
 /// Maximum number of files that a warning names.
 const NAMES_DISPLAYED_MAX: usize = 10;
@@ -14,7 +14,7 @@ const NAMES_DISPLAYED_MAX: usize = 10;
 const LINES_MAX: usize = 12;
 /// The header of a private key appears within this many bytes, also after a certificate or inside JSON.
 const HEAD_BYTES: u64 = 8 << 10;
-const KEY_ENDINGS: [&str; 5] = ["p12", "pfx", "jks", "keystore", "ppk"];
+const KEY_EXTENSIONS: [&str; 5] = ["p12", "pfx", "jks", "keystore", "ppk"];
 const CREDENTIALS: [&str; 8] = [
     ".env",
     ".envrc",
@@ -28,7 +28,10 @@ const CREDENTIALS: [&str; 8] = [
 const CREDENTIAL_FOLDERS: [&str; 5] = [".ssh", ".aws", ".azure", ".kube", ".docker"];
 
 /// Returns the lines to print. `files` are by their names in the bundle. Blocking.
-pub(super) fn notes(files: &BTreeMap<String, PathBuf>, left_out: &BTreeMap<String, LeftOut>) -> Vec<String> {
+pub(super) fn notes(
+    files: &BTreeMap<String, PathBuf>,
+    left_out: &BTreeMap<String, ExcludedFolder>,
+) -> Vec<String> {
     let mut lines = packed(files);
     lines.extend(
         left_out.iter().take(LINES_MAX).map(|(name, what)| format!("left out {name}, which is {what}")),
@@ -104,7 +107,7 @@ fn is_named_like_a_secret(name: &str) -> bool {
     let extension = file.rsplit_once('.').map(|(_, extension)| extension).unwrap_or_default();
     let is_template = ["example", "sample", "template"].contains(&extension);
     CREDENTIALS.contains(&file)
-        || KEY_ENDINGS.contains(&extension)
+        || KEY_EXTENSIONS.contains(&extension)
         || extension == "env"
         || file.starts_with(".env.") && !is_template
         || ["id_rsa", "id_ecdsa", "id_ed25519"].contains(&file)
@@ -138,7 +141,7 @@ mod tests {
             std::fs::write(&file, text).unwrap();
             (name.to_owned(), file)
         });
-        let lines = notes(&written.collect(), &[("venv/".to_owned(), LeftOut::Environment)].into());
+        let lines = notes(&written.collect(), &[("venv/".to_owned(), ExcludedFolder::Environment)].into());
         let listed = [
             "packed 6 files (58 B)",
             "  ./: 4 files (31 B)",

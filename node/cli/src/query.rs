@@ -80,16 +80,16 @@ pub(super) async fn execute(
     Ok(())
 }
 
-const FORGETTING: &str = "\
+const FORGET_HELP: &str = "\
 Conditions of the form `NAME = VALUE` and `NAME IN (VALUE, …)`, also joined by
 AND and OR, match values that were logged as hashes or with another type too.
 
 Example: starling forget churn --where \"inputs.customer_id = 'c-17'\"";
-const OUT_OF_REACH: &str = "not searched: versions and unfinished uploads that a bucket keeps, disks of removed nodes, the logs of nodes, outputs and quarantine files of jobs, exports and topics";
+const NOT_SEARCHED_NOTE: &str = "not searched: versions and unfinished uploads that a bucket keeps, disks of removed nodes, the logs of nodes, outputs and quarantine files of jobs, exports and topics";
 
 /// Arguments of `starling forget`.
 #[derive(Debug, Args)]
-#[command(after_help = FORGETTING)]
+#[command(after_help = FORGET_HELP)]
 pub struct ForgetArgs {
     /// Name of the model
     model: String,
@@ -107,6 +107,6 @@ pub async fn forget(server: &str, args: ForgetArgs) -> Result<(), CliError> {
     for store in stores {
         output::print_done(&format!("{}: {}", store.name, store.erased))?;
     }
-    output::note(OUT_OF_REACH);
+    output::note(NOT_SEARCHED_NOTE);
     Ok(())
 }

@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use starling_control::periods::{self, Every};
+use starling_control::periods::{self, PeriodLength};
 use starling_control::quality::Quality;
 use starling_control::resources::Kind;
 use starling_proto::admin::GetResourceRequest;
@@ -46,8 +46,8 @@ pub struct PeriodArgs {
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
     /// Also show each calendar `day`, `week` or `month`, or periods of a length such as 6h
-    #[arg(long, value_name = "PERIOD", value_parser = Every::parse)]
-    every: Option<Every>,
+    #[arg(long, value_name = "PERIOD", value_parser = PeriodLength::parse)]
+    every: Option<PeriodLength>,
     /// The zone of --until and of calendar periods, such as Europe/Berlin [default: the model's
     /// `quality.labels.timeZone`, or UTC]
     #[arg(long, value_name = "ZONE")]
@@ -57,7 +57,7 @@ pub struct PeriodArgs {
 #[derive(Debug)]
 pub struct ReportPeriods {
     pub until_us: Option<i64>,
-    pub every: Option<Every>,
+    pub every: Option<PeriodLength>,
     pub zone: TimeZone,
 }
 
@@ -65,7 +65,7 @@ impl PeriodArgs {
     pub async fn resolve(&self, server: &str, model: &str) -> Result<ReportPeriods, CliError> {
         let name = match &self.time_zone {
             Some(name) => name.clone(),
-            None if self.until.is_some() || matches!(self.every, Some(Every::Calendar(_))) => {
+            None if self.until.is_some() || matches!(self.every, Some(PeriodLength::Calendar(_))) => {
                 zone_of_labels(server, model).await?
             }
             None => String::new(),

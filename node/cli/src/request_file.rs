@@ -24,7 +24,7 @@ use starling_tensors::{DataType, python_json};
 use super::{CliError, text_input};
 
 /// These parameters choose the form of a REST response, which the file cannot do.
-const FORM_OF_THE_ANSWER: [&str; 2] = ["binary_data_output", "binary_data"];
+const RESPONSE_FORMAT_PARAMETERS: [&str; 2] = ["binary_data_output", "binary_data"];
 
 #[derive(Deserialize)]
 struct RequestDocument {
@@ -146,7 +146,7 @@ fn build_request(
     let document: Value = python_json::from_slice(text.as_bytes()).map_err(|error| error.to_string())?;
     if !document.as_object().is_some_and(|object| is_request(object, signature)) {
         if signature.is_empty() {
-            return Err(nothing_known());
+            return Err(unknown_inputs_message());
         }
         let schema = schema.unwrap_or_else(|| schema_of(&with_prompt_name(signature, &document)));
         return Ok(json_rows::read(text.as_bytes(), &schema, Dialect::CommandLine)?.request);
@@ -182,7 +182,7 @@ fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferIn
     let spec = signature.iter().find(|spec| spec.name == name);
     let datatype = datatype.or_else(|| spec.map(|spec| spec.datatype.clone())).ok_or_else(|| {
         if signature.is_empty() {
-            nothing_known()
+            unknown_inputs_message()
         } else {
             format!("the model has no input '{name}'; it has {}", names(signature))
         }
@@ -206,7 +206,7 @@ fn names(signature: &[TensorMetadata]) -> String {
     names.join(", ")
 }
 
-fn nothing_known() -> String {
+fn unknown_inputs_message() -> String {
     "the server does not report the model's inputs; write an Open Inference Protocol request, with name, \
      datatype, shape and data of each input"
         .to_owned()
@@ -215,7 +215,7 @@ fn nothing_known() -> String {
 fn parameters(given: Option<Map<String, Value>>) -> Result<HashMap<String, InferParameter>, String> {
     let given = given.unwrap_or_default().into_iter();
     given
-        .filter(|(name, value)| !value.is_null() && !FORM_OF_THE_ANSWER.contains(&name.as_str()))
+        .filter(|(name, value)| !value.is_null() && !RESPONSE_FORMAT_PARAMETERS.contains(&name.as_str()))
         .map(|(name, value)| {
             let choice = parameter_from_json(&value).ok_or_else(|| {
                 format!("parameter '{name}' is {value}; it must be a string, a number or a boolean")

@@ -18,7 +18,7 @@ use super::{CliError, model};
 
 const COLUMNS: &[&str] = &["name", "is", "state", "since"];
 /// Index of the column with a summary of the document.
-const IS: usize = 1;
+const SUMMARY_COLUMN: usize = 1;
 /// A page of documents may exceed tonic's default limit.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
@@ -86,9 +86,9 @@ pub async fn list(
         OutputFormat::Table | OutputFormat::Wide => {
             let (mut rows, reasons): (Vec<_>, Vec<_>) = found.iter().map(row).unzip();
             if format == OutputFormat::Table {
-                output::shorten_column(COLUMNS, &mut rows, IS);
+                output::shorten_column(COLUMNS, &mut rows, SUMMARY_COLUMN);
             }
-            output::print_broken(&output::lines_with_reasons(COLUMNS, rows, &reasons))
+            output::print_wrapped(&output::lines_with_reasons(COLUMNS, rows, &reasons))
         }
     }
 }

@@ -110,7 +110,7 @@ fn time_of(answer: &OverviewResponse) -> Timestamp {
 fn print(answer: &OverviewResponse, format: OutputFormat) -> Result<(), CliError> {
     match format {
         OutputFormat::Table | OutputFormat::Wide => {
-            output::print_broken(&lines(answer, format == OutputFormat::Wide, time_of(answer).as_second()))
+            output::print_wrapped(&lines(answer, format == OutputFormat::Wide, time_of(answer).as_second()))
         }
         OutputFormat::Json | OutputFormat::Yaml => output::print_document(format, answer),
     }
@@ -140,7 +140,7 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
             let Finding { signal, about, why: reason, command, .. } = finding;
             let cut = reason.char_indices().nth(characters_max);
             let reason = cut.map_or_else(|| reason.clone(), |(end, _)| format!("{}…", &reason[..end]));
-            let reason = format!("{reason}{}", beginning(finding, now));
+            let reason = format!("{reason}{}", describe_onset(finding, now));
             rows.push(vec![Signal::present_name(signal).to_owned(), about.clone(), command.clone()]);
             reasons.push(reason);
         }
@@ -160,7 +160,7 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
 }
 
 /// Describes when a problem started, and what changed shortly before.
-fn beginning(finding: &Finding, now: i64) -> String {
+fn describe_onset(finding: &Finding, now: i64) -> String {
     let seconds = |micros: u64| i64::try_from(micros / 1_000_000).unwrap_or(i64::MAX);
     let Some(since) = finding.since_unix_us.map(seconds) else { return String::new() };
     let change = finding.change.as_ref().map(|change| {

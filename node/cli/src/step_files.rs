@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use starling_control::sources::ModelSource;
 use starling_engine::bundle::{
-    BundleError, Contents, ModelFiles, ModelKind, OPTIONS_FILE, STEPS_OPTION, is_word_step, split_step,
+    BundleError, Contents, ModelFiles, ModelKind, OPTIONS_FILE, STEPS_OPTION, is_keyword_step, split_step,
     step_kind,
 };
 use tempfile::TempDir;
@@ -43,7 +43,7 @@ pub struct StepFiles {
 
 impl Argument {
     fn parse(text: &str) -> Result<Self, CliError> {
-        let word = || is_word_step(text).then_some(("", text));
+        let word = || is_keyword_step(text).then_some(("", text));
         let folder = || split_step(text, |name| Path::new(name).is_dir());
         if let Some((location, suffix)) = split_file(text).or_else(word).or_else(folder) {
             return Ok(Self { location: location.to_owned(), suffix: suffix.to_owned(), source: None });

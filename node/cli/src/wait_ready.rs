@@ -15,7 +15,7 @@ const POLL_PAUSE_MIN: Duration = Duration::from_millis(5);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// How long to wait for the reasons why nodes lack a ready version. The connected node may learn them a little
 /// later than the leader.
-const REASONS_TAKE_MAX: Duration = Duration::from_secs(2);
+const REASONS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until the version, named by label or ordinal, is ready or retired. A retired version is loaded again
 /// when a route names it. Warns about nodes that still lack a ready version. Fails if the version fails, or
@@ -54,7 +54,7 @@ async fn poll(
             Some(version) if version.phase == "ready" => {
                 let since = ready_at.get_or_insert_with(Instant::now).elapsed();
                 let all_reported = version.missing_on.iter().all(|absence| !absence.reason.is_empty());
-                if all_reported || since >= REASONS_TAKE_MAX {
+                if all_reported || since >= REASONS_TIMEOUT {
                     return Ok(version.clone());
                 }
             }

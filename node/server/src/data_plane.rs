@@ -40,17 +40,17 @@ pub use connection::{HttpVersions, Port};
 
 use connection::{AcceptedConnection, ConnectionState, serve_connection};
 use idle_reaper::{IdleReaper, POLL_INTERVAL};
-use write_coalescing::send_when_turns_end;
+use write_coalescing::flush_each_tick;
 
 use crate::config::Settings;
 
 /// Number of accepted connections that may wait for one core.
 const CONNECTIONS_WAITING_MAX: usize = 256;
 /// A core counts as stalled if a connection has waited for it this long.
-const HELD_UP: Duration = Duration::from_millis(10);
+const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 /// Pause after a failed accept, usually because of too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-const CORES_LOOKED_AFTER_EVERY: Duration = SECOND;
+const CORE_CHECK_INTERVAL: Duration = SECOND;
 /// Unit in which the kernel measures the time between probes.
 const SECOND: Duration = Duration::from_secs(1);
 /// Time for which connections continue after the ports are closed.
@@ -135,7 +135,7 @@ impl DataPlane {
     /// Resolves if a part of the data plane has ended unexpectedly.
     pub async fn has_failed(&mut self) {
         while !self.cores.iter().any(JoinHandle::is_finished) {
-            if tokio::time::timeout(CORES_LOOKED_AFTER_EVERY, self.acceptors.join_next()).await.is_ok() {
+            if tokio::time::timeout(CORE_CHECK_INTERVAL, self.acceptors.join_next()).await.is_ok() {
                 return;
             }
         }
@@ -179,7 +179,7 @@ enum Connection {
 
 /// Assigns connections to the cores round-robin.
 struct Distributor {
-    desks: Arc<[CoreQueue]>,
+    core_queues: Arc<[CoreQueue]>,
     next: AtomicUsize,
 }
 
@@ -201,14 +201,14 @@ enum CoreState {
 }
 
 impl Distributor {
-    fn new(desks: Arc<[CoreQueue]>) -> Self {
-        Self { desks, next: AtomicUsize::new(0) }
+    fn new(core_queues: Arc<[CoreQueue]>) -> Self {
+        Self { core_queues, next: AtomicUsize::new(0) }
     }
 
-    async fn deal(&self, connection: Connection) {
+    async fn distribute(&self, connection: Connection) {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let core = next_core(turn, self.desks.len(), |core| self.desks[core].state());
-        if self.desks[core].take(connection).await.is_err() {
+        let core = next_core(turn, self.core_queues.len(), |core| self.core_queues[core].state());
+        if self.core_queues[core].take(connection).await.is_err() {
             tracing::error!(core, "a thread of the data plane is gone; the connection is dropped");
         }
     }
@@ -231,7 +231,7 @@ impl CoreQueue {
         match self.line.capacity() {
             0 => CoreState::Full,
             capacity if capacity == self.line.max_capacity() => CoreState::Free,
-            _ if self.opened.elapsed().saturating_sub(since) < HELD_UP => CoreState::Free,
+            _ if self.opened.elapsed().saturating_sub(since) < STALL_THRESHOLD => CoreState::Free,
             _ => CoreState::HeldUp,
         }
     }
@@ -253,7 +253,7 @@ async fn take_forwarding(forwarding: Forwarding, distributor: Distributor, close
             () = close.cancelled() => return,
         };
         let Some(stream) = taken else { return };
-        distributor.deal(Connection::Peer(stream, service.clone())).await;
+        distributor.distribute(Connection::Peer(stream, service.clone())).await;
     }
 }
 
@@ -271,13 +271,13 @@ async fn accept(
         take(accepted, &port, &distributor).await;
     }
     // Clients whose connections are already established would see a reset, so they are served.
-    while let Some(accepted) = waiting(&listener).await {
+    while let Some(accepted) = try_accept(&listener).await {
         take(accepted, &port, &distributor).await;
     }
 }
 
 /// Returns a connection that is waiting to be accepted, without waiting for one.
-async fn waiting(
+async fn try_accept(
     listener: &tokio::net::TcpListener,
 ) -> Option<io::Result<(tokio::net::TcpStream, SocketAddr)>> {
     tokio::time::timeout(Duration::from_millis(1), listener.accept()).await.ok()
@@ -290,7 +290,7 @@ async fn take(
 ) {
     let connection = accepted.and_then(|(stream, peer)| {
         stream.set_nodelay(true)?;
-        notice_silence(&stream, port.timeout.write_stall)?;
+        enable_keepalive(&stream, port.timeout.write_stall)?;
         Ok((stream.into_std()?, peer))
     });
     let (stream, peer) = match connection {
@@ -303,14 +303,14 @@ async fn take(
     };
     if let Some(permit) = port.try_acquire() {
         distributor
-            .deal(Connection::Client(AcceptedConnection { stream, peer, port: port.clone(), permit }))
+            .distribute(Connection::Client(AcceptedConnection { stream, peer, port: port.clone(), permit }))
             .await;
     }
 }
 
 /// Makes the kernel close connections whose client does not respond for `client_timeout`: a lost machine
 /// sends no FIN, and a client that never reads blocks the responses.
-fn notice_silence(stream: &tokio::net::TcpStream, client_timeout: Duration) -> io::Result<()> {
+fn enable_keepalive(stream: &tokio::net::TcpStream, client_timeout: Duration) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, (client_timeout * 2 / 3).max(SECOND))?;
     sockopt::set_tcp_keepintvl(stream, (client_timeout / 9).max(SECOND))?;
@@ -329,7 +329,7 @@ fn start_core(
     let thread = std::thread::Builder::new().name(format!("serve-{index}")).spawn(move || {
         core::enter(index);
         runtime.spawn(reply_queues::send_replies());
-        runtime.spawn(send_when_turns_end());
+        runtime.spawn(flush_each_tick());
         runtime.block_on(serve_core(connections, end));
     })?;
     Ok((thread, handle))

@@ -31,13 +31,13 @@ struct CertificateState {
 
 impl CertificateHealth {
     /// Records that a certificate with this validity is in use from now on.
-    pub(super) fn is_valid(&self, validity: Option<Validity>) {
+    pub(super) fn record_valid(&self, validity: Option<Validity>) {
         *self.0.lock() = CertificateState { validity, refused: None };
     }
 
     /// Records that the changed files cannot be used, so that the old certificate stays. Returns whether the
     /// reason is new.
-    pub(super) fn is_refused(&self, reason: &str) -> bool {
+    pub(super) fn record_refused(&self, reason: &str) -> bool {
         let mut known = self.0.lock();
         let is_changed = known.refused.as_deref() != Some(reason);
         known.refused = Some(reason.to_owned());
@@ -80,13 +80,14 @@ fn problem(validity: Option<Validity>, refused: Option<&str>, now: u64) -> Optio
     let validity_problem = validity.and_then(|Validity { begins, ends }| {
         let is_soon = ends.saturating_sub(now) < SOON_SECONDS.min(ends.saturating_sub(begins) / 4);
         match () {
-            () if now >= ends => {
-                Some(format!("its certificate expired {} ago, and clients refuse it", lasting(now - ends)))
-            }
+            () if now >= ends => Some(format!(
+                "its certificate expired {} ago, and clients refuse it",
+                format_duration(now - ends)
+            )),
             () if now < begins => {
-                Some(format!("its certificate is not valid yet, but in {}", lasting(begins - now)))
+                Some(format!("its certificate is not valid yet, but in {}", format_duration(begins - now)))
             }
-            () if is_soon => Some(format!("its certificate expires in {}", lasting(ends - now))),
+            () if is_soon => Some(format!("its certificate expires in {}", format_duration(ends - now))),
             () => None,
         }
     });
@@ -98,7 +99,7 @@ fn problem(validity: Option<Validity>, refused: Option<&str>, now: u64) -> Optio
 }
 
 /// Formats a duration, such as `2d 5h` or `40m`.
-fn lasting(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     let millis = seconds.saturating_mul(1_000);
     let finest = if millis >= 24 * HOUR_MILLIS { HOUR_MILLIS } else { MINUTE_MILLIS };
     duration::from_millis(millis - millis % finest)
@@ -141,9 +142,13 @@ mod tests {
     #[test]
     fn files_that_cannot_be_used_are_told_of_until_they_can() {
         let health = CertificateHealth::default();
-        assert!(health.is_refused("cut off") && !health.is_refused("cut off") && health.is_refused("empty"));
+        assert!(
+            health.record_refused("cut off")
+                && !health.record_refused("cut off")
+                && health.record_refused("empty")
+        );
         assert_eq!(health.report().problem, "its new certificate or secret cannot be used: empty");
-        health.is_valid(Some(Validity { begins: 0, ends: u64::from(u32::MAX) }));
+        health.record_valid(Some(Validity { begins: 0, ends: u64::from(u32::MAX) }));
         let Certificate { seconds_left, problem } = health.report();
         assert!(problem.is_empty() && !health.has_refused(), "{problem}");
         assert!(seconds_left.is_some_and(|left| left > 0));

@@ -137,7 +137,7 @@ pub(super) fn record_config(settings: &Settings) -> InferenceLogConfig {
         location: settings.record_location.clone(),
         interval: settings.record_interval,
         is_non_voting: settings.non_voting,
-        batch_judge: starling_control::jobs::batch_fate,
+        attempt_outcome_of: starling_control::jobs::batch_outcome,
     }
 }
 

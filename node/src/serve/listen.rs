@@ -107,7 +107,7 @@ pub(super) struct BoundPort {
     // The socket is bound, and listens only once `open` is called.
     socket: TcpListener,
     address: SocketAddr,
-    which: &'static str,
+    port_name: &'static str,
 }
 
 impl BoundPort {
@@ -116,15 +116,15 @@ impl BoundPort {
         let opened = sockopt::set_socket_reuseaddr(&self.socket, true)
             .and_then(|()| rustix::net::listen(&self.socket, BACKLOG))
             .map_err(io::Error::from);
-        opened.map_err(|error| cannot_listen(self.which, self.address, &error))?;
+        opened.map_err(|error| cannot_listen(self.port_name, self.address, &error))?;
         Ok(self.socket)
     }
 }
 
-fn bind(host: IpAddr, port: u16, which: &'static str) -> Result<BoundPort, StartupError> {
+fn bind(host: IpAddr, port: u16, port_name: &'static str) -> Result<BoundPort, StartupError> {
     let address = SocketAddr::new(host, port);
-    let socket = bound_socket(address).map_err(|error| cannot_listen(which, address, &error.into()))?;
-    Ok(BoundPort { socket, address, which })
+    let socket = bound_socket(address).map_err(|error| cannot_listen(port_name, address, &error.into()))?;
+    Ok(BoundPort { socket, address, port_name })
 }
 
 fn bound_socket(address: SocketAddr) -> rustix::io::Result<TcpListener> {
@@ -139,18 +139,18 @@ fn bound_socket(address: SocketAddr) -> rustix::io::Result<TcpListener> {
     Ok(TcpListener::from(socket))
 }
 
-fn cannot_listen(which: &str, address: SocketAddr, error: &io::Error) -> StartupError {
-    let advice = format!("give --{which}-port another one, or 0 to let the system choose");
+fn cannot_listen(port_name: &str, address: SocketAddr, error: &io::Error) -> StartupError {
+    let advice = format!("give --{port_name}-port another one, or 0 to let the system choose");
     match error.kind() {
         io::ErrorKind::AddrInUse => StartupError::AsThingsAre(format!(
-            "{which} port {address} is in use by another process; {advice}"
+            "{port_name} port {address} is in use by another process; {advice}"
         )),
         io::ErrorKind::AddrNotAvailable => StartupError::AsThingsAre(format!(
             "this machine has no address {}: give --host one that it has, or 0.0.0.0 for all of them; --advertise is for an address that only others know",
             address.ip()
         )),
         _ => StartupError::AsItIsSet(format!(
-            "{which} port {address} cannot be listened on: {error}; {advice}"
+            "{port_name} port {address} cannot be listened on: {error}; {advice}"
         )),
     }
 }

@@ -55,7 +55,7 @@ impl StartupError {
 }
 
 /// The process's next action after its node has stopped.
-enum Ending {
+enum ExitAction {
     Exit(u8),
     /// Start again with the same flags. This is for a non-voting node that was removed while it was away,
     /// and for a node whose removal has failed.
@@ -67,8 +67,8 @@ pub fn run(args: ServeArgs) -> u8 {
     // The start adds variables that name temporary folders.
     let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     let outcome = start(args).and_then(|ending| match ending {
-        Ending::Exit(code) => Ok(code),
-        Ending::Rejoin => Err(replace_process(environment)),
+        ExitAction::Exit(code) => Ok(code),
+        ExitAction::Rejoin => Err(replace_process(environment)),
     });
     match outcome {
         Ok(code) => code,
@@ -94,7 +94,7 @@ fn replace_process(environment: Vec<(OsString, OsString)>) -> StartupError {
     ))
 }
 
-fn start(args: ServeArgs) -> Result<Ending, StartupError> {
+fn start(args: ServeArgs) -> Result<ExitAction, StartupError> {
     let settings = starling_server::config::resolve(&args.given())
         .map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
     let listeners = Listeners::bind(&settings)?;
@@ -177,7 +177,7 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
         Ok(outcome) => outcome,
         Err(panic) => {
             tracing::error!(%panic, "the node has panicked");
-            Ok(Ending::Exit(exit::FAILED))
+            Ok(ExitAction::Exit(exit::FAILED))
         }
     };
     runtime.block_on(exports.finish());

@@ -18,7 +18,7 @@ use starling_engine::{EngineContext, gpu::gpu_context};
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Fatal, FatalKind, StartError};
 use starling_server::config::Settings;
 use starling_server::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
-use starling_server::servers::handover::{Departure, answer_own_removal};
+use starling_server::servers::handover::{Departure, await_removal_response};
 use starling_server::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
 use starling_server::telemetry::{self, ExportTasks, Exporter, GpuInventory, Metrics};
 use starling_serving::Inference;
@@ -34,7 +34,7 @@ use super::component_configs::{
 use super::listen::Listeners;
 use super::stop::{SignalListener, StopSignal, hand_over, stop};
 use super::tls::NodeTls;
-use super::{Ending, StartupError, grace, job_places, non_voting, non_voting_dir};
+use super::{ExitAction, StartupError, grace, job_places, non_voting, non_voting_dir};
 use crate::ready_file::{self, ReadyFile};
 
 /// Number of connections for forwarded predictions that may wait until the data plane has started. Beyond it,
@@ -53,7 +53,7 @@ pub(super) async fn run(
     gpus: GpuInventory,
     large_messages: Handle,
     exporter: Exporter,
-) -> Result<Ending, StartupError> {
+) -> Result<ExitAction, StartupError> {
     let mut stop_signal = SignalListener::listen()?;
     let metrics = Metrics::new().map_err(|error| StartupError::AsThingsAre(format!("metrics: {error}")))?;
     if let Some(gpus) = &gpus.nvml {
@@ -103,11 +103,11 @@ pub(super) async fn run(
         joined = join(&node, cluster_node_config, &service, &announcer, runner, (gpus, tls.health.clone())) => joined,
         _ = stop_signal.recv() => {
             tracing::info!("stop requested before this node has joined a cluster");
-            return Ok(Ending::Exit(exit::SUCCESS));
+            return Ok(ExitAction::Exit(exit::SUCCESS));
         }
     };
     if let Err(failure) = joined {
-        return failure.map(Ending::Exit);
+        return failure.map(ExitAction::Exit);
     }
     let threads = data_plane::thread_count(settings);
     let client_ports = vec![(grpc.open()?, grpc_port), (rest.open()?, rest_port)];
@@ -172,17 +172,17 @@ pub(super) async fn run(
         () = Box::pin(stop(&node, plane, metrics_plane, health, deadline, departure)) => {}
         _ = stop_signal.recv() => {
             tracing::warn!("stop requested again; ending at once");
-            return Ok(Ending::Exit(exit::FAILED));
+            return Ok(ExitAction::Exit(exit::FAILED));
         }
     }
     match reason {
-        Reason::Signalled(_) => Ok(Ending::Exit(exit::SUCCESS)),
+        Reason::Signalled(_) => Ok(ExitAction::Exit(exit::SUCCESS)),
         Reason::GpuLost(loss) => {
             telemetry::write_stderr(&format!("starling: {loss}; start the node again"));
-            Ok(Ending::Exit(exit::FAILED))
+            Ok(ExitAction::Exit(exit::FAILED))
         }
         Reason::Unsupported(refusal) => Err(StartupError::AsItIsSet(refusal)),
-        Reason::Removed | Reason::NotRemoved => Ok(Ending::Rejoin),
+        Reason::Removed | Reason::NotRemoved => Ok(ExitAction::Rejoin),
     }
 }
 
@@ -220,7 +220,7 @@ async fn join(
         .add_service(record_service.server());
     let cluster = ClusterNode::start_with_log(config, log, peer_routes, Box::new(on_listening))
         .await
-        .map_err(|error| Err(unable(&error)))?;
+        .map_err(|error| Err(startup_error(&error)))?;
     // From here on this process is the only one that uses the data directory.
     if node.settings.non_voting {
         non_voting_dir::mark_joined(&node.settings.data_dir);
@@ -306,7 +306,7 @@ async fn join(
     }
 }
 
-fn unable(error: &StartError) -> StartupError {
+fn startup_error(error: &StartError) -> StartupError {
     match error {
         StartError::Fenced(_) | StartError::Refused(_) => StartupError::AsItIsSet(error.to_string()),
         StartError::DataDir { .. } | StartError::DataDirLocked { .. } | StartError::Other(_) => {
@@ -365,7 +365,7 @@ async fn end(node: &Node, Fatal { reason, kind }: &Fatal, exports: &ExportTasks)
     if let Ok(running) = node.running() {
         running.inference_log.stop().await;
     }
-    answer_own_removal(node).await;
+    await_removal_response(node).await;
     exports.clone().finish().await;
     exit::end(code)
 }

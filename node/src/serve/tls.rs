@@ -33,11 +33,11 @@ pub(super) struct NodeTls {
     pub(super) secret_file: Option<PathBuf>,
     pub(super) health: CertificateHealth,
     secrets: Vec<ClusterSecret>,
-    certificate: CertificateFrom,
+    certificate: CertificateSource,
 }
 
 /// Source of the certificate for clients.
-enum CertificateFrom {
+enum CertificateSource {
     Files {
         certificate: PathBuf,
         key: PathBuf,
@@ -59,9 +59,9 @@ impl NodeTls {
         let secrets = secret_file.as_deref().map(read_secrets).transpose()?.unwrap_or_default();
         let certificate = match (&settings.tls_cert, &settings.tls_key) {
             (Some(certificate), Some(key)) => {
-                CertificateFrom::Files { certificate: certificate.clone(), key: key.clone() }
+                CertificateSource::Files { certificate: certificate.clone(), key: key.clone() }
             }
-            (None, None) => CertificateFrom::Secret { names: names(settings, addresses) },
+            (None, None) => CertificateSource::Secret { names: names(settings, addresses) },
             _ => {
                 let problem = "keys 'tls_cert' and 'tls_key' belong together: one of them is missing";
                 return Err(StartupError::AsItIsSet(problem.to_owned()));
@@ -75,7 +75,7 @@ impl NodeTls {
         };
         let certified = certificate.read(&secrets).map_err(|error| config_error(&error))?;
         let health = CertificateHealth::default();
-        health.is_valid(certificate.validity(certified.as_ref()));
+        health.record_valid(certificate.validity(certified.as_ref()));
         let certificates =
             certified.map(Certificates::new).transpose().map_err(|error| config_error(&error))?;
         let certificates = certificates.map(Arc::new);
@@ -105,7 +105,7 @@ impl NodeTls {
             seen = modified_times;
             match self.read_again(&security) {
                 Ok(()) => tracing::info!("reloaded the secret and certificate; new connections use them"),
-                Err(error) if self.health.is_refused(&error) => {
+                Err(error) if self.health.record_refused(&error) => {
                     tracing::error!(%error, "a changed secret or certificate cannot be used; the old one stays")
                 }
                 Err(_) => {}
@@ -115,7 +115,7 @@ impl NodeTls {
 
     fn changed_at(&self) -> Vec<Option<SystemTime>> {
         let mut files: Vec<&Path> = self.secret_file.as_deref().into_iter().collect();
-        if let CertificateFrom::Files { certificate, key } = &self.certificate {
+        if let CertificateSource::Files { certificate, key } = &self.certificate {
             files.extend([certificate.as_path(), key.as_path()]);
         }
         files.into_iter().map(|file| fs::metadata(file).and_then(|file| file.modified()).ok()).collect()
@@ -133,12 +133,12 @@ impl NodeTls {
         if let Some((certificates, certified)) = self.certificates.as_ref().zip(certified) {
             certificates.change(certified).map_err(|error| error.to_string())?;
         }
-        self.health.is_valid(validity);
+        self.health.record_valid(validity);
         Ok(())
     }
 }
 
-impl CertificateFrom {
+impl CertificateSource {
     /// `None` if the user gave no certificate and there is no secret to sign one with.
     fn read(
         &self,

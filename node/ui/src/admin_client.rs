@@ -229,7 +229,7 @@ impl AdminApi {
     async fn for_leader<T>(
         &self,
         call: &str,
-        last: &LastAnswer<T>,
+        last: &LastResponse<T>,
         request: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<Arc<T>, Status> {
         self.check(call)?;
@@ -243,7 +243,7 @@ impl AdminApi {
     /// scope.
     fn shared<T>(&self, question: T) -> Request<T> {
         let auth =
-            AuthContext { models: self.auth.models.clone(), ..AuthContext::everywhere(Principal::local()) };
+            AuthContext { models: self.auth.models.clone(), ..AuthContext::unrestricted(Principal::local()) };
         let mut request = with_caller(&auth, question);
         request.set_timeout(LEADER_TIMEOUT);
         request
@@ -302,13 +302,13 @@ impl ResponseCache {
 /// Cached responses, mostly from the leader, shared by all users who may see the same models.
 #[derive(Default)]
 pub(crate) struct LeaderCache {
-    overview: LastAnswer<OverviewResponse>,
-    models: LastAnswer<ListModelsResponse>,
-    routes: LastAnswer<ListRoutesResponse>,
+    overview: LastResponse<OverviewResponse>,
+    models: LastResponse<ListModelsResponse>,
+    routes: LastResponse<ListRoutesResponse>,
     pub(super) histories: AlertHistoryCache,
-    nodes: LastAnswer<ListNodesResponse>,
-    signals: LastAnswer<SignalsResponse>,
-    events: LastAnswer<Vec<EventRecord>>,
+    nodes: LastResponse<ListNodesResponse>,
+    signals: LastResponse<SignalsResponse>,
+    events: LastResponse<Vec<EventRecord>>,
     pub(super) rollout_histories: RolloutHistoryCache,
     pub(super) model_histories: ModelHistoryCache,
     pub(super) rates: RateCache,
@@ -318,15 +318,15 @@ pub(crate) struct LeaderCache {
 
 type CachedResponse<T> = (Instant, Result<Arc<T>, Status>);
 
-struct LastAnswer<T>(Mutex<Option<CachedResponse<T>>>);
+struct LastResponse<T>(Mutex<Option<CachedResponse<T>>>);
 
-impl<T> Default for LastAnswer<T> {
+impl<T> Default for LastResponse<T> {
     fn default() -> Self {
         Self(Mutex::new(None))
     }
 }
 
-impl<T> LastAnswer<T> {
+impl<T> LastResponse<T> {
     /// The last response, however old it is.
     async fn last(&self) -> Option<Arc<T>> {
         let last = self.0.lock().await;
@@ -367,7 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn everybody_gets_the_same_answer_until_it_is_old() {
-        let shared = LastAnswer::default();
+        let shared = LastResponse::default();
         let duration = LEADER_ANSWER_TTL;
         assert_eq!(*shared.newest(duration, ready(Ok(Response::new(1)))).await.unwrap(), 1);
         assert_eq!(*shared.newest(duration, pending()).await.unwrap(), 1);

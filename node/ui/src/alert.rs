@@ -56,11 +56,11 @@ struct Episode {
 }
 
 const EPISODES: HtmlTable<'static, Episode> =
-    HtmlTable { kind: "fires", columns: &OF_EPISODES, name: |episode| &episode.about };
+    HtmlTable { kind: "fires", columns: &EPISODE_COLUMNS, name: |episode| &episode.about };
 const READINGS: HtmlTable<'static, Reading> =
-    HtmlTable { kind: "sees", columns: &OF_READINGS, name: |reading| &reading.about };
+    HtmlTable { kind: "sees", columns: &READING_COLUMNS, name: |reading| &reading.about };
 
-const OF_EPISODES: [ColumnDef<Episode>; 4] = [
+const EPISODE_COLUMNS: [ColumnDef<Episode>; 4] = [
     ColumnDef {
         title: "Subject",
         class: "",
@@ -90,7 +90,7 @@ const OF_EPISODES: [ColumnDef<Episode>; 4] = [
     },
 ];
 
-const OF_READINGS: [ColumnDef<Reading>; 3] = [
+const READING_COLUMNS: [ColumnDef<Reading>; 3] = [
     ColumnDef {
         title: "Subject",
         class: "",
@@ -189,7 +189,7 @@ fn show(alert: &Alert, view: &PageContext) -> Markup {
         (or_error(&alert.silences, |held| silences::list(name, held, view)))
         section {
             (heading("Current evaluation", &format!("starling alert test {name}")))
-            (or_error(&alert.readings, |readings| sees(readings, view)))
+            (or_error(&alert.readings, |readings| render_evaluation(readings, view)))
         }
         (alert_history::section(name, &alert.history, view))
         (declared::section(ALERTS.plural, name, &alert.document, view))
@@ -221,7 +221,7 @@ fn page_of(text: &str) -> Markup {
 }
 
 /// Renders the current evaluation of the alert's condition for each subject.
-fn sees(readings: &[Reading], view: &PageContext) -> Markup {
+fn render_evaluation(readings: &[Reading], view: &PageContext) -> Markup {
     html! {
         @if readings.is_empty() {
             p.soft { "The condition is not met for anything now." }

@@ -24,12 +24,12 @@ use super::view::PageContext;
 /// Maximum number of changes of the alert that are read.
 const CHANGES_MAX: u32 = 50;
 /// Maximum number of changes of contacts that are searched for delivery results.
-const ANSWERS_MAX: u32 = 1_000;
+const DELIVERY_CHANGES_MAX: u32 = 1_000;
 const SEARCH_MAX: Duration = Duration::from_secs(2);
 /// After this time, all deliveries have finished or were abandoned.
-const ANSWERED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
+const DELIVERY_TIME_MAX: SignedDuration = SignedDuration::from_mins(10);
 /// TTL of a cached history. It is short, because the event log may lag behind the node's state.
-const REMEMBERED_FOR: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq)]
 pub(super) struct AlertChange {
@@ -102,7 +102,7 @@ const COLUMNS: [ColumnDef<AlertChange>; 6] = [
 impl AlertHistoryCache {
     fn find(&self, alert: &Resource) -> Option<AlertHistory> {
         let (cached_at, cached_alert, history) = self.0.get(&alert.name)?;
-        (cached_alert == *alert && cached_at.elapsed() < REMEMBERED_FOR).then_some(history)
+        (cached_alert == *alert && cached_at.elapsed() < CACHE_TTL).then_some(history)
     }
 
     fn remember(&self, alert: &Resource, history: &AlertHistory) {
@@ -139,10 +139,11 @@ pub(super) async fn gather(api: &AdminApi, alert: &Resource) -> Result<AlertHist
     let name = alert.name.clone();
     let (changes, _) = newest_details(api, kind, name, alert.uid, CHANGES_MAX).await?;
     let history: AlertHistory = match changes.last() {
-        Some(oldest) => Arc::new(with_answers(api, &changes, oldest.log_index).await?),
+        Some(oldest) => Arc::new(with_deliveries(api, &changes, oldest.log_index).await?),
         None => AlertHistory::default(),
     };
-    let is_answered = |newest: &ResourceChange| Timestamp::now().duration_since(at(newest)) > ANSWERED_WITHIN;
+    let is_answered =
+        |newest: &ResourceChange| Timestamp::now().duration_since(at(newest)) > DELIVERY_TIME_MAX;
     if changes.first().is_none_or(is_answered) {
         api.leader.histories.remember(alert, &history);
     }
@@ -150,14 +151,14 @@ pub(super) async fn gather(api: &AdminApi, alert: &Resource) -> Result<AlertHist
 }
 
 /// Adds the notified contacts. A delivery result is logged after the change that it is about.
-async fn with_answers(
+async fn with_deliveries(
     api: &AdminApi,
     changes: &[ResourceChange],
     after: u64,
 ) -> Result<Vec<AlertChange>, Status> {
     let kind = "Contact".to_owned();
     let name = String::new();
-    let (deliveries, is_complete) = newest_details(api, kind, name, after, ANSWERS_MAX).await?;
+    let (deliveries, is_complete) = newest_details(api, kind, name, after, DELIVERY_CHANGES_MAX).await?;
     let known_from = match deliveries.last() {
         _ if is_complete => 0,
         Some(oldest) => oldest.log_index,

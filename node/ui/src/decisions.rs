@@ -30,10 +30,10 @@ const WITH_THUMBNAILS: &str = "* REPLACE (thumbnail(inputs) AS inputs, thumbnail
 /// A longer value is truncated.
 const CHARACTERS_MAX: usize = 4_000;
 /// A request is recorded within an hour of its arrival.
-const AROUND_US: u64 = 3_600_000_000;
+const ARRIVAL_WINDOW_US: u64 = 3_600_000_000;
 
 /// The data of the page. Each part has its own error, so the others can still be shown.
-struct Decided {
+struct DecisionPageData {
     id: String,
     reason: Result<Explanation, Status>,
     /// Empty if the node no longer has the decision.
@@ -44,7 +44,7 @@ struct Decided {
     factors: Option<Result<DecisionFactorsResponse, Status>>,
 }
 
-async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decided, Status> {
+async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<DecisionPageData, Status> {
     let decision: Decision =
         id.parse().map_err(|error| Status::invalid_argument(format!("{id}: {error}")))?;
     let reason = api.explain(ExplainRequest { decision: id.clone(), ..ExplainRequest::default() }).await;
@@ -58,12 +58,21 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
     };
     let records = api.list_decisions(api_request).await.map(|answer| answer.records);
     // The event history may be too short to explain the decision. The model is then taken from the routing record.
-    let noted = records.as_ref().ok().and_then(|records| records.first());
-    let model =
-        if model.is_empty() { noted.map_or("", |noted| noted.model.as_str()) } else { model.as_str() };
+    let render_record = records.as_ref().ok().and_then(|records| records.first());
+    let model = if model.is_empty() {
+        render_record.map_or("", |render_record| render_record.model.as_str())
+    } else {
+        model.as_str()
+    };
     let (recorded, factors) = if wants_record && !model.is_empty() {
-        let api_request =
-            |columns| question_of(columns, model, &decision, noted.map(|noted| noted.arrived_unix_us));
+        let api_request = |columns| {
+            logged_rows_sql(
+                columns,
+                model,
+                &decision,
+                render_record.map(|render_record| render_record.arrived_unix_us),
+            )
+        };
         let recorded = async {
             match rows(api, api_request(WITH_THUMBNAILS)).await {
                 // The log has no inputs, or no outputs.
@@ -80,14 +89,14 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
     } else {
         (None, None)
     };
-    Ok(Decided { id, reason, records, recorded, factors })
+    Ok(DecisionPageData { id, reason, records, recorded, factors })
 }
 
 /// Builds the SQL for the logged rows of a decision. With the arrival time, it skips most of the inference log.
-fn question_of(columns: &str, model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -> String {
+fn logged_rows_sql(columns: &str, model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -> String {
     let time = arrived_unix_us.map(|arrived| {
-        let from = arrived.saturating_sub(AROUND_US);
-        let until = arrived.saturating_add(AROUND_US);
+        let from = arrived.saturating_sub(ARRIVAL_WINDOW_US);
+        let until = arrived.saturating_add(ARRIVAL_WINDOW_US);
         format!(" AND time BETWEEN to_timestamp_micros({from}) AND to_timestamp_micros({until})")
     });
     let time = time.unwrap_or_default();
@@ -97,8 +106,8 @@ fn question_of(columns: &str, model: &str, decision: &Decision, arrived_unix_us:
     )
 }
 
-fn show(decided: &Decided, view: &PageContext) -> Markup {
-    let Decided { id, reason, records, recorded, factors } = decided;
+fn show(decided: &DecisionPageData, view: &PageContext) -> Markup {
+    let DecisionPageData { id, reason, records, recorded, factors } = decided;
     let values = recorded.as_ref().and_then(|rows| rows.as_deref().ok()).unwrap_or_default();
     let model = reason.as_ref().map_or("", |reason| reason.model.as_str());
     html! {
@@ -145,7 +154,7 @@ fn show(decided: &Decided, view: &PageContext) -> Markup {
                 @if records.is_empty() {
                     p.soft { "The node that routed this request keeps only its newest predictions, and no longer has this one." }
                 }
-                @for record in records { (noted(record, view)) }
+                @for record in records { (render_record(record, view)) }
             }))
         }
         section {
@@ -170,7 +179,7 @@ fn explained(reason: &Explanation, view: &PageContext) -> Markup {
     }
 }
 
-fn noted(record: &DecisionRecord, view: &PageContext) -> Markup {
+fn render_record(record: &DecisionRecord, view: &PageContext) -> Markup {
     html! {
         table { tbody {
             tr { th scope="row" { "Served by" } td { (parts::name(&record.version)) @if record.answered_by > 0 {
@@ -272,7 +281,7 @@ mod tests {
 
     use super::*;
 
-    fn decided() -> Decided {
+    fn decided() -> DecisionPageData {
         let description = "rule <b>&\" is taken".to_owned();
         let reason = Explanation {
             model: "eta".to_owned(),
@@ -292,7 +301,7 @@ mod tests {
             parameters: vec![DecisionVariable { name: "tier".to_owned(), value }],
             ..DecisionRecord::default()
         };
-        Decided {
+        DecisionPageData {
             id: "AQHk3f".to_owned(),
             reason: Ok(reason),
             records: Ok(vec![record]),
@@ -301,7 +310,7 @@ mod tests {
         }
     }
 
-    fn render(decided: &Decided, role: Role) -> String {
+    fn render(decided: &DecisionPageData, role: Role) -> String {
         show(decided, &PageContext::for_test("/ui/decisions/AQHk3f", role)).into_string()
     }
 
@@ -332,7 +341,7 @@ mod tests {
             "error": null,
         });
         let recorded = Some(Ok(vec![row.as_object().unwrap().clone()]));
-        let page = render(&Decided { recorded, ..decided() }, Role::Deployer);
+        let page = render(&DecisionPageData { recorded, ..decided() }, Role::Deployer);
         for part in ["<td class=\"long\">&lt;b&gt;&amp;&quot;</td>", ">14</td>", ">27.4</td>"] {
             assert!(page.contains(part), "{part}: {page}");
         }
@@ -342,7 +351,8 @@ mod tests {
     #[test]
     fn a_part_that_is_missing_leaves_the_others_alone() {
         let missing = || Status::not_found("no <b>such epoch");
-        let decided = Decided { reason: Err(missing()), recorded: Some(Err(missing())), ..decided() };
+        let decided =
+            DecisionPageData { reason: Err(missing()), recorded: Some(Err(missing())), ..decided() };
         let page = render(&decided, Role::Deployer);
         assert_eq!(page.matches("no &lt;b&gt;such epoch").count(), 2, "{page}");
         assert!(page.contains("on node"), "{page}");

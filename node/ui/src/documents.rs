@@ -9,18 +9,18 @@ use tonic::Status;
 
 use super::declared;
 use super::frame::{Page, PageRequest};
-use super::parts::{command, nothing};
+use super::parts::{command, empty_state};
 use super::resources::{self, ALERTS, JOBS, ResourceRow};
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::{PageContext, encoded};
 
 /// A resource with its document.
-type Declared = (ResourceRow, String);
+type DeclaredResource = (ResourceRow, String);
 
-const TABLE: HtmlTable<'static, Declared> =
+const TABLE: HtmlTable<'static, DeclaredResource> =
     HtmlTable { kind: "resource", columns: &COLUMNS, name: |(resource, _)| &resource.name };
 
-const COLUMNS: [ColumnDef<Declared>; 4] = [
+const COLUMNS: [ColumnDef<DeclaredResource>; 4] = [
     ColumnDef {
         title: "Name",
         class: "",
@@ -98,7 +98,7 @@ fn title(plural: &str) -> String {
     first.to_uppercase() + rest
 }
 
-fn show(kind: &KindInfo, declared: &[Declared], view: &PageContext) -> Markup {
+fn show(kind: &KindInfo, declared: &[DeclaredResource], view: &PageContext) -> Markup {
     let fills = match kind.plural {
         "silences" => "starling alert silence ALERT --for 1h".to_owned(),
         "tokens" => "starling token create NAME --role viewer".to_owned(),
@@ -110,7 +110,7 @@ fn show(kind: &KindInfo, declared: &[Declared], view: &PageContext) -> Markup {
             (command(&format!("starling get {}", kind.plural)))
         }
         @if declared.is_empty() {
-            (nothing(&format!("There are no {} yet.", kind.plural), &fills))
+            (empty_state(&format!("There are no {} yet.", kind.plural), &fills))
         } @else {
             (TABLE.list(declared, view))
         }

@@ -70,7 +70,7 @@ pub(crate) fn moment(unix_us: u64) -> Option<Timestamp> {
 }
 
 /// A count with its noun, such as `1 node` or `3 nodes`.
-pub(crate) fn several(number: usize, noun: &str) -> String {
+pub(crate) fn count_with_noun(number: usize, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", count(number as u64))
 }
@@ -98,6 +98,6 @@ mod tests {
     fn times_are_as_exact_as_people_need_them() {
         let formatted = [-5, 59, 840, 10_800, 86_400, 300_000].map(SignedDuration::from_secs).map(duration);
         assert_eq!(formatted, ["0 s", "59 s", "14 min", "3 h", "1 day", "3 days"]);
-        assert_eq!([1, 3].map(|number| several(number, "node")), ["1 node", "3 nodes"]);
+        assert_eq!([1, 3].map(|number| count_with_noun(number, "node")), ["1 node", "3 nodes"]);
     }
 }

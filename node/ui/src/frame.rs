@@ -43,7 +43,7 @@ impl<S: Send + Sync> FromRequestParts<S> for PageRequest {
     type Rejection = ExtensionRejection;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Self::Rejection> {
-        Extension::from_request_parts(parts, state).await.map(|Extension(visit)| visit)
+        Extension::from_request_parts(parts, state).await.map(|Extension(page_request)| page_request)
     }
 }
 
@@ -86,15 +86,15 @@ impl IntoResponse for PageError {
 #[derive(Clone)]
 pub(super) struct UiState {
     node: Arc<Node>,
-    answers: Arc<ResponseCache>,
+    response_cache: Arc<ResponseCache>,
 }
 
 impl UiState {
     pub(super) fn new(node: &Arc<Node>) -> Self {
-        Self { node: Arc::clone(node), answers: Arc::default() }
+        Self { node: Arc::clone(node), response_cache: Arc::default() }
     }
 
-    fn visit(&self, request: &Request) -> PageRequest {
+    fn page_request(&self, request: &Request) -> PageRequest {
         let mut view = PageContext::new(request);
         if let Ok(running) = self.node.running() {
             let raft = running.consensus.status();
@@ -102,10 +102,10 @@ impl UiState {
             view.is_cut_off = !raft.has_quorum || raft.leader.is_none();
         }
         let auth = request.extensions().get::<AuthContext>().cloned();
-        let auth = auth.unwrap_or_else(|| AuthContext::everywhere(Principal::anonymous()));
+        let auth = auth.unwrap_or_else(|| AuthContext::unrestricted(Principal::anonymous()));
         let api = AdminApi {
             service: AdminService::new(Arc::clone(&self.node)),
-            leader: self.answers.about(&auth.models),
+            leader: self.response_cache.about(&auth.models),
             auth,
             role: view.role,
             is_cut_off: view.is_cut_off,
@@ -130,18 +130,18 @@ pub(super) async fn on_control(State(control): State<Handle>, request: Request, 
 }
 
 /// Reads the form, gives the handler its [`PageRequest`], and turns an error response into a page.
-pub(super) async fn surround(State(frame): State<UiState>, request: Request, next: Next) -> Response {
-    let visit = frame.visit(&request);
-    let view = visit.view.clone();
+pub(super) async fn page_middleware(State(frame): State<UiState>, request: Request, next: Next) -> Response {
+    let page_request = frame.page_request(&request);
+    let view = page_request.view.clone();
     let is_reading = request.method().is_safe();
     let answer = match with_form(request, frame.node.settings.header_read_timeout).await {
         Ok(mut request) => {
-            request.extensions_mut().insert(visit);
+            request.extensions_mut().insert(page_request);
             next.run(request).await
         }
         Err(refusal) => refusal.into_response(),
     };
-    guarded(as_page(answer, &view, is_reading).await)
+    with_security_headers(as_page(answer, &view, is_reading).await)
 }
 
 /// Reads the form that came with the request.
@@ -173,7 +173,7 @@ async fn as_page(answer: Response, view: &PageContext, is_live: bool) -> Respons
 }
 
 /// Adds the security headers.
-fn guarded(mut answer: Response) -> Response {
+fn with_security_headers(mut answer: Response) -> Response {
     let headers = answer.headers_mut();
     headers.insert(header::CONTENT_SECURITY_POLICY, POLICY);
     headers.insert(header::REFERRER_POLICY, REFERRER);
@@ -192,13 +192,15 @@ pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Resp
         // A form is not sent again, so its page is not known here.
         let back = if request.method().is_safe() { encoded(&view.here) } else { String::new() };
         let sign_in_url = format!("{}?back={back}", view.link(&["sign-in"]));
-        return guarded(Redirect::to(&sign_in_url).into_response());
+        return with_security_headers(Redirect::to(&sign_in_url).into_response());
     }
     let status = match refusal {
         AuthError::TooFast { .. } => StatusCode::TOO_MANY_REQUESTS,
         _ => StatusCode::FORBIDDEN,
     };
-    guarded((status, layout::problem(&view, status, &refusal.to_string(), false)).into_response())
+    with_security_headers(
+        (status, layout::problem(&view, status, &refusal.to_string(), false)).into_response(),
+    )
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use super::action::{ActionForm, ActionResult, PageAction};
 use super::admin_client::AdminApi;
 use super::formatting::{count, duration};
 use super::frame::{Page, PageRequest};
-use super::parts::{self, Tone, heading, nothing, state};
+use super::parts::{self, Tone, empty_state, heading, state};
 use super::resources::{self, JOBS, ResourceRow};
 use super::span::TimeRange;
 use super::table::{ColumnDef, HtmlTable, SortKey};
@@ -124,16 +124,16 @@ impl Job {
     }
 
     /// The run in progress.
-    fn going(&self) -> Option<&RunView> {
+    fn active_run(&self) -> Option<&RunView> {
         self.runs.iter().find(|seen| !seen.run.state.is_over())
     }
 
     /// Returns the actions that the job's state allows.
-    fn possible(&self) -> Vec<JobAction> {
+    fn allowed_actions(&self) -> Vec<JobAction> {
         if self.resource.is_terminating {
             return Vec::new();
         }
-        if self.going().is_some() {
+        if self.active_run().is_some() {
             return vec![JobAction::Cancel];
         }
         let can_resume = |seen: &RunView| {
@@ -242,10 +242,10 @@ fn show(job: &Job, view: &PageContext) -> Markup {
                     p { "The next run starts at " (view.time(next)) "." }
                 }
             }
-            div.actions { @for steering in job.possible() { (job.action(steering, view).offer(view)) } }
+            div.actions { @for steering in job.allowed_actions() { (job.action(steering, view).offer(view)) } }
         }
         @if let Some(series) = &job.series { (stream_plots::section(series, view)) }
-        @if let Some(seen) = job.going() {
+        @if let Some(seen) = job.active_run() {
             (job_parts::section(name, seen, view))
             @if let Some(spec) = &job.spec { (dead_letters(spec, seen)) }
         }
@@ -308,7 +308,7 @@ fn runs(job: &Job, view: &PageContext) -> Markup {
         section {
             (heading("Runs", &format!("starling describe job {}", job.resource.name)))
             @if newest.is_empty() {
-                (nothing("It has never run.", &format!("starling job run {}", job.resource.name)))
+                (empty_state("It has never run.", &format!("starling job run {}", job.resource.name)))
             } @else {
                 (RUNS.excerpt(&newest, view))
             }
@@ -404,11 +404,11 @@ mod tests {
             (vec![changed(run("a", RunStage::Failed))], vec![JobAction::Run]),
             (vec![run("a", RunStage::Failed), run("b", RunStage::Scoring)], vec![JobAction::Cancel]),
         ] {
-            assert_eq!(batch(runs.clone()).possible(), expected, "{runs:?}");
+            assert_eq!(batch(runs.clone()).allowed_actions(), expected, "{runs:?}");
         }
-        let mut going = batch(Vec::new());
-        going.resource.is_terminating = true;
-        assert!(going.possible().is_empty());
+        let mut active_run = batch(Vec::new());
+        active_run.resource.is_terminating = true;
+        assert!(active_run.allowed_actions().is_empty());
     }
 
     #[test]
@@ -444,9 +444,10 @@ mod tests {
         let spec = json!({ "model": "fraud", "from": "kafka://b:9092/in", "to": "kafka://b:9092/scores" });
         let stream = StreamReport { messages: 1_284_090, dead: 3, ..StreamReport::default() };
         let part = Partition { stream: Some(stream), ..Partition::default() };
-        let mut going = run("a", RunStage::Scoring);
-        going.parts = vec![("1001".to_owned(), part)];
-        let stream = Job { series: Some(Err(Status::unavailable("no <b>peer"))), ..job(&spec, vec![going]) };
+        let mut active_run = run("a", RunStage::Scoring);
+        active_run.parts = vec![("1001".to_owned(), part)];
+        let stream =
+            Job { series: Some(Err(Status::unavailable("no <b>peer"))), ..job(&spec, vec![active_run]) };
         let page = render(&stream, Role::Deployer);
         for part in [
             "3 of 1\u{202f}284\u{202f}090 messages",

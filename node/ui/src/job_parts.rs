@@ -18,14 +18,14 @@ use super::view::PageContext;
 const DISPLAYED_MAX: usize = 20;
 
 /// A part with its number. The part of a stream has the id of its node.
-type Numbered = (String, Partition);
+type NumberedPart = (String, Partition);
 
-const PARTS: HtmlTable<'static, Numbered> =
-    HtmlTable { kind: "part", columns: &OF_PARTS, name: |part| &part.0 };
-const NODES: HtmlTable<'static, Numbered> =
-    HtmlTable { kind: "node", columns: &OF_NODES, name: |part| &part.0 };
+const PARTS: HtmlTable<'static, NumberedPart> =
+    HtmlTable { kind: "part", columns: &PART_COLUMNS, name: |part| &part.0 };
+const NODES: HtmlTable<'static, NumberedPart> =
+    HtmlTable { kind: "node", columns: &NODE_COLUMNS, name: |part| &part.0 };
 
-const OF_PARTS: [ColumnDef<Numbered>; 5] = [
+const PART_COLUMNS: [ColumnDef<NumberedPart>; 5] = [
     ColumnDef {
         title: "Part",
         class: "",
@@ -58,7 +58,7 @@ const OF_PARTS: [ColumnDef<Numbered>; 5] = [
     },
 ];
 
-const OF_NODES: [ColumnDef<Numbered>; 7] = [
+const NODE_COLUMNS: [ColumnDef<NumberedPart>; 7] = [
     ColumnDef {
         title: "Node",
         class: "",
@@ -167,8 +167,8 @@ fn progress(seen: &RunView, view: &PageContext) -> Markup {
             } @else if rows > 0 {
                 div { dt { "rows" } dd { (count(rows)) } }
             }
-            @if let Some(left) = seen.left(view.now) {
-                div { dt { "left" } dd { (duration(SignedDuration::from_secs(left as i64))) } }
+            @if let Some(remaining_seconds) = seen.remaining_seconds(view.now) {
+                div { dt { "left" } dd { (duration(SignedDuration::from_secs(remaining_seconds as i64))) } }
             }
             @if rows > 0 { div { dt { "rows per second" } dd { (count(seen.rate(view.now) as u64)) } } }
             @if bad > 0 { div { dt { "rows could not be scored" } dd { (count(bad)) } } }
@@ -177,7 +177,7 @@ fn progress(seen: &RunView, view: &PageContext) -> Markup {
 }
 
 fn scoring(seen: &RunView, view: &PageContext) -> Markup {
-    let open: Vec<Numbered> = seen.parts.iter().filter(|(_, part)| !part.is_done()).cloned().collect();
+    let open: Vec<NumberedPart> = seen.parts.iter().filter(|(_, part)| !part.is_done()).cloned().collect();
     let done = seen.parts.len() - open.len();
     let scored = open.iter().filter(|(_, part)| part.on.is_some()).count();
     let waiting = (seen.run.parts as usize).saturating_sub(done + scored);
@@ -221,7 +221,7 @@ mod tests {
 
     use super::*;
 
-    fn render(run: Run, parts: &[Numbered]) -> String {
+    fn render(run: Run, parts: &[NumberedPart]) -> String {
         let seen = RunView { id: "20261222T143000Z".to_owned(), run, parts: parts.to_vec() };
         section("nightly", &seen, &PageContext::for_test("/ui/jobs/nightly", Role::Viewer)).into_string()
     }

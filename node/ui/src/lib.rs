@@ -93,7 +93,7 @@ fn router(node: &Arc<Node>) -> Router {
     // Files are passed on in chunks, and not kept in memory as pages are.
     let files: Router<Arc<Node>> = Router::new()
         .route("/ui/query/{file}", get(query::file))
-        .layer(from_fn_with_state(in_frame.clone(), frame::surround));
+        .layer(from_fn_with_state(in_frame.clone(), frame::page_middleware));
     Router::new()
         .route("/ui", any(|| async { Redirect::to("ui/") }))
         .route("/ui/", get(overview::page))
@@ -139,7 +139,7 @@ fn router(node: &Arc<Node>) -> Router {
         .route("/ui/{*rest}", any(no_such_page))
         // The frame has already read the form, up to a limit of its own.
         .layer(DefaultBodyLimit::disable())
-        .layer(from_fn_with_state(in_frame, frame::surround))
+        .layer(from_fn_with_state(in_frame, frame::page_middleware))
         .layer(CompressionLayer::new())
         .layer(from_fn_with_state(node.control.clone(), frame::on_control))
         .merge(files)

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::admin_client::AdminApi;
 
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESULT_BYTES_MAX: usize = 16 << 20;
 
 /// A row by the names of its columns.
 pub(super) type LoggedRow = Map<String, Value>;
@@ -20,7 +20,7 @@ pub(super) async fn rows(api: &AdminApi, sql: String) -> Result<Vec<LoggedRow>, 
     let mut answer = Vec::new();
     while let Some(part) = parts.next().await {
         let Some(Part::Chunk(chunk)) = part?.part else { continue };
-        if answer.len() + chunk.len() > ANSWER_BYTES_MAX {
+        if answer.len() + chunk.len() > RESULT_BYTES_MAX {
             return Err(Status::resource_exhausted(
                 "the result is too large for the web UI; use `starling query`",
             ));

@@ -11,7 +11,7 @@ use starling_server::telemetry::level_of;
 use tonic::Status;
 
 use super::admin_client::AdminApi;
-use super::formatting::several;
+use super::formatting::count_with_noun;
 use super::frame::{Page, PageRequest};
 use super::parts::{Tone, command, heading, state};
 use super::section::or_error;
@@ -23,7 +23,7 @@ const LINES_MAX: u32 = 100;
 const MODEL_LINES_MAX: usize = 5;
 /// Log messages about single requests, which a model's page hides. They may quote request data, and `starling
 /// forget` does not erase the logs of nodes.
-const OF_REQUESTS: [&str; 2] = ["the model raised an exception", "prediction failed"];
+const REQUEST_MESSAGES: [&str; 2] = ["the model raised an exception", "prediction failed"];
 /// Maximum number of characters of a line that are shown.
 const CHARACTERS_MAX: usize = 2_000;
 /// Levels with their labels in the form.
@@ -41,7 +41,7 @@ pub(super) struct LogData {
     /// The newest first.
     lines: Vec<Line>,
     /// Nodes whose lines are missing, with the reason.
-    silent: Vec<(u64, String)>,
+    unresponsive_nodes: Vec<(u64, String)>,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -62,7 +62,7 @@ impl From<Vec<LogsResponse>> for LogData {
                 let (level, text) = read(&line);
                 log.lines.push(Line { node_id, at, level, text });
             } else {
-                log.silent.push((node_id, problem));
+                log.unresponsive_nodes.push((node_id, problem));
             }
         }
         log.lines.reverse();
@@ -158,7 +158,7 @@ pub(super) async fn for_model(api: &AdminApi, model: &str, version: Option<&Vers
     let Ok(answers) = api.logs(request).await else { return LogData::default() };
     let mut answers: Vec<LogsResponse> = answers.try_collect().await.unwrap_or_default();
     let names_other_version = |line: &str| version.is_some_and(|version| names_another(line, version));
-    let is_request_line = |line: &str| OF_REQUESTS.iter().any(|message| line.contains(message));
+    let is_request_line = |line: &str| REQUEST_MESSAGES.iter().any(|message| line.contains(message));
     answers.retain(|answer| {
         answer.model == model && !is_request_line(&answer.line) && !names_other_version(&answer.line)
     });
@@ -186,7 +186,7 @@ pub(super) fn model_section(log: &LogData, model: &str, view: &PageContext) -> M
     html! { @if !log.lines.is_empty() {
         section {
             (heading("Warnings", &format!("starling logs --all-nodes --model {model}")))
-            @for (node_id, reason) in &log.silent { p.wait { "Node " (node_id) " is missing: " (reason) } }
+            @for (node_id, reason) in &log.unresponsive_nodes { p.wait { "Node " (node_id) " is missing: " (reason) } }
             ul { @for line in &log.lines {
                 @let (message, fields) = message_and_fields(&line.text);
                 li.after.long id=(format!("line-{}-{}", line.node_id, line.at.as_microsecond())) {
@@ -280,7 +280,7 @@ fn form(view: &PageContext) -> Markup {
 
 fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
     html! {
-        @for (node_id, reason) in &log.silent { p.wait { "Node " (node_id) " is missing: " (reason) } }
+        @for (node_id, reason) in &log.unresponsive_nodes { p.wait { "Node " (node_id) " is missing: " (reason) } }
         @if log.lines.is_empty() {
             p.more.soft { "No lines match. Each node keeps its newest 10\u{202f}000 lines." }
         } @else {
@@ -309,7 +309,7 @@ fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
         @if let Some(oldest) = log.lines.last() && log.lines.len() >= LINES_MAX as usize {
             p.more {
                 a href=(view.with("until", &oldest.at.to_string())) { "Older lines" }
-                " " span.soft { "These are the newest " (several(log.lines.len(), "line")) "." }
+                " " span.soft { "These are the newest " (count_with_noun(log.lines.len(), "line")) "." }
             }
         }
     }

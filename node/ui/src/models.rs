@@ -9,7 +9,7 @@ use tonic::Status;
 use super::admin_client::AdminApi;
 use super::formatting::{count, latency, number, percent, weight};
 use super::frame::{Page, PageRequest};
-use super::parts::{self, command, nothing};
+use super::parts::{self, command, empty_state};
 use super::plot::sparkline;
 use super::rates;
 use super::table::{ColumnDef, HtmlTable, SortKey};
@@ -43,7 +43,7 @@ const COLUMNS: [ColumnDef<ModelRow>; 7] = [
         title: "Traffic split",
         class: "wide",
         key: |_| SortKey::Nothing,
-        cell: |model, _| Some(answered_by(&model.weights)),
+        cell: |model, _| Some(render_weights(&model.weights)),
     },
     ColumnDef {
         title: "",
@@ -120,7 +120,7 @@ pub(super) async fn add_series(api: &AdminApi, view: &PageContext, models: &mut 
     rates::add(api, view, &TABLE, "model", models, |model, values| model.series = Some(values)).await;
 }
 
-fn answered_by(weights: &[(String, u32)]) -> Markup {
+fn render_weights(weights: &[(String, u32)]) -> Markup {
     html! {
         @if weights.is_empty() { span.soft { "no traffic" } }
         @for (index, (version, ppm)) in weights.iter().enumerate() {
@@ -156,7 +156,7 @@ fn show(models: &[ModelRow], view: &PageContext) -> Markup {
             (command("starling get routes"))
         }
         @if models.is_empty() {
-            (nothing("There are no models yet.", "starling model push digits digits-v1.onnx"))
+            (empty_state("There are no models yet.", "starling model push digits digits-v1.onnx"))
         } @else {
             (TABLE.list(models, view))
         }

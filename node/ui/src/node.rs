@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;
-use starling_api::protocol::{REMOVAL_GOES_ON, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG, is_removal};
+use starling_api::protocol::{REMOVAL_IN_PROGRESS, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG, is_removal};
 use starling_domain::handover::HANDOVER_SINCE;
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::series_response::Line;
@@ -35,13 +35,13 @@ struct NodePage {
     /// Address for other nodes.
     address: String,
     series: Result<SeriesResponse, Status>,
-    held: Result<Vec<Held>, Status>,
+    node_versions: Result<Vec<NodeVersion>, Status>,
     log: Result<LogData, Status>,
 }
 
 /// A version that the node has, or should have.
 #[derive(Debug, PartialEq)]
-struct Held {
+struct NodeVersion {
     model: String,
     /// Model and label, such as `eta v5`.
     name: String,
@@ -49,38 +49,40 @@ struct Held {
     missing: Option<String>,
 }
 
-const VERSIONS: HtmlTable<'static, Held> =
-    HtmlTable { kind: "version", columns: &COLUMNS, name: |held| &held.name };
+const VERSIONS: HtmlTable<'static, NodeVersion> =
+    HtmlTable { kind: "version", columns: &COLUMNS, name: |node_versions| &node_versions.name };
 
-const COLUMNS: [ColumnDef<Held>; 3] = [
+const COLUMNS: [ColumnDef<NodeVersion>; 3] = [
     ColumnDef {
         title: "Version",
         class: "",
-        key: |held| SortKey::Text(held.name.clone()),
-        cell: |held, view| Some(html! { a href=(view.link(&["models", &held.model])) { (held.name) } }),
+        key: |node_versions| SortKey::Text(node_versions.name.clone()),
+        cell: |node_versions, view| {
+            Some(html! { a href=(view.link(&["models", &node_versions.model])) { (node_versions.name) } })
+        },
     },
     ColumnDef {
         title: "State",
         class: "",
-        key: |held| SortKey::Text(word(held).1.to_owned()),
-        cell: |held, _| {
-            let (look, word) = word(held);
-            Some(look.map_or_else(|| html! { span.soft { (word) } }, |look| state(look, word)))
+        key: |node_versions| SortKey::Text(state_label(node_versions).1.to_owned()),
+        cell: |node_versions, _| {
+            let (look, state_label) = state_label(node_versions);
+            Some(look.map_or_else(|| html! { span.soft { (state_label) } }, |look| state(look, state_label)))
         },
     },
     ColumnDef {
         title: "Reason",
         class: "",
         key: |_| SortKey::Nothing,
-        cell: |held, _| {
-            let reason = held.missing.as_deref().filter(|reason| !reason.is_empty());
+        cell: |node_versions, _| {
+            let reason = node_versions.missing.as_deref().filter(|reason| !reason.is_empty());
             reason.map(|reason| html! { span.long { (reason) } })
         },
     },
 ];
 
-fn word(held: &Held) -> (Option<Tone>, &'static str) {
-    match held.missing.as_deref() {
+fn state_label(node_versions: &NodeVersion) -> (Option<Tone>, &'static str) {
+    match node_versions.missing.as_deref() {
         None => (None, "loaded"),
         Some("") => (Some(Tone::Moves), "loading"),
         Some(_) => (Some(Tone::Error), "missing"),
@@ -88,16 +90,16 @@ fn word(held: &Held) -> (Option<Tone>, &'static str) {
 }
 
 /// Returns the versions that a node has or should have. Missing versions come first.
-fn held_by(node_id: u64, versions: Vec<Version>) -> Vec<Held> {
+fn versions_on_node(node_id: u64, versions: Vec<Version>) -> Vec<NodeVersion> {
     let to_row = |Version { model, label, loaded_on, missing_on, .. }: Version| {
         let absence = missing_on.into_iter().find(|absence| absence.node_id == node_id);
         let missing = absence.map(|absence| absence.reason);
         let is_held = missing.is_some() || loaded_on.contains(&node_id);
-        is_held.then(|| Held { name: format!("{model} {label}"), model, missing })
+        is_held.then(|| NodeVersion { name: format!("{model} {label}"), model, missing })
     };
-    let mut held: Vec<Held> = versions.into_iter().filter_map(to_row).collect();
-    held.sort_by_key(|held| held.missing.is_none());
-    held
+    let mut node_versions: Vec<NodeVersion> = versions.into_iter().filter_map(to_row).collect();
+    node_versions.sort_by_key(|node_versions| node_versions.missing.is_none());
+    node_versions
 }
 
 async fn gather(api: &AdminApi, view: &PageContext, node_id: u64) -> Result<NodePage, Status> {
@@ -110,12 +112,13 @@ async fn gather(api: &AdminApi, view: &PageContext, node_id: u64) -> Result<Node
     let series = SeriesRequest { about, span_s, ..SeriesRequest::default() };
     let (series, versions, log) =
         tokio::join!(api.series(series), api.list_versions(known), logs::gather(api, view, Some(node_id)));
-    let held = versions.map(|ListVersionsResponse { versions, .. }| held_by(node_id, versions));
-    Ok(NodePage { address: node.peer_address.clone(), node: NodeRow::from(node), series, held, log })
+    let node_versions =
+        versions.map(|ListVersionsResponse { versions, .. }| versions_on_node(node_id, versions));
+    Ok(NodePage { address: node.peer_address.clone(), node: NodeRow::from(node), series, node_versions, log })
 }
 
 fn show(page: &NodePage, view: &PageContext) -> Markup {
-    let NodePage { node, address, series, held, log } = page;
+    let NodePage { node, address, series, node_versions, log } = page;
     let role = match (node.leads, node.votes) {
         (true, _) => "Leader",
         (false, true) => "Voting member",
@@ -142,11 +145,11 @@ fn show(page: &NodePage, view: &PageContext) -> Markup {
         }
         section {
             (heading("Versions", "starling get versions"))
-            (or_error(held, |held| html! {
-                @if held.is_empty() {
+            (or_error(node_versions, |node_versions| html! {
+                @if node_versions.is_empty() {
                     p.soft { "No model versions are placed on this node." }
                 } @else {
-                    (VERSIONS.list(held, view))
+                    (VERSIONS.list(node_versions, view))
                 }
             }))
         }
@@ -177,7 +180,7 @@ fn plot(node: &str, line: &Line, series: &SeriesResponse, view: &PageContext) ->
     let newest = newest.map_or_else(|| "unknown".to_owned(), |value| format!("{value:.1}{unit}"));
     let plot = Plot {
         title: &line.signal,
-        sentence: &format!("{} of node {node}: now {newest}", line.signal),
+        alt_text: &format!("{} of node {node}: now {newest}", line.signal),
         from: Timestamp::from_second(series.start_unix_s as i64).unwrap_or_default(),
         step: SignedDuration::from_secs(series.step_s as i64),
         lines: &[plot::PlotLine { name: "", class: "new", values: &values, band: &[] }],
@@ -232,7 +235,7 @@ pub(super) async fn remove(
         Err(status) if is_removal(&status, REMOVAL_LOSES_DATA) => {
             (status.message().trim_end_matches(REMOVAL_WITHOUT_FLAG).to_owned(), true)
         }
-        Err(status) if is_removal(&status, REMOVAL_GOES_ON) => (status.message().to_owned(), false),
+        Err(status) if is_removal(&status, REMOVAL_IN_PROGRESS) => (status.message().to_owned(), false),
         answer => {
             answer?;
             return Ok(visit.done(&["nodes"]).await?.into_response());
@@ -310,7 +313,7 @@ mod tests {
                 lines,
                 ..SeriesResponse::default()
             }),
-            held: Ok(held_by(7, versions)),
+            node_versions: Ok(versions_on_node(7, versions)),
             log: Ok(LogData::default()),
         }
     }

@@ -48,7 +48,7 @@ const COLUMNS: [ColumnDef<NodeRow>; 9] = [
     ColumnDef {
         title: "State",
         class: "",
-        key: |node| SortKey::Text(word(node).1.to_owned()),
+        key: |node| SortKey::Text(state_label(node).1.to_owned()),
         cell: |node, _| Some(render_state(node)),
     },
     ColumnDef {
@@ -130,7 +130,7 @@ fn name(node: &NodeRow, view: &PageContext) -> Markup {
     html! { a href=(view.link(&["nodes", &node.id])) { (node.id) } span.soft { (role) } }
 }
 
-fn word(node: &NodeRow) -> (Option<Tone>, &'static str) {
+fn state_label(node: &NodeRow) -> (Option<Tone>, &'static str) {
     match (node.is_alive, node.is_draining) {
         (false, _) => (Some(Tone::Error), "unreachable"),
         (true, _) if node.is_unhealthy => (Some(Tone::Error), "unhealthy"),
@@ -140,8 +140,8 @@ fn word(node: &NodeRow) -> (Option<Tone>, &'static str) {
 }
 
 pub(super) fn render_state(node: &NodeRow) -> Markup {
-    let (look, word) = word(node);
-    look.map_or_else(|| html! { span.soft { (word) } }, |look| state(look, word))
+    let (look, state_label) = state_label(node);
+    look.map_or_else(|| html! { span.soft { (state_label) } }, |look| state(look, state_label))
 }
 
 fn used(share: f64) -> Markup {

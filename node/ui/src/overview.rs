@@ -9,7 +9,7 @@ use starling_proto::admin::{Change, EventRecord, Finding};
 use tonic::Status;
 
 use super::admin_client::AdminApi;
-use super::formatting::{duration, moment, number, several};
+use super::formatting::{count_with_noun, duration, moment, number};
 use super::frame::{Page, PageRequest};
 use super::models::ModelRow;
 use super::nodes::NodeRow;
@@ -117,14 +117,14 @@ fn verdict(overview: &Overview) -> String {
             count => format!("Nothing is failing, but {count} models have drifted"),
         },
         (1, _) => "1 item needs attention".to_owned(),
-        (several, _) => format!("{several} items need attention"),
+        (count_with_noun, _) => format!("{count_with_noun} items need attention"),
     }
 }
 
 fn show(overview: &Overview, view: &PageContext) -> Markup {
-    let nodes = several(overview.nodes.len(), "node");
+    let nodes = count_with_noun(overview.nodes.len(), "node");
     let alive = overview.nodes.iter().filter(|node| node.is_alive).count();
-    let models = several(overview.models_count, "model");
+    let models = count_with_noun(overview.models_count, "model");
     let now = overview.leaders_time.unwrap_or(view.now);
     html! {
         div.lead {
@@ -174,7 +174,7 @@ fn drift_links(models: &[String], view: &PageContext) -> Markup {
     }
 }
 
-fn look(finding: &Finding) -> (Tone, &'static str) {
+fn state_label(finding: &Finding) -> (Tone, &'static str) {
     match finding.signal.as_str() {
         "alert" if finding.is_pending => (Tone::Waits, "pending"),
         "alert" if finding.severity == "info" => (Tone::Waits, "firing"),
@@ -193,12 +193,12 @@ fn look(finding: &Finding) -> (Tone, &'static str) {
 
 fn finding(found: &Finding, now: Timestamp, view: &PageContext) -> Markup {
     let Finding { signal, about, kind, name, severity, .. } = found;
-    let (look, word) = look(found);
+    let (state_label, word) = state_label(found);
     let about_kind = about.split(' ').next().unwrap_or_default();
     let since = found.since_unix_us.and_then(moment);
     html! {
         li id=(format!("{signal}-{}", about.replace(' ', "-"))) {
-            (state(look, word))
+            (state(state_label, word))
             div.what {
                 h2 {
                     (subject::link(about, view))
@@ -249,7 +249,7 @@ fn parts(overview: &Overview, view: &PageContext) -> Markup {
                     (heading("Models", "starling get routes"))
                     (models::TABLE.excerpt(models, view))
                     p.more {
-                        a href=(view.link(&["models"])) { "All " (several(overview.models_count, "model")) }
+                        a href=(view.link(&["models"])) { "All " (count_with_noun(overview.models_count, "model")) }
                     }
                 }
                 section {
@@ -257,7 +257,7 @@ fn parts(overview: &Overview, view: &PageContext) -> Markup {
                     (nodes::TABLE.excerpt(nodes, view))
                     @if overview.nodes.len() > DISPLAYED_MAX {
                         p.more {
-                            a href=(view.link(&["nodes"])) { "All " (several(overview.nodes.len(), "node")) }
+                            a href=(view.link(&["nodes"])) { "All " (count_with_noun(overview.nodes.len(), "node")) }
                         }
                     }
                 }
@@ -277,7 +277,7 @@ fn recent_changes(changes: &[EventRecord], view: &PageContext) -> Markup {
                         None => { span {} }
                     }
                     span.long {
-                        (subject::leading_to(about, &event_text(&event.words), view)) " " span.soft { (event.principal) }
+                        (subject::link_to_object(about, &event_text(&event.words), view)) " " span.soft { (event.principal) }
                     }
                 }
             }

@@ -36,14 +36,14 @@ pub(super) fn class(names: &str) -> Option<&str> {
 }
 
 /// CSS class of a name. A long name may wrap, so that lists fit on phones.
-pub(super) fn breaks(name: &str) -> Option<&'static str> {
+pub(super) fn wrap_class(name: &str) -> Option<&'static str> {
     (name.len() > FULL_NAME_BYTES_MAX).then_some("long")
 }
 
 /// A name in a cell, which may be broken into lines if it is long.
 pub(super) fn name(name: &str) -> Markup {
     html! {
-        @match breaks(name) {
+        @match wrap_class(name) {
             Some(class) => { span class=(class) { (name) } }
             None => (name),
         }
@@ -61,7 +61,7 @@ pub(crate) fn heading(title: &str, shows: &str) -> Markup {
 }
 
 /// Placeholder for an empty list, with the command that fills it.
-pub(crate) fn nothing(reason: &str, fills: &str) -> Markup {
+pub(crate) fn empty_state(reason: &str, fills: &str) -> Markup {
     html! { p.soft { (reason) } (command(fills)) }
 }
 

@@ -26,7 +26,7 @@ pub(crate) fn colour(position: usize) -> &'static str {
 pub(crate) struct Plot<'a> {
     pub(crate) title: &'a str,
     /// Alternative text for screen readers.
-    pub(crate) sentence: &'a str,
+    pub(crate) alt_text: &'a str,
     /// Time of the first values, and the time between two values.
     pub(crate) from: Timestamp,
     pub(crate) step: SignedDuration,
@@ -211,7 +211,7 @@ impl Plot<'_> {
                         }
                     }
                 }
-                svg.area role="img" aria-label=(self.sentence) data-from=(self.from.to_string())
+                svg.area role="img" aria-label=(self.alt_text) data-from=(self.from.to_string())
                     data-step=(seconds) data-last=(last) data-low=(axis.low) data-high=(axis.high)
                     data-digits=(axis.pointer_digits()) data-unit=(self.unit) {
                     @for y in ["0%", "50%", "100%"] { line.grid x2="100%" y1=(y) y2=(y) {} }
@@ -355,7 +355,7 @@ mod tests {
         let new = [None, None, Some(2.5), None, Some(2.3)];
         let plot = Plot {
             title: "Failed",
-            sentence: "Failed requests of <b>&\"",
+            alt_text: "Failed requests of <b>&\"",
             from,
             step,
             lines: &[

@@ -15,7 +15,7 @@ use super::view::PageContext;
 const SPAN_S: u64 = 3_600;
 /// Each value represents three minutes.
 const POINTS: u32 = 20;
-const REMEMBERED_FOR: Duration = Duration::from_secs(30);
+const CACHE_TTL: Duration = Duration::from_secs(30);
 
 /// Values by object, such as `model/eta`.
 type Rates = HashMap<String, Vec<f64>>;
@@ -48,7 +48,7 @@ async fn gather(api: &AdminApi, objects: Vec<String>) -> Arc<Rates> {
     if objects.is_empty() {
         return Arc::default();
     }
-    if let Some((_, known)) = api.leader.rates.get(&objects).filter(|(at, _)| at.elapsed() < REMEMBERED_FOR) {
+    if let Some((_, known)) = api.leader.rates.get(&objects).filter(|(at, _)| at.elapsed() < CACHE_TTL) {
         return known;
     }
     let request = SeriesRequest {
@@ -58,13 +58,13 @@ async fn gather(api: &AdminApi, objects: Vec<String>) -> Arc<Rates> {
         ..SeriesRequest::default()
     };
     let Ok(answer) = api.series(request).await else { return Arc::default() };
-    let rates = Arc::new(by_thing(answer));
+    let rates = Arc::new(by_object(answer));
     api.leader.rates.insert(objects, (Instant::now(), Arc::clone(&rates)));
     rates
 }
 
 /// Objects without values, such as jobs that are not streams, have no line.
-fn by_thing(answer: SeriesResponse) -> Rates {
+fn by_object(answer: SeriesResponse) -> Rates {
     let known = answer.lines.into_iter().filter(|line| line.values.iter().any(|value| value.is_finite()));
     known.map(|line| (line.about, line.values)).collect()
 }
@@ -83,7 +83,7 @@ mod tests {
             ..Line::default()
         };
         let lines = vec![line("job/fraud", &[f64::NAN, 2.0]), line("job/nightly", &[f64::NAN, f64::NAN])];
-        let rates = by_thing(SeriesResponse { lines, ..SeriesResponse::default() });
+        let rates = by_object(SeriesResponse { lines, ..SeriesResponse::default() });
         assert_eq!(rates.keys().collect::<Vec<_>>(), ["job/fraud"]);
     }
 }

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::admin_client::AdminApi;
 use super::frame::{Page, PageRequest};
-use super::parts::{Tone, breaks, command, nothing, state};
+use super::parts::{Tone, command, empty_state, state, wrap_class};
 use super::plot::sparkline;
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
@@ -137,7 +137,7 @@ impl ResourceRow {
 
 pub(super) fn link(resource: &ResourceRow, view: &PageContext) -> Markup {
     let ResourceRow { name, plural, .. } = resource;
-    html! { a class=[breaks(name)] href=(view.link(&[*plural, name])) { (name) } }
+    html! { a class=[wrap_class(name)] href=(view.link(&[*plural, name])) { (name) } }
 }
 
 pub(super) fn render_state(resource: &ResourceRow) -> Markup {
@@ -171,7 +171,7 @@ fn show(kind: &KindPage, resources: &[ResourceRow], view: &PageContext) -> Marku
             (command(&format!("starling get {}", kind.plural)))
         }
         @if resources.is_empty() {
-            (nothing(kind.none.0, kind.none.1))
+            (empty_state(kind.none.0, kind.none.1))
         } @else {
             (TABLE.list(resources, view))
         }

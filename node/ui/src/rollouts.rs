@@ -12,7 +12,7 @@ use tonic::Status;
 use super::admin_client::AdminApi;
 use super::formatting::moment;
 use super::frame::{Page, PageRequest};
-use super::parts::{Tone, breaks, command, nothing, state};
+use super::parts::{Tone, command, empty_state, state, wrap_class};
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
 
@@ -30,7 +30,7 @@ pub(super) struct RolloutRow {
     pub(super) stages: u32,
     pub(super) started: Option<Timestamp>,
     /// True if it is running, but waits for approval or has a winner that a user must promote.
-    pub(super) needs_person: bool,
+    pub(super) needs_user_action: bool,
 }
 
 const TABLE: HtmlTable<'static, RolloutRow> =
@@ -46,7 +46,7 @@ const COLUMNS: [ColumnDef<RolloutRow>; 6] = [
     ColumnDef {
         title: "State",
         class: "",
-        key: |rollout| SortKey::Text(rollout.word().1.to_owned()),
+        key: |rollout| SortKey::Text(rollout.state_label().1.to_owned()),
         cell: |rollout, _| Some(rollout.state()),
     },
     ColumnDef {
@@ -55,7 +55,7 @@ const COLUMNS: [ColumnDef<RolloutRow>; 6] = [
         key: |rollout| SortKey::Text(rollout.model.clone()),
         cell: |rollout, view| {
             let RolloutRow { model, .. } = rollout;
-            Some(html! { a class=[breaks(model)] href=(view.link(&["models", model])) { (model) } })
+            Some(html! { a class=[wrap_class(model)] href=(view.link(&["models", model])) { (model) } })
         },
     },
     ColumnDef {
@@ -83,9 +83,9 @@ impl RolloutRow {
         self.phase == RolloutPhase::Finished
     }
 
-    fn word(&self) -> (Option<Tone>, &'static str) {
+    fn state_label(&self) -> (Option<Tone>, &'static str) {
         match (self.phase, self.ending) {
-            (RolloutPhase::Running, _) if self.needs_person => (Some(Tone::Waits), "needs a decision"),
+            (RolloutPhase::Running, _) if self.needs_user_action => (Some(Tone::Waits), "needs a decision"),
             (RolloutPhase::Running, _) => (Some(Tone::Moves), "running"),
             (RolloutPhase::Paused, _) => (Some(Tone::Waits), "paused"),
             (RolloutPhase::Held, _) => (Some(Tone::Waits), "waits for an operator"),
@@ -98,9 +98,9 @@ impl RolloutRow {
     }
 
     pub(super) fn state(&self) -> Markup {
-        let (look, word) = self.word();
+        let (look, state_label) = self.state_label();
         html! {
-            @if let Some(look) = look { (state(look, word)) } @else { span.soft { (word) } }
+            @if let Some(look) = look { (state(look, state_label)) } @else { span.soft { (state_label) } }
             @if !self.reason.is_empty() { br; span.small.soft.long { (self.reason) } }
         }
     }
@@ -128,14 +128,14 @@ impl From<admin::Rollout> for RolloutRow {
             stage: rollout.stage + 1,
             stages: rollout.stages.len() as u32,
             started: moment(rollout.started_unix_us),
-            needs_person: false,
+            needs_user_action: false,
         }
     }
 }
 
 pub(super) fn link(rollout: &RolloutRow, view: &PageContext) -> Markup {
     let RolloutRow { name, .. } = rollout;
-    html! { a class=[breaks(name)] href=(view.link(&["rollouts", name])) { (name) } }
+    html! { a class=[wrap_class(name)] href=(view.link(&["rollouts", name])) { (name) } }
 }
 
 /// All rollouts, the newest first.
@@ -154,7 +154,7 @@ fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
         waiting.map(|finding| (finding.name.as_str(), &finding.why)).collect();
     for rollout in rollouts.iter_mut().filter(|rollout| rollout.phase == RolloutPhase::Running) {
         if let Some(reason) = waiting.get(rollout.name.as_str()) {
-            rollout.needs_person = true;
+            rollout.needs_user_action = true;
             rollout.reason = (*reason).clone();
         }
     }
@@ -167,7 +167,7 @@ fn show(rollouts: &[RolloutRow], view: &PageContext) -> Markup {
             (command("starling get rollouts"))
         }
         @if rollouts.is_empty() {
-            (nothing("There are no rollouts yet.", "starling rollout start -f rollout.yaml"))
+            (empty_state("There are no rollouts yet.", "starling rollout start -f rollout.yaml"))
         } @else {
             (TABLE.list(rollouts, view))
         }

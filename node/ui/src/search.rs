@@ -54,7 +54,7 @@ fn address(destination: &Destination, view: &PageContext) -> String {
 
 /// Returns the destinations whose names contain the text. The search redirects if there is only one, or only
 /// one exact match, with or without its kind, such as `model/eta`.
-fn found(mut destinations: Vec<Destination>, text: &str) -> Vec<Destination> {
+fn find_destinations(mut destinations: Vec<Destination>, text: &str) -> Vec<Destination> {
     let named = text.parse().ok().and_then(|object| {
         subject::page_of(&object).or_else(|| Some((find_kind(object.kind())?.plural, object.name())))
     });
@@ -96,7 +96,7 @@ pub(super) async fn page(page_request: PageRequest) -> Response {
     if text.parse::<Decision>().is_ok() {
         return Redirect::to(&view.link(&["decisions", text])).into_response();
     }
-    let destinations = found(gather(api).await, text);
+    let destinations = find_destinations(gather(api).await, text);
     if let [destination] = destinations.as_slice() {
         return Redirect::to(&address(destination, view)).into_response();
     }
@@ -117,10 +117,10 @@ mod tests {
             destinations.map(|(section, name)| (section, name.to_owned())).to_vec()
         };
         for (text, count) in [("eta", 1), ("ETA", 1), ("eta-2", 2), ("zet", 1), ("", 4), ("none", 0)] {
-            assert_eq!(found(destinations(), text).len(), count, "{text}");
+            assert_eq!(find_destinations(destinations(), text).len(), count, "{text}");
         }
         for text in ["alert eta-2", "alert/eta-2"] {
-            assert_eq!(found(destinations(), text), [("alerts", "eta-2".to_owned())]);
+            assert_eq!(find_destinations(destinations(), text), [("alerts", "eta-2".to_owned())]);
         }
     }
 
@@ -135,9 +135,9 @@ mod tests {
             ("oncall", "./resources/contacts?filter=oncall"),
             ("tokens", "./resources/tokens"),
         ] {
-            let found = found(destinations.clone(), text);
+            let find_destinations = find_destinations(destinations.clone(), text);
             assert_eq!(
-                found.iter().map(|destination| address(destination, &view)).collect::<Vec<_>>(),
+                find_destinations.iter().map(|destination| address(destination, &view)).collect::<Vec<_>>(),
                 [expected]
             );
         }

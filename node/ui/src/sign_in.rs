@@ -14,9 +14,9 @@ use starling_server::servers::{self, Node, Peer, session};
 use super::frame::PageRequest;
 use super::layout;
 use super::parts::command;
-use super::view::{COLOURS, TIMES};
+use super::view::{COLOURS_COOKIE, TIME_ZONE_COOKIE};
 
-const PREFERENCES_LAST: Duration = Duration::from_hours(365 * 24);
+const PREFERENCES_TTL: Duration = Duration::from_hours(365 * 24);
 
 #[derive(Deserialize)]
 pub(super) struct SignIn {
@@ -85,12 +85,14 @@ pub(super) async fn sign_out(Extension(peer): Extension<Peer>) -> Response {
 }
 
 pub(super) async fn prefer(Form(Preference { back, times, colours }): Form<Preference>) -> Response {
-    let chosen = times.map(|times| (TIMES, times)).or_else(|| colours.map(|colours| (COLOURS, colours)));
+    let chosen = times
+        .map(|times| (TIME_ZONE_COOKIE, times))
+        .or_else(|| colours.map(|colours| (COLOURS_COOKIE, colours)));
     // The values come from buttons. Others have no meaning, but must not inject another cookie attribute.
     let Some((name, value)) = chosen.filter(|(_, value)| !value.contains([';', ',', '"', '\\'])) else {
         return StatusCode::BAD_REQUEST.into_response();
     };
-    let cookie = session::set_cookie(name, &value, PREFERENCES_LAST);
+    let cookie = session::set_cookie(name, &value, PREFERENCES_TTL);
     ([(header::SET_COOKIE, cookie)], back_to(&back)).into_response()
 }
 

@@ -17,7 +17,7 @@ use super::frame::PageRequest;
 use super::view::PageContext;
 
 /// Durations of a silence, each as a command argument and as a label.
-const LASTING: [(&str, &str); 5] =
+const SILENCE_DURATIONS: [(&str, &str); 5] =
     [("1h", "an hour"), ("4h", "4 hours"), ("12h", "12 hours"), ("1d", "a day"), ("7d", "a week")];
 
 #[derive(Debug, PartialEq)]
@@ -107,7 +107,7 @@ pub(super) fn offer<'a>(alert: &str, subjects: impl Iterator<Item = &'a str>, vi
         div.fields {
             label {
                 "Duration"
-                select name="lasts" { @for (value, words) in LASTING { option value=(value) { (words) } } }
+                select name="lasts" { @for (value, words) in SILENCE_DURATIONS { option value=(value) { (words) } } }
             }
             label { "Only for" input name="only" list="subjects" placeholder="everything"; }
         }

@@ -46,7 +46,7 @@ fn plot(series: &SeriesResponse, line: &Line, title: &str, span: &str, view: &Pa
     let most = values.iter().flatten().copied().fold(0.0, f64::max);
     let plot = Plot {
         title,
-        sentence: &format!("{title}, last {span}: now {newest}, most {}", number(most)),
+        alt_text: &format!("{title}, last {span}: now {newest}, most {}", number(most)),
         from: Timestamp::from_second(series.start_unix_s as i64).unwrap_or_default(),
         step: SignedDuration::from_secs(series.step_s as i64),
         lines: &[plot::PlotLine { name: "now", class: "new", values: &values, band: &[] }],

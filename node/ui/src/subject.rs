@@ -12,11 +12,11 @@ use super::view::PageContext;
 
 /// The name of an object, with a link to the page about it if there is one.
 pub(super) fn link(thing: &str, view: &PageContext) -> Markup {
-    leading_to(thing, thing, view)
+    link_to_object(thing, thing, view)
 }
 
 /// A text that leads to the page about an object if there is one.
-pub(super) fn leading_to(thing: &str, text: &str, view: &PageContext) -> Markup {
+pub(super) fn link_to_object(thing: &str, text: &str, view: &PageContext) -> Markup {
     html! {
         @match address(thing, view) {
             Some(address) => { a.long href=(address) { (text) } }

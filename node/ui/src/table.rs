@@ -61,8 +61,8 @@ impl<Row> HtmlTable<'_, Row> {
             }
             @if last > 1 {
                 p.more {
-                    @if page > 1 { a href=(turned(view, page - 1)) { "Previous " (ROWS) } " " }
-                    @if page < last { a href=(turned(view, page + 1)) { "Next " (ROWS) } " " }
+                    @if page > 1 { a href=(page_address(view, page - 1)) { "Previous " (ROWS) } " " }
+                    @if page < last { a href=(page_address(view, page + 1)) { "Next " (ROWS) } " " }
                     span.soft { "Page " (page) " of " (last) ", " (count(found.len() as u64)) " rows" }
                 }
             }
@@ -115,7 +115,7 @@ impl<Row> HtmlTable<'_, Row> {
                             @for (index, column) in columns.iter().enumerate() {
                                 @match (index, (column.cell)(row, view)) {
                                     (0, cell) => {
-                                        th scope="row" class=[parts::breaks((self.name)(row))] {
+                                        th scope="row" class=[parts::wrap_class((self.name)(row))] {
                                             (cell.unwrap_or_default())
                                         }
                                     }
@@ -155,7 +155,7 @@ fn head(title: &str, class: &str, orders: bool, view: &PageContext) -> Markup {
 }
 
 /// Address of another page of the table.
-fn turned(view: &PageContext, page: usize) -> String {
+fn page_address(view: &PageContext, page: usize) -> String {
     view.with("page", &page.to_string())
 }
 

@@ -13,9 +13,9 @@ use starling_server::servers::session::{self, cookie};
 use starling_server::servers::{AuthContext, Peer, least_role};
 
 /// Cookie with the time zone that a user chose.
-pub(super) const TIMES: &str = "starling-times";
+pub(super) const TIME_ZONE_COOKIE: &str = "starling-times";
 /// Cookie with the colours that a user chose.
-pub(super) const COLOURS: &str = "starling-colours";
+pub(super) const COLOURS_COOKIE: &str = "starling-colours";
 
 #[derive(Debug, Clone)]
 pub(crate) struct PageContext {
@@ -53,13 +53,15 @@ impl PageContext {
         Self {
             who: who.unwrap_or_default(),
             role,
-            has_session: role > Role::Anyone && session::is_there(headers),
+            has_session: role > Role::Anyone && session::has_session_cookie(headers),
             origin: origin(request),
             path: below(uri.path()),
             here: uri.path_and_query().map(|here| below(here.as_str())).unwrap_or_default(),
             query: Query::try_from_uri(uri).map(|Query(query)| query).unwrap_or_default(),
-            zone: if cookie(headers, TIMES) == Some("UTC") { TimeZone::UTC } else { own_zone() },
-            colours: ["light", "dark"].into_iter().find(|colours| cookie(headers, COLOURS) == Some(*colours)),
+            zone: if cookie(headers, TIME_ZONE_COOKIE) == Some("UTC") { TimeZone::UTC } else { own_zone() },
+            colours: ["light", "dark"]
+                .into_iter()
+                .find(|colours| cookie(headers, COLOURS_COOKIE) == Some(*colours)),
             now: Timestamp::now(),
             node_id: None,
             is_cut_off: false,

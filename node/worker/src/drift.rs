@@ -14,16 +14,16 @@ use starling_control::inference_log::worker_protocol::{
 use starling_proto::admin::{DriftResponse, DriftVerdict};
 use starling_rows::RowsError;
 use starling_rows::features::DeclaredColumns;
-use starling_rows::inference_log::query::{ExtraTables, LoggedTables, answer};
+use starling_rows::inference_log::query::{ExtraTables, LoggedTables, write_query_result};
 use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
 use crate::ScoringError;
-use crate::drift_comparison::{LoggedRows, SqlPeriod, default_reach};
+use crate::drift_comparison::{LoggedRows, SqlPeriod, default_lookback};
 use crate::drift_report::DriftReport;
 
 /// Length of the recent period that alerts check.
-const ALERT_LAST: Duration = Duration::from_hours(24);
+const ALERT_WINDOW: Duration = Duration::from_hours(24);
 
 /// Returns the columns that have drifted enough for an alert. Columns that the reference has are compared with it.
 /// The others, such as the outputs, are compared with the earlier period, so that storing a reference hides no
@@ -37,8 +37,8 @@ pub(super) async fn for_alerts(
     let reference = reference.map(parse).transpose()?;
     let ignored = reference.as_ref().map(DriftReference::ignored).unwrap_or_default();
     let logged = LoggedRows { model: &recording.model, condition: None, outputs, ignored: &ignored, query };
-    let before = SqlPeriod::between(default_reach(ALERT_LAST), ALERT_LAST);
-    let now = SqlPeriod::last(ALERT_LAST);
+    let before = SqlPeriod::between(default_lookback(ALERT_WINDOW), ALERT_WINDOW);
+    let now = SqlPeriod::last(ALERT_WINDOW);
     let or_empty = |report| match report {
         Err(ScoringError::TooFewRows(_)) => Ok(DriftReport::default()),
         other => other.map_err(|error| RowsError::Refused(error.to_string())),
@@ -92,7 +92,7 @@ pub(super) async fn compare(
         (Ok(report), Baseline::Earlier(_)) => report.into_response(),
         (Ok(report), Baseline::Reference(_)) => {
             match logged
-                .against_period(&period(default_reach(last), last), &now, &[], &DeclaredColumns::default())
+                .against_period(&period(default_lookback(last), last), &now, &[], &DeclaredColumns::default())
                 .await
             {
                 Ok(earlier) => report.with_other_columns(earlier).into_response(),
@@ -123,7 +123,15 @@ async fn run_query(recording: &LoggedTables, sql: String) -> Result<NamedTempFil
     let recordings = std::slice::from_ref(recording);
     // NaN is kept, as in `starling drift`, which runs the same queries.
     let extra_tables = ExtraTables { keeps_nan: true, ..ExtraTables::default() };
-    match Box::pin(answer(&sql, recordings, &extra_tables, Some(SinkFormat::Parquet), file.path())).await {
+    match Box::pin(write_query_result(
+        &sql,
+        recordings,
+        &extra_tables,
+        Some(SinkFormat::Parquet),
+        file.path(),
+    ))
+    .await
+    {
         Ok(_) => Ok(file),
         Err(RowsError::NothingRecorded) => Err(ScoringError::TooFewRows(format!(
             "no prediction of {} has been logged yet; a model with `capture` logs its predictions from the next request on",

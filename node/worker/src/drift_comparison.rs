@@ -16,12 +16,12 @@ use starling_control::inference_log::drift_reference::{
 use starling_control::inference_log::logged_outputs::LoggedOutputs;
 use starling_rows::RowsError;
 use starling_rows::features::{self, DeclaredColumns, Feature, FeatureSet, Kind};
-use starling_rows::inference_log::reruns::{OF_JOBS, Superseded};
+use starling_rows::inference_log::reruns::{JOB_ROWS_CONDITION, SupersededRuns};
 use starling_rows::mapping::plan::listed;
 use starling_statistics::drift::ColumnValues;
 use starling_statistics::drift::mean_vector::VECTORS_MIN;
 use starling_statistics::quality::Period;
-use starling_tensors::names::are_one;
+use starling_tensors::names::are_same_name;
 use tempfile::NamedTempFile;
 
 use self::repetition::{Repetition, TOO_FEW_REQUESTS};
@@ -38,7 +38,7 @@ pub const ROWS_MIN: u64 = 50;
 const EARLIER_DEFAULT: Duration = Duration::from_hours(30 * 24);
 
 /// The time from the start of the default earlier period to the end of the current one.
-pub fn default_reach(last: Duration) -> Duration {
+pub fn default_lookback(last: Duration) -> Duration {
     EARLIER_DEFAULT.max(last.saturating_mul(2))
 }
 
@@ -145,7 +145,7 @@ impl Sample {
 }
 
 /// The columns that are compared.
-struct Selected<'a> {
+struct SelectedColumns<'a> {
     /// The SQL select list, such as `inputs.*`.
     wildcards: &'a str,
     /// The versions whose rows are read; empty for all versions.
@@ -156,7 +156,7 @@ struct Selected<'a> {
     columns: Vec<(String, String, bool)>,
 }
 
-impl<'a> Selected<'a> {
+impl<'a> SelectedColumns<'a> {
     fn new(wildcards: &'a str, versions: &'a [String]) -> Self {
         Self { wildcards, versions, outputs: None, columns: Vec::new() }
     }
@@ -177,11 +177,11 @@ where
     ) -> Result<DriftReport, Error> {
         let versions = self.comparable_versions(before, now).await?;
         let mut selected = if versions.is_empty() {
-            Selected::new("inputs.*, outputs.*", &[])
+            SelectedColumns::new("inputs.*, outputs.*", &[])
         } else {
-            Selected {
-                outputs: Some(Box::new(Selected::new("outputs.*", &versions))),
-                ..Selected::new("inputs.*", &[])
+            SelectedColumns {
+                outputs: Some(Box::new(SelectedColumns::new("outputs.*", &versions))),
+                ..SelectedColumns::new("inputs.*", &[])
             }
         };
         let sample = self.sample(&mut selected, before).await?.require_enough(before, &[])?;
@@ -248,14 +248,14 @@ where
             let mut measured = reference.columns.iter().filter(|(_, column)| column.kind.is_some());
             kind_of(measured.find(|(name, _)| *name == logged || is_logged_as(logged, name, reference))?.1)
         };
-        let selected = Selected::new("inputs.*", std::slice::from_ref(&reference.version));
+        let selected = SelectedColumns::new("inputs.*", std::slice::from_ref(&reference.version));
         self.compare(selected, now, parts, kind_of, compare).await
     }
 
     /// Compares the current period, and then each of its parts that has enough rows.
     async fn compare(
         &self,
-        mut selected: Selected<'_>,
+        mut selected: SelectedColumns<'_>,
         now: &SqlPeriod,
         parts: &[Period],
         kind_of: impl Fn(&str) -> Option<Kind>,
@@ -278,7 +278,7 @@ where
 
     /// Counts all rows, those of jobs, and those that are not the first of their request.
     async fn count(&self, table: &str) -> Result<[f64; 3], Error> {
-        let job_count_sql = format!("count(*) FILTER (WHERE {OF_JOBS})");
+        let job_count_sql = format!("count(*) FILTER (WHERE {JOB_ROWS_CONDITION})");
         self.numbers(["count(*)", &job_count_sql, "count(*) FILTER (WHERE \"row\" > 0)"], table).await
     }
 
@@ -332,10 +332,10 @@ where
         let [mut rows, job_rows, non_first_rows] = self.count(&table).await?;
         if job_rows > 0.0 {
             let runs = format!(
-                "SELECT DISTINCT principal, parameters FROM \"{}\" WHERE {OF_JOBS} AND {}",
+                "SELECT DISTINCT principal, parameters FROM \"{}\" WHERE {JOB_ROWS_CONDITION} AND {}",
                 self.model, period.start
             );
-            let superseded = Superseded::in_file((self.query)(runs).await?.path()).await?;
+            let superseded = SupersededRuns::in_file((self.query)(runs).await?.path()).await?;
             if !superseded.is_empty() {
                 table.extend(superseded.conditions().map(|condition| format!(" AND {condition}")));
                 [rows, ..] = self.count(&table).await?;
@@ -365,7 +365,7 @@ where
         Ok(if logged.all(|version| compatible.contains(version)) { Vec::new() } else { compatible })
     }
 
-    async fn sample(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
+    async fn sample(&self, selected: &mut SelectedColumns<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
         let mut sample = self.sample_columns(selected, period).await?;
         if let Some(outputs) = &mut selected.outputs
             && !sample.files.is_empty()
@@ -385,7 +385,11 @@ where
         Ok(sample)
     }
 
-    async fn sample_columns(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
+    async fn sample_columns(
+        &self,
+        selected: &mut SelectedColumns<'_>,
+        period: &SqlPeriod,
+    ) -> Result<Sample, Error> {
         let wildcards = selected.wildcards;
         let source = self.rows_of(period, selected.versions).await?;
         let table = source.sql.clone();
@@ -464,7 +468,7 @@ fn advice_on(reference: &DriftReference) -> Vec<String> {
 pub fn names_column(name: &str, column: &str) -> bool {
     let (input, element) = split_element(column);
     let (named_input, named_element) = split_element(name);
-    are_one(named_input, input) && (named_element.is_empty() || named_element == element)
+    are_same_name(named_input, input) && (named_element.is_empty() || named_element == element)
 }
 
 /// `sources` has the table's column for each element of a list, which also names it.
@@ -503,7 +507,7 @@ fn is_logged_as(logged: &str, name: &str, reference: &DriftReference) -> bool {
     let without_type = logged_input.rsplit_once('_').filter(|(_, word)| is_type(word)).map(|(name, _)| name);
     logged_element == element
         && !reference.columns.contains_key(logged)
-        && [logged_input].into_iter().chain(without_type).any(|logged| are_one(logged, input))
+        && [logged_input].into_iter().chain(without_type).any(|logged| are_same_name(logged, input))
 }
 
 fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftReference) -> Option<&'a Feature> {

@@ -11,7 +11,7 @@ use starling_control::explanations::worker_protocol::{
     BACKGROUND, ExplainReply, ExplainTask, FACTORS, REQUEST,
 };
 use starling_engine::devices::Device;
-use starling_engine::explanations::{Background, Explainer, fit_gaps};
+use starling_engine::explanations::{Background, Explainer, adapt_missing_values};
 use starling_engine::local_model::LocalModel;
 use starling_engine::thread_priority::Priority;
 use starling_engine::{EngineContext, EngineOptions, preload};
@@ -53,7 +53,7 @@ fn execute(task: ExplainTask) -> Result<(), Box<dyn Error>> {
         Background::from_request(signature, model.input_rules(), read(&task.folder.join(BACKGROUND))?)?;
     let explainer =
         Explainer::open(model.runtime(), &task.model, signature, model.classes(), background, &task.options)?;
-    let rows = fit_gaps(read(&task.folder.join(REQUEST))?, signature, model.input_rules());
+    let rows = adapt_missing_values(read(&task.folder.join(REQUEST))?, signature, model.input_rules());
     let factors = model.explain_request(&explainer, rows, task.seed)?;
     let factors = to_wire(signature, &explainer, "", factors, task.top);
     Ok(std::fs::write(task.folder.join(FACTORS), factors.encode_to_vec())?)

@@ -55,7 +55,7 @@ pub(super) async fn find(
 
 /// Deletes matching entries from a file of the journal. Returns the number of their rows. An entry cannot be divided,
 /// so one with other rows has to reach its table first.
-pub(super) async fn take_out(segment: &Path, name: &str, which: RowFilter) -> Result<u64, RowsError> {
+pub(super) async fn delete_entries(segment: &Path, name: &str, which: RowFilter) -> Result<u64, RowsError> {
     let unreadable = |error| RowsError::Storage { path: "the journal".to_owned(), reason: error };
     let matches = match read(segment)?.remove(name) {
         Some(rows) => {

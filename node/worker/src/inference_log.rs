@@ -19,7 +19,7 @@ use starling_proto::record::{JoinedPredictions, Prediction, Tensor};
 use starling_raft::test_speedup::speedup;
 use starling_rows::RowsError;
 use starling_rows::inference_log::outcomes::RetainedLog;
-use starling_rows::inference_log::query::{ExtraTables, LoggedTables, QuerySummary, answer};
+use starling_rows::inference_log::query::{ExtraTables, LoggedTables, QuerySummary, write_query_result};
 use starling_rows::inference_log::table::{Expired, InferenceLogTable, Writers};
 use starling_rows::inference_log::{
     InferenceLogRows, LoggedLabel, LoggedRequest, LoggedReward, LoggedValue, RankedRow, RowCondition,
@@ -77,7 +77,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             };
             let recordings: Vec<_> = recordings.collect();
             let QuerySummary { rows, columns } =
-                answer(&sql, &recordings, &extra_tables, format, &out).await?;
+                write_query_result(&sql, &recordings, &extra_tables, format, &out).await?;
             return Ok(LogWorkReply::Done { rows, columns });
         }
         LogWork::Drift { model, tables, reference, outputs } => {
@@ -101,7 +101,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             InferenceLogTable::at(&table)?.forget(&forget::condition(which)?, writers).await?
         }
         LogWork::ForgetPiece { piece: segment, name, which } => {
-            forget::take_out(&segment, &name, which).await?
+            forget::delete_entries(&segment, &name, which).await?
         }
         LogWork::Write { pieces: segments, writer, place: location, .. } => {
             let mut rows = 0;

@@ -28,7 +28,7 @@ use starling_rows::scoring::{RowReceiver, quarantine_all, score};
 use starling_rows::sink::{
     self, FilesRead, KeptColumns, OutputLayout, OutputTypes, RunKey, SinkTarget, StagedSink, TypeChoice,
 };
-use starling_rows::source::{CsvForm, Plan, Planner, RecordBatch, Selection, Source};
+use starling_rows::source::{CsvFormatOptions, Plan, Planner, RecordBatch, Selection, Source};
 use starling_rows::stream::{Stream, StreamStatus};
 use starling_rows::{RowsError, database, storage};
 
@@ -98,7 +98,7 @@ struct BatchJob {
     run: RunKey,
     target: SinkTarget,
     to_template: String,
-    csv: CsvForm,
+    csv: CsvFormatOptions,
     model: OnceLock<Arc<LocalScorer>>,
 }
 
@@ -121,7 +121,7 @@ impl BatchJob {
         };
         let target = if request.has_output_types { target } else { target.with_plain_bad_rows() };
         let pairs = job.csv.pairs();
-        let csv = CsvForm::new(pairs.iter().map(|(key, value)| (*key, value.as_str())));
+        let csv = CsvFormatOptions::new(pairs.iter().map(|(key, value)| (*key, value.as_str())));
         let csv = csv.map_err(|reason| Failure(Permanent(format!("csv: {reason}"))))?;
         Ok(Self {
             csv,
@@ -181,7 +181,7 @@ impl BatchJob {
         let query = job.query.clone();
         let csv = csv.clone();
         let all = pipeline.selection(job.from.all(), &job.text);
-        Ok((pipeline, Selection { filter, query, csv, keeps_texts: target.is_of_texts(), ..all }))
+        Ok((pipeline, Selection { filter, query, csv, keeps_texts: target.is_text_format(), ..all }))
     }
 }
 
@@ -518,7 +518,7 @@ async fn score_part(
     let mapping = &scorer.mapping;
     let types = match plan.target.as_ref().and_then(|target| target.types.clone()) {
         Some(types) => Arc::new(types),
-        None if plan.is_of_database() && request.has_output_types => {
+        None if plan.reads_database() && request.has_output_types => {
             let (types, warnings) = batch.choose_types(&source, &mapping.kept).await?.finish();
             warnings.iter().for_each(|warning| drop(logged(warning)));
             types

@@ -13,7 +13,7 @@ use starling_engine::{EngineOptions, preload};
 use starling_rows::inference_log::query::LoggedTables;
 use starling_rows::inference_log::replay::ReplayedModel;
 use starling_rows::inference_log::scan::LogFiles;
-use starling_rows::quality::logged::{Draw, ModelLoader, OutputNames, Pair, QualityMeasurement};
+use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement, SplitAssignment};
 use starling_rows::{RowsError, database};
 
 use crate::scoring::local_scorer::{LocalScorer, ModelFile};
@@ -49,10 +49,10 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         hash: Box::new(move |value| hasher.hash(value)),
         is_redacted: &|name| is_match(&redacted, name),
         names: OutputNames { is_label, is_probability, score_rank },
-        draw_of: |id| {
+        assignment_of: |id| {
             let decision = id.parse::<starling_domain::decision::Decision>().ok()?;
             let bucket = decision.arm.or(decision.enrolment)?.get();
-            Some(Draw { bucket, ordinal: decision.drawn.map(|drawn| drawn.version.get()) })
+            Some(SplitAssignment { bucket, ordinal: decision.drawn.map(|drawn| drawn.version.get()) })
         },
     };
     let report = Box::pin(measurement.report(pair.as_ref())).await?;

@@ -26,7 +26,7 @@ use starling_domain::{ArtifactDigest, NodeId};
 const CHUNK_BYTES: usize = 256 * 1024;
 const FETCHES_AT_ONCE: usize = 32;
 /// Maximum number of digests in one `Holds` request.
-pub(super) const DIGESTS_PER_QUESTION: usize = 1024;
+pub(super) const DIGESTS_PER_QUERY: usize = 1024;
 const HOLDERS_MAX: usize = 64;
 /// More files would not fit into a message.
 const FILES_PER_CHECK: usize = 50_000;
@@ -65,8 +65,8 @@ impl Artefacts for ArtifactService {
 
     async fn holds(&self, request: Request<HoldsRequest>) -> Result<Response<HoldsResponse>, Status> {
         let requested = request.into_inner().sha256;
-        if requested.len() > DIGESTS_PER_QUESTION {
-            return Err(Status::invalid_argument(format!("ask for {DIGESTS_PER_QUESTION} digests at most")));
+        if requested.len() > DIGESTS_PER_QUERY {
+            return Err(Status::invalid_argument(format!("ask for {DIGESTS_PER_QUERY} digests at most")));
         }
         let mut held = Vec::new();
         for sha256 in requested {

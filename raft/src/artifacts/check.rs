@@ -17,7 +17,7 @@ use crate::peers::PeerChannel;
 use starling_domain::{ArtifactDigest, NodeId};
 
 /// Time limit for fetching a good copy of a corrupt file from a peer.
-const MENDED_WITHIN: Duration = Duration::from_secs(60);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileToCheck {
@@ -79,18 +79,18 @@ impl ArtifactStore {
     ) -> impl Stream<Item = (ArtifactDigest, Option<String>)> + Send {
         stream::iter(files).filter_map(move |file| {
             let store = self.clone();
-            async move { Some((file.digest, store.check_and_mend(file).await?)) }
+            async move { Some((file.digest, store.check_and_repair(file).await?)) }
         })
     }
 
     /// Returns `None` if the file is not on this node, `Some(None)` if it is intact, and otherwise its fault.
-    async fn check_and_mend(&self, file: FileToCheck) -> Option<Option<String>> {
+    async fn check_and_repair(&self, file: FileToCheck) -> Option<Option<String>> {
         let FileToCheck { digest, size_bytes } = file;
         self.path(digest)?;
         let _permit = self.inner.checks.acquire().await.ok()?;
         let local_store = self.inner.local_store.clone();
         let quarantined =
-            match blocking(move || local_store.quarantine_if_damaged(digest, ReadSpeed::Leisurely)).await {
+            match blocking(move || local_store.quarantine_if_corrupt(digest, ReadSpeed::Leisurely)).await {
                 Ok(None) => return Some(None),
                 Ok(Some(quarantined)) => quarantined,
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
@@ -98,7 +98,7 @@ impl ArtifactStore {
             };
         let damaged = ArtifactError::Damaged { digest, quarantined };
         tracing::error!(%damaged, "a file is fetched again from a peer");
-        Some(Some(match self.ensure_local(digest, size_bytes, MENDED_WITHIN).await {
+        Some(Some(match self.ensure_local(digest, size_bytes, REPAIR_TIMEOUT).await {
             Ok(_) => "its file was corrupt, and was fetched again from a peer".to_owned(),
             Err(error) => format!("its file is corrupt: {error}; push the model again"),
         }))
@@ -117,7 +117,7 @@ pub(super) fn request_repair(mut peer: ArtefactsClient<PeerChannel>, wanted: &Fe
     let request = request(&[FileToCheck { digest: wanted.digest, size_bytes: wanted.size_bytes }]);
     tokio::spawn(async move {
         let mending = async { peer.check(request).await?.into_inner().message().await };
-        let _ = tokio::time::timeout(MENDED_WITHIN, mending).await;
+        let _ = tokio::time::timeout(REPAIR_TIMEOUT, mending).await;
     });
 }
 

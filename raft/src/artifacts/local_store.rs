@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
-use super::VERSION_COMES_WITHIN;
+use super::REGISTRATION_GRACE;
 use super::disk_space::{self, DiskFull};
 use super::registered::ArtifactRefs;
 use super::unpacked::ScratchFolder;
@@ -36,7 +36,7 @@ pub(super) struct LocalStore {
     complete: PathBuf,
     incoming: PathBuf,
     unpacked: PathBuf,
-    damaged: PathBuf,
+    quarantine_dir: PathBuf,
     /// Locked while a file is added or touched, and while unneeded files are chosen and deleted. Otherwise a
     /// file that was just pushed again could be deleted as old.
     registered: Mutex<ArtifactRefs>,
@@ -53,7 +53,7 @@ pub(super) struct PartialFile {
 impl LocalStore {
     /// Creates the folders and deletes unfinished files.
     pub(super) fn open(root: &Path) -> io::Result<Self> {
-        let [complete, incoming, unpacked, damaged] =
+        let [complete, incoming, unpacked, quarantine_dir] =
             ["sha256", "incoming", "unpacked", "damaged"].map(|name| root.join(name));
         match fs::remove_dir_all(&incoming) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -65,7 +65,7 @@ impl LocalStore {
         sync_folder(root)?;
         let registered = Mutex::default();
         let reserving_space = Mutex::default();
-        let local_store = Self { complete, incoming, unpacked, damaged, registered, reserving_space };
+        let local_store = Self { complete, incoming, unpacked, quarantine_dir, registered, reserving_space };
         local_store.delete_stray_folders()?;
         Ok(local_store)
     }
@@ -160,11 +160,11 @@ impl LocalStore {
 
     /// Path for the corrupt file of an artifact, whether or not it exists.
     pub(super) fn quarantine_path(&self, digest: ArtifactDigest) -> PathBuf {
-        self.damaged.join(digest.to_string())
+        self.quarantine_dir.join(digest.to_string())
     }
 
     /// Compares a file with its digest. If it is corrupt, quarantines it and returns its new path.
-    pub(super) fn quarantine_if_damaged(
+    pub(super) fn quarantine_if_corrupt(
         &self,
         digest: ArtifactDigest,
         pace: ReadSpeed,
@@ -182,7 +182,7 @@ impl LocalStore {
             return Ok(None);
         }
         let quarantined = self.quarantine_path(digest);
-        fs::create_dir_all(&self.damaged)?;
+        fs::create_dir_all(&self.quarantine_dir)?;
         fs::rename(&path, &quarantined)?;
         sync_folder(path.parent().unwrap_or(&self.complete))?;
         Ok(Some(quarantined))
@@ -201,7 +201,7 @@ impl LocalStore {
     /// All artifacts on this node, corrupt or not. Files with other names do not belong to the store and are
     /// ignored.
     fn list(&self) -> io::Result<BTreeSet<ArtifactDigest>> {
-        let mut names = names_in(&self.damaged)?;
+        let mut names = names_in(&self.quarantine_dir)?;
         for start in names_in(&self.complete)? {
             let ends = names_in(&self.complete.join(&start))?;
             names.extend(ends.iter().map(|end| format!("{start}{end}")));
@@ -222,7 +222,7 @@ impl LocalStore {
             if !registered.is_synced() || registered.is_needed(digest) {
                 continue;
             }
-            if !registered.is_over(digest) && self.age(digest)? < grace {
+            if !registered.is_orphaned(digest) && self.age(digest)? < grace {
                 continue;
             }
             remove_if_there(fs::remove_file(self.path_of(digest)))?;
@@ -238,7 +238,7 @@ impl LocalStore {
     /// Deletes artifacts without a version if the disk is too full for `bytes`.
     pub(super) fn free_space(&self, bytes: u64) -> io::Result<()> {
         if self.check_space(bytes)?.is_err() {
-            self.delete_unneeded(VERSION_COMES_WITHIN)?;
+            self.delete_unneeded(REGISTRATION_GRACE)?;
         }
         Ok(())
     }
@@ -379,10 +379,10 @@ mod tests {
         let local_store = LocalStore::open(dir.path()).unwrap();
         let sound = ArtifactDigest::new(Sha256::digest(b"bytes").into());
         put(&local_store, sound);
-        assert_eq!(local_store.quarantine_if_damaged(sound, ReadSpeed::Fast).unwrap(), None);
+        assert_eq!(local_store.quarantine_if_corrupt(sound, ReadSpeed::Fast).unwrap(), None);
 
         fs::write(local_store.find(sound).unwrap(), b"bites").unwrap();
-        let quarantined = local_store.quarantine_if_damaged(sound, ReadSpeed::Fast).unwrap().unwrap();
+        let quarantined = local_store.quarantine_if_corrupt(sound, ReadSpeed::Fast).unwrap().unwrap();
         assert_eq!(fs::read(&quarantined).unwrap(), b"bites");
         assert_eq!(local_store.find(sound), None);
         assert_eq!(fs::read(put(&local_store, sound)).unwrap(), b"bytes");

@@ -37,7 +37,7 @@ use starling_domain::{ArtifactDigest, Models, NodeId};
 /// Maximum number of concurrent transfers. Further transfers wait.
 const TRANSFERS_AT_ONCE: usize = 4;
 /// An artifact is uploaded before its version is registered, and may wait this long for it.
-pub const VERSION_COMES_WITHIN: Duration = Duration::from_secs(60 * 60);
+pub const REGISTRATION_GRACE: Duration = Duration::from_secs(60 * 60);
 /// Pause after a transfer that failed before the caller's time was over.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
@@ -218,7 +218,7 @@ impl ArtifactStore {
     pub fn check(&self, digest: ArtifactDigest) -> Result<(), ArtifactError> {
         let local_store = &self.inner.local_store;
         match local_store
-            .quarantine_if_damaged(digest, ReadSpeed::Fast)
+            .quarantine_if_corrupt(digest, ReadSpeed::Fast)
             .map_err(|error| io_error(local_store.folder(), error))?
         {
             None => Ok(()),
@@ -406,14 +406,13 @@ impl ArtifactStore {
     }
 
     /// Deletes artifacts to which no version refers. An artifact that had a version goes at once, others if
-    /// they arrived or were last pushed longer than [`VERSION_COMES_WITHIN`] ago. Returns the number of
+    /// they arrived or were last pushed longer than [`REGISTRATION_GRACE`] ago. Returns the number of
     /// deleted artifacts. Every node should call this at intervals.
     pub async fn collect_garbage(&self) -> Result<usize, ArtifactError> {
         let local_store = self.inner.local_store.clone();
-        let deleted = blocking(move || {
-            local_store.delete_unneeded(crate::test_speedup::shortened(VERSION_COMES_WITHIN))
-        })
-        .await;
+        let deleted =
+            blocking(move || local_store.delete_unneeded(crate::test_speedup::shortened(REGISTRATION_GRACE)))
+                .await;
         Ok(deleted.map_err(|error| io_error(self.inner.local_store.folder(), error))?.len())
     }
 }

@@ -13,7 +13,7 @@ pub(super) struct ArtifactRefs {
     /// Number of versions made from each artifact.
     versions: BTreeMap<ArtifactDigest, usize>,
     /// Artifacts for which a version was registered after their last push.
-    since_their_push: HashSet<ArtifactDigest>,
+    registered_since_push: HashSet<ArtifactDigest>,
 }
 
 impl ArtifactRefs {
@@ -29,7 +29,7 @@ impl ArtifactRefs {
         }
         for (digest, count_change) in count_change {
             if count_change > 0 {
-                self.since_their_push.insert(digest);
+                self.registered_since_push.insert(digest);
             }
             match self.versions.get(&digest).copied().unwrap_or_default().saturating_add_signed(count_change)
             {
@@ -41,7 +41,7 @@ impl ArtifactRefs {
 
     /// Called when the artifact was pushed: its next version is still to come.
     pub(super) fn pushed(&mut self, digest: ArtifactDigest) {
-        self.since_their_push.remove(&digest);
+        self.registered_since_push.remove(&digest);
     }
 
     pub(super) fn is_synced(&self) -> bool {
@@ -54,12 +54,12 @@ impl ArtifactRefs {
     }
 
     /// Whether the artifact had a version and has none any more.
-    pub(super) fn is_over(&self, digest: ArtifactDigest) -> bool {
-        !self.is_needed(digest) && self.since_their_push.contains(&digest)
+    pub(super) fn is_orphaned(&self, digest: ArtifactDigest) -> bool {
+        !self.is_needed(digest) && self.registered_since_push.contains(&digest)
     }
 
     pub(super) fn deleted(&mut self, digest: ArtifactDigest) {
-        self.since_their_push.remove(&digest);
+        self.registered_since_push.remove(&digest);
     }
 }
 
@@ -109,11 +109,11 @@ mod tests {
     fn an_artifact_is_over_when_its_last_version_goes_and_not_while_it_waits_for_its_first() {
         let mut registered = ArtifactRefs::default();
         registered.pushed(DIGEST);
-        assert!(!registered.is_over(DIGEST), "its version is still to come");
+        assert!(!registered.is_orphaned(DIGEST), "its version is still to come");
         registered.update_refs(&models(1));
-        assert!(registered.is_needed(DIGEST) && !registered.is_over(DIGEST));
+        assert!(registered.is_needed(DIGEST) && !registered.is_orphaned(DIGEST));
         registered.update_refs(&Models::default());
-        assert!(registered.is_over(DIGEST));
+        assert!(registered.is_orphaned(DIGEST));
     }
 
     #[test]
@@ -122,11 +122,11 @@ mod tests {
         registered.update_refs(&models(1));
         registered.pushed(DIGEST);
         registered.update_refs(&Models::default());
-        assert!(!registered.is_over(DIGEST), "the second version is still to come");
+        assert!(!registered.is_orphaned(DIGEST), "the second version is still to come");
         registered.update_refs(&models(1));
         registered.pushed(DIGEST);
         registered.update_refs(&models(2));
         registered.update_refs(&Models::default());
-        assert!(registered.is_over(DIGEST));
+        assert!(registered.is_orphaned(DIGEST));
     }
 }

@@ -16,8 +16,8 @@ use starling_domain::{ArtifactDigest, NodeId};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Pause between two checks of whether the voters respond.
-const ROLL_CALL_PAUSE: Duration = Duration::from_secs(1);
-const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const PING_PAUSE: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks the other voters, all at once, to fetch the artifact from this node, and returns once a majority of
 /// all voters holds it. Transfers that are still under way then continue. A copy may take until `deadline`.
@@ -40,8 +40,8 @@ pub(super) async fn replicate(
     let others: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != this_node).collect();
     let mut answers: FuturesUnordered<_> =
         others.iter().map(|voter| query_until(artifact_peers, *voter, request.clone(), deadline)).collect();
-    let silence = silence(artifact_peers, &others, needed - holders, silence_max);
-    tokio::pin!(silence);
+    let wait_for_quorum_loss = wait_for_quorum_loss(artifact_peers, &others, needed - holders, silence_max);
+    tokio::pin!(wait_for_quorum_loss);
     let mut faults = Vec::new();
     loop {
         let (voter, answer) = tokio::select! {
@@ -49,7 +49,7 @@ pub(super) async fn replicate(
                 Some(answer) => answer,
                 None => break,
             },
-            silent = &mut silence => {
+            silent = &mut wait_for_quorum_loss => {
                 faults.extend(silent);
                 break;
             }
@@ -109,7 +109,7 @@ pub(super) async fn query_until(
 
 /// Returns once fewer than `needed` of these voters have answered for `silence_max`, with the errors of the
 /// last check.
-async fn silence(
+async fn wait_for_quorum_loss(
     artifact_peers: &Arc<dyn ArtifactPeers>,
     voters: &[NodeId],
     needed: usize,
@@ -117,24 +117,24 @@ async fn silence(
 ) -> Vec<String> {
     let mut last_quorum_at = Instant::now();
     loop {
-        let answers = join_all(voters.iter().map(|voter| roll_call(artifact_peers, *voter))).await;
+        let answers = join_all(voters.iter().map(|voter| ping_voter(artifact_peers, *voter))).await;
         let errors: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
         if voters.len() - errors.len() >= needed {
             last_quorum_at = Instant::now();
         } else if last_quorum_at.elapsed() >= silence_max {
             return errors;
         }
-        sleep(ROLL_CALL_PAUSE.min(silence_max)).await;
+        sleep(PING_PAUSE.min(silence_max)).await;
     }
 }
 
 /// Whether a voter answers at all. Its artifacts do not matter.
-async fn roll_call(artifact_peers: &Arc<dyn ArtifactPeers>, voter: NodeId) -> Result<(), String> {
+async fn ping_voter(artifact_peers: &Arc<dyn ArtifactPeers>, voter: NodeId) -> Result<(), String> {
     let channel = artifact_peers.channel(voter).map_err(|unavailable| unavailable.to_string())?;
     let mut client = ArtefactsClient::new(channel);
-    match timeout(ROLL_CALL_TIMEOUT, client.holds(HoldsRequest::default())).await {
+    match timeout(PING_TIMEOUT, client.holds(HoldsRequest::default())).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => Err(format!("node {voter}: {}", status.message())),
-        Err(_) => Err(format!("node {voter}: no answer within {ROLL_CALL_TIMEOUT:?}")),
+        Err(_) => Err(format!("node {voter}: no answer within {PING_TIMEOUT:?}")),
     }
 }

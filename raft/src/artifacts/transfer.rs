@@ -24,7 +24,7 @@ const RANGE_BYTES: u64 = 1024 * 1024;
 const PEERS_AT_ONCE: usize = 4;
 const HOLDS_DEADLINE: Duration = Duration::from_secs(3);
 /// If a peer sends nothing for this long, another peer gets the range.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
 
 #[derive(Clone)]
@@ -70,7 +70,7 @@ pub(super) async fn held_by_none_of(
     let channels = others.filter_map(|node| artifact_peers.channel(node).ok());
     let mut calls = Vec::new();
     for channel in channels {
-        for batch in all.chunks(super::artifact_service::DIGESTS_PER_QUESTION) {
+        for batch in all.chunks(super::artifact_service::DIGESTS_PER_QUERY) {
             let mut client = ArtefactsClient::new(channel.clone());
             let request = HoldsRequest { sha256: batch.to_vec() };
             calls.push(async move { timeout(HOLDS_DEADLINE, client.holds(request)).await.ok()?.ok() });
@@ -97,7 +97,7 @@ struct Transfer {
     /// The newest error of each peer.
     faults: Mutex<BTreeMap<NodeId, String>>,
     /// Peers whose copy did not match the digest. This transfer does not use them again.
-    liars: BTreeSet<NodeId>,
+    corrupt_peers: BTreeSet<NodeId>,
 }
 
 impl Transfer {
@@ -125,7 +125,7 @@ impl Transfer {
             partial,
             file: Arc::new(file),
             faults: Mutex::default(),
-            liars: BTreeSet::new(),
+            corrupt_peers: BTreeSet::new(),
         })
     }
 
@@ -154,7 +154,7 @@ impl Transfer {
             tracing::error!(node = %holder.0, digest = %self.wanted.digest, "a peer sent an artifact that does not match its digest");
             check::request_repair(holder.1.clone(), &self.wanted);
             self.note(holder.0, "its bytes have another SHA-256".to_owned());
-            self.liars.insert(holder.0);
+            self.corrupt_peers.insert(holder.0);
         }
         self.start_over();
         Ok(false)
@@ -165,7 +165,8 @@ impl Transfer {
         let own = self.artifact_peers.this_node();
         let mut candidates: BTreeSet<NodeId> = self.artifact_peers.live().into_iter().collect();
         candidates.extend(&self.wanted.holders);
-        let candidates = candidates.into_iter().filter(|node| *node != own && !self.liars.contains(node));
+        let candidates =
+            candidates.into_iter().filter(|node| *node != own && !self.corrupt_peers.contains(node));
         join_all(candidates.map(|node| self.if_it_holds(node))).await.into_iter().flatten().collect()
     }
 
@@ -215,14 +216,14 @@ impl Transfer {
         let request = FetchRequest { sha256: self.wanted.digest.bytes().to_vec().into(), offset, length };
         let mut here_bytes = 0;
         let fault = |here_bytes, reason: String| FetchFault::Peer { reason, here_bytes };
-        let silent = || format!("sent nothing for {SILENCE_MAX:?}");
-        let mut chunks = match timeout(SILENCE_MAX, client.fetch(request)).await {
+        let silent = || format!("sent nothing for {IDLE_TIMEOUT:?}");
+        let mut chunks = match timeout(IDLE_TIMEOUT, client.fetch(request)).await {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) => return Err(fault(0, status.message().to_owned())),
             Err(_) => return Err(fault(0, silent())),
         };
         while here_bytes < length {
-            let chunk = match timeout(SILENCE_MAX, chunks.message()).await {
+            let chunk = match timeout(IDLE_TIMEOUT, chunks.message()).await {
                 Ok(Ok(Some(message))) => message.chunk,
                 Ok(Ok(None)) => return Err(fault(here_bytes, "its file is too short".to_owned())),
                 Ok(Err(status)) => return Err(fault(here_bytes, status.message().to_owned())),

@@ -35,7 +35,7 @@ impl EventReader {
     ) -> Result<HistoryPage, HistoryError> {
         let history = self.history.clone();
         let within = from..self.applied_end();
-        self.patiently(timeout, move || {
+        self.read_awaiting_gaps(timeout, move || {
             let view = match class {
                 Some(class) => history.lock().view_of(class),
                 None => history.lock().view(),
@@ -57,7 +57,7 @@ impl EventReader {
     ) -> Result<OlderEvents, HistoryError> {
         let history = self.history.clone();
         let within = within.start..within.end.min(self.applied_end());
-        self.patiently(timeout, move || {
+        self.read_awaiting_gaps(timeout, move || {
             let view = history.lock().class_view(class);
             view.read_back(within.clone(), limit, &is_wanted)
         })
@@ -74,7 +74,7 @@ impl EventReader {
     ) -> Result<PastState, HistoryError> {
         let history = self.history.clone();
         let checkpoints = self.checkpoints.clone();
-        self.patiently(timeout, move || {
+        self.read_awaiting_gaps(timeout, move || {
             let _held = &permit;
             checkpoints.state_at(&history, index)
         })
@@ -103,7 +103,7 @@ impl EventReader {
     }
 
     /// Runs `read` on a blocking thread, and again after each change of the gaps.
-    async fn patiently<T: Send + 'static>(
+    async fn read_awaiting_gaps<T: Send + 'static>(
         &self,
         timeout: Duration,
         mut read: impl Fn() -> Result<T, HistoryError> + Send + 'static,

@@ -32,7 +32,7 @@ pub(super) struct GapFiller {
     pub(super) snapshots: SnapshotDir,
 }
 
-enum Answer {
+enum FillOutcome {
     /// Some of the gap is filled.
     Filled,
     /// The peer lacks these parts too. It may get the others later.
@@ -83,8 +83,8 @@ impl GapFiller {
         let mut answered = BTreeSet::from([self.consensus.node_id()]);
         for peer in reachable {
             match self.fill_from(peer, gap).await {
-                Ok(Answer::Filled) => return true,
-                Ok(Answer::Lacks(peer_gaps)) => {
+                Ok(FillOutcome::Filled) => return true,
+                Ok(FillOutcome::Lacks(peer_gaps)) => {
                     answered.insert(peer);
                     lacked_by_all = lacked_by_all.shared_with(&peer_gaps);
                     peer_gaps.lost().iter().for_each(|lost| known_as_lost.insert(lost.clone()));
@@ -107,7 +107,7 @@ impl GapFiller {
         false
     }
 
-    async fn fill_from(&self, peer: NodeId, gap: &HistoryGap) -> Result<Answer, FetchError> {
+    async fn fill_from(&self, peer: NodeId, gap: &HistoryGap) -> Result<FillOutcome, FetchError> {
         let peers = &self.consensus.core().peers;
         let (listing, is_current) = match history_transfer::list(peers, peer, Some(gap)).await {
             Err(FetchError::OlderRelease) => {
@@ -140,10 +140,10 @@ impl GapFiller {
         }
         let filled = listed.without(&peer_gaps);
         if filled.is_empty() {
-            return Ok(Answer::Lacks(peer_gaps.within(&indexes)));
+            return Ok(FillOutcome::Lacks(peer_gaps.within(&indexes)));
         }
         self.change(move |history| history.close_gaps(&filled)).await?;
-        Ok(Answer::Filled)
+        Ok(FillOutcome::Filled)
     }
 
     async fn change(

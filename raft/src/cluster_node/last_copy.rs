@@ -16,7 +16,7 @@ use crate::log::history::Gaps;
 use crate::log::history_transfer;
 use starling_domain::{ArtifactDigest, NodeId};
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Events that may exist only on one member, because no other reachable voter has fetched them yet.
@@ -37,7 +37,7 @@ pub struct LastCopies {
 
 impl LastCopies {
     /// Returns the files of versions that none of these members has.
-    pub async fn files_lacked_by(&self, staying: &[NodeId]) -> BTreeSet<ArtifactDigest> {
+    pub async fn files_missing_from(&self, staying: &[NodeId]) -> BTreeSet<ArtifactDigest> {
         self.artifacts.held_by_none_of(staying, files(&self.consensus).into_keys().collect()).await
     }
 
@@ -99,7 +99,7 @@ impl LastCopies {
             return Some(self.history.lock().gaps());
         }
         let listed = history_transfer::list(&self.consensus.core().peers, node, None);
-        match tokio::time::timeout(ANSWER_TIMEOUT, listed).await.ok()? {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, listed).await.ok()? {
             Ok(listing) => Some(listing.gaps),
             Err(history_transfer::FetchError::OlderRelease) => Some(Gaps::default()),
             Err(_) => None,

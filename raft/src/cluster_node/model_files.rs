@@ -15,7 +15,7 @@ const COPY_TIME_MIN: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 const COPIES_AT_ONCE: usize = 4;
 /// A stopping node gives up when most voters have not answered for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// Fetches the missing files whenever this node is one of a new set of voters. Returns when Raft has stopped.
@@ -52,7 +52,7 @@ pub(super) async fn copy_to_voters(
     let local_files: Vec<_> =
         files(consensus).into_iter().filter(|(digest, _)| artifacts.path(*digest).is_some()).collect();
     let copy = |(digest, size_bytes): (ArtifactDigest, u64)| {
-        artifacts.replicate_to_majority(digest, size_bytes, copy_time(size_bytes), SILENCE_MAX)
+        artifacts.replicate_to_majority(digest, size_bytes, copy_time(size_bytes), UNRESPONSIVE_TIMEOUT)
     };
     futures::stream::iter(local_files).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect().await
 }

@@ -27,7 +27,7 @@ const TLS_MARK: u8 = 0x16;
 /// Maximum number of connections that may wait for their first byte. Further ones are closed at once.
 const SILENT_MAX: usize = 1024;
 /// A connection that sends nothing for this long is closed.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after an accept that failed, most likely because too many files are open.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -39,7 +39,7 @@ pub(super) struct PeerAcceptor {
 }
 
 /// Accepts connections until the HTTP/2 server has stopped.
-pub(super) async fn sort(listener: TcpListener, http2: Http2, acceptor: PeerAcceptor) {
+pub(super) async fn dispatch_connections(listener: TcpListener, http2: Http2, acceptor: PeerAcceptor) {
     let handshake_permits = Arc::new(Semaphore::new(SILENT_MAX));
     loop {
         let accepted = tokio::select! {
@@ -65,7 +65,7 @@ pub(super) async fn sort(listener: TcpListener, http2: Http2, acceptor: PeerAcce
         let acceptor = acceptor.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            if tokio::time::timeout(SILENCE_MAX, acceptor.take(stream, &http2)).await.is_err() {
+            if tokio::time::timeout(IDLE_TIMEOUT, acceptor.take(stream, &http2)).await.is_err() {
                 tracing::debug!("a connection on the peer port is closed: it sent no data");
             }
         });
@@ -113,7 +113,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(sort(listener, sender, PeerAcceptor { forwarding, tls: PeerTls::default() }));
+        tokio::spawn(dispatch_connections(
+            listener,
+            sender,
+            PeerAcceptor { forwarding, tls: PeerTls::default() },
+        ));
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         stream.write_all(first).await.unwrap();
         (stream, receiver)
@@ -159,7 +163,11 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let (http2, _server) = mpsc::channel(1);
         let (forwarding, mut data_plane) = mpsc::channel(1);
-        control.spawn(sort(listener, http2, PeerAcceptor { forwarding: Some(forwarding), tls: tls.clone() }));
+        control.spawn(dispatch_connections(
+            listener,
+            http2,
+            PeerAcceptor { forwarding: Some(forwarding), tls: tls.clone() },
+        ));
 
         // They trust the server, so only its check of their certificates keeps them out.
         let stranger = |secret| PeerTls::new(&[secret, current.clone()], true).unwrap();

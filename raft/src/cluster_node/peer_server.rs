@@ -10,7 +10,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use super::Fatal;
-use super::peer_acceptor::{PeerAcceptor, sort};
+use super::peer_acceptor::{PeerAcceptor, dispatch_connections};
 use super::watchdog::Watchdog;
 use crate::peers::peer_gate::{OwnIdentity, PeerGate};
 
@@ -43,7 +43,7 @@ impl PeerServer {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (accepted, incoming) = mpsc::channel(CONNECTIONS_WAITING_MAX);
         let acceptor = watchdog
-            .spawn("the acceptor of the peer port", sort(listener, accepted, acceptor))
+            .spawn("the acceptor of the peer port", dispatch_connections(listener, accepted, acceptor))
             .abort_handle();
         let incoming = ReceiverStream::new(incoming);
         let (stop, stopped) = oneshot::channel::<()>();

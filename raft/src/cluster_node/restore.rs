@@ -175,7 +175,7 @@ fn keep(
 }
 
 /// The state of the new cluster, with the events that led to it.
-struct Founded {
+struct FoundedCluster {
     state: State,
     events: Vec<HistoryRecord>,
     node_id: NodeId,
@@ -188,7 +188,7 @@ fn found_new_cluster(
     cluster_id: ClusterId,
     joining: MemberCommand,
     address: String,
-) -> io::Result<Founded> {
+) -> io::Result<FoundedCluster> {
     let unfinished = dir.join(UNFINISHED);
     let Snapshot { meta, state, segments } = Snapshot::read(&unfinished.join(SNAPSHOT_NAME))?;
     let snapshots = SnapshotDir::open(&dir.join("snapshots"))?;
@@ -201,13 +201,13 @@ fn found_new_cluster(
     }
     let last = LogIndex::new(meta.last_log_id.map_or(0, |log_id| log_id.index));
     // A segment may have later events, which never happen to the restored state.
-    history.cut_after(last)?;
+    history.truncate_after(last)?;
     let gaps = read_gaps(&unfinished)?;
     if !gaps.is_empty() {
         tracing::warn!("the backup is missing {gaps}; they are lost");
         history.add_gaps(&gaps.iter().map(|gap| HistoryGap { is_lost: true, ..gap.clone() }).collect())?;
     }
-    let last = beyond_the_lost_entries(last, state.cluster.wall_time, now());
+    let last = index_after_lost_entries(last, state.cluster.wall_time, now());
     let founded = refound(state, last, cluster_id, joining, now()).map_err(io::Error::other)?;
     history.append(&founded.events)?;
     history.seal()?;
@@ -227,7 +227,7 @@ fn found_new_cluster(
 /// Models, nodes and resources are named by the index of the entry that created them, and clients may still hold the
 /// ids of those that came after the backup. So the log continues after all entries that can have been written since:
 /// by the old cluster, or by an earlier restore of the same backup.
-fn beyond_the_lost_entries(last: LogIndex, last_written: WallTime, now: WallTime) -> LogIndex {
+fn index_after_lost_entries(last: LogIndex, last_written: WallTime, now: WallTime) -> LogIndex {
     const SKIPPED_MIN: u64 = 1_000_000;
     /// Far above the mean rate of a busy cluster.
     const ENTRIES_PER_SECOND: u64 = 20;
@@ -248,7 +248,7 @@ fn refound(
     cluster_id: ClusterId,
     joining: MemberCommand,
     wall_time: WallTime,
-) -> Result<Founded, Rejection> {
+) -> Result<FoundedCluster, Rejection> {
     // The old cluster may have logged rows after the backup.
     let rows = LoggedRows::LostUntil(wall_time);
     let removals = Vec::from_iter(state.members.iter().map(|member| removal(&state, member.node_id, rows)));
@@ -273,7 +273,7 @@ fn refound(
         events.extend(new_events.into_iter().map(|event| HistoryRecord::new(&context, event)));
     }
     let node_id = NodeId::new(node_id.unwrap_or_default());
-    Ok(Founded { state, events, node_id, log_index: context.log_index })
+    Ok(FoundedCluster { state, events, node_id, log_index: context.log_index })
 }
 
 #[cfg(test)]
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn a_later_restore_of_the_same_backup_continues_further_on() {
         let day = |days: u64| WallTime::from_unix_micros(days * 86_400_000_000);
-        let after = |days| beyond_the_lost_entries(LogIndex::new(40), day(5), day(days)).get();
+        let after = |days| index_after_lost_entries(LogIndex::new(40), day(5), day(days)).get();
         assert_eq!(
             [after(0), after(5), after(6), after(9_999)],
             [1_000_040, 1_000_040, 2_728_040, 300_000_040]

@@ -55,7 +55,7 @@ const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
 const CONDITION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time without a quorum after which a node asks whether it is still a member.
-const CUT_OFF_ANNOUNCE_PAUSE: Duration = Duration::from_secs(15);
+const PARTITIONED_ANNOUNCE_PAUSE: Duration = Duration::from_secs(15);
 
 type RaftCore = Raft<TypeConfig, StateMachine>;
 
@@ -157,7 +157,7 @@ pub(super) async fn start(
     let admission = Arc::new(LogAdmission::new(consensus.clone()));
     membership_service.enter(membership.cluster_id, membership.node_id, admission, gossip.inlet());
     artifacts.connect(Arc::new(PeerSource { consensus: consensus.clone(), peers: peers.clone() }));
-    if membership.entry == Entry::Founder {
+    if membership.entry == JoinKind::Founder {
         found(&raft, &consensus, &identity_store, &config).await?;
     }
 
@@ -238,13 +238,13 @@ async fn wait_for_own_feature_level(consensus: &Consensus, level: FeatureLevel) 
 struct Membership {
     cluster_id: ClusterId,
     node_id: NodeId,
-    entry: Entry,
+    entry: JoinKind,
     /// Members with their addresses, as known to the node that admitted this one.
     members: BTreeMap<NodeId, String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Entry {
+enum JoinKind {
     Founder,
     Newcomer,
     Returning,
@@ -260,29 +260,34 @@ async fn enter_cluster(
     let founder = |cluster_id| Membership {
         cluster_id,
         node_id: FOUNDER_NODE_ID,
-        entry: Entry::Founder,
+        entry: JoinKind::Founder,
         members: BTreeMap::new(),
     };
     let membership = match role {
         ClusterRole::Member { cluster_id, node_id } => {
-            return Ok(Membership { cluster_id, node_id, entry: Entry::Returning, members: BTreeMap::new() });
+            return Ok(Membership {
+                cluster_id,
+                node_id,
+                entry: JoinKind::Returning,
+                members: BTreeMap::new(),
+            });
         }
         ClusterRole::Founder { cluster_id } => founder(cluster_id),
-        ClusterRole::Stranger { bound_for } => {
+        ClusterRole::Stranger { joining_cluster } => {
             let settings = BootstrapConfig {
                 seeds: config.join.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect(),
                 expect: config.bootstrap_expect,
                 own_address: config.addresses.peer.clone(),
             };
             let introduction = introduction_of(config);
-            match bootstrap::begin(&storage.identity, bound_for, &settings, &introduction, &config.tls)
+            match bootstrap::begin(&storage.identity, joining_cluster, &settings, &introduction, &config.tls)
                 .await?
             {
                 BootstrapOutcome::Found { cluster_id } => founder(cluster_id),
                 BootstrapOutcome::Join(admitted) => Membership {
                     cluster_id: admitted.cluster_id,
                     node_id: admitted.node_id,
-                    entry: Entry::Newcomer,
+                    entry: JoinKind::Newcomer,
                     members: admitted.members,
                 },
             }
@@ -368,7 +373,7 @@ fn announce(
     config: &ClusterNodeConfig,
     identity: &IdentityStore,
     consensus: &Consensus,
-    entry: Entry,
+    entry: JoinKind,
     watchdog: &Watchdog,
 ) -> JoinHandle<()> {
     let peers = &consensus.core().peers;
@@ -409,14 +414,14 @@ fn announce(
             }
             Ok(_) | Err(JoinError::Unavailable(_)) => None,
         };
-        if entry == Entry::Returning
+        if entry == JoinKind::Returning
             && let Some(fatal) = refusal(join::announce(request.clone(), &tls, &addresses, is_lost).await)
         {
             return Some(fatal);
         }
         while status.wait_for(|status| !status.has_quorum).await.is_ok() {
             let call = async {
-                tokio::time::sleep(CUT_OFF_ANNOUNCE_PAUSE).await;
+                tokio::time::sleep(PARTITIONED_ANNOUNCE_PAUSE).await;
                 refusal(join::announce(request.clone(), &tls, &addresses, |_| false).await)
             };
             let has_quorum = async { status.wait_for(|status| status.has_quorum).await.is_ok() };

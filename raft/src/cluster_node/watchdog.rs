@@ -15,12 +15,12 @@ use crate::consensus::raft_types::TypeConfig;
 /// Marks a part that the node cannot do without. The task, thread or actor that does its work holds the
 /// value. If it panics, the node must end. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Vital {
+pub struct CriticalGuard {
     part: &'static str,
     watchdog: Watchdog,
 }
 
-impl Drop for Vital {
+impl Drop for CriticalGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.watchdog.raise(Fatal::transient(format!("{} has panicked", self.part)));
@@ -66,8 +66,8 @@ impl Watchdog {
     }
 
     /// Returns a value that the worker of this part must hold.
-    pub(crate) fn vital(&self, part: &'static str) -> Vital {
-        Vital { part, watchdog: self.clone() }
+    pub(crate) fn vital(&self, part: &'static str) -> CriticalGuard {
+        CriticalGuard { part, watchdog: self.clone() }
     }
 
     /// Runs the work of a part in a task. If it panics, the node must end.

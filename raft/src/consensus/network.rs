@@ -135,7 +135,7 @@ fn malformed(error: wire::WireError) -> RpcError {
 
 /// Drops entries from the end until the rest fits into one message. The first entry always stays. Returns the
 /// id up to which a follower that accepts the request has the log.
-fn cut_to_size(request: &mut AppendEntriesRequest<TypeConfig>, bytes_max: usize) -> Option<wire::LogId> {
+fn truncate_entries(request: &mut AppendEntriesRequest<TypeConfig>, bytes_max: usize) -> Option<wire::LogId> {
     let mut bytes = 0;
     let mut fitting = 0;
     for entry in &request.entries {
@@ -159,7 +159,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         mut request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        let last_sent = cut_to_size(&mut request, APPEND_BYTES_MAX);
+        let last_sent = truncate_entries(&mut request, APPEND_BYTES_MAX);
         let limit = if request.entries.is_empty() { self.heartbeat_timeout } else { APPEND_TIMEOUT };
         let vote = request.vote;
         let previous = request.prev_log_id;
@@ -314,21 +314,21 @@ mod tests {
     #[test]
     fn an_append_that_fits_goes_whole() {
         let mut append = request(&[10, 10, 10]);
-        assert_eq!(cut_to_size(&mut append, 30).unwrap().index, 3);
+        assert_eq!(truncate_entries(&mut append, 30).unwrap().index, 3);
         assert_eq!(append.entries.len(), 3);
     }
 
     #[test]
     fn an_append_that_does_not_fit_is_cut_and_says_where() {
         let mut append = request(&[10, 10, 10]);
-        let last = cut_to_size(&mut append, 29).unwrap();
+        let last = truncate_entries(&mut append, 29).unwrap();
         assert_eq!((last.index, append.entries.len()), (2, 2));
     }
 
     #[test]
     fn an_entry_larger_than_the_bound_goes_alone() {
         let mut append = request(&[100, 10]);
-        let last = cut_to_size(&mut append, 29).unwrap();
+        let last = truncate_entries(&mut append, 29).unwrap();
         assert_eq!((last.index, append.entries.len()), (1, 1));
     }
 

@@ -102,17 +102,17 @@ impl Raft for RaftService {
         let leader_has_quorum = !request.has_lost_quorum;
         let request = wire::append_request_from_wire(request).map_err(malformed)?;
         let raft = served.consensus.raft();
-        let answer = raft.append_entries(request).await.map_err(stopped)?;
-        if !matches!(answer, Err(AppendError::HigherVote(_))) {
+        let handle_verdict = raft.append_entries(request).await.map_err(stopped)?;
+        if !matches!(handle_verdict, Err(AppendError::HigherVote(_))) {
             if leader_has_quorum {
                 served.contact.record();
             }
-            let followed_to = answer.as_ref().ok().copied().flatten();
+            let followed_to = handle_verdict.as_ref().ok().copied().flatten();
             if let Some(may_stand) = served.stale_disk.on_leader_call(lost_up_to, followed_to) {
                 raft.runtime_config().elect(may_stand);
             }
         }
-        Ok(Response::new(wire::append_response_to_wire(&answer)))
+        Ok(Response::new(wire::append_response_to_wire(&handle_verdict)))
     }
 
     async fn vote(
@@ -120,8 +120,8 @@ impl Raft for RaftService {
         request: Request<peer::VoteRequest>,
     ) -> Result<Response<peer::VoteResponse>, Status> {
         let request = self.electable(request.get_ref())?;
-        let answer = self.served()?.consensus.raft().vote(request).await.map_err(stopped)?;
-        Ok(Response::new(wire::vote_response_to_wire(&answer)))
+        let handle_verdict = self.served()?.consensus.raft().vote(request).await.map_err(stopped)?;
+        Ok(Response::new(wire::vote_response_to_wire(&handle_verdict)))
     }
 
     async fn pre_vote(
@@ -129,8 +129,8 @@ impl Raft for RaftService {
         request: Request<peer::VoteRequest>,
     ) -> Result<Response<peer::VoteResponse>, Status> {
         let request = self.electable(request.get_ref())?;
-        let answer = self.served()?.consensus.raft().pre_vote(request).await.map_err(stopped)?;
-        Ok(Response::new(wire::vote_response_to_wire(&answer)))
+        let handle_verdict = self.served()?.consensus.raft().pre_vote(request).await.map_err(stopped)?;
+        Ok(Response::new(wire::vote_response_to_wire(&handle_verdict)))
     }
 
     async fn transfer_leader(
@@ -216,7 +216,7 @@ impl Raft for RaftService {
         &self,
         request: Request<peer::CheckHealthRequest>,
     ) -> Result<Response<peer::CheckHealthResponse>, Status> {
-        Ok(Response::new(self.served()?.health.answer(request.get_ref())))
+        Ok(Response::new(self.served()?.health.handle_verdict(request.get_ref())))
     }
 
     async fn list_history(

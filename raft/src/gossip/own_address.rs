@@ -53,10 +53,10 @@ pub(super) async fn next(network: &dyn HostNetwork, name: &str, current: Option<
             if let Some(chosen) = chosen.filter(|chosen| Some(*chosen) != current) {
                 return chosen;
             }
-            let waits_for = waits_for(name, current, found.err());
-            if last_logged.as_ref() != Some(&waits_for) {
-                tracing::warn!("{waits_for}");
-                last_logged = Some(waits_for);
+            let describe_wait = describe_wait(name, current, found.err());
+            if last_logged.as_ref() != Some(&describe_wait) {
+                tracing::warn!("{describe_wait}");
+                last_logged = Some(describe_wait);
             }
         }
         sleep(backoff.next_wait()).await;
@@ -80,7 +80,7 @@ fn choose(
         .or(current)
 }
 
-fn waits_for(name: &str, current: Option<SocketAddr>, error: Option<io::Error>) -> String {
+fn describe_wait(name: &str, current: Option<SocketAddr>, error: Option<io::Error>) -> String {
     match (current, error) {
         (_, Some(error)) => format!(
             "waits for DNS to know this node's own address '{name}' ({error}), so that other nodes find it; if it never will, set --advertise to what others can dial"

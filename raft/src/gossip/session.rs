@@ -99,7 +99,7 @@ fn chitchat_config(config: &GossipConfig, identity: SessionIdentity) -> Chitchat
         gossip_interval: config.interval,
         listen_addr: identity.own_address,
         // `seek` contacts the seeds that are names.
-        seed_nodes: config.seeds.iter().filter(|seed| is_given(seed)).cloned().collect(),
+        seed_nodes: config.seeds.iter().filter(|seed| is_ip_address(seed)).cloned().collect(),
         failure_detector_config: FailureDetectorConfig {
             // With the default of 5 s, the death of a new node is noticed only after half a minute.
             initial_interval: config.interval * 2,
@@ -137,7 +137,7 @@ fn initial_keys(own: &Incarnation) -> Vec<(String, String)> {
 }
 
 /// Whether the seed is an IP address, which needs no DNS.
-fn is_given(seed: &str) -> bool {
+fn is_ip_address(seed: &str) -> bool {
     seed.parse::<SocketAddr>().is_ok()
 }
 
@@ -154,7 +154,7 @@ async fn seek(
     loop {
         let live_nodes: BTreeSet<String> =
             live.borrow().values().map(|peer| peer.addresses.peer.clone()).collect();
-        let names = config.seeds.iter().filter(|seed| !is_given(seed)).cloned();
+        let names = config.seeds.iter().filter(|seed| !is_ip_address(seed)).cloned();
         let known: BTreeSet<String> = names.chain((config.members)()).collect();
         for name in known.difference(&live_nodes) {
             match network.look_up(name).await {

@@ -28,7 +28,7 @@ pub(super) enum Replication {
 pub(super) struct MemberObservation {
     pub(super) is_gossiping: bool,
     /// Whether the member has just responded to a health check.
-    pub(super) answers: bool,
+    pub(super) is_responding: bool,
     pub(super) replication: Replication,
     /// The member's last report. Nodes of older releases send none.
     pub(super) report: HealthReport,
@@ -61,7 +61,7 @@ pub(super) fn judge(
     let healthy = || members.iter().filter(|(node, _)| is_healthy(node));
     let stopping: BTreeSet<NodeId> = members
         .iter()
-        .filter(|(node, seen)| seen.report.is_stopping && (seen.answers || is_healthy(node)))
+        .filter(|(node, seen)| seen.report.is_stopping && (seen.is_responding || is_healthy(node)))
         .map(|(node, _)| *node)
         .collect();
     let broken_links = healthy()
@@ -73,10 +73,10 @@ pub(super) fn judge(
 }
 
 fn problem_of(seen: &MemberObservation, leader: NodeId) -> Option<NodeProblem> {
-    if !seen.answers && !seen.is_gossiping {
+    if !seen.is_responding && !seen.is_gossiping {
         return Some(NodeProblem::Down);
     }
-    if !seen.answers && seen.replication == Replication::Silent {
+    if !seen.is_responding && seen.replication == Replication::Silent {
         return Some(NodeProblem::NotReachedBy(leader));
     }
     let behind = (seen.replication != Replication::Current).then_some(NodeProblem::Behind);
@@ -144,7 +144,7 @@ mod tests {
         let observed = |id| {
             let replication = Replication::Current;
             let report = HealthReport::default();
-            let mut seen = MemberObservation { is_gossiping: true, answers: true, replication, report };
+            let mut seen = MemberObservation { is_gossiping: true, is_responding: true, replication, report };
             fault(id, &mut seen);
             (NodeId::new(id), seen)
         };
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn each_fault_of_a_follower_is_named_by_its_cause() {
         use Replication::{Behind, Current, Silent};
-        for (is_gossiping, answers, replication, disk, expected) in [
+        for (is_gossiping, is_responding, replication, disk, expected) in [
             (true, true, Current, None, None),
             (true, false, Current, None, None),
             (false, true, Current, None, None),
@@ -171,7 +171,7 @@ mod tests {
             let verdict = verdict(3, |id, seen| {
                 if id == 3 {
                     let report = HealthReport { disk, ..HealthReport::default() };
-                    *seen = MemberObservation { is_gossiping, answers, replication, report };
+                    *seen = MemberObservation { is_gossiping, is_responding, replication, report };
                 }
             });
             assert_eq!(problems(&verdict), Vec::from_iter(expected.map(|problem| (3, problem))));
@@ -183,7 +183,7 @@ mod tests {
         let cut_off = |size, cut: &[u64], dead: &[u64]| {
             problems(&verdict(size, |id, seen| {
                 seen.report.cannot_connect_to.extend(cut.contains(&id).then_some(LEADER));
-                seen.answers = !dead.contains(&id);
+                seen.is_responding = !dead.contains(&id);
                 seen.is_gossiping = !dead.contains(&id);
             }))
         };
@@ -200,7 +200,7 @@ mod tests {
         let verdict = verdict(4, |id, seen| match id {
             2 => seen.report.cannot_connect_to = nodes(&[3, 4]),
             4 => {
-                seen.answers = false;
+                seen.is_responding = false;
                 seen.is_gossiping = false;
             }
             _ => {}

@@ -45,7 +45,7 @@ impl ClusterHealth {
 
     /// The members whose reports arrive: the healthy ones, and those whose problem is not the network.
     pub fn in_contact(&self) -> BTreeSet<NodeId> {
-        let connected = self.problems.iter().filter(|(_, problem)| !problem.is_of_network());
+        let connected = self.problems.iter().filter(|(_, problem)| !problem.is_network_problem());
         connected.map(|(node, _)| *node).chain(self.healthy.iter().copied()).collect()
     }
 }
@@ -68,7 +68,7 @@ pub enum NodeProblem {
 
 impl NodeProblem {
     /// Whether the node and the leader cannot talk to each other.
-    pub fn is_of_network(self) -> bool {
+    pub fn is_network_problem(self) -> bool {
         matches!(self, Self::Down | Self::NotReachedBy(_) | Self::CannotConnectTo(_))
     }
 }

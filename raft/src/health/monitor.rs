@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A member that is catching up is evaluated this often, because a starting node waits to be called healthy.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 /// Answers that arrive within this time after a verdict are evaluated together.
-const JUDGE_PAUSE: Duration = Duration::from_millis(20);
+const EVALUATION_PAUSE: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest time for which a member may be unresponsive, behind or unable to connect. It is also the time for
@@ -80,7 +80,7 @@ impl HealthMonitor {
     }
 
     /// Takes a leader's verdict, and answers with this node's report.
-    pub(crate) fn answer(&self, request: &CheckHealthRequest) -> CheckHealthResponse {
+    pub(crate) fn handle_verdict(&self, request: &CheckHealthRequest) -> CheckHealthResponse {
         if request.term >= self.consensus.status().term {
             self.verdict.send_replace(Some((Instant::now(), wire::verdict_from_wire(request))));
             self.peers().set_agreed_time(ClockReading::new(request.agreed_unix_us));
@@ -184,9 +184,9 @@ impl HealthMonitor {
             let leader = self.consensus.core().usable_leader();
             let Some(leader) = leader.filter(|leader| *leader != self.consensus.node_id()) else { continue };
             let Ok(channel) = self.peers().channel(leader) else { continue };
-            let answer =
+            let handle_verdict =
                 timeout(CALL_TIMEOUT, MembershipClient::new(channel).probe(ProbeRequest::default())).await;
-            self.peers().record_link(leader, matches!(answer, Ok(Ok(_))));
+            self.peers().record_link(leader, matches!(handle_verdict, Ok(Ok(_))));
         }
     }
 
@@ -220,24 +220,24 @@ impl HealthMonitor {
         let mut clocks = BTreeMap::new();
         loop {
             let mut answers = Vec::new();
-            let mut pause = pin!(sleep(JUDGE_PAUSE));
+            let mut pause = pin!(sleep(EVALUATION_PAUSE));
             tokio::select! {
                 _ = clock.tick() => called.clear(),
                 () = self.changed.notified() => {}
                 () = sleep(CATCH_UP_INTERVAL), if last_verdict.problems.values().any(|problem| *problem == NodeProblem::Behind) => {}
-                Some(answer) = calls.next() => {
-                    answers.push(answer);
+                Some(handle_verdict) = calls.next() => {
+                    answers.push(handle_verdict);
                     answers.extend((&mut calls).take_until(&mut pause).collect::<Vec<_>>().await);
                 }
             }
-            for (node, answer) in answers {
+            for (node, handle_verdict) in answers {
                 in_flight.remove(&node);
-                if let Some((report, clock)) = answer {
-                    observations.answered(node, report);
+                if let Some((report, clock)) = handle_verdict {
+                    observations.record_response(node, report);
                     clocks.insert(node, clock);
                 }
             }
-            let Some(verdict) = self.judge_members(&mut observations) else { continue };
+            let Some(verdict) = self.evaluate_members(&mut observations) else { continue };
             if verdict != last_verdict {
                 log_changes(&last_verdict.problems, &verdict.problems);
                 called.clear();
@@ -265,13 +265,13 @@ impl HealthMonitor {
     }
 
     /// A leader without a quorum gives no verdict, because it may be the one that is partitioned.
-    fn judge_members(&self, observations: &mut Observations) -> Option<HealthVerdict> {
+    fn evaluate_members(&self, observations: &mut Observations) -> Option<HealthVerdict> {
         let leader = self.consensus.node_id();
         let raft = self.consensus.status();
         if !raft.has_quorum {
             return None;
         }
-        observations.answered(leader, Some(self.report()));
+        observations.record_response(leader, Some(self.report()));
         let members = self.members();
         let gossiping = self.gossiping();
         let before = self.peers().health().borrow().clone();
@@ -291,11 +291,11 @@ impl HealthMonitor {
         request: CheckHealthRequest,
     ) -> Result<(Option<HealthReport>, Option<ClockReading>), Status> {
         let channel = self.peers().raft_channel(node).map_err(|error| Status::unavailable(error.reason))?;
-        let answer = timeout(CALL_TIMEOUT, RaftClient::new(channel).check_health(request)).await;
-        match answer.map_err(|_| Status::deadline_exceeded("no answer"))? {
-            Ok(answer) => {
-                let report = wire::report_from_wire(answer.get_ref(), self.consensus.node_id());
-                Ok((Some(report), ClockReading::new(answer.get_ref().unix_us)))
+        let handle_verdict = timeout(CALL_TIMEOUT, RaftClient::new(channel).check_health(request)).await;
+        match handle_verdict.map_err(|_| Status::deadline_exceeded("no answer"))? {
+            Ok(handle_verdict) => {
+                let report = wire::report_from_wire(handle_verdict.get_ref(), self.consensus.node_id());
+                Ok((Some(report), ClockReading::new(handle_verdict.get_ref().unix_us)))
             }
             Err(status) if status.code() == Code::Unimplemented => Ok((None, None)),
             Err(status) => Err(status),

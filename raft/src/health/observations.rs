@@ -11,21 +11,21 @@ use crate::consensus::raft_types::TypeConfig;
 use starling_domain::NodeId;
 
 /// A member that has answered a health check within this time counts as answering.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSIVE_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Observations {
     /// Time for which a member may be unresponsive or behind.
     tolerance: Duration,
-    members: BTreeMap<NodeId, Watched>,
+    members: BTreeMap<NodeId, WatchedMember>,
     /// The commit index over time. The first one is what every member should have by now.
     commits: VecDeque<(Instant, u64)>,
 }
 
 #[derive(Debug)]
-struct Watched {
+struct WatchedMember {
     since: Instant,
-    answered_at: Option<Instant>,
+    responded_at: Option<Instant>,
     report: Option<HealthReport>,
 }
 
@@ -35,10 +35,10 @@ impl Observations {
     }
 
     /// Records the response to a health check. A node of an older release answers without a report.
-    pub(super) fn answered(&mut self, node: NodeId, report: Option<HealthReport>) {
+    pub(super) fn record_response(&mut self, node: NodeId, report: Option<HealthReport>) {
         let now = Instant::now();
         let since = self.members.get(&node).map_or(now, |watched| watched.since);
-        self.members.insert(node, Watched { since, answered_at: Some(now), report });
+        self.members.insert(node, WatchedMember { since, responded_at: Some(now), report });
     }
 
     /// Returns the present state of each member. One that this leader has only begun to watch keeps the health
@@ -55,8 +55,11 @@ impl Observations {
         self.members.retain(|node, _| members.contains(node));
         let mut observed = BTreeMap::new();
         for node in members {
-            let watched =
-                self.members.entry(*node).or_insert(Watched { since: now, answered_at: None, report: None });
+            let watched = self.members.entry(*node).or_insert(WatchedMember {
+                since: now,
+                responded_at: None,
+                report: None,
+            });
             let id = node.get();
             let acknowledged = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
             let is_reachable =
@@ -74,13 +77,13 @@ impl Observations {
             } else {
                 Replication::Current
             };
-            let is_stopping = watched.answered_at.is_none() && before.stopping.contains(node);
+            let is_stopping = watched.responded_at.is_none() && before.stopping.contains(node);
             // A new leader has not had the time to call the members that were healthy a moment ago.
-            let answered_at =
-                watched.answered_at.or_else(|| before.healthy.contains(node).then_some(watched.since));
+            let responded_at =
+                watched.responded_at.or_else(|| before.healthy.contains(node).then_some(watched.since));
             let seen = MemberObservation {
                 is_gossiping: gossiping.contains(node),
-                answers: answered_at.is_some_and(|at| now.duration_since(at) <= ANSWERS_WITHIN),
+                is_responding: responded_at.is_some_and(|at| now.duration_since(at) <= RESPONSIVE_WITHIN),
                 replication,
                 report: watched
                     .report

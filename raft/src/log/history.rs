@@ -387,7 +387,7 @@ impl History {
     }
 
     /// Drops the events after an index, for a restore. A crash meanwhile may drop earlier ones too.
-    pub fn cut_after(&mut self, last: LogIndex) -> io::Result<()> {
+    pub fn truncate_after(&mut self, last: LogIndex) -> io::Result<()> {
         self.seal()?;
         for class in CLASSES {
             self.change_class(class, |segments, dir| {

@@ -29,10 +29,10 @@ type Seconds = BTreeMap<NodeId, u64>;
 #[derive(Debug)]
 pub(super) struct Absences {
     file: PathBuf,
-    away: BTreeMap<NodeId, Duration>,
+    absence_times: BTreeMap<NodeId, Duration>,
     written: Seconds,
     written_at: Instant,
-    looked_at: Instant,
+    checked_at: Instant,
 }
 
 impl Absences {
@@ -43,13 +43,14 @@ impl Absences {
             tracing::warn!(file = %file.display(), %error, "cannot read the absences of members, so they are counted from zero");
             Seconds::new()
         });
-        let away = written.iter().map(|(node, seconds)| (*node, Duration::from_secs(*seconds))).collect();
-        Self { file, away, written, written_at: now, looked_at: now }
+        let absence_times =
+            written.iter().map(|(node, seconds)| (*node, Duration::from_secs(*seconds))).collect();
+        Self { file, absence_times, written, written_at: now, checked_at: now }
     }
 
     /// Skips the time until now: without a quorum, this node may be the one that is partitioned.
     pub(super) fn skip(&mut self, now: Instant) {
-        self.looked_at = now;
+        self.checked_at = now;
     }
 
     /// Records which members are reachable now.
@@ -59,22 +60,27 @@ impl Absences {
         members: &BTreeSet<NodeId>,
         is_reachable: impl Fn(NodeId) -> bool,
     ) {
-        let passed = now.duration_since(std::mem::replace(&mut self.looked_at, now)).min(STEP_MAX);
-        count(&mut self.away, members, is_reachable, passed);
+        let passed = now.duration_since(std::mem::replace(&mut self.checked_at, now)).min(STEP_MAX);
+        count(&mut self.absence_times, members, is_reachable, passed);
     }
 
     pub(super) fn all(&self) -> BTreeMap<NodeId, Duration> {
-        self.away.clone()
+        self.absence_times.clone()
     }
 
     /// Members that have been unresponsive for at least `limit`.
     pub(super) fn absent_for(&self, limit: Duration) -> BTreeSet<NodeId> {
-        self.away.iter().filter(|(_, away)| **away >= limit).map(|(node, _)| *node).collect()
+        self.absence_times
+            .iter()
+            .filter(|(_, absence_times)| **absence_times >= limit)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     /// Writes the counts if they have changed, but not more often than `WRITE_INTERVAL`.
     pub(super) async fn keep(&mut self, now: Instant) {
-        let seconds: Seconds = self.away.iter().map(|(node, away)| (*node, away.as_secs())).collect();
+        let seconds: Seconds =
+            self.absence_times.iter().map(|(node, absence_times)| (*node, absence_times.as_secs())).collect();
         if now.duration_since(self.written_at) < WRITE_INTERVAL || seconds == self.written {
             return;
         }
@@ -97,14 +103,14 @@ impl Absences {
 }
 
 fn count(
-    away: &mut BTreeMap<NodeId, Duration>,
+    absence_times: &mut BTreeMap<NodeId, Duration>,
     members: &BTreeSet<NodeId>,
     is_reachable: impl Fn(NodeId) -> bool,
     passed: Duration,
 ) {
-    away.retain(|node, _| members.contains(node) && !is_reachable(*node));
+    absence_times.retain(|node, _| members.contains(node) && !is_reachable(*node));
     for node in members.iter().filter(|node| !is_reachable(**node)) {
-        *away.entry(*node).or_default() += passed;
+        *absence_times.entry(*node).or_default() += passed;
     }
 }
 
@@ -131,13 +137,13 @@ mod tests {
     #[test]
     fn only_time_without_a_word_adds_up() {
         let members = nodes(&[1, 2, 3]);
-        let mut away = BTreeMap::new();
+        let mut absence_times = BTreeMap::new();
         let hour = Duration::from_secs(3600);
-        count(&mut away, &members, |node| node.get() == 1, hour);
-        count(&mut away, &members, |node| node.get() != 2, hour);
-        assert_eq!(away, BTreeMap::from([(NodeId::new(2), 2 * hour)]));
-        count(&mut away, &nodes(&[1, 3]), |_| true, hour);
-        assert!(away.is_empty(), "who was removed is forgotten");
+        count(&mut absence_times, &members, |node| node.get() == 1, hour);
+        count(&mut absence_times, &members, |node| node.get() != 2, hour);
+        assert_eq!(absence_times, BTreeMap::from([(NodeId::new(2), 2 * hour)]));
+        count(&mut absence_times, &nodes(&[1, 3]), |_| true, hour);
+        assert!(absence_times.is_empty(), "who was removed is forgotten");
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl LogAdmission {
         if !is_founded(&applied.state) {
             return Err(Status::unavailable("the cluster is just being founded; try again"));
         }
-        let command = judge(&applied.state, &request).map_err(|reason| {
+        let command = join_command(&applied.state, &request).map_err(|reason| {
             let mut refusal = Status::failed_precondition(reason);
             let is_removed =
                 request.node_id != 0 && applied.state.members.get(NodeId::new(request.node_id)).is_none();
@@ -114,7 +114,7 @@ pub(super) fn is_removal(refusal: &Status) -> bool {
 
 /// Translates a request to join into a command. `None` if the log already has all its information; `Err` if
 /// the request is refused for good.
-pub fn judge(state: &State, request: &JoinRequest) -> Result<Option<MemberCommand>, String> {
+pub fn join_command(state: &State, request: &JoinRequest) -> Result<Option<MemberCommand>, String> {
     let node_uuid: NodeUuid = request.node_uuid.parse().map_err(|error| format!("node_uuid: {error}"))?;
     let addresses = addresses(request)?;
     bounded(request)?;
@@ -210,7 +210,7 @@ mod tests {
         state.cluster.id = Some(ClusterId::new(Uuid::from_u128(1)));
         state.cluster.feature_level = FeatureLevel::new(1);
         for (at, request) in requests.iter().enumerate() {
-            let command = judge(&state, request).unwrap().unwrap();
+            let command = join_command(&state, request).unwrap().unwrap();
             let context = EntryContext {
                 log_index: LogIndex::new(at as u64 + 1),
                 log_time: LogTime::default(),
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_newcomer_becomes_a_command_with_all_that_it_said() {
-        let command = judge(&State::default(), &request(7, 0, "a:1")).unwrap().unwrap();
+        let command = join_command(&State::default(), &request(7, 0, "a:1")).unwrap().unwrap();
         assert_eq!(
             command,
             MemberCommand::Join {
@@ -251,17 +251,17 @@ mod tests {
     #[test]
     fn a_member_that_has_nothing_new_to_say_costs_no_entry_and_one_that_moved_does() {
         let state = joined(&[request(7, 0, "a:1"), request(8, 0, "b:1")]);
-        assert_eq!(judge(&state, &request(8, 1002, "b:1")), Ok(None));
-        let moved = judge(&state, &request(8, 1002, "b:2")).unwrap();
+        assert_eq!(join_command(&state, &request(8, 1002, "b:1")), Ok(None));
+        let moved = join_command(&state, &request(8, 1002, "b:2")).unwrap();
         assert!(matches!(moved, Some(MemberCommand::Join { addresses, .. }) if addresses.peer == "b:2"));
     }
 
     #[test]
     fn a_removed_node_and_a_second_one_under_an_id_are_refused_with_the_way_out() {
         let state = joined(&[request(7, 0, "a:1"), request(8, 0, "b:1")]);
-        let removed = judge(&state, &request(9, 1005, "c:1")).unwrap_err();
+        let removed = join_command(&state, &request(9, 1005, "c:1")).unwrap_err();
         assert!(removed.contains("node 1005 was removed") && removed.contains("--join"), "{removed}");
-        let second = judge(&state, &request(9, 1002, "c:1")).unwrap_err();
+        let second = join_command(&state, &request(9, 1002, "c:1")).unwrap_err();
         assert!(second.contains("two nodes claim the id 1002"), "{second}");
     }
 
@@ -271,7 +271,7 @@ mod tests {
         let refused = |change: &dyn Fn(&mut JoinRequest)| {
             let mut request = request(7, 0, "a:1");
             change(&mut request);
-            judge(&state, &request).unwrap_err()
+            join_command(&state, &request).unwrap_err()
         };
         assert!(refused(&|request| request.node_uuid = "x".to_owned()).contains("node_uuid"));
         assert!(refused(&|request| request.addresses = None).contains("no addresses"));

@@ -73,7 +73,7 @@ pub enum ClusterRole {
     /// and must not found another.
     Stranger {
         /// The cluster that the node was joining.
-        bound_for: Option<ClusterId>,
+        joining_cluster: Option<ClusterId>,
     },
     /// The node has won the right to found this cluster. The founding may be half done and must be completed.
     /// Every step may be repeated.
@@ -246,7 +246,7 @@ fn role(path: &Path, identity: &Identity, marker: Option<ClusterId>) -> Result<C
         (None, Some(cluster_id)) if identity.boot <= 1 => {
             Err(IdentityError::IdentityLost { path: path.to_owned(), cluster_id })
         }
-        (None, bound_for) => Ok(ClusterRole::Stranger { bound_for }),
+        (None, joining_cluster) => Ok(ClusterRole::Stranger { joining_cluster }),
     }
 }
 
@@ -351,7 +351,7 @@ mod tests {
     fn file_and_marker_together_tell_a_first_start_from_a_lost_disk() {
         let dir = tempfile::tempdir().unwrap();
         let first_start = IdentityStore::open(dir.path()).unwrap();
-        assert_eq!(first_start.role(None).unwrap(), ClusterRole::Stranger { bound_for: None });
+        assert_eq!(first_start.role(None).unwrap(), ClusterRole::Stranger { joining_cluster: None });
         assert!(matches!(
             first_start.role(Some(cluster(7))).unwrap_err(),
             IdentityError::IdentityLost { .. }
@@ -360,7 +360,7 @@ mod tests {
         let store = IdentityStore::open(dir.path()).unwrap();
         assert_eq!(
             store.role(Some(cluster(7))).unwrap(),
-            ClusterRole::Stranger { bound_for: Some(cluster(7)) }
+            ClusterRole::Stranger { joining_cluster: Some(cluster(7)) }
         );
 
         store.enter(cluster(7), NodeId::new(1004)).unwrap();

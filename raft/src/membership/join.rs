@@ -130,7 +130,7 @@ pub async fn announce(
             match request_join(client.clone(), request.clone()).await {
                 Ok(admitted) => return Ok(admitted),
                 Err(JoinError::Refused { reason, is_removed }) => {
-                    if is_of(client, &request.cluster_id).await || is_lost(&address) {
+                    if belongs_to_cluster(client, &request.cluster_id).await || is_lost(&address) {
                         return Err(JoinError::Refused { reason, is_removed });
                     }
                     tracing::debug!(address, reason, "another cluster answers there now");
@@ -155,7 +155,7 @@ pub fn is_awaited_as_voter(own: NodeId, raft: &RaftStatus, live: &LivePeers) -> 
 }
 
 /// Whether the node that answers belongs to this cluster.
-async fn is_of(mut client: MembershipClient<Channel>, cluster_id: &str) -> bool {
+async fn belongs_to_cluster(mut client: MembershipClient<Channel>, cluster_id: &str) -> bool {
     let answer = timeout(JOIN_DEADLINE, client.probe(ProbeRequest::default())).await;
     answer.is_ok_and(|answer| answer.is_ok_and(|answer| answer.get_ref().cluster_id == cluster_id))
 }

@@ -41,16 +41,16 @@ pub struct MembershipService {
 
 struct Inner {
     identity: IdentityStore,
-    bound_for: Option<ClusterId>,
+    joining_cluster: Option<ClusterId>,
     expect: Option<u32>,
     own_address: String,
-    inside: OnceLock<Inside>,
+    inside: OnceLock<MemberParts>,
     /// The last cluster whose gossip was refused, and when.
     foreign_gossip: Mutex<Option<(ClusterId, Instant)>>,
 }
 
 /// The parts that exist only once the node belongs to a cluster.
-struct Inside {
+struct MemberParts {
     cluster_id: ClusterId,
     node_id: NodeId,
     admission: Arc<dyn JoinPolicy>,
@@ -58,17 +58,17 @@ struct Inside {
 }
 
 impl MembershipService {
-    /// Creates the service for a node that may not belong to a cluster yet. `bound_for` is the cluster id stored in the
+    /// Creates the service for a node that may not belong to a cluster yet. `joining_cluster` is the cluster id stored in the
     /// log, `expect` is `--bootstrap-expect`, and `own_address` is the address that peers should dial.
     pub fn new(
         identity: IdentityStore,
-        bound_for: Option<ClusterId>,
+        joining_cluster: Option<ClusterId>,
         expect: Option<u32>,
         own_address: String,
     ) -> Self {
         let inner = Inner {
             identity,
-            bound_for,
+            joining_cluster,
             expect,
             own_address,
             inside: OnceLock::new(),
@@ -90,7 +90,7 @@ impl MembershipService {
         admission: Arc<dyn JoinPolicy>,
         gossip: GossipInlet,
     ) {
-        let inside = Inside { cluster_id, node_id, admission, gossip };
+        let inside = MemberParts { cluster_id, node_id, admission, gossip };
         if self.inner.inside.set(inside).is_err() {
             tracing::error!(%cluster_id, "a node entered a cluster twice; the first is kept");
         }
@@ -107,11 +107,11 @@ impl MembershipService {
     /// The cluster this node belongs to, or is about to found or enter.
     fn cluster(&self) -> Option<ClusterId> {
         let identity = self.inner.identity.current();
-        identity.cluster_id.or(identity.founding).or(self.inner.bound_for)
+        identity.cluster_id.or(identity.founding).or(self.inner.joining_cluster)
     }
 
     #[allow(clippy::result_large_err)]
-    fn inside(&self) -> Result<&Inside, Status> {
+    fn inside(&self) -> Result<&MemberParts, Status> {
         self.inner.inside.get().ok_or_else(|| {
             Status::unavailable("this node is starting and does not take part in a cluster yet; try again")
         })
@@ -143,9 +143,9 @@ impl Membership for MembershipService {
             .map_err(|error| Status::invalid_argument(format!("candidate_uuid: {error}")))?;
         let candidacy = Candidacy { node_uuid, number: candidacy };
         let own_expect = self.inner.expect;
-        let bound_for = self.inner.bound_for;
+        let joining_cluster = self.inner.joining_cluster;
         let granted = update_identity(&self.inner.identity, move |identity| {
-            if let Some(cluster_id) = bound_for {
+            if let Some(cluster_id) = joining_cluster {
                 return Err(format!("this node is on its way into cluster {cluster_id}"));
             }
             if node_uuid == identity.node_uuid {

@@ -133,7 +133,7 @@ where
                 _ = clock.tick() => {}
                 Ok(()) = health.changed() => {}
             }
-            actor.listen().await;
+            actor.record_absences().await;
             // Rounds follow each other as long as they change something. Each round reads everything afresh,
             // even after a round that panicked. The panic is logged.
             while AssertUnwindSafe(actor.round()).catch_unwind().await.unwrap_or(false) {}
@@ -157,7 +157,7 @@ struct Autopilot<SM: RaftStateMachine<TypeConfig>> {
 
 impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     /// Records for how long each member has been unreachable.
-    async fn listen(&mut self) {
+    async fn record_absences(&mut self) {
         if !self.consensus.status().has_quorum {
             return self.absences.skip(Instant::now());
         }
@@ -180,13 +180,13 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
             return false;
         }
         let applied = self.consensus.applied();
-        let view = self.look(&metrics, &applied);
+        let view = self.membership_view(&metrics, &applied);
         self.allow_log_revert(&view).await;
         let change = plan(&view);
         self.monitor.allow_to_stop(may_stop(&view, change.as_ref()));
         let Some(change) = change else { return false };
         tracing::info!(?change, "changes the cluster's membership");
-        match timeout(CHANGE_DEADLINE, self.carry_out(&change, &metrics, &applied)).await {
+        match timeout(CHANGE_DEADLINE, self.apply_change(&change, &metrics, &applied)).await {
             Ok(Ok(())) => true,
             Ok(Err(reason)) => {
                 tracing::warn!(?change, reason, "a change of membership failed; trying again");
@@ -216,7 +216,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     }
 
     /// Collects the input of the membership plan.
-    fn look(&mut self, metrics: &RaftMetrics<TypeConfig>, applied: &AppliedState) -> MembershipView {
+    fn membership_view(
+        &mut self,
+        metrics: &RaftMetrics<TypeConfig>,
+        applied: &AppliedState,
+    ) -> MembershipView {
         let membership = metrics.membership_config.membership();
         let ids = |ids: &mut dyn Iterator<Item = u64>| ids.map(NodeId::new).collect::<BTreeSet<_>>();
         let learners = ids(&mut membership.non_write_voter_ids());
@@ -241,7 +245,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         gone.extend(self.absences.absent_for(self.config.forget_after));
         MembershipView {
             this_node: self.consensus.node_id(),
-            members: applied.state.members.iter().map(|member| (member.node_id, seen(member))).collect(),
+            members: applied
+                .state
+                .members
+                .iter()
+                .map(|member| (member.node_id, member_view(member)))
+                .collect(),
             feature_level: applied.state.cluster.feature_level,
             voter_sets: voter_sets.map(|voters| ids(&mut voters.iter().copied())).collect(),
             learners,
@@ -269,7 +278,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         known.difference(healthy).map(since).collect()
     }
 
-    async fn carry_out(
+    async fn apply_change(
         &self,
         change: &VoterChange,
         metrics: &RaftMetrics<TypeConfig>,
@@ -342,7 +351,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     }
 }
 
-fn seen(member: &Member) -> MemberView {
+fn member_view(member: &Member) -> MemberView {
     MemberView {
         draining: member.draining,
         non_voting: is_non_voting(member),

@@ -207,7 +207,8 @@ fn resize(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChang
         return view.set_voters_if_safe(voters, voters.iter().copied().chain(promoted).collect());
     }
     // Learners that will vote once they have caught up will make the number odd again.
-    let expected = odd_at_most((voters.len() + candidates.len() + view.on_their_way()).min(view.voters_max));
+    let expected =
+        odd_at_most((voters.len() + candidates.len() + view.catching_up_count()).min(view.voters_max));
     if expected < voters.len() {
         let others = voters.iter().filter(|node| **node != view.this_node);
         let demoted = others.max_by_key(|node| {
@@ -289,7 +290,7 @@ impl MembershipView {
     }
 
     /// Number of living learners that have yet to catch up.
-    fn on_their_way(&self) -> usize {
+    fn catching_up_count(&self) -> usize {
         let is_coming = |node: &&NodeId| {
             self.may_vote(**node)
                 && !(self.caught_up.contains(node) && self.is_healthy(**node))

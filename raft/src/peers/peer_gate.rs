@@ -13,7 +13,7 @@ use crate::peers::{CLUSTER_ID_KEY, FROM_KEY, PeerIdentity, TO_KEY};
 
 /// Calls that are open to nodes without an identity, or with one from another cluster. Gossip calls addresses
 /// rather than nodes. Its packets name the cluster, which the service checks.
-const OPEN_TO_STRANGERS: [&str; 4] = [
+const UNGATED_CALLS: [&str; 4] = [
     "/starling.peer.v1.Membership/Probe",
     "/starling.peer.v1.Membership/Grant",
     "/starling.peer.v1.Membership/Join",
@@ -76,7 +76,7 @@ where
 }
 
 fn admit(own: Option<&PeerIdentity>, path: &str, headers: &HeaderMap) -> Result<(), Status> {
-    if OPEN_TO_STRANGERS.contains(&path) {
+    if UNGATED_CALLS.contains(&path) {
         return Ok(());
     }
     let Some(own) = own else {
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn strangers_may_meet_but_not_append() {
-        for path in OPEN_TO_STRANGERS {
+        for path in UNGATED_CALLS {
             assert!(admit(Some(&own()), path, &HeaderMap::new()).is_ok());
             assert!(admit(None, path, &HeaderMap::new()).is_ok());
         }

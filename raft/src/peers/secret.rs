@@ -120,7 +120,7 @@ impl Authority {
             }
         }
         let key = key?;
-        let mut params = without_end(CertificateParams::default());
+        let mut params = set_long_validity(CertificateParams::default());
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -134,7 +134,7 @@ impl Authority {
     /// Creates a key and certifies it with `params`.
     pub fn certify(&self, params: CertificateParams) -> Result<CertifiedIdentity, rcgen::Error> {
         let key = KeyPair::generate()?;
-        let mut params = without_end(params);
+        let mut params = set_long_validity(params);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
@@ -147,7 +147,7 @@ impl Authority {
 
 /// Sets a validity of many years. Anybody with the secret can make a new certificate at any time, so the age
 /// of a certificate means nothing. Some clients refuse years of five digits, and years far from now.
-fn without_end(mut params: CertificateParams) -> CertificateParams {
+fn set_long_validity(mut params: CertificateParams) -> CertificateParams {
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(2099, 12, 31);
     params

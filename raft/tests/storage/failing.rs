@@ -210,7 +210,7 @@ fn a_torn_slot_of_the_high_water_record_leaves_the_one_before() {
         append(&store, vec![entry(1, 0, 10)]).await.unwrap();
         store.close().await.unwrap();
         for slot in 0..2 {
-            disk.damage_high_water(slot, |bytes| bytes.truncate(20));
+            disk.corrupt_high_water(slot, |bytes| bytes.truncate(20));
             // Opening the log writes the other slot again.
             let store = disk.open_log(LogStoreOptions::default()).unwrap().store;
             assert_eq!(indices(&store).await, vec![0]);
@@ -227,7 +227,7 @@ fn a_log_without_any_high_water_record_is_not_trusted() {
         append(&store, vec![entry(1, 0, 10)]).await.unwrap();
         store.close().await.unwrap();
         for slot in 0..2 {
-            disk.damage_high_water(slot, Vec::clear);
+            disk.corrupt_high_water(slot, Vec::clear);
         }
         let error = error_of(disk.open_log(LogStoreOptions::default()));
         assert!(matches!(error, OpenError::LostWrites { .. }), "{error}");

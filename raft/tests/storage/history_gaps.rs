@@ -211,7 +211,7 @@ fn a_restore_drops_the_events_after_its_state() {
     for last in 0..=10 {
         let folder = TempDir::new().unwrap();
         let mut history = with_segments(&folder, &[4, 7], 9);
-        history.cut_after(LogIndex::new(last)).unwrap();
+        history.truncate_after(LogIndex::new(last)).unwrap();
         assert_eq!(all(&history), records(1..=last.min(9)));
         drop(history);
         assert_eq!(all(&open(&folder)), records(1..=last.min(9)));

@@ -45,9 +45,9 @@ fn built_in() -> Vec<AlertCondition> {
 /// Returns the declared alerts that are pending or firing, then the built-in conditions that hold. The caller
 /// must remove those whose subject its user may not see.
 pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
-    let mut findings = declared(context);
+    let mut findings = declared_findings(context);
     for condition in built_in() {
-        let readings = ConditionReadings::through(&condition, context);
+        let readings = ConditionReadings::read_from(&condition, context);
         let first = findings.len();
         for index in readings.indexes(&condition) {
             if readings.verdict(&condition, index).0 == Some(true) {
@@ -147,7 +147,7 @@ fn command_for(signal: Signal, subject: &ObjectRef) -> String {
 }
 
 /// Returns one finding for each alert, however many subjects it fires for.
-fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
+fn declared_findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     let state = context.state;
     let is_wanted = context.is_wanted;
     let finding = |alert: &std::sync::Arc<starling_domain::Resource>| {
@@ -200,17 +200,17 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
 }
 
 /// Returns the values for `/metrics`: each signal for its default kind of subject and window.
-pub(super) fn measured(context: &mut EvaluationContext<'_>) -> Vec<(Signal, String, f64)> {
-    let mut measured = Vec::new();
+pub(super) fn signal_values(context: &mut EvaluationContext<'_>) -> Vec<(Signal, String, f64)> {
+    let mut signal_values = Vec::new();
     for signal in Signal::ALL {
         let readings = context.readings(signal, signal.per()[0], signal.default_window());
         let known = readings
             .all
             .iter()
             .filter_map(|reading| Some((signal, reading.about.to_string(), reading.value?)));
-        measured.extend(known);
+        signal_values.extend(known);
     }
-    measured
+    signal_values
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::signals::{ObjectRef, Reading};
 
 /// Seconds left for the certificate of each node. Nodes that make their certificates themselves have no
 /// value.
-pub(super) fn certificates_left<'a>(
+pub(super) fn certificate_seconds_left<'a>(
     state: &State,
     reports: impl Iterator<Item = &'a NodeReport>,
 ) -> Vec<Reading> {
@@ -45,7 +45,7 @@ mod tests {
         let ids = [cluster.join(), cluster.join()].map(NodeId::get);
         let certificate = Some(Certificate { seconds_left: Some(-90_000), problem: "it expired".to_owned() });
         let reports = [NodeReport { node_id: ids[0], certificate, ..NodeReport::default() }];
-        let left = certificates_left(&cluster.state, reports.iter());
+        let left = certificate_seconds_left(&cluster.state, reports.iter());
         assert_eq!(left.iter().map(|reading| reading.value).collect::<Vec<_>>(), [Some(-90_000.0), None]);
         let failing = failing_certificates(reports.iter());
         assert_eq!(failing, [Reading::fact(ObjectRef::Node(NodeId::new(ids[0])), "it expired".to_owned())]);

@@ -219,10 +219,10 @@ impl Bound {
 
     pub(super) fn describe(self, unit: Unit) -> String {
         match self {
-            Self::Above(limit) => format!("above {}", unit.show(limit)),
-            Self::AtLeast(limit) => format!("at least {}", unit.show(limit)),
-            Self::Below(limit) => format!("below {}", unit.show(limit)),
-            Self::AtMost(limit) => format!("at most {}", unit.show(limit)),
+            Self::Above(limit) => format!("above {}", unit.format_amount(limit)),
+            Self::AtLeast(limit) => format!("at least {}", unit.format_amount(limit)),
+            Self::Below(limit) => format!("below {}", unit.format_amount(limit)),
+            Self::AtMost(limit) => format!("at most {}", unit.format_amount(limit)),
         }
     }
 }
@@ -256,8 +256,8 @@ impl When {
             let allowed: Vec<&str> = allowed.iter().map(|per| per.name()).collect();
             return Err(invalid(".per", format!("of {} is {}", signal.name(), allowed.join(", "))));
         }
-        let has_count = signal.is_of_requests()
-            || signal.is_of_labels()
+        let has_count = signal.is_request_metric()
+            || signal.is_quality_metric()
             || signal.is_drift()
             || signal == Signal::NonFiniteRatio;
         if !has_count && self.min_requests > 0 {
@@ -273,7 +273,7 @@ impl When {
         };
         let mut held_for = self.held_for.0;
         if let ConditionTest::Bound { bound, .. } = &test {
-            if signal.is_of_requests() && bound.is_low() {
+            if signal.is_request_metric() && bound.is_low() {
                 held_for = held_for.max(LOW_FOR_MIN);
             }
             if clear.is_some_and(|clear| clear.is_low() == bound.is_low()) {
@@ -298,7 +298,7 @@ impl When {
     }
 
     fn window(&self, signal: Signal) -> Result<Duration, FieldError> {
-        if signal.is_of_labels() {
+        if signal.is_quality_metric() {
             let over = self.over.map_or_else(|| signal.default_window(), |over| over.0);
             let is_allowed = QUALITY_WINDOWS.contains(&over);
             return is_allowed
@@ -307,7 +307,7 @@ impl When {
         }
         let over = match self.over {
             None => WINDOWS[0],
-            Some(_) if !signal.is_of_requests() => {
+            Some(_) if !signal.is_request_metric() => {
                 let problem = format!(
                     "does not apply to {}; use `for` to set how long the condition must be met",
                     signal.name()
@@ -333,8 +333,8 @@ impl When {
 
     fn bound(&self, signal: Signal) -> Result<ConditionTest, FieldError> {
         let over = self.window(signal)?;
-        type Make = fn(f64) -> Bound;
-        let limits: [(&str, &Option<Amount>, Make); 4] = [
+        type BoundConstructor = fn(f64) -> Bound;
+        let limits: [(&str, &Option<Amount>, BoundConstructor); 4] = [
             ("above", &self.above, Bound::Above),
             ("atLeast", &self.at_least, Bound::AtLeast),
             ("below", &self.below, Bound::Below),
@@ -437,7 +437,7 @@ impl AlertCondition {
     /// Windows over which requests have to be counted; empty if the signal is not counted from requests.
     pub fn windows(&self) -> Vec<Duration> {
         match &self.test {
-            ConditionTest::Bound { over, .. } if self.signal.is_of_requests() => vec![*over],
+            ConditionTest::Bound { over, .. } if self.signal.is_request_metric() => vec![*over],
             ConditionTest::Bound { .. } => Vec::new(),
             ConditionTest::Burn { rates } => rates.iter().flat_map(|rate| [rate.long, rate.short]).collect(),
         }
@@ -446,7 +446,7 @@ impl AlertCondition {
     /// The window over which model quality has to be measured; `None` for other signals.
     pub fn quality_window(&self) -> Option<Duration> {
         match &self.test {
-            ConditionTest::Bound { over, .. } if self.signal.is_of_labels() => Some(*over),
+            ConditionTest::Bound { over, .. } if self.signal.is_quality_metric() => Some(*over),
             _ => None,
         }
     }
@@ -461,9 +461,9 @@ impl AlertCondition {
                 format!("{name} {}{}", bound.describe(unit), window_suffix(self.signal, *over))
             }
             ConditionTest::Burn { rates } => {
-                let rates = rates
-                    .iter()
-                    .map(|rate| format!("{} over {}", unit.show(rate.ratio), describe_window(rate.long)));
+                let rates = rates.iter().map(|rate| {
+                    format!("{} over {}", unit.format_amount(rate.ratio), describe_window(rate.long))
+                });
                 format!("{name} above {}", rates.collect::<Vec<_>>().join(" or "))
             }
         };

@@ -15,7 +15,7 @@ use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
 
-use super::built_in::measured;
+use super::built_in::signal_values;
 use super::episode::{AlertState, Episode};
 use super::evaluator::{AlertPolicy, EvaluationTime, ParsedAlert, evaluate, silences};
 use super::metrics::{AlertMetrics, RoundResult};
@@ -31,7 +31,7 @@ use starling_serving::placement::absence::{self, absences};
 use starling_serving::placement::readiness::ReadinessBoard;
 
 /// Longest time that a new leader waits for the reports of all live nodes before it evaluates alerts.
-const SETTLES_WITHIN: Duration = Duration::from_secs(10);
+const REPORTS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Reports of a node are used for at least this long.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of reports that a node may miss before its last one is ignored.
@@ -57,7 +57,7 @@ struct Parts {
     /// The parsed alerts by revision; `None` if a newer binary has written the alert.
     policies: Mutex<HashMap<LogIndex, Option<Arc<AlertPolicy>>>>,
     /// The term in which this node leads, and the time at which it began to lead.
-    leads: Mutex<Option<(u64, Instant)>>,
+    leadership_start: Mutex<Option<(u64, Instant)>>,
     metrics: AlertMetrics,
 }
 
@@ -77,7 +77,7 @@ impl AlertController {
             reports: Arc::clone(inference.reports()),
             report_timeout: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(REPORT_TIMEOUT),
             policies: Mutex::default(),
-            leads: Mutex::default(),
+            leadership_start: Mutex::default(),
             metrics: AlertMetrics::register(registry)?,
         };
         Ok(Self { parts: Arc::new(parts), dispatcher })
@@ -92,7 +92,8 @@ impl AlertController {
                 continue;
             }
             let now = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
-            let reminders = self.parts.standing(&consensus.applied().state, WallTime::from_unix_micros(now));
+            let reminders =
+                self.parts.firing_reminders(&consensus.applied().state, WallTime::from_unix_micros(now));
             let dispatcher = &self.dispatcher;
             let reminded = reminders.into_iter().map(|(name, message)| async move {
                 if let Err(error) = dispatcher.remind(&name, &message).await {
@@ -111,7 +112,7 @@ impl Controller for AlertController {
         let parts = Arc::clone(&self.parts);
         let state = Arc::clone(state);
         // Evaluating ten thousand alerts takes a while, and Raft must not wait.
-        tokio::task::spawn_blocking(move || parts.look(&state)).await.unwrap_or_else(|panic| {
+        tokio::task::spawn_blocking(move || parts.evaluate_alerts(&state)).await.unwrap_or_else(|panic| {
             tracing::error!(%panic, "alerts could not be evaluated; trying again");
             Vec::new()
         })
@@ -128,18 +129,18 @@ fn set_episodes(details: Vec<DetailUpdate>) -> Vec<ResourceCommand> {
 
 impl Parts {
     /// Evaluates all alerts once, and returns the changes for the Raft log.
-    fn look(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
+    fn evaluate_alerts(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
         let health = self.peers.health().borrow().clone();
         let live = health.in_contact();
-        let watched = self.watched(state);
+        let parsed_alerts = self.parsed_alerts(state);
         self.reports
             .traffic
-            .want_windows(watched.iter().flat_map(|parsed| parsed.policy.condition.windows()));
+            .want_windows(parsed_alerts.iter().flat_map(|parsed| parsed.policy.condition.windows()));
         let Some(reports) = self.reports.latest_with_windows(self.report_timeout) else { return Vec::new() };
         let is_reachable = |node_id: &NodeId| {
             reports.iter().any(|report| report.node_id == node_id.get() && !report.windows.is_empty())
         };
-        let is_new_leader = self.leads_for() < SETTLES_WITHIN;
+        let is_new_leader = self.time_as_leader() < REPORTS_WAIT_MAX;
         if is_new_leader && !live.iter().all(is_reachable) {
             return Vec::new();
         }
@@ -148,14 +149,14 @@ impl Parts {
         let mut context =
             EvaluationContext::new(self.kinds, state, &live, &reports, &absences).with_health(&health);
         let now = EvaluationTime { log_time: self.consensus.log_time_now(), wall: Timestamp::now() };
-        let details = evaluate(&watched, &silences(state), &mut context, now);
+        let details = evaluate(&parsed_alerts, &silences(state), &mut context, now);
         let contacts = unreachable::contacts(state);
         // An alert whose first episode is about to be written must not become `ok` for one round.
         let changing: BTreeSet<LogIndex> = details.iter().map(|update| update.uid).collect();
         let is_settled = |parsed: &&ParsedAlert| {
             !parsed.resource.details.is_empty() || !changing.contains(&parsed.resource.uid)
         };
-        let statuses = watched
+        let statuses = parsed_alerts
             .iter()
             .filter(is_settled)
             .filter_map(|parsed| status::update(parsed, &mut context, &contacts, (now.wall, is_new_leader)));
@@ -168,17 +169,19 @@ impl Parts {
         let kinds = self.kinds;
         let signals = move || {
             let absences = absence::absences(&state, &health.healthy, &view);
-            measured(
+            signal_values(
                 &mut EvaluationContext::new(kinds, &state, &live, &reports, &absences).with_health(&health),
             )
         };
-        self.metrics
-            .show(RoundResult { signals: LazyLock::new(Box::new(signals)), alerts: label_sets(&watched) });
+        self.metrics.show(RoundResult {
+            signals: LazyLock::new(Box::new(signals)),
+            alerts: label_sets(&parsed_alerts),
+        });
         commands
     }
 
     /// The reminders of everything that still fires, by contact.
-    fn standing(&self, state: &State, at: WallTime) -> BTreeMap<String, Message> {
+    fn firing_reminders(&self, state: &State, at: WallTime) -> BTreeMap<String, Message> {
         let health = self.peers.health().borrow().clone();
         let live = health.in_contact();
         let reports = self.reports.latest_with_windows(self.report_timeout).unwrap_or_default();
@@ -191,10 +194,10 @@ impl Parts {
     }
 
     /// Parses each revision of an alert only once.
-    fn watched(&self, state: &State) -> Vec<ParsedAlert> {
+    fn parsed_alerts(&self, state: &State) -> Vec<ParsedAlert> {
         let mut policies = self.policies.lock();
         let mut known = HashMap::new();
-        let mut watched = Vec::new();
+        let mut parsed_alerts = Vec::new();
         for resource in all_of::<Alert>(state) {
             let policy = policies.remove(&resource.revision).unwrap_or_else(|| {
                 let alert: Alert = spec_of(resource)?;
@@ -202,26 +205,27 @@ impl Parts {
                 Some(Arc::new(AlertPolicy { alert, condition }))
             });
             if let Some(policy) = &policy {
-                watched.push(ParsedAlert { resource: Arc::clone(resource), policy: Arc::clone(policy) });
+                parsed_alerts
+                    .push(ParsedAlert { resource: Arc::clone(resource), policy: Arc::clone(policy) });
             }
             known.insert(resource.revision, policy);
         }
         *policies = known;
-        watched
+        parsed_alerts
     }
 
-    fn leads_for(&self) -> Duration {
+    fn time_as_leader(&self) -> Duration {
         let term = self.consensus.status().term;
-        let mut leads = self.leads.lock();
-        let since = match *leads {
+        let mut leadership_start = self.leadership_start.lock();
+        let since = match *leadership_start {
             Some((known, since)) if known == term => since,
-            _ => leads.insert((term, Instant::now())).1,
+            _ => leadership_start.insert((term, Instant::now())).1,
         };
         since.elapsed()
     }
 }
 
-fn label_sets(watched: &[ParsedAlert]) -> Vec<[String; 4]> {
+fn label_sets(parsed_alerts: &[ParsedAlert]) -> Vec<[String; 4]> {
     let of_alert = |parsed: &ParsedAlert| {
         let name = parsed.resource.key.name.to_string();
         let of_detail = move |(about, detail): (&Arc<str>, _)| {
@@ -231,7 +235,7 @@ fn label_sets(watched: &[ParsedAlert]) -> Vec<[String; 4]> {
         };
         parsed.resource.details.iter().filter_map(of_detail).collect::<Vec<_>>()
     };
-    watched.iter().flat_map(of_alert).collect()
+    parsed_alerts.iter().flat_map(of_alert).collect()
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
             return Some(CoverageGap { state: "noData", reason });
         }
     }
-    if condition.signal.is_of_labels() || condition.signal == Signal::NonFiniteRatio {
+    if condition.signal.is_quality_metric() || condition.signal == Signal::NonFiniteRatio {
         let is_measured =
             |model: Cow<'_, str>| condition.covers_model(&model) && state.models.get(&model).is_some();
         return (!names_of(state, quality::KIND).any(is_measured)).then(|| CoverageGap {

@@ -18,7 +18,7 @@ impl CurrentValues {
     /// Returns `None` if a newer binary has written the alert.
     pub fn new(alert: &Resource, context: &mut EvaluationContext<'_>) -> Option<Self> {
         let condition = spec_of::<Alert>(alert)?.when.read().ok()?;
-        Some(Self { seen: ConditionReadings::through(&condition, context), condition })
+        Some(Self { seen: ConditionReadings::read_from(&condition, context), condition })
     }
 
     fn index_of(&self, about: &str) -> Option<usize> {

@@ -55,11 +55,11 @@ pub(super) fn evaluate(
         if alert.resource.is_terminating {
             updates.extend(alert.resource.details.iter().map(|(about, detail)| alert.end(about, detail)));
         } else {
-            alert.judge(silences, context, now, &mut updates);
+            alert.evaluate_alert(silences, context, now, &mut updates);
         }
     }
     notify_resolution_once(watched, &mut updates);
-    updates.into_iter().filter_map(|updates| updates.written()).collect()
+    updates.into_iter().filter_map(|updates| updates.detail_update()).collect()
 }
 
 struct AlertEvaluation<'a> {
@@ -71,7 +71,7 @@ struct AlertEvaluation<'a> {
 }
 
 impl AlertEvaluation<'_> {
-    fn written(&self) -> Option<DetailUpdate> {
+    fn detail_update(&self) -> Option<DetailUpdate> {
         let key = self.of.resource.key.clone();
         let uid = self.of.resource.uid;
         let after = self.of.resource.details.get(&self.about).map(|detail| detail.index).unwrap_or_default();
@@ -81,7 +81,7 @@ impl AlertEvaluation<'_> {
 }
 
 impl ParsedAlert {
-    fn judge<'a>(
+    fn evaluate_alert<'a>(
         &'a self,
         silences: &[Silence],
         context: &mut EvaluationContext<'_>,
@@ -90,18 +90,18 @@ impl ParsedAlert {
     ) {
         let condition = &self.policy.condition;
         let details = &self.resource.details;
-        let readings = ConditionReadings::through(condition, context);
+        let readings = ConditionReadings::read_from(condition, context);
         for index in readings.indexes(condition) {
             let reading = &readings.first.all[index];
-            let known = details.get(&*reading.about);
+            let known_value = details.get(&*reading.about);
             let (holds, is_clear) = readings.verdict(condition, index);
-            if known.is_none() && holds != Some(true) {
+            if known_value.is_none() && holds != Some(true) {
                 continue;
             }
             let is_silenced = self.is_silenced(silences, &reading.about, now);
             let evaluation = Evaluation { holds, is_clear, is_silenced };
             let reason = || readings.describe(condition, index);
-            updates.extend(self.updates(&reading.about, known, evaluation, now, reason));
+            updates.extend(self.updates(&reading.about, known_value, evaluation, now, reason));
         }
         // A condition no longer holds for a subject that is gone, or for a fact that is no longer reported.
         for (about, detail) in details {
@@ -126,19 +126,19 @@ impl ParsedAlert {
     fn updates(
         &self,
         about: &str,
-        known: Option<&Detail>,
+        known_value: Option<&Detail>,
         evaluation: Evaluation,
         now: EvaluationTime,
         reason: impl Fn() -> String,
     ) -> Option<AlertEvaluation<'_>> {
         let alert = &self.policy.alert;
         let condition = &self.policy.condition;
-        let episode = known.and_then(Episode::read);
+        let episode = known_value.and_then(Episode::read);
         // A newer binary has written this episode and will continue it.
-        if known.is_some() && episode.is_none() {
+        if known_value.is_some() && episode.is_none() {
             return None;
         }
-        let notified_at = known.zip(episode.as_ref()).and_then(|(detail, episode)| {
+        let notified_at = known_value.zip(episode.as_ref()).and_then(|(detail, episode)| {
             // The alert was handed over to other contacts, which have not been notified yet.
             let is_handed_over =
                 episode.state == AlertState::Firing && episode.tell == Some(AlertNotice::IsOver);
@@ -146,9 +146,9 @@ impl ParsedAlert {
         });
         let passed = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
         let notified_last =
-            known.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
+            known_value.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
         let notified_last = if notified_at.is_some() { notified_last } else { None };
-        let before = known.zip(episode.as_ref()).map(|(detail, episode)| {
+        let before = known_value.zip(episode.as_ref()).map(|(detail, episode)| {
             (episode.state, passed(detail.at.as_micros()), notified_last.map(passed))
         });
         let times = AlertTiming {
@@ -201,14 +201,14 @@ impl ParsedAlert {
     /// Ends an episode because its alert is being deleted.
     fn end(&self, about: &Arc<str>, detail: &Detail) -> AlertEvaluation<'_> {
         let alert = &self.policy.alert;
-        let known = Episode::read(detail);
-        let notified_at = known.as_ref().and_then(|episode| episode.notified_at(detail.index));
+        let known_value = Episode::read(detail);
+        let notified_at = known_value.as_ref().and_then(|episode| episode.notified_at(detail.index));
         let episode = Episode {
             state: AlertState::Over,
-            since: known.as_ref().map(|known| known.since.clone()).unwrap_or_default(),
+            since: known_value.as_ref().map(|known_value| known_value.since.clone()).unwrap_or_default(),
             why: "the alert was deleted".to_owned(),
-            severity: known.as_ref().map_or(alert.severity, |known| known.severity),
-            notify: known.map(|known| known.notify).unwrap_or_default(),
+            severity: known_value.as_ref().map_or(alert.severity, |known_value| known_value.severity),
+            notify: known_value.map(|known_value| known_value.notify).unwrap_or_default(),
             runbook: None,
             tell: notified_at.map(|_| AlertNotice::IsOver),
             told: notified_at,
@@ -286,7 +286,7 @@ impl AlertCondition {
 }
 
 impl ConditionReadings {
-    pub(super) fn through(condition: &AlertCondition, context: &mut EvaluationContext<'_>) -> Self {
+    pub(super) fn read_from(condition: &AlertCondition, context: &mut EvaluationContext<'_>) -> Self {
         let mut read_window =
             |over| context.readings_of(condition.signal, condition.custom_metric, condition.per, over);
         match &condition.test {
@@ -331,7 +331,7 @@ impl ConditionReadings {
             return self.burn_verdict(condition, index);
         };
         let reading = &self.first.all[index];
-        let value = match (known(reading, condition), condition.no_data) {
+        let value = match (known_value(reading, condition), condition.no_data) {
             (Some(value), _) => value,
             (None, NoData::Keep) => return (None, false),
             // A node that has not reported may know the value.
@@ -340,13 +340,13 @@ impl ConditionReadings {
             (None, NoData::Fire) => return (Some(true), false),
             (None, NoData::Clear) => return (Some(false), true),
         };
-        let is_low = bound.is_low() && condition.signal.is_of_requests();
+        let is_low = bound.is_low() && condition.signal.is_request_metric();
         if is_low && !self.first.is_complete {
             return (None, false);
         }
         // An estimate fires only if its whole interval is beyond the limit, and resolves only when the estimate
         // itself is back within it. In between, the alert keeps its state.
-        let interval = known(reading, condition).and(reading.interval).unwrap_or((value, value));
+        let interval = known_value(reading, condition).and(reading.interval).unwrap_or((value, value));
         let is_clear = condition.clear.map_or_else(|| !bound.holds(value), |clear: Bound| clear.holds(value));
         (Some(bound.holds_throughout(interval)), is_clear)
     }
@@ -355,7 +355,7 @@ impl ConditionReadings {
         let ConditionTest::Burn { rates } = &condition.test else { return (None, false) };
         let mut is_known = false;
         for (rate, (long, short)) in rates.iter().zip(&self.burns) {
-            let Some(over_long) = known(&long.all[index], condition) else { continue };
+            let Some(over_long) = known_value(&long.all[index], condition) else { continue };
             is_known = true;
             // If the short window has no requests, the budget is not being used up.
             if over_long > rate.ratio && short.all[index].value.is_some_and(|value| value > rate.ratio) {
@@ -389,7 +389,7 @@ impl ConditionReadings {
                     String::new()
                 };
                 let window =
-                    if reading.reason.is_empty() || (signal.is_of_requests() && reading.value.is_some()) {
+                    if reading.reason.is_empty() || (signal.is_request_metric() && reading.value.is_some()) {
                         window_suffix(signal, *over)
                     } else {
                         String::new()
@@ -401,7 +401,7 @@ impl ConditionReadings {
             }
             ConditionTest::Burn { rates } => {
                 let rate_descriptions = rates.iter().zip(&self.burns).map(|(rate, (long, _))| {
-                    let limit = signal.unit().show(rate.ratio);
+                    let limit = signal.unit().format_amount(rate.ratio);
                     format!(
                         "{} over {} (threshold: above {limit})",
                         long.all[index].describe(signal),
@@ -415,7 +415,7 @@ impl ConditionReadings {
 }
 
 /// The value of a reading; `None` if it is unknown or based on too few requests.
-fn known(reading: &Reading, condition: &AlertCondition) -> Option<f64> {
+fn known_value(reading: &Reading, condition: &AlertCondition) -> Option<f64> {
     if reading.requests >= condition.min_requests { reading.value } else { None }
 }
 

@@ -14,7 +14,7 @@ use super::Signal;
 /// Maximum number of series of one metric.
 const SERIES_MAX: usize = 20_000;
 /// If a node's last evaluation of alerts is older than this, the node is no longer the leader and exports nothing.
-const HOLDS_FOR: Duration = Duration::from_secs(15);
+const EVALUATION_AGE_MAX: Duration = Duration::from_secs(15);
 const SIGNAL: (&str, &str) = (
     "starling_signal",
     "Values of alert signals over the last minute: ratios from 0 to 1, rates per second, times in seconds; \
@@ -67,7 +67,8 @@ impl Collector for AlertMetrics {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let published = self.published.lock();
-        let Some((_, published)) = published.as_ref().filter(|(at, _)| at.elapsed() <= HOLDS_FOR) else {
+        let Some((_, published)) = published.as_ref().filter(|(at, _)| at.elapsed() <= EVALUATION_AGE_MAX)
+        else {
             return Vec::new();
         };
         let (Ok(signals), Ok(alerts)) = (signals(), alerts()) else { return Vec::new() };

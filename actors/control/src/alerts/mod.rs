@@ -101,7 +101,9 @@ fn model_in(only: &str) -> Option<&str> {
 /// Whether the episodes of this alert are described by numbers alone.
 pub fn has_only_figures(document: &str) -> bool {
     condition_of(document).is_ok_and(|it| {
-        it.signal.unit() != Unit::Fact && !it.signal.is_of_labels() && it.signal != Signal::PredictionDrift
+        it.signal.unit() != Unit::Fact
+            && !it.signal.is_quality_metric()
+            && it.signal != Signal::PredictionDrift
     })
 }
 
@@ -156,7 +158,7 @@ impl Kind for Alert {
             Ok(Signal::JobDatesMissing) => FeatureLevel::new(18),
             Ok(Signal::AutomationFailing) => FeatureLevel::new(13),
             Ok(signal) if signal.per() == [Per::Lookup] => FeatureLevel::new(14),
-            Ok(signal) if signal.is_of_labels() || signal == Signal::QualityFailing => QUALITY_SINCE,
+            Ok(signal) if signal.is_quality_metric() || signal == Signal::QualityFailing => QUALITY_SINCE,
             _ => Self::SINCE,
         }
     }
@@ -178,7 +180,7 @@ pub fn test(
     condition: &AlertCondition,
     context: &mut readings::EvaluationContext<'_>,
 ) -> Vec<(String, String, Option<bool>)> {
-    let seen = evaluator::ConditionReadings::through(condition, context);
+    let seen = evaluator::ConditionReadings::read_from(condition, context);
     let evaluate_subject = |offset: usize| {
         let about = seen.first.all[offset].about.to_string();
         (about, seen.describe(condition, offset), seen.verdict(condition, offset).0)

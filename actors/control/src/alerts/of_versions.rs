@@ -11,19 +11,20 @@ use crate::contacts::message::Severity;
 use crate::signals::ObjectRef;
 
 /// A version is reported if it was short of instances for this long, which is half of the minute that a report covers.
-const LACKED_MILLIS_MIN: u64 = 30_000;
+const SHORTAGE_MILLIS_MIN: u64 = 30_000;
 
 pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
     let mut fallback_nodes = BTreeMap::<_, Vec<String>>::new();
     let mut short_of_instances = BTreeMap::new();
     for report in reports {
-        for version in report.fallbacks.iter().filter_map(|it| named(state, it.model_id, it.ordinal)) {
+        for version in report.fallbacks.iter().filter_map(|it| version_names(state, it.model_id, it.ordinal))
+        {
             fallback_nodes.entry(version).or_default().push(report.node_id.to_string());
         }
         let versions = report.load.iter().flat_map(|load| &load.versions);
-        let short = versions.filter(|version| version.lacked_instances_ms >= LACKED_MILLIS_MIN);
+        let short = versions.filter(|version| version.lacked_instances_ms >= SHORTAGE_MILLIS_MIN);
         short_of_instances
-            .extend(short.filter_map(|version| named(state, version.model_id, version.ordinal)));
+            .extend(short.filter_map(|version| version_names(state, version.model_id, version.ordinal)));
     }
     let finding = |signal, model: &ModelName, reason| {
         Problem::new(
@@ -55,7 +56,7 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
     fallback_findings.chain(instance_findings).chain(log_findings).collect()
 }
 
-fn named(state: &State, model_id: u64, ordinal: u64) -> Option<(&ModelName, &VersionLabel)> {
+fn version_names(state: &State, model_id: u64, ordinal: u64) -> Option<(&ModelName, &VersionLabel)> {
     let model = state.models.iter().find(|model| model.id == model_id)?;
     Some((&model.name, &model.versions.get(&Ordinal::new(ordinal))?.label))
 }

@@ -39,7 +39,7 @@ pub struct EvaluationContext<'a> {
     /// Selects the subjects, such as `model digits`, for which readings are computed.
     pub(super) is_wanted: &'a dyn Fn(&ObjectRef) -> bool,
     only_model: Option<&'a Model>,
-    seen: HashMap<(Signal, Option<CustomMetricName>, Per, Duration), Rc<Readings>>,
+    readings_cache: HashMap<(Signal, Option<CustomMetricName>, Per, Duration), Rc<Readings>>,
     counted: HashMap<(Per, Duration), Rc<Counted>>,
 }
 
@@ -59,7 +59,7 @@ impl<'a> EvaluationContext<'a> {
         reports: &'a [NodeReport],
         absences: &'a dyn Fn(&Model) -> VersionAbsences,
     ) -> Self {
-        let seen = HashMap::new();
+        let readings_cache = HashMap::new();
         let counted = HashMap::new();
         Self {
             kinds,
@@ -70,7 +70,7 @@ impl<'a> EvaluationContext<'a> {
             absences,
             is_wanted: &|_| true,
             only_model: None,
-            seen,
+            readings_cache,
             counted,
         }
     }
@@ -117,12 +117,12 @@ impl<'a> EvaluationContext<'a> {
         if signal == Signal::CustomMetric && custom.is_none() {
             return Rc::default();
         }
-        if let Some(seen) = self.seen.get(&(signal, custom, per, over)) {
-            return Rc::clone(seen);
+        if let Some(readings_cache) = self.readings_cache.get(&(signal, custom, per, over)) {
+            return Rc::clone(readings_cache);
         }
-        let mut readings = if signal.is_of_requests() {
+        let mut readings = if signal.is_request_metric() {
             self.for_requests(signal, per, over)
-        } else if signal.is_of_labels() {
+        } else if signal.is_quality_metric() {
             let name = custom.as_ref().map_or_else(|| signal.name(), CustomMetricName::as_str);
             quality::readings(&self.cluster(), name, per, over)
         } else {
@@ -131,7 +131,7 @@ impl<'a> EvaluationContext<'a> {
         readings.all.retain(|reading| (self.is_wanted)(&reading.subject));
         readings.all.sort_by(|one, other| one.about.cmp(&other.about));
         let readings = Rc::new(readings);
-        self.seen.insert((signal, custom, per, over), Rc::clone(&readings));
+        self.readings_cache.insert((signal, custom, per, over), Rc::clone(&readings));
         readings
     }
 
@@ -218,7 +218,9 @@ impl<'a> EvaluationContext<'a> {
             }
             Signal::RolloutHeld => waiting_rollouts(self.state, self.reports),
             Signal::NodesWanted => vec![nodes_wanted(self.live_reports())],
-            Signal::CertificateTimeLeft => certificates::certificates_left(self.state, self.live_reports()),
+            Signal::CertificateTimeLeft => {
+                certificates::certificate_seconds_left(self.state, self.live_reports())
+            }
             Signal::CertificateFailing => certificates::failing_certificates(self.live_reports()),
             _ if signal.per() == [Per::Node] => self.for_machines(signal),
             _ => Vec::new(),
@@ -242,7 +244,7 @@ fn unhealthy_nodes(context: &EvaluationContext<'_>) -> Vec<Reading> {
 
 /// Returns the time of an unreachable node's last report, by the leader's clock.
 fn unreachable_since(context: &EvaluationContext<'_>, node: NodeId) -> Option<Timestamp> {
-    context.problem_of(node).filter(|problem| problem.is_of_network())?;
+    context.problem_of(node).filter(|problem| problem.is_network_problem())?;
     let last = context.reports.iter().find(|report| report.node_id == node.get())?;
     let Machine { unix_us, clock_ahead_us, .. } = last.machine?;
     let micros = i64::try_from(unix_us).ok()?.checked_sub(clock_ahead_us).filter(|at| *at > 0)?;
@@ -294,7 +296,7 @@ fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
 
 /// Returns text such as ` over 5m`, or nothing if the signal is not counted from requests.
 pub(super) fn window_suffix(signal: Signal, over: Duration) -> String {
-    let has_window = signal.is_of_requests() || signal.is_of_labels();
+    let has_window = signal.is_request_metric() || signal.is_quality_metric();
     if has_window { format!(" over {}", describe_window(over)) } else { String::new() }
 }
 

@@ -63,7 +63,7 @@ pub(super) fn update(
     let gap = gap(&policy.condition, context.state);
     // Model quality is measured rarely, so its data does not come and go.
     let stays_ok =
-        is_new_leader || (is_recent(&previous.since, now) && !policy.condition.signal.is_of_labels());
+        is_new_leader || (is_recent(&previous.since, now) && !policy.condition.signal.is_quality_metric());
     let (state, cause) = match (&gap, &unreached) {
         _ if !firing.is_empty() => ("firing", Some(short_list(&firing))),
         _ if !pending.is_empty() => ("pending", Some(short_list(&pending))),
@@ -101,7 +101,7 @@ fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> O
     if condition.signal.unit() == Unit::Fact {
         return None;
     }
-    let readings = ConditionReadings::through(condition, context);
+    let readings = ConditionReadings::read_from(condition, context);
     let indexes = readings.indexes(condition);
     if indexes.iter().any(|index| readings.verdict(condition, *index).0.is_some()) {
         return None;
@@ -110,7 +110,7 @@ fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> O
     let mut unknown =
         indexes.iter().map(|index| &readings.first.all[*index]).filter(|one| one.value.is_none());
     if let Some(reading) = unknown.next()
-        && condition.signal.is_of_labels()
+        && condition.signal.is_quality_metric()
     {
         return Some(format!("{signal} has no data, so the alert is not evaluated: {}", reading.reason));
     }

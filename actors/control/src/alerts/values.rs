@@ -13,12 +13,12 @@ pub fn values(context: &mut EvaluationContext<'_>, wanted: &str) -> Vec<SignalVa
     let mut values = Vec::new();
     for signal in Signal::ALL {
         // The readings per segment include those per version.
-        let kinds = if signal.is_of_labels() { &signal.per()[..1] } else { signal.per() };
+        let kinds = if signal.is_quality_metric() { &signal.per()[..1] } else { signal.per() };
         for per in kinds.iter().filter(|per| may_be_wanted(wanted, **per)) {
             let readings = context.readings(signal, *per, signal.default_window());
             // A model has only the quality metrics of its task.
             let known =
-                readings.all.iter().filter(|reading| reading.value.is_some() || !signal.is_of_labels());
+                readings.all.iter().filter(|reading| reading.value.is_some() || !signal.is_quality_metric());
             let wanted = known.filter(|reading| is_wanted(wanted, reading));
             values.extend(wanted.map(|reading| value(signal, reading)));
         }

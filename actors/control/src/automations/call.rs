@@ -7,9 +7,9 @@ use super::run::RunRecord;
 use super::webhook::PATH;
 use super::{StepError, Workflow};
 use crate::contacts::delivery_error::DeliveryError;
-use crate::contacts::dispatcher::reading;
+use crate::contacts::dispatcher::spawn_secret_read;
 use crate::contacts::post::Webhooks;
-use crate::contacts::target::below;
+use crate::contacts::target::append_path;
 use crate::contacts::{Webhook, github, signature};
 
 impl From<DeliveryError> for StepError {
@@ -45,11 +45,12 @@ pub(super) async fn call(
 async fn dispatch(webhooks: &Webhooks, workflow: &Workflow) -> Result<(), DeliveryError> {
     let api = github::api(workflow.url.as_ref());
     let token = workflow.token.clone();
-    let (api, token) = reading(move || Ok((api.read()?, token.read()?))).await?;
+    let (api, token) = spawn_secret_read(move || Ok((api.read()?, token.read()?))).await?;
     let path = format!("/repos/{}/actions/workflows/{}/dispatches", workflow.repository, workflow.workflow);
     let branch = workflow.branch.as_deref().unwrap_or("main");
     let body = json!({ "ref": branch, "inputs": workflow.inputs }).to_string();
-    let called = webhooks.post_following_redirects(&below(&api, &path), &github::headers(&token), body).await;
+    let called =
+        webhooks.post_following_redirects(&append_path(&api, &path), &github::headers(&token), body).await;
     called.map_err(|error| error.without(&token))
 }
 
@@ -61,7 +62,7 @@ async fn post(
     run: &RunRecord,
 ) -> Result<(), DeliveryError> {
     let Webhook { url, secret } = webhook.clone();
-    let read = reading(move || Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?)));
+    let read = spawn_secret_read(move || Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?)));
     let (url, secret) = read.await?;
     let name = current.name();
     let body = json!({

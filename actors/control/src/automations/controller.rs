@@ -21,7 +21,7 @@ use super::next::{
 };
 use super::run::{AutomationRun, PushedVersion, RunRecord, pause_of};
 use super::source_steps::SourceSteps;
-use super::status::{obstacle, status};
+use super::status::{blocking_reason, status};
 use super::template::Template;
 use super::{Automation, Deploy, PushOutcome, StepError, call, polling};
 use crate::contacts::outbox::CONTACT;
@@ -34,7 +34,7 @@ use crate::resources::document::spec_of;
 const AT_ONCE_MAX: usize = 16;
 /// Number of attempts to record the result of a step, and the pause between them.
 const WRITES_MAX: u32 = 60;
-const WRITE_AGAIN: Duration = Duration::from_secs(1);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs on every node, and decides only while the node leads.
 pub struct AutomationController {
@@ -82,8 +82,9 @@ impl AutomationController {
         let current = AutomationState::new(automation).ok_or_else(newer)?;
         let sources = &self.worker.sources;
         let (state, now) = self.worker.now();
-        let mut caveats =
-            obstacle(&current, &state).map(|obstacle| format!("; but {obstacle}")).unwrap_or_default();
+        let mut caveats = blocking_reason(&current, &state)
+            .map(|blocking_reason| format!("; but {blocking_reason}"))
+            .unwrap_or_default();
         if current.automation.source().is_none() {
             return Ok(format!("{}{caveats}", forecast(&current, AutomationRun::default(), &state, now)));
         }
@@ -133,7 +134,7 @@ impl AutomationController {
                     step => step,
                 },
                 None if current.automation.when.source().is_some()
-                    && self.worker.sources.take_turn(current) =>
+                    && self.worker.sources.claim_poll(current) =>
                 {
                     RunStep::Resolve
                 }
@@ -179,7 +180,7 @@ impl Worker {
                     polling::on_failure(&current, &error.reason, self.now().1).into_iter().collect()
                 }
             },
-            (Some(run), step) => match Box::pin(self.carry_on(&current, run, step)).await {
+            (Some(run), step) => match Box::pin(self.advance_run(&current, run, step)).await {
                 Ok(changed) => changed.into_iter().collect(),
                 Err(error) => vec![record_failure(&current, run, &error, self.now().1)],
             },
@@ -189,7 +190,7 @@ impl Worker {
 
     /// Takes the next step of a run. Returns the change of the run, if the state does not show the result by
     /// itself.
-    async fn carry_on(
+    async fn advance_run(
         &self,
         current: &AutomationState,
         run: &RunRecord,
@@ -272,7 +273,7 @@ impl Worker {
             if propose(&self.consensus, command.clone()).await.is_some() {
                 return;
             }
-            tokio::time::sleep(WRITE_AGAIN).await;
+            tokio::time::sleep(WRITE_RETRY_DELAY).await;
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::contacts::message::shortened;
 use crate::duration::ManifestDuration;
 use crate::jobs::retry_delay;
 use crate::jobs::run::{delete_detail, format_time, run_name};
-use crate::release::{ReleaseStep, Situation, next_step, rollout_name, short_name};
+use crate::release::{ReleaseState, ReleaseStep, next_step, rollout_name, short_name};
 use crate::resources::Kind;
 use crate::resources::document::spec_of;
 use crate::rollout::plan::outcome_name;
@@ -269,19 +269,19 @@ fn roll_out(
             && (before.run.pushed == run.run.pushed || is_same_model && is_same_content)
     };
     let owner = push.model.parse::<ModelName>().ok().and_then(|model| state.rollouts.owner_of(&model));
-    let in_the_way = owner.or_else(|| same_name.filter(|other| !other.is_over()));
+    let blocking_rollout = owner.or_else(|| same_name.filter(|other| !other.is_over()));
     let has_lost_traffic =
         state.models.get(&push.model).is_some_and(|model| model.objection(version).is_some());
-    let situation = Situation {
+    let situation = ReleaseState {
         has_own_rollout: own.is_some(),
         is_live: has_all_traffic(state, &push.model, version.ordinal),
         was_refused: known.is_some() || has_lost_traffic || current.before(run).any(has_rolled_it_out),
         // A rollout that was aborted while the run waited is not what the user wanted to start again.
         again: run.run.again && known.is_none_or(|rollout| rollout.revision.get() <= run.run.after),
-        in_the_way: in_the_way.map(|other| other.name.as_str()),
+        blocking_rollout: blocking_rollout.map(|other| other.name.as_str()),
     };
     match (next_step(situation), own) {
-        (_, Some(rollout)) => under_way(rollout),
+        (_, Some(rollout)) => step_for_rollout(rollout),
         (ReleaseStep::Nothing | ReleaseStep::Follow, _) => RunStep::End(RunOutcome::done(format!(
             "{} answers all requests of {}",
             version.label, push.model
@@ -302,7 +302,7 @@ fn roll_out(
     }
 }
 
-fn under_way(rollout: &Rollout) -> RunStep {
+fn step_for_rollout(rollout: &Rollout) -> RunStep {
     let name = &rollout.name;
     match &rollout.phase {
         RolloutPhase::Running => RunStep::Wait(format!("rollout {name} is under way")),

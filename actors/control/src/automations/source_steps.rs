@@ -44,7 +44,7 @@ impl SourceSteps {
     }
 
     /// Returns whether a poll is due, and if so schedules the one after it.
-    pub(super) fn take_turn(&self, current: &AutomationState) -> bool {
+    pub(super) fn claim_poll(&self, current: &AutomationState) -> bool {
         let mut polls = self.polls.lock();
         let now = Instant::now();
         let next_poll = &mut polls.entry(current.resource.revision).or_default().next_poll;

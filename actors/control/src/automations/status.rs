@@ -69,7 +69,7 @@ pub(super) fn status(current: &AutomationState, state: &State, now: StepTime) ->
 }
 
 /// Returns the reason why a run cannot do now what it should, if there is one.
-pub(super) fn obstacle(current: &AutomationState, state: &State) -> Option<String> {
+pub(super) fn blocking_reason(current: &AutomationState, state: &State) -> Option<String> {
     let paused = pause_of(&current.resource).map(|pause| format!("it is paused by {}", pause.by));
     paused.or_else(|| missing(current, state))
 }

@@ -17,7 +17,7 @@ use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
 /// Rollout fields that a template must not set. `fence` (the atomic traffic switch) is a setting of the model.
-const LEFT_OPEN: [&str; 5] = ["model", "from", "to", "newInputs", "fence"];
+const FORBIDDEN_FIELDS: [&str; 5] = ["model", "from", "to", "newInputs", "fence"];
 
 /// The `spec` of a rollout without `model`, `from` and `to`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -47,7 +47,7 @@ impl Template {
                 format!("is {} and must be an object", describe_value(&self.0)),
             ));
         };
-        if let Some(field) = LEFT_OPEN.iter().find(|field| fields.contains_key(**field)) {
+        if let Some(field) = FORBIDDEN_FIELDS.iter().find(|field| fields.contains_key(**field)) {
             let problem = "is not for templates, which serve any model and version";
             return Err(FieldError::new(format!("spec.{field}"), problem));
         }
@@ -110,7 +110,7 @@ impl JsonSchema for Template {
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         let mut schema = RolloutForm::json_schema(generator);
         if let Some(Value::Object(fields)) = schema.get_mut("properties") {
-            fields.retain(|field, _| !LEFT_OPEN.contains(&field.as_str()));
+            fields.retain(|field, _| !FORBIDDEN_FIELDS.contains(&field.as_str()));
         }
         schema.insert("required".to_owned(), json!(["strategy"]));
         schema.insert("description".to_owned(), json!("A rollout for any model and version."));

@@ -13,7 +13,7 @@ use super::next::{
     delete_old_runs, end_run, forecast, record_failure, step,
 };
 use super::run::{AutomationRun, PushedVersion, begin_run};
-use super::status::{obstacle, status};
+use super::status::{blocking_reason, status};
 use super::{Automation, StepError, Template, notifications, polling};
 use crate::resources::{Document, KindInfo};
 use crate::sources::ResolvedSource;
@@ -449,8 +449,8 @@ fn the_status_names_what_is_not_declared() {
     assert_eq!(world.status(), json!({ "state": "ready" }));
     let world = champion();
     assert_eq!(world.status()["reason"], "there is no template 'careful'");
-    let obstacle = obstacle(&world.one(), &world.cluster.state);
-    assert_eq!(obstacle.as_deref(), Some("there is no template 'careful'"));
+    let blocking_reason = blocking_reason(&world.one(), &world.cluster.state);
+    assert_eq!(blocking_reason.as_deref(), Some("there is no template 'careful'"));
 }
 
 #[test]

@@ -62,7 +62,7 @@ pub struct ContactFacts {
     /// Another node that may lead next and cannot read the secret, with the reason.
     pub unreadable_elsewhere: BTreeMap<LogIndex, (u64, String)>,
     /// Nodes that may lead next, and have not reported yet which secrets they can read.
-    pub silent: BTreeSet<u64>,
+    pub unreported_nodes: BTreeSet<u64>,
     /// The current time, in RFC 3339.
     pub now: String,
 }
@@ -112,7 +112,7 @@ fn update_for(contact: &Resource, facts: &ContactFacts) -> Option<StatusUpdate> 
         }
         (None, _) => match facts.unreadable_elsewhere.get(&contact.revision) {
             Some((node, reason)) => (ContactState::SecretMissing, Some(reason.clone()), Some(*node)),
-            None if missing_on.is_some_and(|node| facts.silent.contains(&node)) => return None,
+            None if missing_on.is_some_and(|node| facts.unreported_nodes.contains(&node)) => return None,
             None => (ContactState::Ready, None, None),
         },
     };
@@ -128,7 +128,7 @@ fn update_for(contact: &Resource, facts: &ContactFacts) -> Option<StatusUpdate> 
 
 /// Returns the last messages that the log need not keep: those beyond [`KEPT_MAX`], and failures of contacts
 /// whose secret is gone, because the next secret may work.
-pub(super) fn forgotten<'a>(
+pub(super) fn obsolete_deliveries<'a>(
     contacts: impl Iterator<Item = &'a Arc<Resource>>,
     facts: &ContactFacts,
 ) -> Vec<DetailUpdate> {
@@ -259,8 +259,11 @@ mod tests {
         contact.status = Some(
             r#"{"state":"secretMissing","since":"then","reason":"X","missingOn":2,"lastMessage":0}"#.into(),
         );
-        assert_eq!(reported(&contact, &ContactFacts { silent: BTreeSet::from([2]), ..now() }), None);
-        let delivery = reported(&contact, &ContactFacts { silent: BTreeSet::from([3]), ..now() });
+        assert_eq!(
+            reported(&contact, &ContactFacts { unreported_nodes: BTreeSet::from([2]), ..now() }),
+            None
+        );
+        let delivery = reported(&contact, &ContactFacts { unreported_nodes: BTreeSet::from([3]), ..now() });
         assert_eq!(delivery.unwrap(), r#"{"state":"ready","since":"now","lastMessage":0}"#);
     }
 
@@ -310,13 +313,13 @@ mod tests {
         let mut failing = contact(Some(("failing", "500")));
         record_delivery(&mut failing, &test(), refused("500"), 9);
         let failing = [Arc::new(failing)];
-        assert_eq!(forgotten(failing.iter(), &now()), []);
+        assert_eq!(obsolete_deliveries(failing.iter(), &now()), []);
         let here = ContactFacts { unreadable: BTreeMap::from([(REVISION, "gone".to_owned())]), ..now() };
-        assert_eq!(forgotten(failing.iter(), &here).len(), 1);
+        assert_eq!(obsolete_deliveries(failing.iter(), &here).len(), 1);
 
         let mut recipient = contact(Some(("ready", "")));
         record_delivery(&mut recipient, &example(super::super::message::SubjectState::Problem), Ok(()), 9);
         let many: Vec<_> = (0..KEPT_MAX + 5).map(|_| Arc::new(recipient.clone())).collect();
-        assert_eq!(forgotten(many.iter(), &now()).len(), 5);
+        assert_eq!(obsolete_deliveries(many.iter(), &now()).len(), 5);
     }
 }

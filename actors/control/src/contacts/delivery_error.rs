@@ -71,23 +71,33 @@ pub enum DeliveryError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UndeliveredMail {
     /// Mailboxes that the server may take later.
-    pub later: BTreeMap<String, String>,
+    pub deferred_mailboxes: BTreeMap<String, String>,
     /// Mailboxes that the server refuses for good.
-    pub never: BTreeMap<String, String>,
+    pub refused_mailboxes: BTreeMap<String, String>,
 }
 
 impl UndeliveredMail {
     /// Combines the results of earlier tries with `now`, the mailboxes that the latest try did not reach.
     pub(super) fn and_then(&self, now: Self, has_any_recipient: bool) -> Result<(), DeliveryError> {
         let is_first = *self == Self::default();
-        let missed =
-            Self { never: self.never.clone().into_iter().chain(now.never).collect(), later: now.later };
+        let missed = Self {
+            refused_mailboxes: self
+                .refused_mailboxes
+                .clone()
+                .into_iter()
+                .chain(now.refused_mailboxes)
+                .collect(),
+            deferred_mailboxes: now.deferred_mailboxes,
+        };
         if missed == Self::default() {
             Ok(())
         } else if has_any_recipient || !is_first {
             Err(DeliveryError::Partly(missed))
         } else {
-            Err(DeliveryError::Mail { is_final: missed.later.is_empty(), reason: missed.to_string() })
+            Err(DeliveryError::Mail {
+                is_final: missed.deferred_mailboxes.is_empty(),
+                reason: missed.to_string(),
+            })
         }
     }
 }
@@ -95,9 +105,9 @@ impl UndeliveredMail {
 impl fmt::Display for UndeliveredMail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let each = self
-            .never
+            .refused_mailboxes
             .iter()
-            .chain(&self.later)
+            .chain(&self.deferred_mailboxes)
             .map(|(to, refusal)| format!("{to} was not notified: {refusal}"));
         f.write_str(&shortened(&each.collect::<Vec<_>>().join("; "), MISSED_CHARACTERS_MAX))
     }
@@ -130,7 +140,7 @@ impl DeliveryError {
             // Somebody may fix the cause in time.
             Self::Unknown(_) | Self::Newer(_) | Self::Secret(_) => true,
             Self::Mail { is_final, .. } => !is_final,
-            Self::Partly(missed) => !missed.later.is_empty(),
+            Self::Partly(missed) => !missed.deferred_mailboxes.is_empty(),
             Self::Refused { status, retry_after, .. } => {
                 let is_transient = [
                     StatusCode::REQUEST_TIMEOUT,
@@ -179,7 +189,10 @@ mod tests {
     #[test]
     fn a_mailbox_that_is_gone_is_named_and_only_those_that_may_take_it_later_are_tried_again() {
         let of = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), "no".to_owned())).collect();
-        let missed = |later: &[&str], never: &[&str]| UndeliveredMail { later: of(later), never: of(never) };
+        let missed = |deferred_mailboxes: &[&str], refused_mailboxes: &[&str]| UndeliveredMail {
+            deferred_mailboxes: of(deferred_mailboxes),
+            refused_mailboxes: of(refused_mailboxes),
+        };
         let first = missed(&["slow"], &["gone"]);
         let second = missed(&["slow"], &[]);
         for (before, now, has_notified, expected, again) in [

@@ -18,7 +18,7 @@ use super::contact_status::{self, ContactFacts, ContactState, ContactStatus};
 use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::message::{self, Message};
 use super::post::Webhooks;
-use super::target::below;
+use super::target::append_path;
 use super::{Contact, Webhook, alertmanager, github, last_delivery, pagerduty, signature, slack, teams};
 use crate::resources::controller::{Controller, propose, set_details, set_statuses};
 use crate::resources::document::spec_of;
@@ -84,13 +84,18 @@ impl NotificationDispatcher {
             }
             None => Err(DeliveryError::Newer(name.to_owned())),
         };
-        self.write_down(resource, message, &outcome).await;
+        self.record_delivery(resource, message, &outcome).await;
         outcome
     }
 
     /// Records the result before it is returned to the caller. So results are recorded in the order of the
     /// messages, whichever nodes send them.
-    async fn write_down(&self, recipient: &Resource, message: &Message, outcome: &Result<(), DeliveryError>) {
+    async fn record_delivery(
+        &self,
+        recipient: &Resource,
+        message: &Message,
+        outcome: &Result<(), DeliveryError>,
+    ) {
         for _ in 0..WRITES_MAX {
             let applied = if self.consensus.status().is_leader {
                 self.consensus.applied()
@@ -109,14 +114,14 @@ impl NotificationDispatcher {
                 propose(&self.consensus, ResourceCommand::SetDetails { details: vec![update] }).await;
             // The log refuses the update if another result was recorded in between.
             if written != Some(false) {
-                return self.show(&recipient.key).await;
+                return self.write_follower_status(&recipient.key).await;
             }
         }
     }
 
     /// Writes the contact's status if this node is a follower. A leader of the previous release does not read details,
     /// so it would not update the status.
-    async fn show(&self, key: &ResourceKey) {
+    async fn write_follower_status(&self, key: &ResourceKey) {
         if self.consensus.status().is_leader {
             return;
         }
@@ -158,14 +163,15 @@ impl NotificationDispatcher {
         match contact {
             Contact::Slack(slack) => {
                 let url = slack.url.clone();
-                let url = reading(move || url.read()).await?;
+                let url = spawn_secret_read(move || url.read()).await?;
                 self.posts.post(&url, &[], slack::body(message).to_string()).await
             }
             Contact::Webhook(Webhook { url, secret }) => {
                 let url = url.clone();
                 let secret = secret.clone();
-                let read =
-                    reading(move || Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?)));
+                let read = spawn_secret_read(move || {
+                    Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?))
+                });
                 let (url, secret) = read.await?;
                 let body = teams::body(message, &url);
                 let headers = signature::headers(
@@ -179,8 +185,8 @@ impl NotificationDispatcher {
             Contact::PagerDuty(service) => {
                 let host = service.host();
                 let key = service.routing_key.clone();
-                let (host, key) = reading(move || Ok((host.read()?, key.read()?))).await?;
-                let url = below(&host, "/v2/enqueue");
+                let (host, key) = spawn_secret_read(move || Ok((host.read()?, key.read()?))).await?;
+                let url = append_path(&host, "/v2/enqueue");
                 for event in pagerduty::events(message, &key, cluster) {
                     let result = self.posts.post(&url, &[], event.to_string()).await;
                     result.map_err(|error| error.without(&key))?;
@@ -189,21 +195,22 @@ impl NotificationDispatcher {
             }
             Contact::Alertmanager(at) => {
                 let url = at.url.clone();
-                let url = reading(move || url.read()).await?;
+                let url = spawn_secret_read(move || url.read()).await?;
                 let alerts = alertmanager::alerts(message).to_string();
-                self.posts.post(&below(&url, "/api/v2/alerts"), &[], alerts).await
+                self.posts.post(&append_path(&url, "/api/v2/alerts"), &[], alerts).await
             }
             Contact::GitHub(repository) => {
                 let api = github::api(repository.url.as_ref());
                 let token = repository.token.clone();
-                let (api, token) = reading(move || Ok((api.read()?, token.read()?))).await?;
-                let url = below(&api, &repository.path());
+                let (api, token) = spawn_secret_read(move || Ok((api.read()?, token.read()?))).await?;
+                let url = append_path(&api, &repository.path());
                 let body = repository.body(message);
                 self.posts.post_following_redirects(&url, &github::headers(&token), body.to_string()).await
             }
             Contact::Email(email) => {
                 let password = email.password.clone();
-                let password = reading(move || password.map(|password| password.read()).transpose()).await?;
+                let password =
+                    spawn_secret_read(move || password.map(|password| password.read()).transpose()).await?;
                 email.send(message, cluster, password, missed).await
             }
         }
@@ -233,11 +240,11 @@ impl NotificationDispatcher {
         // Nodes without a vote count too, because they may get the vote of a node that is gone.
         let others = state.members.iter().map(|member| member.node_id);
         let others = others.filter(|node_id| *node_id != self.consensus.node_id());
-        let mut silent: BTreeSet<u64> = others.map(NodeId::get).collect();
+        let mut unreported_nodes: BTreeSet<u64> = others.map(NodeId::get).collect();
         let mut unreadable_elsewhere = BTreeMap::new();
         for report in self.reports.latest(REPORTED_WITHIN) {
             // The report comes from this node, or from one that was removed.
-            if !silent.remove(&report.node_id) {
+            if !unreported_nodes.remove(&report.node_id) {
                 continue;
             }
             for MissingSecret { revision, why: reason } in report.missing_secrets {
@@ -245,7 +252,7 @@ impl NotificationDispatcher {
                 unreadable_elsewhere.entry(LogIndex::new(revision)).or_insert((report.node_id, reason));
             }
         }
-        ContactFacts { unreadable_elsewhere, silent, ..facts }
+        ContactFacts { unreadable_elsewhere, unreported_nodes, ..facts }
     }
 }
 
@@ -259,7 +266,7 @@ fn missing_secrets(missing: &Mutex<BTreeMap<LogIndex, String>>) -> Vec<MissingSe
 }
 
 /// Reads secrets on threads other than those of Raft, because a file may be on a remote disk.
-pub(crate) async fn reading<T: Send + 'static>(
+pub(crate) async fn spawn_secret_read<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, SecretError> + Send + 'static,
 ) -> Result<T, DeliveryError> {
     let read = tokio::time::timeout(READ_TIMEOUT, tokio::task::spawn_blocking(read)).await;
@@ -287,9 +294,11 @@ impl Controller for NotificationDispatcher {
         let unreadable = unreadable.into_iter().map(here).collect();
         let facts =
             self.with_others(state, ContactFacts { unreadable, now: now(), ..ContactFacts::default() });
-        let forgotten = contact_status::forgotten(all_of::<Contact>(state), &facts);
-        let forgotten = set_details(&forgotten);
-        set_statuses(&contact_status::changes(all_of::<Contact>(state), &facts)).chain(forgotten).collect()
+        let obsolete_deliveries = contact_status::obsolete_deliveries(all_of::<Contact>(state), &facts);
+        let obsolete_deliveries = set_details(&obsolete_deliveries);
+        set_statuses(&contact_status::changes(all_of::<Contact>(state), &facts))
+            .chain(obsolete_deliveries)
+            .collect()
     }
 
     async fn wakeup(&self) {

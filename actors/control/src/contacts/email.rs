@@ -100,7 +100,10 @@ impl Email {
         let from = self.from.parse::<Mailbox>().map_err(|error| invalid(&error))?;
         let to: Result<Vec<Mailbox>, _> = self.to.iter().map(|to| to.parse()).collect();
         let mut to = to.map_err(|error| invalid(&error))?;
-        to.retain(|to| missed.later.is_empty() || missed.later.contains_key(&to.email.to_string()));
+        to.retain(|to| {
+            missed.deferred_mailboxes.is_empty()
+                || missed.deferred_mailboxes.contains_key(&to.email.to_string())
+        });
         let (host, port) = self
             .host_and_port()
             .ok_or_else(|| invalid(&format_args!("'{}' is not a mail server", self.server)))?;

@@ -16,7 +16,7 @@ use super::message::{Message, SubjectState};
 const WAITING_FOR_ONE_MAX: usize = 100;
 const WAITING_MAX: usize = 1_000;
 /// Time for which a failed notification is tried again. A receiver may be down over night.
-const TRIED_FOR: Duration = Duration::from_hours(24);
+const RETRY_PERIOD: Duration = Duration::from_hours(24);
 const RETRY_WAIT_MIN: Duration = Duration::from_millis(250);
 const RETRY_WAIT_MAX: Duration = Duration::from_mins(10);
 /// Number of tries that may stay unanswered. A receiver that has the whole message has most likely done its
@@ -88,7 +88,7 @@ impl Queue {
     /// From this index on, drops alerts that were not delivered yet and whose end is also waiting, because an
     /// incident that is opened and resolved at once helps nobody. Returns the number of dropped
     /// notifications.
-    fn forget_what_is_over(&mut self, from: usize) -> usize {
+    fn drop_resolved_alerts(&mut self, from: usize) -> usize {
         let ends = |notification: &Notification| {
             notification.message.condition == SubjectState::Over && !notification.message.alerts.is_empty()
         };
@@ -98,14 +98,16 @@ impl Queue {
             .filter(|message| message.condition == SubjectState::Problem)
             .map(|message| &message.about)
             .collect();
-        let ended = self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
-        let ended = ended.map(|(notification, _)| &notification.message.about);
-        let ended: Vec<String> = ended.filter(|about| started.contains(about)).cloned().collect();
+        let finish_attempt =
+            self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
+        let finish_attempt = finish_attempt.map(|(notification, _)| &notification.message.about);
+        let finish_attempt: Vec<String> =
+            finish_attempt.filter(|about| started.contains(about)).cloned().collect();
         let before = self.notifications.len();
         let mut index = 0;
         self.notifications.retain(|(notification, _)| {
             index += 1;
-            index <= from || !ended.contains(&notification.message.about)
+            index <= from || !finish_attempt.contains(&notification.message.about)
         });
         before - self.notifications.len()
     }
@@ -131,12 +133,12 @@ impl Outbox {
         });
         queue.notifications.push_back((Arc::new(notification), now));
         self.waiting += 1;
-        self.waiting -= queue.forget_what_is_over(queue.may_be_received());
+        self.waiting -= queue.drop_resolved_alerts(queue.may_be_received());
         true
     }
 
     /// Returns the first notification of each receiver. The receiver gets no other one until
-    /// [`Outbox::ended`] is called.
+    /// [`Outbox::finish_attempt`] is called.
     pub fn take_due(&mut self) -> Vec<DueNotice> {
         let idle = self.by_receiver.values_mut().filter(|queue| !queue.is_under_way);
         idle.filter_map(|queue| {
@@ -152,7 +154,12 @@ impl Outbox {
     }
 
     /// Decides what follows from the result of a try.
-    pub fn ended(&mut self, to: &str, answer: &Result<(), DeliveryError>, now: Instant) -> SendOutcome {
+    pub fn finish_attempt(
+        &mut self,
+        to: &str,
+        answer: &Result<(), DeliveryError>,
+        now: Instant,
+    ) -> SendOutcome {
         let Some(queue) = self.by_receiver.get_mut(to) else { return SendOutcome::GivenUp };
         queue.is_under_way = false;
         let added = queue.notifications.front().map_or(now, |(_, added)| *added);
@@ -168,7 +175,7 @@ impl Outbox {
                     queue.unanswered += 1;
                     queue.wait = queue.wait.max(UNANSWERED_WAIT_MIN);
                 }
-                let obsolete = queue.forget_what_is_over(queue.may_be_received());
+                let obsolete = queue.drop_resolved_alerts(queue.may_be_received());
                 self.waiting -= obsolete;
                 if obsolete > 0 {
                     if queue.notifications.is_empty() {
@@ -177,7 +184,7 @@ impl Outbox {
                     return SendOutcome::Obsolete;
                 }
                 let is_over = queue.unanswered >= UNANSWERED_TRIES_MAX;
-                if now.saturating_duration_since(added) < TRIED_FOR && !is_over {
+                if now.saturating_duration_since(added) < RETRY_PERIOD && !is_over {
                     return SendOutcome::Retried;
                 } else {
                     SendOutcome::GivenUp
@@ -259,15 +266,15 @@ mod tests {
             assert!(outbox.add(notification(index, url), now));
         }
         assert_eq!(next(&mut outbox), [(1, Duration::ZERO), (3, Duration::ZERO)]);
-        assert_eq!(outbox.ended(WELL, &Ok(()), now), SendOutcome::Delivered);
+        assert_eq!(outbox.finish_attempt(WELL, &Ok(()), now), SendOutcome::Delivered);
         assert_eq!(
-            outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
+            outbox.finish_attempt(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
             SendOutcome::Retried
         );
         let again = next(&mut outbox);
         assert_eq!((again[0].0, again[1]), (1, (4, Duration::ZERO)));
         assert!((RETRY_WAIT_MIN / 2..=RETRY_WAIT_MIN).contains(&again[0].1), "{again:?}");
-        assert_eq!(outbox.ended(SLOW, &Ok(()), now), SendOutcome::Delivered);
+        assert_eq!(outbox.finish_attempt(SLOW, &Ok(()), now), SendOutcome::Delivered);
         assert_eq!(next(&mut outbox), [(2, Duration::ZERO)]);
         assert_eq!(outbox.unsent().iter().map(|id| id.index).collect::<Vec<_>>(), [2, 4]);
     }
@@ -280,7 +287,7 @@ mod tests {
         for (requested, wait) in [(20, 20), (86_400, 3_600)] {
             next(&mut outbox);
             assert_eq!(
-                outbox.ended(SLOW, &busy(Some(Duration::from_secs(requested))), now),
+                outbox.finish_attempt(SLOW, &busy(Some(Duration::from_secs(requested))), now),
                 SendOutcome::Retried
             );
             assert_eq!(outbox.by_receiver[SLOW].wait, Duration::from_secs(wait));
@@ -295,17 +302,17 @@ mod tests {
             outbox.add(notification(index, SLOW), now);
         }
         next(&mut outbox);
-        let nearly = now + TRIED_FOR - Duration::from_secs(1);
-        assert_eq!(outbox.ended(SLOW, &busy(None), nearly), SendOutcome::Retried);
+        let nearly = now + RETRY_PERIOD - Duration::from_secs(1);
+        assert_eq!(outbox.finish_attempt(SLOW, &busy(None), nearly), SendOutcome::Retried);
         next(&mut outbox);
-        assert_eq!(outbox.ended(SLOW, &busy(None), now + TRIED_FOR), SendOutcome::GivenUp);
+        assert_eq!(outbox.finish_attempt(SLOW, &busy(None), now + RETRY_PERIOD), SendOutcome::GivenUp);
         next(&mut outbox);
         let gone = Err(DeliveryError::Refused {
             status: StatusCode::GONE,
             message: String::new(),
             retry_after: None,
         });
-        assert_eq!(outbox.ended(SLOW, &gone, now), SendOutcome::GivenUp);
+        assert_eq!(outbox.finish_attempt(SLOW, &gone, now), SendOutcome::GivenUp);
         assert_eq!(next(&mut outbox), [(3, Duration::ZERO)]);
     }
 
@@ -322,10 +329,10 @@ mod tests {
             (UNANSWERED_WAIT_MIN, SendOutcome::GivenUp),
         ] {
             assert_eq!(next(&mut outbox), [(1, wait)]);
-            assert_eq!(outbox.ended(SLOW, &slow, now), outcome);
+            assert_eq!(outbox.finish_attempt(SLOW, &slow, now), outcome);
         }
         assert_eq!(next(&mut outbox), [(2, Duration::ZERO)]);
-        assert_eq!(outbox.ended(SLOW, &slow, now), SendOutcome::Retried);
+        assert_eq!(outbox.finish_attempt(SLOW, &slow, now), SendOutcome::Retried);
     }
 
     #[test]
@@ -335,20 +342,26 @@ mod tests {
         outbox.add(notification(1, SLOW), now);
         outbox.add(notification(2, SLOW), now);
         let of = |name: &str| [(name.to_owned(), "no".to_owned())].into();
-        let missed = UndeliveredMail { later: of("slow@example.org"), never: of("gone@example.org") };
+        let missed = UndeliveredMail {
+            deferred_mailboxes: of("slow@example.org"),
+            refused_mailboxes: of("gone@example.org"),
+        };
         assert_eq!(outbox.take_due()[0].missed, UndeliveredMail::default());
         assert_eq!(
-            outbox.ended(SLOW, &Err(DeliveryError::Partly(missed.clone())), now),
+            outbox.finish_attempt(SLOW, &Err(DeliveryError::Partly(missed.clone())), now),
             SendOutcome::Retried
         );
         assert_eq!(outbox.take_due()[0].missed, missed);
         assert_eq!(
-            outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
+            outbox.finish_attempt(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
             SendOutcome::Retried
         );
         assert_eq!(outbox.take_due()[0].missed, missed);
-        let gone = UndeliveredMail { later: Default::default(), ..missed };
-        assert_eq!(outbox.ended(SLOW, &Err(DeliveryError::Partly(gone)), now), SendOutcome::Delivered);
+        let gone = UndeliveredMail { deferred_mailboxes: Default::default(), ..missed };
+        assert_eq!(
+            outbox.finish_attempt(SLOW, &Err(DeliveryError::Partly(gone)), now),
+            SendOutcome::Delivered
+        );
         let next = outbox.take_due();
         assert_eq!((next[0].notification.id.index, &next[0].missed), (2, &UndeliveredMail::default()));
     }
@@ -378,7 +391,7 @@ mod tests {
         let waiting = |outbox: &Outbox| outbox.unsent().iter().map(|id| id.index).collect::<Vec<_>>();
         assert_eq!(waiting(&outbox), [1, 4], "the first may be arriving just now");
         assert_eq!(
-            outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
+            outbox.finish_attempt(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
             SendOutcome::Obsolete
         );
         assert_eq!((waiting(&outbox), outbox.waiting), (vec![], 0));
@@ -386,25 +399,25 @@ mod tests {
         outbox.add(alert(8, "alert/8", SubjectState::Problem), now);
         next(&mut outbox);
         assert_eq!(
-            outbox.ended(SLOW, &Err(DeliveryError::Unanswered(Duration::ZERO)), now),
+            outbox.finish_attempt(SLOW, &Err(DeliveryError::Unanswered(Duration::ZERO)), now),
             SendOutcome::Retried
         );
         outbox.add(alert(9, "alert/8", SubjectState::Over), now);
         assert_eq!(waiting(&outbox), [8, 9], "most likely somebody has heard of it");
         for _ in 0..2 {
             next(&mut outbox);
-            outbox.ended(SLOW, &Ok(()), now);
+            outbox.finish_attempt(SLOW, &Ok(()), now);
         }
 
         outbox.add(alert(5, "alert/5", SubjectState::Problem), now);
         next(&mut outbox);
-        assert_eq!(outbox.ended(SLOW, &Ok(()), now), SendOutcome::Delivered);
+        assert_eq!(outbox.finish_attempt(SLOW, &Ok(()), now), SendOutcome::Delivered);
         // If only a reminder waits, the end of the alert is still sent.
         outbox.add(alert(6, "alert/5", SubjectState::StillProblem), now);
         next(&mut outbox);
         outbox.add(alert(7, "alert/5", SubjectState::Over), now);
         assert_eq!(
-            outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
+            outbox.finish_attempt(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),
             SendOutcome::Retried
         );
         assert_eq!(waiting(&outbox), [6, 7]);

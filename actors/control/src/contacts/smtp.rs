@@ -17,9 +17,9 @@ use super::message::shortened;
 /// Time limit for all steps before the body of the mail is sent.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for the server to accept the text. It may scan the mail first.
-const TAKEN_WITHIN: Duration = Duration::from_mins(1);
+const ACCEPT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time limit for closing the connection. The mail is delivered by then.
-const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
+const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest part of a server's refusal that is kept, in characters.
 const REASON_MAX: usize = 300;
 const MECHANISMS: [Mechanism; 2] = [Mechanism::Plain, Mechanism::Login];
@@ -37,7 +37,7 @@ struct Started {
     mail: Vec<u8>,
     missed: UndeliveredMail,
     /// Whether the server has accepted at least one mailbox.
-    reaches_somebody: bool,
+    has_accepted_recipient: bool,
 }
 
 impl SmtpServer<'_> {
@@ -50,14 +50,14 @@ impl SmtpServer<'_> {
         mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
     ) -> Result<(UndeliveredMail, bool), DeliveryError> {
         let started = tokio::time::timeout(TIMEOUT, self.begin(from, to, mail)).await;
-        let Started { mut connection, mail, missed, reaches_somebody } =
+        let Started { mut connection, mail, missed, has_accepted_recipient } =
             started.map_err(|_| DeliveryError::TimedOut(TIMEOUT))??;
-        if reaches_somebody {
-            let taken = tokio::time::timeout(TAKEN_WITHIN, connection.message(&mail)).await;
-            taken.map_err(|_| DeliveryError::Unanswered(TAKEN_WITHIN))?.map_err(|error| refused(&error))?;
+        if has_accepted_recipient {
+            let taken = tokio::time::timeout(ACCEPT_TIMEOUT, connection.message(&mail)).await;
+            taken.map_err(|_| DeliveryError::Unanswered(ACCEPT_TIMEOUT))?.map_err(|error| refused(&error))?;
         }
-        let _ = tokio::time::timeout(GOODBYE_TIMEOUT, connection.quit()).await;
-        Ok((missed, reaches_somebody))
+        let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.quit()).await;
+        Ok((missed, has_accepted_recipient))
     }
 
     async fn begin(
@@ -75,7 +75,7 @@ impl SmtpServer<'_> {
             to.into_iter().partition(|to| speaks_utf_8 || is_ascii(&to.email));
         for to in unwritable {
             let reason = "the server takes no address with such letters (SMTPUTF8)".to_owned();
-            missed.never.insert(to.email.to_string(), reason);
+            missed.refused_mailboxes.insert(to.email.to_string(), reason);
         }
         let mail = if to.is_empty() { Vec::new() } else { mail(&to)? };
         let mut parameters = Vec::new();
@@ -94,7 +94,11 @@ impl SmtpServer<'_> {
             match connection.command(Rcpt::new(email.clone(), Vec::new())).await {
                 Ok(_) => reached += 1,
                 Err(error) if error.status().is_some() => {
-                    let refusals = if error.is_permanent() { &mut missed.never } else { &mut missed.later };
+                    let refusals = if error.is_permanent() {
+                        &mut missed.refused_mailboxes
+                    } else {
+                        &mut missed.deferred_mailboxes
+                    };
                     refusals.insert(email.to_string(), shortened(&error.to_string(), REASON_MAX));
                 }
                 Err(error) => return Err(refused(&error)),
@@ -103,11 +107,11 @@ impl SmtpServer<'_> {
         if reached > 0 {
             connection.command(Data).await.map_err(|error| refused(&error))?;
         }
-        Ok(Started { connection, mail, missed, reaches_somebody: reached > 0 })
+        Ok(Started { connection, mail, missed, has_accepted_recipient: reached > 0 })
     }
 
     async fn connect(&self, domain: &str) -> Result<AsyncSmtpConnection, DeliveryError> {
-        let greeting = greeting(rustix::system::uname().nodename().to_str().unwrap_or_default(), domain);
+        let hello_name = hello_name(rustix::system::uname().nodename().to_str().unwrap_or_default(), domain);
         let tls = || {
             let parameters = TlsParameters::new(self.host.to_owned());
             parameters.map_err(|error| DeliveryError::NothingTrusted(error.to_string()))
@@ -115,10 +119,10 @@ impl SmtpServer<'_> {
         let from_the_beginning = if self.tls == TlsMode::Implicit { Some(tls()?) } else { None };
         let server = (self.host, self.port);
         let connecting =
-            AsyncSmtpConnection::connect_tokio1(server, Some(TIMEOUT), &greeting, from_the_beginning, None);
+            AsyncSmtpConnection::connect_tokio1(server, Some(TIMEOUT), &hello_name, from_the_beginning, None);
         let mut connection = connecting.await.map_err(|error| refused(&error))?;
         if self.tls == TlsMode::StartTls {
-            connection.starttls(tls()?, &greeting).await.map_err(|error| refused(&error))?;
+            connection.starttls(tls()?, &hello_name).await.map_err(|error| refused(&error))?;
         }
         if let Some(login) = &self.login {
             connection.auth(&MECHANISMS, login).await.map_err(|error| refused(&error))?;
@@ -138,7 +142,7 @@ fn refused(error: &Error) -> DeliveryError {
 
 /// Name by which this node greets the server. Strict servers refuse a name without a dot, such as containers
 /// have. The sender's domain is used instead.
-fn greeting(machine: &str, domain: &str) -> ClientId {
+fn hello_name(machine: &str, domain: &str) -> ClientId {
     let is_label =
         |label: &str| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
     let is_full = |name: &&str| name.contains('.') && name.split('.').all(is_label);
@@ -158,7 +162,7 @@ mod tests {
             ("my_host.example.net", "example.org", "example.org"),
             ("starling-0", "localhost", "[127.0.0.1]"),
         ] {
-            assert_eq!(greeting(machine, domain).to_string(), greeted);
+            assert_eq!(hello_name(machine, domain).to_string(), greeted);
         }
     }
 }

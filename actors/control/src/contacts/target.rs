@@ -1,7 +1,7 @@
 //! Builds the address of an API call from a base address.
 
 /// Appends a path to an address, which may end with `/` and have parameters.
-pub(crate) fn below(url: &str, path: &str) -> String {
+pub(crate) fn append_path(url: &str, path: &str) -> String {
     let (base, parameters) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
     format!("{}{path}{parameters}", base.trim_end_matches('/'))
 }
@@ -18,7 +18,7 @@ mod tests {
             ("http://host/prefix//", "http://host/prefix/api"),
             ("http://host/prefix/?token=1", "http://host/prefix/api?token=1"),
         ] {
-            assert_eq!(below(url, "/api"), expected);
+            assert_eq!(append_path(url, "/api"), expected);
         }
     }
 }

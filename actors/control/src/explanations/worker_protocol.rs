@@ -19,7 +19,7 @@ use crate::worker_process;
 /// Argument that starts this program as that process.
 pub const COMMAND: &str = "explain-work";
 /// Longest time for which the process may write no output.
-const SILENT_MAX: Duration = Duration::from_mins(5);
+const OUTPUT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The encoded requests with the rows to explain and with the background, and the encoded [`AnswerFactors`].
 pub const REQUEST: &str = "request";
@@ -69,7 +69,7 @@ pub async fn explain(
     let mut reply = None;
     let on_line = |line: &str| reply = serde_json::from_str(line).ok();
     let secret_file = task.remote.as_ref().and_then(|remote| remote.secret_file.as_deref());
-    let ended = worker_process::run(COMMAND, None, &task, secret_file, SILENT_MAX, on_line).await;
+    let ended = worker_process::run(COMMAND, None, &task, secret_file, OUTPUT_TIMEOUT, on_line).await;
     ended.map_err(|lost| format!("the process that explains predictions has failed: {lost}"))?;
     match reply {
         Some(ExplainReply::Explained) => {}

@@ -15,9 +15,9 @@ pub(super) fn read_checked<M: Message + Default>(
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         other => other?,
     };
-    frames::decode_file(&bytes).map(Some).ok_or_else(|| damaged(name))
+    frames::decode_file(&bytes).map(Some).ok_or_else(|| corrupt_file_error(name))
 }
 
-pub(super) fn damaged(name: &str) -> SegmentError {
+pub(super) fn corrupt_file_error(name: &str) -> SegmentError {
     SegmentError::Damaged { name: name.to_owned(), byte: 0 }
 }

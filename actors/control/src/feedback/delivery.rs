@@ -15,7 +15,7 @@ use super::replicated::DecisionOwner;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const ITEMS_PER_BATCH: usize = 5_000;
-const CARRY_TIMEOUT: Duration = Duration::from_secs(5);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between updates of the size metrics.
 const SIZES_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -62,11 +62,11 @@ async fn hand_over(intake: &Intake, home: NodeId, batch: OutboxBatch) -> Result<
     let items = batch.items;
     match intake.replicated.judge_of(home) {
         DecisionOwner::Here => {
-            let deadline = Instant::now() + CARRY_TIMEOUT;
+            let deadline = Instant::now() + FORWARD_TIMEOUT;
             intake.record_local(items, false, deadline).await.map(drop)
         }
         DecisionOwner::At(owner) => {
-            let carried = intake.forwarder.carry(owner, items, false, CARRY_TIMEOUT).await;
+            let carried = intake.forwarder.carry(owner, items, false, FORWARD_TIMEOUT).await;
             carried.map(drop).map_err(FeedbackError::Unavailable)
         }
         DecisionOwner::Gone => intake.park(items, Disposition::Late, &removed_reason(home)).await.map(drop),

@@ -20,7 +20,7 @@ pub struct FollowedNodes {
     pub until: LogIndex,
     pub nodes: BTreeSet<NodeId>,
     /// Removed nodes that this one has taken over from.
-    pub answered: BTreeSet<NodeId>,
+    pub taken_over_nodes: BTreeSet<NodeId>,
 }
 
 impl<D: FileStore> RewardJournal<D> {

@@ -20,11 +20,11 @@ use super::reward_journal::PendingReceipt;
 use super::store::RewardStore;
 
 /// Longest wait for another node. After that, its feedback is kept here.
-const CARRY_TIMEOUT: Duration = Duration::from_secs(2);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait until this node has caught up with the log. After that, feedback is kept for later.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that did not respond is not called again for this long.
-const SILENCE: Duration = Duration::from_secs(1);
+const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(1);
 
 pub(super) struct Intake {
     pub(super) store: RewardStore,
@@ -34,13 +34,13 @@ pub(super) struct Intake {
     pub(super) committed: watch::Receiver<u64>,
     pub(super) metrics: FeedbackMetrics,
     /// The time at which each unresponsive node last failed to respond.
-    pub(super) silent: Mutex<HashMap<NodeId, Instant>>,
+    pub(super) unresponsive_at: Mutex<HashMap<NodeId, Instant>>,
 }
 
 /// Feedback of one request about the decisions of one node. `indexes` are the indexes of the items in the
 /// request.
 #[derive(Default)]
-struct Share {
+struct NodeFeedback {
     indexes: Vec<usize>,
     items: Vec<Feedback>,
 }
@@ -62,7 +62,7 @@ impl Intake {
             )));
         }
         let mut receipts = vec![Receipt::plain(Disposition::Invalid); items.len()];
-        let mut shares: BTreeMap<NodeId, Share> = BTreeMap::new();
+        let mut shares: BTreeMap<NodeId, NodeFeedback> = BTreeMap::new();
         for (index, item) in items.into_iter().enumerate() {
             match item {
                 Ok(feedback) => {
@@ -70,9 +70,9 @@ impl Intake {
                     share.indexes.push(index);
                     share.items.push(feedback);
                 }
-                Err(answer) => {
-                    self.metrics.count(answer.verdict, 1);
-                    receipts[index] = answer;
+                Err(deferred_receipt) => {
+                    self.metrics.count(deferred_receipt.verdict, 1);
+                    receipts[index] = deferred_receipt;
                 }
             }
         }
@@ -83,9 +83,10 @@ impl Intake {
         let mut failure = None;
         for (indexes, part) in join_all(parts).await {
             match part {
-                Ok(part) => {
-                    indexes.into_iter().zip(part).for_each(|(index, answer)| receipts[index] = answer)
-                }
+                Ok(part) => indexes
+                    .into_iter()
+                    .zip(part)
+                    .for_each(|(index, deferred_receipt)| receipts[index] = deferred_receipt),
                 Err(error) => failure = Some(error),
             }
         }
@@ -105,7 +106,7 @@ impl Intake {
         wait_counted: bool,
         deadline: Instant,
     ) -> Result<Vec<Receipt>, FeedbackError> {
-        match self.settled_judge(home).await? {
+        match self.resolve_owner(home).await? {
             DecisionOwner::Here => match self.record_local(items.clone(), wait_counted, deadline).await {
                 Err(FeedbackError::Behind) => self.keep_for(home, items).await,
                 other => other,
@@ -139,11 +140,11 @@ impl Intake {
         let started = Instant::now();
         let taken = self.store.take(items).await?;
         self.metrics.keep_seconds.observe(started.elapsed().as_secs_f64());
-        self.metrics.count_answers(taken.iter().map(|taken| &taken.answer));
+        self.metrics.count_receipts(taken.iter().map(|taken| &taken.deferred_receipt));
         let committed = if wait_counted { self.wait_committed(&taken, deadline).await } else { 0 };
-        let receipts = taken.into_iter().map(|PendingReceipt { answer, delta }| Receipt {
+        let receipts = taken.into_iter().map(|PendingReceipt { deferred_receipt, delta }| Receipt {
             counted: delta.is_some_and(|delta| delta <= committed),
-            ..answer
+            ..deferred_receipt
         });
         Ok(receipts.collect())
     }
@@ -166,16 +167,16 @@ impl Intake {
         wait_counted: bool,
         deadline: Instant,
     ) -> Result<Vec<Receipt>, FeedbackError> {
-        if self.is_silent(owner) {
+        if self.is_unresponsive(owner) {
             return self.keep_for(home, items).await;
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let timeout = if wait_counted { remaining } else { remaining.min(CARRY_TIMEOUT) };
+        let timeout = if wait_counted { remaining } else { remaining.min(FORWARD_TIMEOUT) };
         match self.forwarder.carry(owner, items.clone(), wait_counted, timeout).await {
             Ok(receipts) => Ok(receipts),
             Err(reason) => {
                 tracing::debug!(judge = %owner, reason, "feedback is kept until the node that processes it can be reached");
-                self.note_silent(owner);
+                self.mark_unresponsive(owner);
                 self.keep_for(home, items).await
             }
         }
@@ -192,7 +193,7 @@ impl Intake {
             }
             _ => format!("node {home}, which decided, will process it once it can"),
         };
-        Ok(vec![Receipt::because(Disposition::Stored, reason); count])
+        Ok(vec![Receipt::with_reason(Disposition::Stored, reason); count])
     }
 
     /// Stores feedback without crediting it to any arm.
@@ -202,15 +203,15 @@ impl Intake {
         verdict: Disposition,
         reason: &str,
     ) -> Result<Vec<Receipt>, FeedbackError> {
-        let receipts = vec![Receipt::because(verdict, reason); items.len()];
+        let receipts = vec![Receipt::with_reason(verdict, reason); items.len()];
         self.store.park(items.into_iter().map(|item| (item, verdict)).collect()).await?;
-        self.metrics.count_answers(&receipts);
+        self.metrics.count_receipts(&receipts);
         Ok(receipts)
     }
 
     /// Finds the node that evaluates feedback about the decisions of `node`. If `node` may have just joined, first
     /// waits until this node has caught up with the log.
-    async fn settled_judge(&self, node: NodeId) -> Result<DecisionOwner, FeedbackError> {
+    async fn resolve_owner(&self, node: NodeId) -> Result<DecisionOwner, FeedbackError> {
         let owner = self.replicated.judge_of(node);
         let joined_at = node.get().checked_sub(NODE_ID_OFFSET);
         let may_be_new = joined_at.is_some_and(|index| index > self.replicated.view().applied.get());
@@ -225,20 +226,20 @@ impl Intake {
         }
     }
 
-    fn is_silent(&self, owner: NodeId) -> bool {
-        let silent = self.silent.lock();
-        silent.get(&owner).is_some_and(|since| since.elapsed() < SILENCE)
+    fn is_unresponsive(&self, owner: NodeId) -> bool {
+        let unresponsive_at = self.unresponsive_at.lock();
+        unresponsive_at.get(&owner).is_some_and(|since| since.elapsed() < UNRESPONSIVE_BACKOFF)
     }
 
-    fn note_silent(&self, owner: NodeId) {
-        let mut silent = self.silent.lock();
-        silent.retain(|_, since| since.elapsed() < SILENCE);
-        silent.insert(owner, Instant::now());
+    fn mark_unresponsive(&self, owner: NodeId) {
+        let mut unresponsive_at = self.unresponsive_at.lock();
+        unresponsive_at.retain(|_, since| since.elapsed() < UNRESPONSIVE_BACKOFF);
+        unresponsive_at.insert(owner, Instant::now());
     }
 
     /// Whether this node evaluates all items. The sender may know of a removal that this node has not applied
     /// yet.
-    pub(super) async fn judges(&self, items: &[Feedback]) -> bool {
+    pub(super) async fn owns_all_items(&self, items: &[Feedback]) -> bool {
         let all_here =
             || items.iter().all(|item| self.replicated.judge_of(item.decision.node) == DecisionOwner::Here);
         all_here() || (self.replicated.catch_up(CATCH_UP_TIMEOUT).await.is_ok() && all_here())

@@ -6,7 +6,7 @@ use starling_domain::MetricName;
 use starling_domain::decision::Decision;
 
 /// Longest label or unit.
-pub const WORD_BYTES_MAX: usize = 256;
+pub const TEXT_BYTES_MAX: usize = 256;
 /// Maximum number of items in one request.
 pub const ITEMS_MAX: usize = 10_000;
 
@@ -104,7 +104,7 @@ const NOT_SERVED: &str =
 
 impl Receipt {
     pub fn not_served() -> Self {
-        Self::because(Disposition::Unknown, NOT_SERVED)
+        Self::with_reason(Disposition::Unknown, NOT_SERVED)
     }
 
     pub fn is_not_served(&self) -> bool {
@@ -112,10 +112,10 @@ impl Receipt {
     }
 
     pub fn plain(verdict: Disposition) -> Self {
-        Self::because(verdict, String::new())
+        Self::with_reason(verdict, String::new())
     }
 
-    pub fn because(verdict: Disposition, reason: impl Into<String>) -> Self {
+    pub fn with_reason(verdict: Disposition, reason: impl Into<String>) -> Self {
         Self { verdict, reason: reason.into(), counted: false }
     }
 }

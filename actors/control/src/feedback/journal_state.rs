@@ -137,7 +137,7 @@ impl JournalState {
         FollowedNodes {
             until: self.received_until,
             nodes: known(|inheritance| inheritance.is_followed),
-            answered: known(|inheritance| inheritance.since.is_some()),
+            taken_over_nodes: known(|inheritance| inheritance.since.is_some()),
         }
     }
 

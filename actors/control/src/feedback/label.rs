@@ -96,7 +96,7 @@ impl ParsedFeedback {
 }
 
 fn label(target: LabelTarget, item: FeedbackItem) -> Result<Label, Receipt> {
-    let invalid = |reason: &str| Receipt::because(Disposition::Invalid, reason);
+    let invalid = |reason: &str| Receipt::with_reason(Disposition::Invalid, reason);
     if !item.decision.is_empty() {
         return Err(invalid("`decision` must be empty if `label_for` is set"));
     }

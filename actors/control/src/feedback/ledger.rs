@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use starling_domain::decision::Decision;
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, Ordinal};
-use starling_serving::traffic::draw_counts::DrawCell;
+use starling_serving::traffic::draw_counts::AssignmentCell;
 use starling_statistics::sums::Fixed;
 
 use super::deltas::DeltaCell;
@@ -29,7 +29,7 @@ pub trait ArmLookup: Send + Sync {
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm>;
 
     /// The cell in which an A/B test with the `missing` option counts these requests.
-    fn cell_of_draw(&self, _: &DrawCell) -> Option<DeltaCell> {
+    fn cell_of_draw(&self, _: &AssignmentCell) -> Option<DeltaCell> {
         None
     }
 }
@@ -89,7 +89,7 @@ pub struct RewardRule {
     pub floor: Fixed,
     pub ceiling: Fixed,
     /// Only `floor` and `ceiling` are accepted, and nothing between.
-    pub only_ends: bool,
+    pub only_bounds: bool,
     /// The reward that each label stands for.
     pub labels: BTreeMap<String, Fixed>,
 }
@@ -138,7 +138,7 @@ impl RewardRule {
                 self.floor, self.ceiling
             )));
         }
-        if self.only_ends && reward != self.floor && reward != self.ceiling {
+        if self.only_bounds && reward != self.floor && reward != self.ceiling {
             return Err(NoReward::OutOfRange(format!(
                 "the value is neither {} nor {}, and this rollout takes nothing between",
                 self.floor, self.ceiling
@@ -164,12 +164,12 @@ impl RewardRule {
 mod tests {
     use super::*;
 
-    fn rule(floor: f64, ceiling: f64, only_ends: bool) -> RewardRule {
+    fn rule(floor: f64, ceiling: f64, only_bounds: bool) -> RewardRule {
         let labels = [("cat", 1.0), ("dog", 0.25)];
         RewardRule {
             floor: Fixed::from_f64(floor).unwrap(),
             ceiling: Fixed::from_f64(ceiling).unwrap(),
-            only_ends,
+            only_bounds,
             labels: labels.map(|(label, value)| (label.to_owned(), Fixed::from_f64(value).unwrap())).into(),
         }
     }

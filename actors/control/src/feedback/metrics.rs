@@ -75,7 +75,7 @@ impl FeedbackMetrics {
         self.results.with_label_values(&[verdict.name()]).inc_by(items);
     }
 
-    pub(super) fn count_answers<'a>(&self, answers: impl IntoIterator<Item = &'a Receipt>) {
+    pub(super) fn count_receipts<'a>(&self, answers: impl IntoIterator<Item = &'a Receipt>) {
         let mut counts = [0_u64; Disposition::ALL.len()];
         for answer in answers {
             let index = Disposition::ALL.iter().position(|verdict| *verdict == answer.verdict);

@@ -83,7 +83,7 @@ pub use self::store::NodeCounts;
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Longest wait for the log when a node stops.
-const LAST_SENDING_MAX: Duration = Duration::from_secs(2);
+const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(2);
 const QUARANTINE_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, Clone)]
@@ -188,7 +188,7 @@ impl FeedbackHandle {
             forwarder,
             committed: committed_receiver,
             metrics: metrics.clone(),
-            silent: Mutex::new(HashMap::new()),
+            unresponsive_at: Mutex::new(HashMap::new()),
         });
         peer_service.attach(Arc::clone(&intake));
         let (has_position, found_position) = watch::channel(false);
@@ -258,7 +258,7 @@ impl FeedbackHandle {
     pub async fn shutdown(&self) {
         self.tasks.stop();
         let closed = self.intake.store.close().await;
-        self.sender.finish(LAST_SENDING_MAX).await;
+        self.sender.finish(FINAL_SEND_TIMEOUT).await;
         if let Err(error) = closed.and(self.intake.store.end().await) {
             tracing::warn!(%error, "the feedback store did not shut down cleanly; no acknowledged feedback is lost");
         }

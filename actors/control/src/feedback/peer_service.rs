@@ -16,7 +16,7 @@ use super::FeedbackError;
 use super::intake::Intake;
 use super::item::{Feedback, ITEMS_MAX, Receipt};
 use super::replicated::FeedbackForwarder;
-use super::wire::{answer_from_wire, answer_to_wire, from_wire, to_wire};
+use super::wire::{from_wire, receipt_from_wire, receipt_to_wire, to_wire};
 use crate::peer_health::while_healthy;
 
 /// Enough for [`ITEMS_MAX`] items with the longest labels and units.
@@ -63,12 +63,12 @@ impl PeerFeedback for PeerFeedbackService {
         let timeout = if timeout_us == 0 { TIMEOUT_DEFAULT } else { Duration::from_micros(timeout_us) };
         let items: Result<Vec<Feedback>, Receipt> = items.into_iter().map(from_wire).collect();
         let items = items.map_err(|answer| Status::invalid_argument(answer.reason))?;
-        if !intake.judges(&items).await {
+        if !intake.owns_all_items(&items).await {
             return Err(Status::invalid_argument("feedback about decisions of another node"));
         }
         let answers = intake.record_local(items, wait_counted, Instant::now() + timeout).await;
         let answers = answers.map_err(|error| status(&error))?;
-        Ok(Response::new(RecordResponse { results: answers.into_iter().map(answer_to_wire).collect() }))
+        Ok(Response::new(RecordResponse { results: answers.into_iter().map(receipt_to_wire).collect() }))
     }
 
     async fn keep_for(&self, request: Request<KeepForRequest>) -> Result<Response<KeepForResponse>, Status> {
@@ -136,7 +136,7 @@ impl FeedbackForwarder for PeerForwarder {
         let answer = while_healthy(&self.peers, owner, Box::pin(call)).await?;
         let answer = answer.map_err(|_| format!("no answer within {timeout:?}"))?;
         let results = answer.map_err(|status| status.message().to_owned())?.into_inner().results;
-        let answers: Vec<Receipt> = results.into_iter().filter_map(answer_from_wire).collect();
+        let answers: Vec<Receipt> = results.into_iter().filter_map(receipt_from_wire).collect();
         if answers.len() == count {
             Ok(answers)
         } else {

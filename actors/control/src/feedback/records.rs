@@ -3,7 +3,7 @@
 //! node's rewards for the Raft log. A cell is the key by which a delta sums rewards.
 
 use starling_domain::bucket::Bucket;
-use starling_domain::decision::{Decision, DecisionNumber, Drawn};
+use starling_domain::decision::{Decision, DecisionNumber, VersionAssignment};
 use starling_domain::rollouts::credits::{CountedUntil, Credits};
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, NodeId, Ordinal};
 
@@ -51,11 +51,11 @@ pub(super) struct ArmCounts {
     #[prost(message, optional, tag = "1")]
     pub(super) mark: Option<StoredMark>,
     #[prost(message, repeated, tag = "2")]
-    pub(super) arms: Vec<CountedAnswers>,
+    pub(super) arms: Vec<PredictionCount>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct CountedAnswers {
+pub(super) struct PredictionCount {
     #[prost(message, optional, tag = "1")]
     pub(super) cell: Option<CreditedCell>,
     #[prost(uint64, tag = "2")]
@@ -116,10 +116,10 @@ pub(super) struct StoredFeedback {
     pub(super) metric: Option<String>,
     /// The version that a rollout assigned; 0 if the id of the decision does not contain it.
     #[prost(uint64, tag = "19")]
-    pub(super) drawn_version: u64,
+    pub(super) assigned_version: u64,
     /// Log time of the assignment, in milliseconds.
     #[prost(uint64, tag = "20")]
-    pub(super) drawn_at: u64,
+    pub(super) assigned_at: u64,
     #[prost(fixed32, optional, tag = "21")]
     pub(super) item: Option<u32>,
 }
@@ -293,8 +293,8 @@ impl StoredFeedback {
             verdict: index.map_or(0, |index| index as u32 + 1),
             credit: None,
             metric: metric.as_ref().map(ToString::to_string),
-            drawn_version: decision.drawn.map_or(0, |drawn| drawn.version.get()),
-            drawn_at: decision.drawn.map_or(0, |drawn| drawn.at_millis),
+            assigned_version: decision.drawn.map_or(0, |drawn| drawn.version.get()),
+            assigned_at: decision.drawn.map_or(0, |drawn| drawn.at_millis),
             item: *item,
         }
     }
@@ -337,8 +337,10 @@ impl StoredFeedback {
                 rule: self.rule_after.checked_sub(1).and_then(|rule| rule.try_into().ok()),
                 enrolment: bucket(self.enrolment_after),
                 arm: bucket(self.arm_after),
-                drawn: (self.drawn_version > 0)
-                    .then_some(Drawn { version: Ordinal::new(self.drawn_version), at_millis: self.drawn_at }),
+                drawn: (self.assigned_version > 0).then_some(VersionAssignment {
+                    version: Ordinal::new(self.assigned_version),
+                    at_millis: self.assigned_at,
+                }),
             },
             metric: metric(self.metric.as_deref()),
             reward_input,

@@ -23,19 +23,19 @@ use starling_domain::{LogIndex, LogTime, NodeId, Ordinal};
 use starling_raft::frames::encode_file;
 
 use super::boots::{Age, Boots};
-use super::checked_file::{damaged, read_checked};
+use super::checked_file::{corrupt_file_error, read_checked};
 use super::deltas::{DeltaCell, cluster_of};
 use super::disk::FileStore;
 use super::item::{Disposition, Feedback, Receipt};
 use super::journal_state::{JournalState, SealedDelta};
 use super::ledger::{ArmLookup, CountedArm, Credit};
 use super::records::{
-    ArmCounts, Checkpoint, Content, CountedAnswers, CreditedCell, JournalEntry, Roll, StoredBoots,
+    ArmCounts, Checkpoint, Content, CreditedCell, JournalEntry, PredictionCount, Roll, StoredBoots,
     StoredFeedback,
 };
 use super::reward_index::{RewardKey, RewardState};
 use super::segments::{Position, SegmentError, Segments};
-use super::verdict::{FeedbackVerdict, judge};
+use super::verdict::{FeedbackVerdict, evaluate_feedback};
 
 const JOURNAL: &str = "journal";
 const QUARANTINE: &str = "aside";
@@ -80,7 +80,7 @@ pub struct JournalContext<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingReceipt {
     /// May be sent only after [`RewardJournal::sync`].
-    pub answer: Receipt,
+    pub deferred_receipt: Receipt,
     /// `None` if nothing was credited.
     pub delta: Option<u64>,
 }
@@ -95,7 +95,7 @@ pub struct RewardJournal<D> {
     /// Number of this start of the node.
     boot: u32,
     /// Number of predictions of each counted arm since the start, as far as they are in the journal.
-    answered: HashMap<(Arc<str>, LogIndex, Ordinal), u64>,
+    prediction_counts: HashMap<(Arc<str>, LogIndex, Ordinal), u64>,
     /// Log time of the last count.
     counted_at: Option<LogTime>,
     /// The open delta has a reward whose request has not been counted yet.
@@ -127,7 +127,7 @@ impl<D: FileStore> RewardJournal<D> {
             journal.begin_segment();
         }
         let journal_state = JournalState::at(&checkpoint, &disk, node, boots.last_unnamed())?;
-        let mut journal_state = journal_state.ok_or_else(|| damaged(CHECKPOINT))?;
+        let mut journal_state = journal_state.ok_or_else(|| corrupt_file_error(CHECKPOINT))?;
         let from = Position { segment: checkpoint.from_segment, byte: 0 };
         let mut failed = None;
         journal.scan(&disk, from, u64::MAX, |record, next| {
@@ -135,7 +135,7 @@ impl<D: FileStore> RewardJournal<D> {
                 Ok(JournalEntry { content: Some(content) }) => {
                     journal_state.fold(&disk, next.segment, &content).map_err(SegmentError::Io)
                 }
-                _ => Err(damaged(JOURNAL)),
+                _ => Err(corrupt_file_error(JOURNAL)),
             };
             failed = folded.err();
             failed.is_none()
@@ -157,7 +157,7 @@ impl<D: FileStore> RewardJournal<D> {
             journal_state,
             boots,
             boot,
-            answered: HashMap::new(),
+            prediction_counts: HashMap::new(),
             counted_at: None,
             awaits_count: false,
             has_lost_position,
@@ -203,7 +203,7 @@ impl<D: FileStore> RewardJournal<D> {
         items: &[Feedback],
         context: JournalContext<'_>,
     ) -> Result<Vec<PendingReceipt>, SegmentError> {
-        let mut credited = self.credited_to_be_taken_back(items, context)?;
+        let mut credited = self.credits_to_retract(items, context)?;
         let mut taken = Vec::with_capacity(items.len());
         for feedback in items {
             taken.push(self.take_one(feedback, context, &mut credited)?);
@@ -280,15 +280,16 @@ impl<D: FileStore> RewardJournal<D> {
         let mut known = HashMap::with_capacity(arms.len());
         let mut new_counts = BTreeMap::<DeltaCell, u64>::new();
         draws.into_iter().for_each(|(cell, count)| *new_counts.entry(cell).or_default() += count);
-        for (arm, answered) in arms {
+        for (arm, prediction_counts) in arms {
             let key = (Arc::clone(&arm.rollout), arm.started_at, arm.arm);
-            let count = answered.saturating_sub(self.answered.get(&key).copied().unwrap_or(0));
-            known.insert(key, answered);
+            let count =
+                prediction_counts.saturating_sub(self.prediction_counts.get(&key).copied().unwrap_or(0));
+            known.insert(key, prediction_counts);
             new_counts.extend((count > 0).then(|| (counted_cell(arm), count)));
         }
-        self.answered = known;
+        self.prediction_counts = known;
         let mark = CountedUntil { until: DecisionNumber { boot: self.boot, sequence: decided }, since };
-        let counted = |(cell, count)| CountedAnswers { cell: Some(CreditedCell::new(&cell, 0)), count };
+        let counted = |(cell, count)| PredictionCount { cell: Some(CreditedCell::new(&cell, 0)), count };
         let new_counts = Vec::from_iter(new_counts.into_iter().map(counted));
         let mut records = new_counts.chunks(CELLS_PER_RECORD_MAX).peekable();
         while let Some(arms) = records.next() {
@@ -406,22 +407,22 @@ impl<D: FileStore> RewardJournal<D> {
         credited: &mut HashMap<RewardKey, Option<Option<CreditedCell>>>,
     ) -> Result<PendingReceipt, SegmentError> {
         let key = key_of(feedback);
-        let (age, counted, reward_state) = self.what_is_known(feedback, &key, context)?;
+        let (age, counted, reward_state) = self.decision_facts(feedback, &key, context)?;
         let kept = |verdict| StoredFeedback::new(feedback, verdict, context.unix_micros).without_values();
-        let without_delta = |answer| Ok(PendingReceipt { answer, delta: None });
+        let without_delta = |deferred_receipt| Ok(PendingReceipt { deferred_receipt, delta: None });
         let was_served = feedback.item.and_then(|item| (context.has_served)(&feedback.decision, item));
-        let verdict =
-            judge(feedback, age, counted, reward_state, context.ledger).if_item_was_served(was_served);
-        let (kept, answer) =
+        let verdict = evaluate_feedback(feedback, age, counted, reward_state, context.ledger)
+            .if_item_was_served(was_served);
+        let (kept, deferred_receipt) =
             match verdict.at(context.log_time).if_request_is_lost(self.has_lost_request(&key)) {
-                FeedbackVerdict::Refuse(answer) => return without_delta(answer),
+                FeedbackVerdict::Refuse(deferred_receipt) => return without_delta(deferred_receipt),
                 FeedbackVerdict::Duplicate => {
-                    let answer = Receipt::plain(Disposition::Duplicate);
-                    return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
+                    let deferred_receipt = Receipt::plain(Disposition::Duplicate);
+                    return Ok(PendingReceipt { deferred_receipt, delta: Some(self.last_delta()) });
                 }
-                FeedbackVerdict::Quarantine(answer) => {
-                    self.park(feedback, answer.verdict, context.unix_micros);
-                    return without_delta(answer);
+                FeedbackVerdict::Quarantine(deferred_receipt) => {
+                    self.park(feedback, deferred_receipt.verdict, context.unix_micros);
+                    return without_delta(deferred_receipt);
                 }
                 FeedbackVerdict::Credit(credit, reward) => {
                     self.awaits_count |=
@@ -432,7 +433,9 @@ impl<D: FileStore> RewardJournal<D> {
                         Receipt::plain(Disposition::Recorded),
                     )
                 }
-                FeedbackVerdict::Uncredited(answer) => (kept(answer.verdict), answer),
+                FeedbackVerdict::Uncredited(deferred_receipt) => {
+                    (kept(deferred_receipt.verdict), deferred_receipt)
+                }
                 FeedbackVerdict::NeverCredit => {
                     (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
                 }
@@ -444,7 +447,7 @@ impl<D: FileStore> RewardJournal<D> {
                     None => {
                         self.park(feedback, Disposition::Late, context.unix_micros);
                         let reason = "the record of the arm that got this reward has expired";
-                        return without_delta(Receipt::because(Disposition::Late, reason));
+                        return without_delta(Receipt::with_reason(Disposition::Late, reason));
                     }
                 },
             };
@@ -456,7 +459,7 @@ impl<D: FileStore> RewardJournal<D> {
         let delta = kept.credit.as_ref().map(|_| self.journal_state.next_delta);
         self.write(Content::Kept(kept))?;
         self.close_if_full()?;
-        Ok(PendingReceipt { answer, delta })
+        Ok(PendingReceipt { deferred_receipt, delta })
     }
 
     /// Whether the boot of a decision has ended without counting its request.
@@ -470,7 +473,7 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Returns the age of a decision, the last count of its arm before it, and the state of its reward.
-    fn what_is_known(
+    fn decision_facts(
         &mut self,
         feedback: &Feedback,
         key: &RewardKey,
@@ -481,9 +484,9 @@ impl<D: FileStore> RewardJournal<D> {
             let reason = format!("its revision {epoch} has not come yet");
             return Ok((Age::Never(reason), None, RewardState::default()));
         }
-        let is_looked_at = is_looked_at(feedback, context.ledger);
+        let is_metric_used = is_metric_used(feedback, context.ledger);
         if let Some(inheritance) = self.journal_state.inherited.get_mut(&key.home) {
-            let reward_state = if is_looked_at {
+            let reward_state = if is_metric_used {
                 inheritance.account.rewarded.state(&self.disk, key)?
             } else {
                 RewardState::default()
@@ -496,7 +499,7 @@ impl<D: FileStore> RewardJournal<D> {
         let own = &mut self.journal_state.own;
         let age = self.boots.age(context.log_time, context.decided, key.decision);
         let reward_state = match age {
-            Age::Young if is_looked_at => own.rewarded.state(&self.disk, key)?,
+            Age::Young if is_metric_used => own.rewarded.state(&self.disk, key)?,
             _ => RewardState::default(),
         };
         Ok((age, own.times.get(key.decision).or(self.counted_at), reward_state))
@@ -529,13 +532,13 @@ impl<D: FileStore> RewardJournal<D> {
     /// Finds the credits of the decisions that are to be retracted, so that exactly the credited value is
     /// retracted. `None`: not found (yet). `Some(None)`: no arm was credited. Reads the journal once for all
     /// of them.
-    fn credited_to_be_taken_back(
+    fn credits_to_retract(
         &mut self,
         items: &[Feedback],
         context: JournalContext<'_>,
     ) -> Result<HashMap<RewardKey, Option<Option<CreditedCell>>>, SegmentError> {
         let retractions = items.iter().filter(|feedback| feedback.retract);
-        let retractions = retractions.filter(|feedback| is_looked_at(feedback, context.ledger));
+        let retractions = retractions.filter(|feedback| is_metric_used(feedback, context.ledger));
         let mut found: HashMap<RewardKey, Option<Option<CreditedCell>>> =
             retractions.map(|feedback| (key_of(feedback), None)).collect();
         if found.is_empty() {
@@ -612,7 +615,7 @@ fn key_of(feedback: &Feedback) -> RewardKey {
 }
 
 /// Whether a rollout uses the metric. For other metrics nothing is read from disk or kept in memory.
-fn is_looked_at(feedback: &Feedback, ledger: &dyn ArmLookup) -> bool {
+fn is_metric_used(feedback: &Feedback, ledger: &dyn ArmLookup) -> bool {
     let metric = feedback.metric.as_ref();
     metric.is_none() || ledger.credit_to(&feedback.decision, metric, None).is_ok()
 }

@@ -82,7 +82,7 @@ impl CreditSender {
             tracing::warn!(
                 "the log has rewards that this node's disk lacks, so its earlier predictions take no more"
             );
-            let _ = self.doubt_inherited_rewards().await;
+            let _ = self.mark_inherited_incomplete().await;
         }
         self.confirm(confirmed).await;
         self.has_position.send_replace(true);
@@ -90,8 +90,8 @@ impl CreditSender {
 
     /// Marks the known rewards of removed nodes as incomplete, because the deltas that this disk has lost may have
     /// included some.
-    async fn doubt_inherited_rewards(&self) -> Result<(), FeedbackError> {
-        let taken_over = self.store.following().await?.answered;
+    async fn mark_inherited_incomplete(&self) -> Result<(), FeedbackError> {
+        let taken_over = self.store.following().await?.taken_over_nodes;
         for removed in self.replicated.predecessors().into_iter().filter(|it| taken_over.contains(&it.node)) {
             self.store.mark_gap(removed.node).await?;
             self.store.take_over(removed.node, removed.newest).await?;

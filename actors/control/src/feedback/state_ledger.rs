@@ -13,7 +13,7 @@ use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::learning::{DECISIONS, PRIMARY};
 use starling_domain::rollouts::spec::{Gate, GateTest, Guardrail, Reward, RewardKind, Strategy};
 use starling_domain::{Epoch, LogTime, MetricName, Ordinal, Rollout, State};
-use starling_serving::traffic::draw_counts::DrawCell;
+use starling_serving::traffic::draw_counts::AssignmentCell;
 use starling_statistics::sums::Fixed;
 
 use super::deltas::DeltaCell;
@@ -33,7 +33,7 @@ struct Learner {
     /// `None` if the rollout does not learn from rewards.
     rule: Option<Arc<RewardRule>>,
     /// Rules for the metrics of the guardrails, in the order of the plan.
-    others: Vec<(MetricName, Arc<RewardRule>)>,
+    guardrail_rules: Vec<(MetricName, Arc<RewardRule>)>,
     /// The current slice of log time.
     slice: u32,
     /// No version of the model has this ordinal or a later one.
@@ -78,7 +78,7 @@ impl ArmLookup for StateLedger {
         let Some(bucket) = decision.arm else {
             return outside("the request named its version, and no experiment decided");
         };
-        let Some(arm) = learner.drawn_by(decision, bucket) else {
+        let Some(arm) = learner.find_assigned_version(decision, bucket) else {
             return Err(NoCredit::Unknown(format!(
                 "no arm of rollout '{name}' had its bucket at revision {}",
                 decision.epoch
@@ -86,7 +86,7 @@ impl ArmLookup for StateLedger {
         };
         let (metric, rule) = match metric {
             None => (PRIMARY, rule),
-            Some(metric) => learner.other(metric)?,
+            Some(metric) => learner.guardrail_rule(metric)?,
         };
         let missing = learner.rollout.missing_of(metric);
         let closes_at = missing
@@ -123,12 +123,12 @@ impl ArmLookup for StateLedger {
         arms
     }
 
-    fn cell_of_draw(&self, draw: &DrawCell) -> Option<DeltaCell> {
+    fn cell_of_draw(&self, draw: &AssignmentCell) -> Option<DeltaCell> {
         let counts_it = |learner: &&Learner| {
             learner.rollout.missing_by_unit().is_some() && learner.rollout.stratum_at(draw.epoch).is_some()
         };
         let Learner { rollout, name, .. } = self.learners(draw.model_id)?.iter().find(counts_it)?;
-        let DrawCell { epoch, arm, at, cluster, .. } = *draw;
+        let AssignmentCell { epoch, arm, at, cluster, .. } = *draw;
         let started_at = rollout.started_at;
         let slice = rollout.slice_of(at);
         Some(DeltaCell {
@@ -148,7 +148,7 @@ impl Learner {
         Self {
             name: rollout.name.as_str().into(),
             rule: learnt_reward(&rollout.spec).map(|reward| Arc::new(rule_of(&reward))),
-            others: guardrails_of(&rollout.spec)
+            guardrail_rules: guardrails_of(&rollout.spec)
                 .iter()
                 .map(|guardrail| (guardrail.metric.clone(), Arc::new(rule_of(&guardrail.reward))))
                 .collect(),
@@ -159,8 +159,8 @@ impl Learner {
     }
 
     /// Returns the number of the guardrail that uses this metric, from 1, and its rule.
-    fn other(&self, metric: &MetricName) -> Result<(u8, &Arc<RewardRule>), NoCredit> {
-        let numbered = (PRIMARY + 1..).zip(&self.others);
+    fn guardrail_rule(&self, metric: &MetricName) -> Result<(u8, &Arc<RewardRule>), NoCredit> {
+        let numbered = (PRIMARY + 1..).zip(&self.guardrail_rules);
         let found = numbered.clone().find(|(_, (name, _))| name == metric);
         found.map(|(number, (_, rule))| (number, rule)).ok_or_else(|| {
             let known: Vec<&str> = numbered.map(|(_, (name, _))| name.as_str()).collect();
@@ -181,7 +181,7 @@ impl Learner {
     /// belongs to the slice in which its decision was `counted`, which is slightly earlier. An inexact
     /// `counted` may be later than the decision and is then ignored.
     fn slice_of(&self, decision: &Decision, counted: Option<LogTime>) -> u32 {
-        if let Some(draw) = self.rollout.missing_by_unit().and_then(|_| DrawCell::new(decision)) {
+        if let Some(draw) = self.rollout.missing_by_unit().and_then(|_| AssignmentCell::new(decision)) {
             return self.rollout.slice_of(draw.at);
         }
         let drawn = decision.drawn.map(|drawn| drawn.at());
@@ -206,7 +206,7 @@ impl Learner {
     }
 
     /// Returns the version that was assigned, by the weights of the epoch as long as they are known.
-    fn drawn_by(&self, decision: &Decision, bucket: Bucket) -> Option<Ordinal> {
+    fn find_assigned_version(&self, decision: &Decision, bucket: Bucket) -> Option<Ordinal> {
         let by_weights = self.rollout.arm_at(decision.epoch, bucket).map(|(arm, _)| arm);
         by_weights.or_else(|| decision.drawn.map(|drawn| drawn.version))
     }
@@ -276,7 +276,7 @@ fn learnt_reward(spec: &RolloutSpec) -> Option<Cow<'_, Reward>> {
 fn rule_of(reward: &Reward) -> RewardRule {
     let most = Fixed::from_f64(Fixed::MAGNITUDE_MAX).unwrap_or(Fixed::ONE);
     let least = Fixed::from_f64(-Fixed::MAGNITUDE_MAX).unwrap_or(Fixed::ZERO);
-    let (floor, ceiling, only_ends) = match reward.kind {
+    let (floor, ceiling, only_bounds) = match reward.kind {
         RewardKind::Conversion => (Fixed::ZERO, Fixed::ONE, true),
         RewardKind::Bounded { floor, ceiling } => (fixed(floor), fixed(ceiling), false),
         RewardKind::Unbounded => (least, most, false),
@@ -286,7 +286,7 @@ fn rule_of(reward: &Reward) -> RewardRule {
     } else {
         reward.labels.iter().map(|(label, counts)| (label.clone(), fixed(*counts))).collect()
     };
-    RewardRule { floor, ceiling, only_ends, labels }
+    RewardRule { floor, ceiling, only_bounds, labels }
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use starling_domain::{LogIndex, LogTime, NodeId};
 use starling_raft::artifacts::check_space;
 use starling_serving::erasure::{Erasure, Extent};
 use starling_serving::routing::routing_table::VersionId;
-use starling_serving::traffic::draw_counts::DrawCell;
+use starling_serving::traffic::draw_counts::AssignmentCell;
 use starling_serving::traffic::stage_traffic::Traffic;
 use starling_timing::unix_micros;
 use tokio::sync::{Semaphore, TryAcquireError, mpsc, oneshot};
@@ -32,7 +32,7 @@ use super::segments::{Position, SegmentError};
 
 /// Maximum number of items that may wait for the thread. Beyond this, feedback is refused.
 const ITEMS_WAITING_MAX: usize = 100_000;
-const ORDERS_WAITING_MAX: usize = 4_096;
+const QUEUED_REQUESTS_MAX: usize = 4_096;
 /// Maximum number of items that are written with one flush.
 const ITEMS_PER_FLUSH_MAX: usize = 50_000;
 /// Time between two calls of [`RewardJournal::maintain`].
@@ -62,7 +62,7 @@ pub struct NodeCounts {
     /// Responses to requests that were routed by weight, by version and route revision.
     pub answered: Arc<dyn Fn() -> Traffic + Send + Sync>,
     /// Takes the request counts since the last call, for A/B tests that have a default reward (`missing`).
-    pub take_draws: Arc<dyn Fn() -> BTreeMap<DrawCell, u64> + Send + Sync>,
+    pub take_draws: Arc<dyn Fn() -> BTreeMap<AssignmentCell, u64> + Send + Sync>,
     pub has_served: HasServed,
 }
 
@@ -101,7 +101,7 @@ enum StoreRequest {
 /// Sends requests to the thread. Cheap to clone; the thread ends with the last clone.
 #[derive(Clone)]
 pub(super) struct RewardStore {
-    orders: mpsc::Sender<StoreRequest>,
+    request_sender: mpsc::Sender<StoreRequest>,
     folder: Arc<Path>,
     permits: Arc<Semaphore>,
     failure: Arc<OnceLock<String>>,
@@ -117,7 +117,7 @@ impl RewardStore {
         let disk = |name: &str| folder(&config.folder.join(name), config.is_durable);
         let home = RewardJournal::open(disk("home")?, config.node, config.boot, config.home)?;
         let outbox = FeedbackOutbox::open(disk("outbox")?, config.outbox_bytes_max)?;
-        let (orders, receiver) = mpsc::channel(ORDERS_WAITING_MAX);
+        let (request_sender, receiver) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let failure = Arc::new(OnceLock::new());
         let writer = Writer { home, outbox, replicated, counts, is_closed: false };
         let noted = Arc::clone(&failure);
@@ -128,7 +128,7 @@ impl RewardStore {
             }
         })?;
         let permits = Arc::new(Semaphore::new(ITEMS_WAITING_MAX));
-        Ok(Self { orders, folder: config.folder.into(), permits, failure })
+        Ok(Self { request_sender, folder: config.folder.into(), permits, failure })
     }
 
     /// Evaluates feedback about decisions that this node is responsible for. The results are returned after
@@ -255,7 +255,7 @@ impl RewardStore {
     }
 
     async fn send(&self, request: StoreRequest) -> Result<(), FeedbackError> {
-        self.orders.send(request).await.map_err(|_| self.stop_reason())
+        self.request_sender.send(request).await.map_err(|_| self.stop_reason())
     }
 
     async fn send_request<T>(
@@ -291,11 +291,11 @@ type DeferredReply = Box<dyn FnOnce() + Send>;
 
 impl<D: FileStore> Writer<D> {
     /// Runs until the end, or until an error, after which the state of the files is unknown.
-    fn run(mut self, mut orders: mpsc::Receiver<StoreRequest>) -> Result<(), SegmentError> {
+    fn run(mut self, mut request_sender: mpsc::Receiver<StoreRequest>) -> Result<(), SegmentError> {
         let mut last_housekeeping = Instant::now();
         let mut last_counting = Instant::now();
-        self.keep_house()?;
-        while let Some(request) = orders.blocking_recv() {
+        self.run_housekeeping()?;
+        while let Some(request) = request_sender.blocking_recv() {
             let mut replies: Vec<DeferredReply> = Vec::new();
             let mut ending = None;
             let mut items = 0;
@@ -304,10 +304,10 @@ impl<D: FileStore> Writer<D> {
                 items += request.items();
                 match request {
                     StoreRequest::End { reply } => ending = Some(reply),
-                    request => replies.extend(self.carry_out(request)?),
+                    request => replies.extend(self.handle_request(request)?),
                 }
                 if items < ITEMS_PER_FLUSH_MAX && ending.is_none() {
-                    next = orders.try_recv().ok();
+                    next = request_sender.try_recv().ok();
                 }
             }
             self.home.sync()?;
@@ -324,7 +324,7 @@ impl<D: FileStore> Writer<D> {
                 return Ok(());
             }
             if last_housekeeping.elapsed() >= HOUSEKEEPING_INTERVAL {
-                self.keep_house()?;
+                self.run_housekeeping()?;
                 last_housekeeping = Instant::now();
             }
         }
@@ -352,50 +352,50 @@ impl<D: FileStore> Writer<D> {
         self.home.count_requests(arms.collect(), draws, view.log_time, decided)
     }
 
-    fn keep_house(&mut self) -> Result<(), SegmentError> {
+    fn run_housekeeping(&mut self) -> Result<(), SegmentError> {
         self.home.maintain(self.replicated.view().log_time, (self.counts.decided)())
     }
 
     /// If the caller has gone, its reply is dropped; that is no error.
-    fn carry_out(&mut self, order: StoreRequest) -> Result<Option<DeferredReply>, SegmentError> {
-        fn later<T: Send + 'static>(reply: oneshot::Sender<T>, answer: T) -> Option<DeferredReply> {
+    fn handle_request(&mut self, order: StoreRequest) -> Result<Option<DeferredReply>, SegmentError> {
+        fn defer_reply<T: Send + 'static>(reply: oneshot::Sender<T>, answer: T) -> Option<DeferredReply> {
             Some(Box::new(move || drop(reply.send(answer))))
         }
         Ok(match order {
-            StoreRequest::Take { items, reply } => later(reply, self.take(&items)?),
+            StoreRequest::Take { items, reply } => defer_reply(reply, self.take(&items)?),
             StoreRequest::Quarantine { items, reply } => {
                 let now = unix_micros();
                 items.iter().for_each(|(feedback, verdict)| self.home.park(feedback, *verdict, now));
-                later(reply, ())
+                defer_reply(reply, ())
             }
             StoreRequest::Put { home, items, reply } => {
                 let put = self.outbox.put(home, &items, unix_micros())?;
-                later(reply, put)
+                defer_reply(reply, put)
             }
-            StoreRequest::Waiting { reply } => later(reply, self.outbox.homes()),
+            StoreRequest::Waiting { reply } => defer_reply(reply, self.outbox.homes()),
             StoreRequest::First { home, items_max, reply } => {
                 self.outbox.sync()?;
-                later(reply, self.outbox.first(home, items_max)?)
+                defer_reply(reply, self.outbox.first(home, items_max)?)
             }
             StoreRequest::Delivered { home, until } => {
                 self.outbox.delivered(home, until)?;
                 None
             }
-            StoreRequest::GoOnAfter { number, reply } => later(reply, self.home.resume_after(number)?),
+            StoreRequest::GoOnAfter { number, reply } => defer_reply(reply, self.home.resume_after(number)?),
             StoreRequest::Seal { reply } => {
                 if self.home.awaits_count() {
                     self.count_requests()?;
                 }
-                later(reply, self.home.seal()?.cloned())
+                defer_reply(reply, self.home.seal()?.cloned())
             }
             StoreRequest::Committed { number } => {
                 self.home.committed(number)?;
                 None
             }
-            StoreRequest::Following { reply } => later(reply, self.home.following()),
+            StoreRequest::Following { reply } => defer_reply(reply, self.home.following()),
             StoreRequest::Receive { node, credits, reply } => {
                 self.home.apply_credits(node, &credits)?;
-                later(reply, ())
+                defer_reply(reply, ())
             }
             StoreRequest::Miss { node } => {
                 self.home.mark_gap(node)?;
@@ -411,7 +411,7 @@ impl<D: FileStore> Writer<D> {
             }
             StoreRequest::Succeed { node, newest, reply } => {
                 self.home.take_over(node, newest, self.replicated.view().log_time)?;
-                later(reply, ())
+                defer_reply(reply, ())
             }
             StoreRequest::Erase { erasure, model_id, reply } => {
                 let erased = erasure.requests();
@@ -421,16 +421,16 @@ impl<D: FileStore> Writer<D> {
                     // The id of a deleted model is not known.
                     model_id.map_or(is_complete, |id| id == decision.model_id && (is_complete || is_named()))
                 };
-                later(reply, self.home.scrub()? + self.outbox.erase(is_unwanted)?)
+                defer_reply(reply, self.home.scrub()? + self.outbox.erase(is_unwanted)?)
             }
             StoreRequest::Sizes { reply } => {
                 let sizes = Sizes { store_bytes: self.home.bytes(), outbox_bytes: self.outbox.bytes() };
-                later(reply, sizes)
+                defer_reply(reply, sizes)
             }
             StoreRequest::Close { reply } => {
                 self.is_closed = true;
                 self.count_requests()?;
-                later(reply, ())
+                defer_reply(reply, ())
             }
             StoreRequest::End { .. } => None,
         })

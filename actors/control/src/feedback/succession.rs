@@ -53,7 +53,7 @@ pub(super) async fn run(
     };
     let mut last_read: Option<Instant> = None;
     loop {
-        let is_new = |removed: &Predecessor| !following.answered.contains(&removed.node);
+        let is_new = |removed: &Predecessor| !following.taken_over_nodes.contains(&removed.node);
         let removed: Vec<_> = replicated.predecessors().into_iter().filter(is_new).collect();
         if !removed.is_empty() || last_read.is_none_or(|at| at.elapsed() >= FOLLOW_INTERVAL) {
             last_read = Some(Instant::now());
@@ -85,11 +85,11 @@ async fn take_over(
 ) -> Result<(), CreditReadError> {
     forget_unknown(store, replicated, following).await?;
     let nodes = replicated.followed().into_iter().chain(removed.iter().map(|removed| removed.node));
-    let nodes = nodes.filter(|node| !following.answered.contains(node)).collect();
-    listen(store, replicated, following, nodes).await?;
+    let nodes = nodes.filter(|node| !following.taken_over_nodes.contains(node)).collect();
+    read_credits(store, replicated, following, nodes).await?;
     for Predecessor { node, newest } in removed {
         store.take_over(*node, *newest).await?;
-        following.answered.insert(*node);
+        following.taken_over_nodes.insert(*node);
         tracing::info!(%node, "this node now handles feedback for the predictions of a removed node");
     }
     Ok(())
@@ -107,17 +107,19 @@ async fn forget_unknown(
         node.get().saturating_sub(NODE_ID_OFFSET) < applied
             && replicated.judge_of(**node) == DecisionOwner::Stranger
     };
-    for node in Vec::from_iter(following.nodes.union(&following.answered).filter(is_forgotten).copied()) {
+    for node in
+        Vec::from_iter(following.nodes.union(&following.taken_over_nodes).filter(is_forgotten).copied())
+    {
         store.forget_node(node).await?;
         following.nodes.remove(&node);
-        following.answered.remove(&node);
+        following.taken_over_nodes.remove(&node);
     }
     Ok(())
 }
 
 /// Reads the credits of these nodes from the event history: only new ones for nodes that are already
 /// followed, all of them for the others.
-async fn listen(
+async fn read_credits(
     store: &RewardStore,
     replicated: &dyn ReplicatedLog,
     following: &mut FollowedNodes,

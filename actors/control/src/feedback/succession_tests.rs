@@ -92,7 +92,7 @@ fn moment(ledger: &OneRollout, log_time: LogTime) -> JournalContext<'_> {
 fn take(home: &mut RewardJournal<MemoryStore>, items: &[Feedback]) -> Vec<Disposition> {
     let taken = home.take(items, moment(&OneRollout::default(), NOW)).unwrap();
     home.sync().unwrap();
-    taken.iter().map(|taken| taken.answer.verdict).collect()
+    taken.iter().map(|taken| taken.deferred_receipt.verdict).collect()
 }
 
 /// Gives each decision a bit of the sum of its own.
@@ -203,17 +203,17 @@ fn a_reward_stands_at_the_time_of_its_decision_also_at_a_successor() {
     let ledger = OneRollout { by_decision: true, ..OneRollout::default() };
     let mut log = Log::default();
     let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
-    for (at, answered) in [(10, 0), (12, 4), (20, 4), (22, 7)] {
+    for (at, taken_over_nodes) in [(10, 0), (12, 4), (20, 4), (22, 7)] {
         let arms = ledger.counted_arms(home.counted_at().unwrap_or_else(|| second(at)));
-        let arms = arms.into_iter().map(|arm| (arm, answered)).collect();
-        home.count_requests(arms, [], second(at), answered).unwrap();
+        let arms = arms.into_iter().map(|arm| (arm, taken_over_nodes)).collect();
+        home.count_requests(arms, [], second(at), taken_over_nodes).unwrap();
     }
     log.drain(&mut home);
     let mut successor = log.successor(SUCCESSORS[0], 0..0);
     // The last decision was made after the last count that is in the log.
     let rewards = [reward(2), reward(4), reward(6), reward(9)];
     let taken = successor.take(&rewards, moment(&ledger, second(50))).unwrap();
-    let verdicts = Vec::from_iter(taken.iter().map(|taken| taken.answer.verdict));
+    let verdicts = Vec::from_iter(taken.iter().map(|taken| taken.deferred_receipt.verdict));
     assert_eq!(
         verdicts,
         [Disposition::Recorded, Disposition::Recorded, Disposition::Recorded, Disposition::Late]
@@ -263,7 +263,8 @@ fn a_successor_keeps_what_it_knows_across_restarts_until_the_horizon() {
     assert_eq!(successor.following(), FollowedNodes::default());
     successor.apply_credits(HOME, &[(NOW, credits(&[1, 9])), (NOW, credits(&[4]))]).unwrap();
     successor.mark_read(LogIndex::new(50)).unwrap();
-    let follows = FollowedNodes { until: LogIndex::new(50), nodes: [HOME].into(), answered: [].into() };
+    let follows =
+        FollowedNodes { until: LogIndex::new(50), nodes: [HOME].into(), taken_over_nodes: [].into() };
     assert_eq!(successor.following(), follows);
     successor.take_over(HOME, DecisionNumber { boot: 1, sequence: 9 }, NOW).unwrap();
     assert_eq!(take(&mut successor, &[reward(2)]), [Disposition::Recorded]);
@@ -274,18 +275,21 @@ fn a_successor_keeps_what_it_knows_across_restarts_until_the_horizon() {
     }
     drop(successor);
     let mut successor = open(3);
-    assert_eq!(successor.following(), FollowedNodes { answered: [HOME].into(), ..follows });
+    assert_eq!(successor.following(), FollowedNodes { taken_over_nodes: [HOME].into(), ..follows });
     let verdicts = take(&mut successor, &[reward(1), reward(2), reward(4), reward(10), reward(5)]);
     use Disposition::{Duplicate, Recorded};
     assert_eq!(verdicts, [Duplicate, Duplicate, Duplicate, Duplicate, Recorded]);
 
     let later = LogTime::from_micros(2 * 3_600_000_000);
     successor.maintain(later, 1_000).unwrap();
-    let answer =
-        successor.take(&[reward(6)], moment(&OneRollout::default(), later)).unwrap().remove(0).answer;
-    assert_eq!(answer.verdict, Disposition::Late);
+    let deferred_receipt = successor
+        .take(&[reward(6)], moment(&OneRollout::default(), later))
+        .unwrap()
+        .remove(0)
+        .deferred_receipt;
+    assert_eq!(deferred_receipt.verdict, Disposition::Late);
     assert_eq!(
-        answer.reason,
+        deferred_receipt.reason,
         "node 1000, which decided, left the cluster more than 3600 seconds ago (config key `feedback_horizon`)"
     );
 }
@@ -306,11 +310,11 @@ fn decisions_of_another_node_grow_old_as_well() {
     successor.maintain(hour(3), 1_000).unwrap();
     let rewards = [reward(4), reward(5), reward(7), reward(9)];
     let taken = successor.take(&rewards, moment(&OneRollout::default(), hour(3))).unwrap();
-    let verdicts: Vec<Disposition> = taken.iter().map(|taken| taken.answer.verdict).collect();
+    let verdicts: Vec<Disposition> = taken.iter().map(|taken| taken.deferred_receipt.verdict).collect();
     use Disposition::{Duplicate, Late, Recorded};
     assert_eq!(verdicts, [Late, Late, Recorded, Duplicate]);
     assert_eq!(
-        taken[0].answer.reason,
+        taken[0].deferred_receipt.reason,
         "it was decided more than 3600 seconds ago (config key `feedback_horizon`)"
     );
 }

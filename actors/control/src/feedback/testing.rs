@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use starling_domain::bucket::Bucket;
-use starling_domain::decision::{Decision, Drawn};
+use starling_domain::decision::{Decision, VersionAssignment};
 use starling_domain::rollouts::learning::PRIMARY;
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, NodeId, Ordinal};
 use starling_statistics::sums::Fixed;
@@ -24,7 +24,7 @@ pub(super) fn decision(sequence: u64) -> Decision {
         rule: None,
         enrolment: None,
         arm: Bucket::new((sequence * 7_919 % 1_000_000) as u32),
-        drawn: Some(Drawn { version: Ordinal::new(2), at_millis: sequence }),
+        drawn: Some(VersionAssignment { version: Ordinal::new(2), at_millis: sequence }),
     }
 }
 
@@ -70,7 +70,7 @@ impl ArmLookup for OneRollout {
         let rule = RewardRule {
             floor: Fixed::from_f64(-1.0).unwrap_or_default(),
             ceiling: Fixed::ONE,
-            only_ends: false,
+            only_bounds: false,
             labels: [("cat".to_owned(), Fixed::ONE)].into(),
         };
         Ok(Credit {

@@ -34,7 +34,7 @@ impl FeedbackVerdict {
         match &self {
             Self::Credit(credit, _) if credit.closes_at.is_some_and(|closes_at| now > closes_at) => {
                 let reason = "it came later than the test's `missing.after`, so its request counts as one without a reward";
-                Self::Quarantine(Receipt::because(Disposition::Late, reason))
+                Self::Quarantine(Receipt::with_reason(Disposition::Late, reason))
             }
             _ => self,
         }
@@ -57,7 +57,7 @@ impl FeedbackVerdict {
             Self::Credit(credit, _) if credit.needs_request && is_lost => {
                 let reason =
                     "its node was killed before it had counted the request, so the reward is left out too";
-                Self::Quarantine(Receipt::because(Disposition::Late, reason))
+                Self::Quarantine(Receipt::with_reason(Disposition::Late, reason))
             }
             _ => self,
         }
@@ -66,7 +66,7 @@ impl FeedbackVerdict {
 
 /// Evaluates feedback by the age of the decision and the state of its reward. `counted` is that of
 /// [`ArmLookup::credit_to`].
-pub fn judge(
+pub fn evaluate_feedback(
     feedback: &Feedback,
     age: Age,
     counted: Option<LogTime>,
@@ -76,16 +76,18 @@ pub fn judge(
     if let RewardInput::Number(number) = feedback.reward_input
         && !number.is_finite()
     {
-        return FeedbackVerdict::Refuse(Receipt::because(
+        return FeedbackVerdict::Refuse(Receipt::with_reason(
             Disposition::Invalid,
             format!("{number} is not a finite number"),
         ));
     }
     match age {
         Age::Young => {}
-        Age::Late(reason) => return FeedbackVerdict::Quarantine(Receipt::because(Disposition::Late, reason)),
+        Age::Late(reason) => {
+            return FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::Late, reason));
+        }
         Age::Never(reason) => {
-            return FeedbackVerdict::Quarantine(Receipt::because(Disposition::Unknown, reason));
+            return FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::Unknown, reason));
         }
     }
     // Nothing is remembered for metrics that no rollout uses, because anybody can invent one.
@@ -108,33 +110,33 @@ pub fn judge(
     let credit = match credit() {
         Ok(credit) => credit,
         Err(NoCredit::Unknown(reason)) => {
-            return FeedbackVerdict::Quarantine(Receipt::because(Disposition::Unknown, reason));
+            return FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::Unknown, reason));
         }
         Err(NoCredit::Late(reason)) => {
-            return FeedbackVerdict::Quarantine(Receipt::because(Disposition::Late, reason));
+            return FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::Late, reason));
         }
         Err(NoCredit::NoSuchMetric(reason)) => {
-            return FeedbackVerdict::Refuse(Receipt::because(Disposition::OutOfRange, reason));
+            return FeedbackVerdict::Refuse(Receipt::with_reason(Disposition::OutOfRange, reason));
         }
         Err(NoCredit::NotInExperiment(_)) if feedback.reward_input == RewardInput::Nothing => {
             return unspecified();
         }
         Err(NoCredit::NotInExperiment(reason)) => {
-            return FeedbackVerdict::Uncredited(Receipt::because(Disposition::NotInExperiment, reason));
+            return FeedbackVerdict::Uncredited(Receipt::with_reason(Disposition::NotInExperiment, reason));
         }
     };
     let reward = match credit.rule.reward(&feedback.reward_input) {
         Ok(reward) => reward,
         Err(NoReward::Invalid(reason)) => {
-            return FeedbackVerdict::Refuse(Receipt::because(Disposition::Invalid, reason));
+            return FeedbackVerdict::Refuse(Receipt::with_reason(Disposition::Invalid, reason));
         }
         Err(NoReward::OutOfRange(reason)) => {
-            return FeedbackVerdict::Refuse(Receipt::because(Disposition::OutOfRange, reason));
+            return FeedbackVerdict::Refuse(Receipt::with_reason(Disposition::OutOfRange, reason));
         }
     };
     if reward_state.retracted {
         let reason = "it had been retracted before it came";
-        return FeedbackVerdict::Uncredited(Receipt::because(Disposition::Retracted, reason));
+        return FeedbackVerdict::Uncredited(Receipt::with_reason(Disposition::Retracted, reason));
     }
     FeedbackVerdict::Credit(credit, reward)
 }
@@ -142,20 +144,22 @@ pub fn judge(
 fn without_metric(no_credit: NoCredit) -> FeedbackVerdict {
     match no_credit {
         NoCredit::NotInExperiment(reason) => {
-            FeedbackVerdict::Quarantine(Receipt::because(Disposition::NotInExperiment, reason))
+            FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::NotInExperiment, reason))
         }
         NoCredit::Unknown(reason) => {
-            FeedbackVerdict::Quarantine(Receipt::because(Disposition::Unknown, reason))
+            FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::Unknown, reason))
         }
-        NoCredit::Late(reason) => FeedbackVerdict::Quarantine(Receipt::because(Disposition::Late, reason)),
+        NoCredit::Late(reason) => {
+            FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::Late, reason))
+        }
         NoCredit::NoSuchMetric(reason) => {
-            FeedbackVerdict::Refuse(Receipt::because(Disposition::OutOfRange, reason))
+            FeedbackVerdict::Refuse(Receipt::with_reason(Disposition::OutOfRange, reason))
         }
     }
 }
 
 fn unspecified() -> FeedbackVerdict {
-    FeedbackVerdict::Refuse(Receipt::because(Disposition::Invalid, NoReward::empty().to_string()))
+    FeedbackVerdict::Refuse(Receipt::with_reason(Disposition::Invalid, NoReward::empty().to_string()))
 }
 
 #[cfg(test)]
@@ -168,7 +172,7 @@ mod tests {
     const RETRACTED: RewardState = RewardState { rewarded: false, retracted: true };
 
     fn ruling(feedback: &Feedback, reward_state: RewardState) -> FeedbackVerdict {
-        judge(feedback, Age::Young, None, reward_state, &OneRollout::default())
+        evaluate_feedback(feedback, Age::Young, None, reward_state, &OneRollout::default())
     }
 
     fn reward_input(reward_input: RewardInput) -> Feedback {
@@ -213,7 +217,7 @@ mod tests {
     fn nonsense_is_refused_before_anything_is_known_of_the_decision() {
         let nan = reward_input(RewardInput::Number(f64::NAN));
         assert_eq!(
-            verdict(judge(&nan, Age::Late("".into()), None, REWARDED, &OneRollout::default())),
+            verdict(evaluate_feedback(&nan, Age::Late("".into()), None, REWARDED, &OneRollout::default())),
             Disposition::Invalid
         );
         assert_eq!(
@@ -231,16 +235,19 @@ mod tests {
     #[test]
     fn what_cannot_be_credited_is_told_apart() {
         let instead = |answer| OneRollout { instead: Some(answer), ..OneRollout::default() };
-        let of = |answer: NoCredit| judge(&feedback(1), Age::Young, None, NEW, &instead(answer));
+        let of = |answer: NoCredit| evaluate_feedback(&feedback(1), Age::Young, None, NEW, &instead(answer));
         let reason = || "because".to_owned();
         assert!(matches!(of(NoCredit::NotInExperiment(reason())), FeedbackVerdict::Uncredited(_)));
         assert_eq!(verdict(of(NoCredit::NotInExperiment(reason()))), Disposition::NotInExperiment);
         assert_eq!(verdict(of(NoCredit::Unknown(reason()))), Disposition::Unknown);
         assert_eq!(verdict(of(NoCredit::Late(reason()))), Disposition::Late);
         let ledger = OneRollout::default();
-        assert_eq!(verdict(judge(&feedback(1), Age::Late(reason()), None, NEW, &ledger)), Disposition::Late);
         assert_eq!(
-            verdict(judge(&feedback(1), Age::Never(reason()), None, NEW, &ledger)),
+            verdict(evaluate_feedback(&feedback(1), Age::Late(reason()), None, NEW, &ledger)),
+            Disposition::Late
+        );
+        assert_eq!(
+            verdict(evaluate_feedback(&feedback(1), Age::Never(reason()), None, NEW, &ledger)),
             Disposition::Unknown
         );
     }
@@ -248,7 +255,7 @@ mod tests {
     fn a_metric_that_nobody_looks_at_leaves_no_trace_of_its_own() {
         let of = |metric: &str, retract, ledger: &OneRollout| {
             let metric = Some(metric.parse().unwrap());
-            judge(&Feedback { metric, retract, ..feedback(1) }, Age::Young, None, NEW, ledger)
+            evaluate_feedback(&Feedback { metric, retract, ..feedback(1) }, Age::Young, None, NEW, ledger)
         };
         let known = OneRollout::default();
         assert!(matches!(of("basket", false, &known), FeedbackVerdict::Credit(Credit { metric: 1, .. }, _)));

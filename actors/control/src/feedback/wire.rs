@@ -3,11 +3,11 @@
 use starling_proto::feedback as wire;
 use starling_proto::feedback::feedback_item::Said as SaidWire;
 
-use super::item::{Disposition, Feedback, Receipt, RewardInput, WORD_BYTES_MAX};
+use super::item::{Disposition, Feedback, Receipt, RewardInput, TEXT_BYTES_MAX};
 
 /// Returns a receipt with the reason if the message is not valid.
 pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
-    let invalid = |reason: String| Receipt::because(Disposition::Invalid, reason);
+    let invalid = |reason: String| Receipt::with_reason(Disposition::Invalid, reason);
     let decision = item.decision.parse().map_err(|error| invalid(format!("{error}")))?;
     let reward_input = reward_from_wire(item.said, item.retract)?;
     let metric = match item.metric.as_str() {
@@ -18,7 +18,7 @@ pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
         decision,
         metric,
         reward_input,
-        unit: if item.unit.is_empty() { None } else { Some(word("unit", item.unit)?) },
+        unit: if item.unit.is_empty() { None } else { Some(bounded_text("unit", item.unit)?) },
         retract: item.retract,
         observed_unix_micros: Some(item.observed_unix_us).filter(|micros| *micros > 0),
         item: item.item_fingerprint,
@@ -29,7 +29,7 @@ pub(super) fn reward_from_wire(
     reward_input: Option<SaidWire>,
     is_retraction: bool,
 ) -> Result<RewardInput, Receipt> {
-    let invalid = |reason: String| Err(Receipt::because(Disposition::Invalid, reason));
+    let invalid = |reason: String| Err(Receipt::with_reason(Disposition::Invalid, reason));
     match reward_input {
         None if !is_retraction => invalid("there is no value, label or flag".to_owned()),
         None => Ok(RewardInput::Nothing),
@@ -38,7 +38,7 @@ pub(super) fn reward_from_wire(
         }
         Some(SaidWire::Value(number)) => Ok(RewardInput::Number(number)),
         Some(SaidWire::Flag(flag)) => Ok(RewardInput::Flag(flag)),
-        Some(SaidWire::Label(label)) => word("label", label).map(RewardInput::Label),
+        Some(SaidWire::Label(label)) => bounded_text("label", label).map(RewardInput::Label),
     }
 }
 
@@ -60,7 +60,7 @@ pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
     }
 }
 
-pub fn answer_to_wire(answer: Receipt) -> wire::FeedbackResult {
+pub fn receipt_to_wire(answer: Receipt) -> wire::FeedbackResult {
     let verdict = match answer.verdict {
         Disposition::Recorded => wire::FeedbackVerdict::Recorded,
         Disposition::Stored => wire::FeedbackVerdict::Stored,
@@ -76,7 +76,7 @@ pub fn answer_to_wire(answer: Receipt) -> wire::FeedbackResult {
 }
 
 /// Returns `None` for a verdict that this version of the program does not know.
-pub fn answer_from_wire(result: wire::FeedbackResult) -> Option<Receipt> {
+pub fn receipt_from_wire(result: wire::FeedbackResult) -> Option<Receipt> {
     let verdict = match result.verdict() {
         wire::FeedbackVerdict::Unspecified => return None,
         wire::FeedbackVerdict::Recorded => Disposition::Recorded,
@@ -92,12 +92,12 @@ pub fn answer_from_wire(result: wire::FeedbackResult) -> Option<Receipt> {
     Some(Receipt { verdict, reason: result.reason, counted: result.counted })
 }
 
-fn word(what: &str, word: String) -> Result<String, Receipt> {
-    if word.len() <= WORD_BYTES_MAX {
-        return Ok(word);
+fn bounded_text(what: &str, bounded_text: String) -> Result<String, Receipt> {
+    if bounded_text.len() <= TEXT_BYTES_MAX {
+        return Ok(bounded_text);
     }
-    let reason = format!("the {what} has {} bytes, and {WORD_BYTES_MAX} are allowed", word.len());
-    Err(Receipt::because(Disposition::Invalid, reason))
+    let reason = format!("the {what} has {} bytes, and {TEXT_BYTES_MAX} are allowed", bounded_text.len());
+    Err(Receipt::with_reason(Disposition::Invalid, reason))
 }
 
 #[cfg(test)]
@@ -124,8 +124,8 @@ mod tests {
         let retraction = Feedback { reward_input: RewardInput::Nothing, retract: true, ..feedback(3) };
         assert_eq!(from_wire(to_wire(retraction.clone())), Ok(retraction));
         for verdict in Disposition::ALL {
-            let answer = Receipt { counted: true, ..Receipt::because(verdict, "why") };
-            assert_eq!(answer_from_wire(answer_to_wire(answer.clone())), Some(answer));
+            let answer = Receipt { counted: true, ..Receipt::with_reason(verdict, "why") };
+            assert_eq!(receipt_from_wire(receipt_to_wire(answer.clone())), Some(answer));
         }
     }
 

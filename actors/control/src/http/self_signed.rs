@@ -11,9 +11,9 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
 #[derive(Debug)]
 pub(super) struct WithSelfSigned {
-    pub usual: Arc<WebPkiServerVerifier>,
+    pub default_verifier: Arc<WebPkiServerVerifier>,
     /// The certificates that the user has listed as trusted.
-    pub named: Vec<CertificateDer<'static>>,
+    pub trusted_certificates: Vec<CertificateDer<'static>>,
 }
 
 impl ServerCertVerifier for WithSelfSigned {
@@ -25,12 +25,15 @@ impl ServerCertVerifier for WithSelfSigned {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.usual.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
+        match self.default_verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
             // The verifier checks the validity dates before it raises this error, but not the server name, so that is
             // checked here. rustls does not export the error's type, so its text is matched.
             Err(Error::InvalidCertificate(CertificateError::Other(cause)))
                 if format!("{cause:?}").contains("CaUsedAsEndEntity")
-                    && self.named.iter().any(|named| named[..] == end_entity[..]) =>
+                    && self
+                        .trusted_certificates
+                        .iter()
+                        .any(|trusted_certificates| trusted_certificates[..] == end_entity[..]) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
@@ -45,7 +48,7 @@ impl ServerCertVerifier for WithSelfSigned {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls12_signature(message, certificate, signature)
+        self.default_verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -54,10 +57,10 @@ impl ServerCertVerifier for WithSelfSigned {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls13_signature(message, certificate, signature)
+        self.default_verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.default_verifier.supported_verify_schemes()
     }
 }

@@ -30,13 +30,13 @@ pub(crate) fn client_config(
     identity: Option<&ClientCertificate>,
 ) -> Result<ClientConfig, ErrorKind> {
     let mut roots = RootCertStore::empty();
-    let named = match ca_file {
+    let trusted_certificates = match ca_file {
         Some(file) if is_needed => certificates(file)?,
         _ => Vec::new(),
     };
     if is_needed {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        roots.add_parsable_certificates(named.iter().cloned());
+        roots.add_parsable_certificates(trusted_certificates.iter().cloned());
         if roots.is_empty() {
             return Err(ErrorKind::NoTrustedCertificates);
         }
@@ -46,12 +46,16 @@ pub(crate) fn client_config(
     let builder =
         ClientConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| ErrorKind::Configuration(error.to_string()))?;
-    let builder = if named.is_empty() {
+    let builder = if trusted_certificates.is_empty() {
         builder.with_root_certificates(roots)
     } else {
-        let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let usual = usual.map_err(|error| ErrorKind::Configuration(error.to_string()))?;
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(WithSelfSigned { usual, named }))
+        let default_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        let default_verifier =
+            default_verifier.map_err(|error| ErrorKind::Configuration(error.to_string()))?;
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(WithSelfSigned {
+            default_verifier,
+            trusted_certificates,
+        }))
     };
     if !is_needed {
         return Ok(builder.with_no_client_auth());

@@ -31,7 +31,7 @@ const PAUSE_MAX: u32 = 60;
 struct FailedSample {
     /// The revision of the `Factors` resource, and the versions that needed a sample.
     what: (LogIndex, Vec<Ordinal>),
-    again_at: Instant,
+    retry_at: Instant,
     pauses: Backoff,
 }
 
@@ -43,7 +43,7 @@ impl InferenceLogInner {
             let state = Arc::clone(&applied.borrow_and_update().state);
             if self.consensus.status().is_leader {
                 let _sampling = self.sampling.lock().await;
-                self.freeze_all(&state, &mut tried).await;
+                self.sample_all(&state, &mut tried).await;
             }
             let changed = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
@@ -53,7 +53,7 @@ impl InferenceLogInner {
         }
     }
 
-    async fn freeze_all(&self, state: &State, tried: &mut HashMap<u64, FailedSample>) {
+    async fn sample_all(&self, state: &State, tried: &mut HashMap<u64, FailedSample>) {
         let obsolete_updates = |declared: &Arc<Resource>| {
             frozen::obsolete(declared, state.models.get(declared.key.name.as_str()).map(|model| &**model))
         };
@@ -63,7 +63,7 @@ impl InferenceLogInner {
             let missing = frozen::missing(&declared, &factors, &model);
             let what = (declared.revision, missing.iter().map(|version| version.ordinal).collect::<Vec<_>>());
             let mut before = tried.remove(&model.id).filter(|before| before.what == what);
-            if let Some(waiting) = before.take_if(|before| Instant::now() < before.again_at) {
+            if let Some(waiting) = before.take_if(|before| Instant::now() < before.retry_at) {
                 tried.insert(model.id, waiting);
                 continue;
             }
@@ -77,7 +77,7 @@ impl InferenceLogInner {
             let frozen = if missing.is_empty() {
                 Ok(Vec::new())
             } else {
-                self.freeze(state, &declared, &factors, &model, &missing).await
+                self.sample_background(state, &declared, &factors, &model, &missing).await
             };
             let reason = match frozen {
                 Ok(frozen) => {
@@ -88,8 +88,8 @@ impl InferenceLogInner {
                     let pause = self.config.interval;
                     let mut pauses =
                         before.map_or_else(|| Backoff::new(pause, pause * PAUSE_MAX), |before| before.pauses);
-                    let again_at = Instant::now() + pauses.next_wait();
-                    tried.insert(model.id, FailedSample { what, again_at, pauses });
+                    let retry_at = Instant::now() + pauses.next_wait();
+                    tried.insert(model.id, FailedSample { what, retry_at, pauses });
                     Some(reason.to_string())
                 }
             };
@@ -104,7 +104,7 @@ impl InferenceLogInner {
     }
 
     /// Draws one sample for all these versions.
-    async fn freeze(
+    async fn sample_background(
         &self,
         state: &State,
         declared: &Resource,

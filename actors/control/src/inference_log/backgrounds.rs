@@ -36,7 +36,7 @@ use crate::resources::document::spec_of;
 /// name.
 pub(super) const BACKGROUNDS: &str = "_backgrounds";
 /// Pause before a file that no peer had is requested again.
-const TRY_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Pause of a node that is still catching up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -166,11 +166,11 @@ impl InferenceLogInner {
                 }
             }
             named = referenced;
-            let is_complete = self.give_bases(&state, &inference, &mut known).await;
+            let is_complete = self.publish_setups(&state, &inference, &mut known).await;
             let changed = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
                 changed = changed => if changed.is_err() { return },
-                () = tokio::time::sleep(TRY_AGAIN), if !is_complete => {}
+                () = tokio::time::sleep(RETRY_DELAY), if !is_complete => {}
             }
         }
     }
@@ -183,7 +183,12 @@ impl InferenceLogInner {
     }
 
     /// Returns false if background data that the Raft log refers to is missing.
-    async fn give_bases(&self, state: &State, inference: &Inference, known: &mut BackgroundCache) -> bool {
+    async fn publish_setups(
+        &self,
+        state: &State,
+        inference: &Inference,
+        known: &mut BackgroundCache,
+    ) -> bool {
         let captures: BTreeMap<&str, LogIndex> =
             all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
         let mut bases = HashMap::new();
@@ -198,15 +203,20 @@ impl InferenceLogInner {
                     continue;
                 };
                 let cache_key = (frozen.sha256.clone(), declared.revision, capture);
-                let basis = match known.remove(&id).filter(|(before, _)| *before == cache_key) {
-                    Some((_, basis)) => Ok(basis),
-                    None => self.basis(state, &factors, &model, version, &frozen).await,
+                let explanation_setup = match known.remove(&id).filter(|(before, _)| *before == cache_key) {
+                    Some((_, explanation_setup)) => Ok(explanation_setup),
+                    None => self.explanation_setup(state, &factors, &model, version, &frozen).await,
                 };
-                match &basis {
-                    Ok(basis) => drop(still_known.insert(id, (cache_key, Arc::clone(basis)))),
+                match &explanation_setup {
+                    Ok(explanation_setup) => {
+                        drop(still_known.insert(id, (cache_key, Arc::clone(explanation_setup))))
+                    }
                     Err(_) => is_complete = false,
                 }
-                bases.insert(id, basis.map_err(|reason| format!("version {}: {reason}", version.label)));
+                bases.insert(
+                    id,
+                    explanation_setup.map_err(|reason| format!("version {}: {reason}", version.label)),
+                );
             }
         }
         *known = still_known;
@@ -214,7 +224,7 @@ impl InferenceLogInner {
         is_complete
     }
 
-    async fn basis(
+    async fn explanation_setup(
         &self,
         state: &State,
         factors: &Factors,

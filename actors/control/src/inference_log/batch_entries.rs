@@ -25,7 +25,7 @@ use starling_tensors::bytes_elements;
 
 use super::Capture;
 use super::entry::{Hasher, Redactor, unix_micros};
-use super::input_gaps::InputGaps;
+use super::input_gaps::MissingValues;
 use super::resolved_rules::ResolvedRules;
 
 /// A file is finished at this size. The process that writes the tables holds a whole file in memory.
@@ -126,10 +126,10 @@ impl BatchLog {
         let arrived_unix_us = unix_micros(SystemTime::now());
         let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
         let declared = |name: &str| Some(self.resolved.inputs.get(name)?.data_type);
-        let (gaps, inputs) = InputGaps::new(rows.inputs, declared);
+        let (gaps, inputs) = MissingValues::new(rows.inputs, declared);
         let mut inputs = redactor.all(inputs, &self.resolved.inputs, true);
         gaps.mark(&mut inputs);
-        let gaps = InputGaps::take_from(&mut rows.outputs);
+        let gaps = MissingValues::take_from(&mut rows.outputs);
         let mut outputs = redactor.all(rows.outputs, &self.resolved.outputs, true);
         gaps.mark(&mut outputs);
         let [inputs, outputs, kept] = [inputs, outputs, self.kept(rows.kept)]
@@ -191,8 +191,8 @@ impl BatchLog {
     fn kept(&self, tensors: NamedTensors<'_>) -> Vec<Tensor> {
         let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
         let logged = tensors.into_iter().filter_map(|(name, tensor)| {
-            let form = self.resolved.other_form(name, tensor.data_type()?, &[1]);
-            redactor.tensor(name, tensor, form)
+            let row_spec = self.resolved.other_field_format(name, tensor.data_type()?, &[1]);
+            redactor.tensor(name, tensor, row_spec)
         });
         logged.collect()
     }
@@ -200,22 +200,22 @@ impl BatchLog {
 
 struct SplitTensor {
     /// Name, type and shape of a single row.
-    form: Tensor,
+    row_spec: Tensor,
     rows: Vec<Bytes>,
     /// Positions of the missing values among the elements of all rows.
     missing: Vec<u64>,
 }
 
 impl SplitTensor {
-    fn new(mut form: Tensor, rows: usize) -> Self {
-        let raw = std::mem::take(&mut form.raw);
-        let missing = std::mem::take(&mut form.missing);
+    fn new(mut row_spec: Tensor, rows: usize) -> Self {
+        let raw = std::mem::take(&mut row_spec.raw);
+        let missing = std::mem::take(&mut row_spec.missing);
         // The prediction for a single row may have no row axis.
-        match form.shape.first_mut() {
+        match row_spec.shape.first_mut() {
             Some(first) if rows > 1 => *first = 1,
-            _ => return Self { form, rows: vec![raw], missing },
+            _ => return Self { row_spec, rows: vec![raw], missing },
         }
-        let lengths: Vec<usize> = if form.datatype == "BYTES" {
+        let lengths: Vec<usize> = if row_spec.datatype == "BYTES" {
             let elements: Vec<usize> =
                 bytes_elements::split(&raw).map(|text| size_of::<u32>() + text.len()).collect();
             elements.chunks((elements.len() / rows).max(1)).map(|row| row.iter().sum()).collect()
@@ -223,15 +223,15 @@ impl SplitTensor {
             vec![raw.len() / rows; rows]
         };
         let mut rest = raw;
-        Self { form, rows: lengths.into_iter().map(|length| rest.split_to(length)).collect(), missing }
+        Self { row_spec, rows: lengths.into_iter().map(|length| rest.split_to(length)).collect(), missing }
     }
 
     fn row(&self, row: usize) -> Option<Tensor> {
-        let width: u64 = self.form.shape.iter().product();
+        let width: u64 = self.row_spec.shape.iter().product();
         let first = row as u64 * width;
         let from_first = &self.missing[self.missing.partition_point(|position| *position < first)..];
         let missing =
             from_first.iter().map(|position| position - first).take_while(|it| *it < width).collect();
-        Some(Tensor { raw: self.rows.get(row)?.clone(), missing, ..self.form.clone() })
+        Some(Tensor { raw: self.rows.get(row)?.clone(), missing, ..self.row_spec.clone() })
     }
 }

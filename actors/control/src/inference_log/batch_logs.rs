@@ -44,7 +44,8 @@ impl InferenceLogInner {
             let seen = applied.borrow_and_update().clone();
             let record = Arc::clone(&self);
             let state = Arc::clone(&seen.state);
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || record.judge_batches(&seen)).await {
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || record.classify_batches(&seen)).await
+            {
                 tracing::warn!(%error, "the predictions of a batch job cannot be marked for the inference log");
             }
             if applied.wait_for(|applied| !applied.state.resources.is_same(&state.resources)).await.is_err() {
@@ -61,7 +62,7 @@ impl InferenceLogInner {
             let _ = self.consensus.linearize(CATCH_UP_TIMEOUT).await;
         }
         let mut accepted = Vec::new();
-        for (attempt, outcome) in self.judge_batches(&self.consensus.applied())? {
+        for (attempt, outcome) in self.classify_batches(&self.consensus.applied())? {
             let files =
                 if outcome == AttemptOutcome::Log { journal::segments_in(&attempt)? } else { Vec::new() };
             if outcome != AttemptOutcome::Wait && files.is_empty() {
@@ -75,21 +76,24 @@ impl InferenceLogInner {
 
     /// All files whose predictions may be in no table: those of the journal, and those that wait for their runs.
     pub(super) fn unwritten(&self) -> io::Result<Vec<PathBuf>> {
-        let mut files = self.journal.left()?;
+        let mut files = self.journal.pending_files()?;
         for attempt in self.attempts()? {
-            files.extend(journal::left_in(&attempt)?);
+            files.extend(journal::pending_files_in(&attempt)?);
         }
         Ok(files)
     }
 
-    fn judge_batches(&self, applied: &AppliedState) -> io::Result<Vec<(PathBuf, AttemptOutcome)>> {
+    fn classify_batches(&self, applied: &AppliedState) -> io::Result<Vec<(PathBuf, AttemptOutcome)>> {
         let mut judged = Vec::new();
         for attempt in self.attempts()? {
             let mark = attempt.join(ACCEPTED);
             let name = attempt.file_name().unwrap_or_default().to_string_lossy();
             let is_marked = mark.exists();
-            let outcome =
-                if is_marked { AttemptOutcome::Log } else { (self.config.batch_judge)(applied, &name) };
+            let outcome = if is_marked {
+                AttemptOutcome::Log
+            } else {
+                (self.config.attempt_outcome_of)(applied, &name)
+            };
             if outcome == AttemptOutcome::Log && !is_marked {
                 match File::create(mark).and_then(|_| File::open(&attempt)?.sync_all()) {
                     // Another task has logged the files in the meantime.

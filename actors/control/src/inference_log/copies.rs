@@ -38,11 +38,11 @@ const EMPTY: &str = "_empty";
 /// the same rows.
 const EMPTY_KEPT: Duration = Duration::from_hours(24);
 /// A copy that was taken for a handover is kept for this long, until the Raft log says that its node is leaving.
-const CUSTODY: Duration = Duration::from_mins(10);
+const HANDOVER_COPY_TTL: Duration = Duration::from_mins(10);
 
 /// The result of bringing the copies up to date.
 #[derive(Default)]
-pub(super) struct Copied {
+pub(super) struct CopyReport {
     pub locations: Vec<String>,
     /// The number of predictions that the other nodes could not log.
     pub missing: u64,
@@ -52,7 +52,7 @@ pub(super) struct Copied {
     pub deleted_before: u64,
 }
 
-impl Copied {
+impl CopyReport {
     /// The paths of a table on all nodes.
     pub(super) fn tables(&self, name: &str) -> Vec<String> {
         self.locations.iter().map(|location| table(location, name)).collect()
@@ -61,7 +61,7 @@ impl Copied {
 
 impl InferenceLogInner {
     /// Brings the chosen tables of all copies up to date.
-    pub(super) async fn copy_others(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
+    pub(super) async fn copy_others(&self, choice: &TableChoice, notes: &mut Vec<String>) -> CopyReport {
         let (reachable, silent) = self.others();
         notes.extend(silent.values().map(|problem| format!("{problem}: its newest rows are missing")));
         let copy = |node: NodeId| async move { (node, self.update_copy(node, choice).await) };
@@ -72,8 +72,10 @@ impl InferenceLogInner {
         let _transferring = self.transferring.lock().await;
         let copying = self.copying.lock().await;
         results.extend(join_all(ordinary.into_iter().map(copy)).await);
-        let mut copied =
-            Copied { deleted_before: self.deleted_copies.load(Ordering::SeqCst), ..Copied::default() };
+        let mut copied = CopyReport {
+            deleted_before: self.deleted_copies.load(Ordering::SeqCst),
+            ..CopyReport::default()
+        };
         drop(copying);
         let mut offers = BTreeMap::new();
         for (node, listing) in results {
@@ -105,7 +107,7 @@ impl InferenceLogInner {
             notes.push(format!("the rows of other nodes are missing: {error}"));
             Vec::new()
         });
-        Copied { locations: copies.iter().map(|copy| copy.display().to_string()).collect(), ..copied }
+        CopyReport { locations: copies.iter().map(|copy| copy.display().to_string()).collect(), ..copied }
     }
 
     /// Updates the chosen tables in the copy of a node from that node. For an ordinary node, the caller must hold
@@ -323,7 +325,7 @@ impl InferenceLogInner {
         let health = self.peers.health().borrow().clone();
         let (reachable, _) = self.others();
         let mut custody = self.custody.lock();
-        custody.retain(|_, since| since.elapsed() < CUSTODY);
+        custody.retain(|_, since| since.elapsed() < HANDOVER_COPY_TTL);
         let is_kept = |node: &NodeId| {
             !reachable.contains(node)
                 || custody.contains_key(node)

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use starling_raft::artifacts::{DiskFull, check_space, reserve_of};
 
-use super::copies::Copied;
+use super::copies::CopyReport;
 use super::node_log::InferenceLogInner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ impl InferenceLogInner {
 
     /// Returns a warning if copies were deleted during a query. Call it after the tables were read, because a deleted
     /// copy reads as an empty one.
-    pub(super) fn note_on_deleted_copies(&self, copied: &Copied) -> Option<String> {
+    pub(super) fn note_on_deleted_copies(&self, copied: &CopyReport) -> Option<String> {
         (self.deleted_copies.load(Ordering::SeqCst) != copied.deleted_before).then(|| {
             "rows of other nodes may be missing, because their copies were deleted meanwhile, for lack of disk space or by `forget`; try again, or ask another node".to_owned()
         })

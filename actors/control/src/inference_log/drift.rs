@@ -105,7 +105,7 @@ pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, task
     let checks = Arc::new(DriftResults::default());
     let reported = Arc::clone(&checks);
     reports.add_section(move |report| report.drifts = reported.to_wire());
-    tasks.supervise("drift", move || keep_looking(Arc::clone(&record), Arc::clone(&checks)));
+    tasks.supervise("drift", move || run_drift_checks(Arc::clone(&record), Arc::clone(&checks)));
 }
 
 impl Monitored for Capture {
@@ -162,7 +162,7 @@ fn from_predictions(about: ObjectRef, drift: &Drift) -> Option<Reading> {
 }
 
 /// Runs forever.
-async fn keep_looking(record: Arc<InferenceLogInner>, checks: Arc<DriftResults>) {
+async fn run_drift_checks(record: Arc<InferenceLogInner>, checks: Arc<DriftResults>) {
     loop {
         tokio::time::sleep(record.config.interval).await;
         let state = Arc::clone(&record.consensus.applied().state);

@@ -33,10 +33,10 @@ use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
 
-use super::input_gaps::{self, InputGaps};
+use super::input_gaps::{self, MissingValues};
 use super::list_rows;
 use super::names::{self, NameSet};
-use super::resolved_rules::{LoggedForm, LoggedForms, ResolvedRules, RulesCache};
+use super::resolved_rules::{LoggedFormat, LoggedFormats, ResolvedRules, RulesCache};
 
 const HASH_BYTES: usize = 16;
 
@@ -72,7 +72,7 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher, cache: &mut RulesCache) -> 
     let first = tensors.first().and_then(|(_, tensor)| tensor.shape.first().copied());
     let rows = if redactor.rules.has_rows { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
     let mut logged_outputs = redactor.all(tensors, &redactor.rules.outputs, false);
-    InputGaps::from_outputs(&response).mark(&mut logged_outputs);
+    MissingValues::from_outputs(&response).mark(&mut logged_outputs);
     Shadow {
         model: shadow.key.model.to_string(),
         decision: decision.to_string(),
@@ -117,7 +117,7 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     let mut logged = Prediction { inputs, outputs, kept, ..without_values(&captured, rows, &redactor) };
     if let Some((list, rules)) = captured.list.as_ref().zip(schema.ranking.as_ref()) {
         list_rows::add_items(&mut logged, list, &rules.items, &redactor);
-        list_rows::spread(&mut logged, list, &captured.version);
+        list_rows::broadcast_rows(&mut logged, list, &captured.version);
     }
     logged
 }
@@ -180,11 +180,11 @@ impl Redactor<'_> {
         let signature = &version.version.signature;
         let respelled = schema.respelled(request, &version.version);
         let listed = to_listed_form(&respelled, signature, schema.matrices_for(&version.version));
-        let listed = absent_keys::as_noted(&notes.absent_as, &listed);
+        let listed = absent_keys::with_logged_substitutes(&notes.absent_as, &listed);
         let is_own = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
         let own_type = |name: &str| Some(self.rules.inputs.get(name)?.data_type);
         let (mut gaps, mut all) =
-            InputGaps::new(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
+            MissingValues::new(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
         if let Some(response) = response {
             input_gaps::decode(&mut all, &listed, response, &notes.feast_times);
             gaps.resolve_cells(&mut all, notes);
@@ -220,7 +220,7 @@ impl Redactor<'_> {
         gaps.mark(&mut logged_inputs);
         let mut logged_outputs = self.all(answered, &self.rules.outputs, false);
         if let Some(response) = response {
-            InputGaps::from_outputs(response).mark(&mut logged_outputs);
+            MissingValues::from_outputs(response).mark(&mut logged_outputs);
         }
         let is_extra =
             |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
@@ -261,13 +261,13 @@ impl Redactor<'_> {
     pub(super) fn all<'a>(
         &self,
         tensors: impl IntoIterator<Item = (&'a str, MessageTensor<'a>)>,
-        forms: &LoggedForms,
+        forms: &LoggedFormats,
         is_accepted: bool,
     ) -> Vec<WireTensor> {
         let logged = tensors.into_iter().filter_map(|(name, tensor)| {
             let form = *forms.get(name)?;
             let data_type = if is_accepted { tensor.data_type()? } else { form.data_type };
-            self.tensor(name, tensor, LoggedForm { data_type, ..form })
+            self.tensor(name, tensor, LoggedFormat { data_type, ..form })
         });
         logged.collect()
     }
@@ -286,7 +286,7 @@ impl Redactor<'_> {
         (rows, has_lists): (u32, bool),
     ) -> Option<WireTensor> {
         let field = schema.field(name)?;
-        let form = self.rules.other_form(name, field.data_type?, &field.shape);
+        let form = self.rules.other_field_format(name, field.data_type?, &field.shape);
         form.fits(tensor.shape, rows, has_lists).then(|| self.tensor(name, tensor, form))?
     }
 
@@ -344,9 +344,9 @@ impl Redactor<'_> {
         &self,
         name: &str,
         tensor: MessageTensor<'_>,
-        form: LoggedForm,
+        form: LoggedFormat,
     ) -> Option<WireTensor> {
-        let LoggedForm { data_type, depth, is_dropped, is_hashed } = form;
+        let LoggedFormat { data_type, depth, is_dropped, is_hashed } = form;
         let mut datatype = tensor.data_type()?;
         let mut raw = tensor.raw?;
         if is_dropped || datatype != data_type {

@@ -15,7 +15,7 @@ const ROWS_AT_ONCE: usize = 10_000;
 const ALTERNATIVES_MAX: usize = 128;
 
 /// Conditions that find all answered requests that share an id with one of these requests.
-pub(super) fn namesakes(found: &MatchedDecisions) -> Vec<String> {
+pub(super) fn same_id_conditions(found: &MatchedDecisions) -> Vec<String> {
     let ids: BTreeSet<&str> = found.requests.values().filter_map(id_for_labels).collect();
     let ids = Vec::from_iter(ids);
     let condition = |ids: &[&str]| Some(format!("outcome = 'OK' AND {}", is_one_of("request_id", ids)?));
@@ -27,10 +27,14 @@ fn id_for_labels(request: &MatchedRequest) -> Option<&str> {
     request.request_id.as_deref().filter(|id| id.len() <= REQUEST_ID_BYTES_MAX)
 }
 
-/// `namesakes` are the results of the conditions of [`namesakes`].
-pub(super) fn erasures(model: &str, found: &MatchedDecisions, namesakes: &MatchedDecisions) -> Vec<Erasure> {
+/// `same_id_conditions` are the results of the conditions of [`same_id_conditions`].
+pub(super) fn erasures(
+    model: &str,
+    found: &MatchedDecisions,
+    same_id_conditions: &MatchedDecisions,
+) -> Vec<Erasure> {
     let mut by_id: BTreeMap<&str, BTreeSet<(i64, &str)>> = BTreeMap::new();
-    for (decision, request) in &namesakes.requests {
+    for (decision, request) in &same_id_conditions.requests {
         by_id.entry(id_for_labels(request).unwrap_or_default()).or_default().insert((request.time, decision));
     }
     let mut rows = Vec::new();

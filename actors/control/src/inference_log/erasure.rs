@@ -81,27 +81,31 @@ impl InferenceLog {
         let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(reachable).collect());
         let mut members = [non_voting, ordinary].concat();
         let mut copies = record.kept_copies_on(&members).await;
-        let mut found = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
+        let mut find_matches = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
         // A misspelt name must not look as if the rows were deleted.
-        if !found.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
+        if !find_matches.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
             return Err(InferenceLogError::Mistake(format!("no model '{model}' is known or was recorded")));
         }
         // Another node may have the column. Otherwise only the other stores are searched, and only for the ids that the
         // log lacks: the rest of the condition cannot be evaluated, and `typo IS NULL` would match every row.
-        let missing = if problems.is_empty() { found.missing.first().cloned() } else { None };
-        let is_understood = found.requests.is_empty()
-            && found.missing.iter().all(|missing| found.ids.iter().any(|(column, _)| column == missing));
+        let missing = if problems.is_empty() { find_matches.missing.first().cloned() } else { None };
+        let is_understood = find_matches.requests.is_empty()
+            && find_matches
+                .missing
+                .iter()
+                .all(|missing| find_matches.ids.iter().any(|(column, _)| column == missing));
         if missing.is_some() {
-            found.requests.clear();
-            found.ids.retain(|(column, _)| found.missing.contains(column));
+            find_matches.requests.clear();
+            find_matches.ids.retain(|(column, _)| find_matches.missing.contains(column));
         }
-        let mut namesakes = MatchedDecisions::default();
-        for condition in erased_rows::namesakes(&found) {
-            namesakes.add(record.find_everywhere(&mut members, model, &condition, &mut problems).await?);
+        let mut same_id_conditions = MatchedDecisions::default();
+        for condition in erased_rows::same_id_conditions(&find_matches) {
+            same_id_conditions
+                .add(record.find_everywhere(&mut members, model, &condition, &mut problems).await?);
         }
         let mut counts = ErasedCounts::from(Store::ALL.map(|store| (store, 0)));
         let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
-        let erasures = Vec::from_iter(erased_rows::erasures(model, &found, &namesakes));
+        let erasures = Vec::from_iter(erased_rows::erasures(model, &find_matches, &same_id_conditions));
         for erasure in &erasures {
             for node in &everyone {
                 if members.contains(node) {
@@ -155,7 +159,7 @@ impl InferenceLog {
             }
         }
         // Nodes count only their own tables, because several may have a copy of a removed node's.
-        let matched = found.requests.values().map(|request| request.count.max(1));
+        let matched = find_matches.requests.values().map(|request| request.count.max(1));
         let erased = counts.entry(Store::Predictions).or_default();
         *erased = matched.sum::<u64>().max(*erased);
         match record.forget_in_new_backgrounds(model, &condition).await {
@@ -210,18 +214,18 @@ impl InferenceLogInner {
         let search = |node: NodeId| async move { (node, self.find_on(node, model, condition).await) };
         let mut results = join_all(non_voting.into_iter().map(search)).await;
         results.extend(join_all(ordinary.into_iter().map(search)).await);
-        let mut found = MatchedDecisions::default();
+        let mut find_matches = MatchedDecisions::default();
         for (node, searched) in results {
             match searched {
                 Ok(node_matches) => {
-                    found.add(node_matches);
+                    find_matches.add(node_matches);
                     nodes.push(node);
                 }
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
                 Err(error) => drop(problems.insert(node, format!("node {node} cannot be searched: {error}"))),
             }
         }
-        Ok(found)
+        Ok(find_matches)
     }
 
     async fn find_on(
@@ -336,10 +340,10 @@ impl InferenceLogInner {
             self.copies()?.into_iter().map(|copy| copy.display().to_string()).chain([self.location()]);
         let tables = locations.map(|location| table(&location, model)).collect();
         let which = self.which(condition);
-        let mut found = self.found(model, tables, Vec::new(), &which).await?;
+        let mut find_matches = self.find_matches(model, tables, Vec::new(), &which).await?;
         for segment in self.unwritten()? {
-            match self.found(model, Vec::new(), vec![segment], &which).await {
-                Ok(in_segment) => found.add(in_segment),
+            match self.find_matches(model, Vec::new(), vec![segment], &which).await {
+                Ok(in_segment) => find_matches.add(in_segment),
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
                 // `forget` meets the same journal file, and reports the error.
                 Err(error) => {
@@ -347,10 +351,10 @@ impl InferenceLogInner {
                 }
             }
         }
-        Ok(found)
+        Ok(find_matches)
     }
 
-    async fn found(
+    async fn find_matches(
         &self,
         model: &str,
         tables: Vec<String>,
@@ -362,8 +366,8 @@ impl InferenceLogInner {
         let name = model.to_owned();
         let which = which.clone();
         work(&LogWork::Find { name, tables, pieces: segments, which, out: out.clone() }).await?;
-        let found = serde_json::from_slice(&tokio::fs::read(out).await?);
-        found.map_err(|error| InferenceLogError::Failed(error.to_string()))
+        let find_matches = serde_json::from_slice(&tokio::fs::read(out).await?);
+        find_matches.map_err(|error| InferenceLogError::Failed(error.to_string()))
     }
 
     /// Deletes rows from everything that this node has under a name. Goes on after a failure, and returns the

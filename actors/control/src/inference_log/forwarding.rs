@@ -16,7 +16,7 @@ use super::peers::CHUNK_BYTES;
 use super::transfer::client;
 use crate::peer_health::{custodian, while_healthy};
 
-const STORED_WITHIN: Duration = Duration::from_mins(5);
+const STORE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Size limit of a forwarded file. A journal file is finished at 64 MiB, and the queue may add as much again.
 const SEGMENT_BYTES_MAX: u64 = 512 << 20;
 
@@ -49,14 +49,14 @@ impl InferenceLogInner {
             InferenceLogError::Failed(format!("node {to} has not stored the rows: {reason}"))
         };
         let mut client = client(&self.peers, to).map_err(failed)?;
-        let call = tokio::time::timeout(STORED_WITHIN, client.store_segment(futures::stream::iter(parts)));
+        let call = tokio::time::timeout(STORE_TIMEOUT, client.store_segment(futures::stream::iter(parts)));
         match while_healthy(&self.peers, to, Box::pin(call)).await.map_err(failed)? {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) if status.code() == Code::InvalidArgument => {
                 Err(InferenceLogError::Mistake(status.message().to_owned()))
             }
             Ok(Err(status)) => Err(failed(status.message().to_owned())),
-            Err(_) => Err(failed(format!("no answer within {STORED_WITHIN:?}"))),
+            Err(_) => Err(failed(format!("no answer within {STORE_TIMEOUT:?}"))),
         }
     }
 

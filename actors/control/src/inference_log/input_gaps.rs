@@ -17,13 +17,13 @@ use starling_tensors::missing::{
 use starling_tensors::packed::{PACKED_PARAMETER, Packing};
 
 /// The positions of the missing values, by the name of their input or output.
-pub(super) struct InputGaps<'a> {
+pub(super) struct MissingValues<'a> {
     positions: HashMap<&'a str, Vec<usize>>,
     /// For packed lists, the length of each row; -1 for a missing value.
     lengths: HashMap<&'a str, Vec<i64>>,
 }
 
-impl<'a> InputGaps<'a> {
+impl<'a> MissingValues<'a> {
     /// Also returns all inputs, in the order of the request. A missing value is a zero or an empty string in
     /// them.
     pub(super) fn new(

@@ -32,15 +32,15 @@ use starling_serving::register_metrics::RegisterMetrics;
 /// Maximum number of bytes of requests and responses that may wait in the queue.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
 /// After the first entry, the thread waits this long for more.
-const GATHER: Duration = Duration::from_millis(10);
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// Written data survives a crash of the process at once, and a power loss after this time.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 /// A file of this size is finished, and the next one begins.
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of bytes that may wait on disk while the tables cannot be written.
 const JOURNAL_BYTES_MAX: u64 = 8 << 30;
-/// The window of [`Journal::dropped_of_late`].
-const OF_LATE: Duration = Duration::from_mins(5);
+/// The window of [`Journal::recent_drops`].
+const RECENT_DROPS_WINDOW: Duration = Duration::from_mins(5);
 /// Suffix of the file that is being written.
 const OPEN: &str = ".open";
 /// Extension of a file that cannot be written to any table.
@@ -54,7 +54,7 @@ const REASONS: [&str; 5] = ["closed", "queue_full", "too_large", "disk", "put_as
 /// Stores predictions on disk before they are written to the tables.
 pub(super) struct Journal {
     waiting: Mutex<Waiting>,
-    something_came: Condvar,
+    entry_queued: Condvar,
     folder: PathBuf,
     hasher: Mutex<Hasher>,
     /// Whether all nodes can read joined predictions.
@@ -125,7 +125,7 @@ impl Journal {
         }
         let journal = Arc::new(Self {
             waiting: Mutex::default(),
-            something_came: Condvar::new(),
+            entry_queued: Condvar::new(),
             folder,
             hasher: Mutex::new(hasher),
             may_join: AtomicBool::new(false),
@@ -177,7 +177,7 @@ impl Journal {
                 let wakes = waiting.entries.len() == 1 || waiting.is_urgent;
                 drop(waiting);
                 if wakes {
-                    self.something_came.notify_one();
+                    self.entry_queued.notify_one();
                 }
                 return;
             }
@@ -206,7 +206,7 @@ impl Journal {
             }
             waiting.seal.push(Seal { adopted, done });
         }
-        self.something_came.notify_one();
+        self.entry_queued.notify_one();
         is_done.await.map_err(|_| closed())?
     }
 
@@ -216,8 +216,8 @@ impl Journal {
     }
 
     /// Finished files whose predictions may be in no table, those that were quarantined included.
-    pub(super) fn left(&self) -> io::Result<Vec<PathBuf>> {
-        left_in(&self.folder)
+    pub(super) fn pending_files(&self) -> io::Result<Vec<PathBuf>> {
+        pending_files_in(&self.folder)
     }
 
     /// Quarantines a file that cannot be written to the tables, so that later files are not blocked. The file
@@ -245,16 +245,20 @@ impl Journal {
 
     /// Number of predictions that went missing in the last minutes. Must be called from time to time to be
     /// exact.
-    pub(super) fn dropped_of_late(&self) -> u64 {
+    pub(super) fn recent_drops(&self) -> u64 {
         let now = Instant::now();
         let dropped = self.dropped();
         let mut marks = self.marks.lock();
-        while marks.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > OF_LATE) {
+        while marks.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > RECENT_DROPS_WINDOW) {
             marks.pop_front();
         }
         marks.push_back((now, dropped));
         // Before the first call, nothing was missing.
-        let before = if now.saturating_duration_since(self.started) > OF_LATE { marks.front() } else { None };
+        let before = if now.saturating_duration_since(self.started) > RECENT_DROPS_WINDOW {
+            marks.front()
+        } else {
+            None
+        };
         dropped - before.map_or(0, |(_, dropped)| *dropped)
     }
 
@@ -264,14 +268,14 @@ impl Journal {
             waiting.entries.is_empty() && waiting.seal.is_empty() && !waiting.is_closed
         };
         let mut waiting = self.waiting.lock();
-        self.something_came.wait_while_for(&mut waiting, is_idle, SYNC_EVERY);
+        self.entry_queued.wait_while_for(&mut waiting, is_idle, SYNC_EVERY);
         let may_gather = |waiting: &mut Waiting| {
             !waiting.entries.is_empty() && !waiting.is_urgent && waiting.seal.is_empty() && !waiting.is_closed
         };
-        self.something_came.wait_while_for(&mut waiting, may_gather, GATHER);
+        self.entry_queued.wait_while_for(&mut waiting, may_gather, BATCH_DELAY);
         waiting.has_ended = waiting.is_closed && waiting.entries.is_empty() && waiting.seal.is_empty();
-        let left = Waiting { is_closed: waiting.is_closed, ..Waiting::default() };
-        (!waiting.has_ended).then(|| std::mem::replace(&mut *waiting, left))
+        let pending_files = Waiting { is_closed: waiting.is_closed, ..Waiting::default() };
+        (!waiting.has_ended).then(|| std::mem::replace(&mut *waiting, pending_files))
     }
 }
 
@@ -493,7 +497,7 @@ pub(super) fn segments_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The finished files in a folder, and those that were quarantined.
-pub(super) fn left_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn pending_files_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = segments_in(folder)?;
     for file in fs::read_dir(folder)? {
         let path = file?.path();
@@ -528,7 +532,7 @@ pub fn erase(segment: &Path, mut is_match: impl FnMut(&Entry) -> bool) -> io::Re
         entries.retain(|entry| !is_match(entry));
         gone += (before - entries.len()) as u64;
         match entries.len() {
-            left if left == before && left > 0 => frames::push(&mut kept, record),
+            pending_files if pending_files == before && pending_files > 0 => frames::push(&mut kept, record),
             _ => entries.iter().for_each(|entry| frames::push(&mut kept, &entry.encode_to_vec())),
         }
     }
@@ -596,9 +600,9 @@ mod tests {
         content.extend_from_slice(b"torn");
         fs::write(&segment, content).unwrap();
         assert_eq!(erase(&segment, |entry| *entry == of("A")).unwrap(), 2);
-        let left = Bytes::from(fs::read(&segment).unwrap());
-        assert_eq!(read(&left).collect::<Vec<_>>(), [of("B")]);
-        assert_eq!(left.len(), frames::HEAD_BYTES + of("B").encoded_len());
+        let pending_files = Bytes::from(fs::read(&segment).unwrap());
+        assert_eq!(read(&pending_files).collect::<Vec<_>>(), [of("B")]);
+        assert_eq!(pending_files.len(), frames::HEAD_BYTES + of("B").encoded_len());
         assert_eq!(erase(&segment, |_| true).unwrap(), 1);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }

@@ -128,18 +128,19 @@ impl Models<'_> {
         let Some((id, model)) = id.and_then(|id| self.names.get_key_value(&id)) else {
             return match &label.request {
                 RequestRef::Decision(_) => foreign_decision(),
-                RequestRef::RequestId { .. } => {
-                    Receipt::because(Disposition::Unknown, "'model' names no model that you may ask about")
-                }
+                RequestRef::RequestId { .. } => Receipt::with_reason(
+                    Disposition::Unknown,
+                    "'model' names no model that you may ask about",
+                ),
             };
         };
         if !self.has_labels() {
             let reason =
                 "labels for a row or a request id, and `label_only`, need all nodes to run this release";
-            return Receipt::because(Disposition::Invalid, reason);
+            return Receipt::with_reason(Disposition::Invalid, reason);
         }
         if label.item.is_some() && Ranking::from_model(self.state, model).is_none() {
-            return Receipt::because(
+            return Receipt::with_reason(
                 Disposition::Invalid,
                 format!("model '{model}' has no `rank`, so it has no items; name the 'row' instead"),
             );
@@ -148,10 +149,10 @@ impl Models<'_> {
             let reason = format!(
                 "model '{model}' has no inference log to store labels in; `capture: {{}}` in its spec turns it on"
             );
-            return Receipt::because(Disposition::Invalid, reason);
+            return Receipt::with_reason(Disposition::Invalid, reason);
         }
         if decision.is_some_and(|decision| self.inference_logger.rules_for(decision).is_none()) {
-            return Receipt::because(
+            return Receipt::with_reason(
                 Disposition::NotInExperiment,
                 "the prediction is not in the logged sample",
             );
@@ -194,7 +195,7 @@ impl Models<'_> {
 }
 
 fn foreign_decision() -> Receipt {
-    Receipt::because(Disposition::Unknown, "it is no decision about a model that you may ask about")
+    Receipt::with_reason(Disposition::Unknown, "it is no decision about a model that you may ask about")
 }
 
 fn value_and_label(reward_input: &RewardInput) -> (Option<f64>, String) {

@@ -41,14 +41,14 @@ pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, field: &str,
 }
 
 /// Gives every tensor one row for each candidate. Tensors that apply to the entire request are repeated.
-pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &RoutedVersion) {
+pub(super) fn broadcast_rows(logged: &mut Prediction, list: &ServedList, version: &RoutedVersion) {
     let signature = &version.version.signature;
     let rows = list.order.len() as u64;
-    fn among<'a>(specs: &'a [TensorSpec], name: &str) -> Option<&'a [i64]> {
+    fn find_shape<'a>(specs: &'a [TensorSpec], name: &str) -> Option<&'a [i64]> {
         specs.iter().find(|spec| spec.name == name).map(|spec| &spec.shape[..])
     }
     let of_input =
-        |name: &str| among(&signature.inputs, name).or_else(|| Some(version.schema.input_type(name)?.1));
+        |name: &str| find_shape(&signature.inputs, name).or_else(|| Some(version.schema.input_type(name)?.1));
     let mut remaining = REPEATED_BYTES_MAX;
     let omissions = &mut logged.omissions;
     let mut stays = |tensor: &mut Tensor, declared: Option<&[i64]>| {
@@ -68,7 +68,7 @@ pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &Route
     // The many columns of a table need no search.
     let has_rows = |tensor: &Tensor| signature.batchable && tensor.shape.first() == Some(&rows);
     logged.inputs.retain_mut(|it| has_rows(it) || stays(it, of_input(&it.name)));
-    logged.outputs.retain_mut(|it| has_rows(it) || stays(it, among(&signature.outputs, &it.name)));
+    logged.outputs.retain_mut(|it| has_rows(it) || stays(it, find_shape(&signature.outputs, &it.name)));
     // Such a vector is among the inputs, and its elements belong to no item.
     logged
         .kept

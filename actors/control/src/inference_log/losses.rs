@@ -54,17 +54,17 @@ impl InferenceLogInner {
     pub(super) fn note_on_losses(&self, models: &[&str], period: &Period) -> Option<String> {
         let state = self.consensus.applied().state;
         let journal_ttl = self.config.interval * 2 + NOTICED_WITHIN;
-        let gap = |loss: &Loss| {
+        let lost_rows_since = |loss: &Loss| {
             if self.config.location.is_some() || loss.is_non_voting {
-                gap_of_journal(loss, journal_ttl)
+                lost_journal_rows(loss, journal_ttl)
             } else {
                 let restored = predecessors::writer_of(&state, loss.index)
                     .and_then(|cluster| self.stamps_of(id_in_later_clusters(cluster.uuid(), loss.node_id)));
                 let stamps = restored.or_else(|| self.stamps_of(loss.node_id)).unwrap_or_default();
-                gap_of_tables(loss, models.iter().map(|model| stamps.get(model)).min())
+                lost_table_rows(loss, models.iter().map(|model| stamps.get(model)).min())
             }
         };
-        let gaps = Vec::from_iter(state.members.handovers.losses().map(gap));
+        let gaps = Vec::from_iter(state.members.handovers.losses().map(lost_rows_since));
         let now = Timestamp::now().as_microsecond();
         let read = |model: &&str| {
             let capture = all_of::<Capture>(&state).find(|capture| capture.key.name.as_str() == *model);
@@ -84,19 +84,19 @@ pub(super) fn micros(span: Duration) -> i64 {
 }
 
 /// For a node that kept tables: everything after its newest copy, or after the state of its older disk, is lost.
-fn gap_of_tables(loss: &Loss, copy: Option<CopyStamp>) -> LostRows {
+fn lost_table_rows(loss: &Loss, copy: Option<CopyStamp>) -> LostRows {
     let copied = copy.filter(|stamp| *stamp > UNSTAMPED).map(|stamp| stamp.at);
     // Rows that another node has handed over since then may be of any age.
     let from = loss.restored_to.or(copied).filter(|from| *from >= loss.last_handover.min(loss.last_heard));
-    gap(loss, from.map_or(i64::MIN, |at| at.as_unix_micros().cast_signed()))
+    lost_rows_since(loss, from.map_or(i64::MIN, |at| at.as_unix_micros().cast_signed()))
 }
 
 /// For a node that wrote its rows elsewhere: only its journal is lost.
-fn gap_of_journal(loss: &Loss, duration: Duration) -> LostRows {
-    gap(loss, loss.last_heard.as_unix_micros().cast_signed().saturating_sub(micros(duration)))
+fn lost_journal_rows(loss: &Loss, duration: Duration) -> LostRows {
+    lost_rows_since(loss, loss.last_heard.as_unix_micros().cast_signed().saturating_sub(micros(duration)))
 }
 
-fn gap(loss: &Loss, from: i64) -> LostRows {
+fn lost_rows_since(loss: &Loss, from: i64) -> LostRows {
     let from = if loss.merged > 0 { i64::MIN } else { from };
     let period = from..loss.last_heard.as_unix_micros().cast_signed();
     LostRows {
@@ -109,13 +109,14 @@ fn gap(loss: &Loss, from: i64) -> LostRows {
 }
 
 fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
-    let affects_query = |gap: &&LostRows| {
+    let affects_query = |lost_rows_since: &&LostRows| {
         reads.iter().any(|Read { period, logs_since }| {
-            *logs_since < gap.index && gap.period.start.max(period.start) < gap.period.end.min(period.end)
+            *logs_since < lost_rows_since.index
+                && lost_rows_since.period.start.max(period.start) < lost_rows_since.period.end.min(period.end)
         })
     };
     let (restored, removed): (Vec<_>, Vec<_>) =
-        gaps.iter().filter(affects_query).partition(|gap| gap.is_restored);
+        gaps.iter().filter(affects_query).partition(|lost_rows_since| lost_rows_since.is_restored);
     let notes = [
         sentence(&removed, "removed without handing over", ["its inference log", "their inference logs"]),
         sentence(&restored, "restored from", ["an older disk", "older disks"]).map(|note| {
@@ -126,17 +127,22 @@ fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
 }
 
 fn sentence(affected: &[&LostRows], happened: &str, [singular, plural]: [&str; 2]) -> Option<String> {
-    let from = affected.iter().map(|gap| gap.period.start).min()?;
-    let until = time(affected.iter().map(|gap| gap.period.end.saturating_add(999_999)).max()?);
+    let from = affected.iter().map(|lost_rows_since| lost_rows_since.period.start).min()?;
+    let until = time(
+        affected.iter().map(|lost_rows_since| lost_rows_since.period.end.saturating_add(999_999)).max()?,
+    );
     let when = if from == i64::MIN {
         format!("before {until}")
     } else {
         format!("between {} and {until}", time(from))
     };
     let mut seen = BTreeSet::new();
-    let distinct = Vec::from_iter(affected.iter().rev().filter(|gap| seen.insert(gap.node)));
-    let named = Vec::from_iter(distinct.iter().take(NAMED_MAX).map(|gap| gap.node.to_string()));
-    let more = distinct.iter().map(|gap| gap.nodes).sum::<u64>() - named.len() as u64;
+    let distinct =
+        Vec::from_iter(affected.iter().rev().filter(|lost_rows_since| seen.insert(lost_rows_since.node)));
+    let named = Vec::from_iter(
+        distinct.iter().take(NAMED_MAX).map(|lost_rows_since| lost_rows_since.node.to_string()),
+    );
+    let more = distinct.iter().map(|lost_rows_since| lost_rows_since.nodes).sum::<u64>() - named.len() as u64;
     let nodes = match (&named[..], more) {
         ([node], 0) => format!("node {node} was {happened} {singular}"),
         (_, 0) => format!("nodes {} were {happened} {plural}", named.join(", ")),
@@ -180,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_loss_reaches_from_the_newest_copy_to_the_last_sign_of_its_node() {
-        let copied_at = |minute| [gap_of_tables(&loss(7), Some(CopyStamp { boot: 1, at: at(minute) }))];
+        let copied_at = |minute| [lost_table_rows(&loss(7), Some(CopyStamp { boot: 1, at: at(minute) }))];
         assert_eq!(
             note(&copied_at(20), &read(0..21, 5)).unwrap(),
             "rows that were logged between 1970-01-01T00:20:00Z and 1970-01-01T00:30:00Z may be missing, because node 7 was removed without handing over its inference log"
@@ -190,7 +196,7 @@ mod tests {
             (copied_at(20), read(30..60, 5), "the node was gone"),
             (copied_at(20), read(0..60, 101), "the model began to log later"),
             (copied_at(30), read(0..60, 5), "the holder of the last copy is back"),
-            ([gap_of_journal(&loss(7), NOTICED_WITHIN)], read(0..29, 5), "the bucket has the period"),
+            ([lost_journal_rows(&loss(7), NOTICED_WITHIN)], read(0..29, 5), "the bucket has the period"),
         ] {
             assert_eq!(note(&gaps, &reads), None, "{reason}");
         }
@@ -198,17 +204,17 @@ mod tests {
 
     #[test]
     fn a_loss_reaches_back_without_end_if_the_node_may_have_inherited_rows_since() {
-        let copied_at = |minute| gap_of_tables(&loss(7), Some(CopyStamp { boot: 1, at: at(minute) }));
-        let restored_to = |minute| gap_of_tables(&Loss { restored_to: Some(at(minute)), ..loss(7) }, None);
-        for gap in [&copied_at as &dyn Fn(i64) -> LostRows, &restored_to] {
-            assert_eq!([9, 11].map(|minute| gap(minute).period.start), [i64::MIN, 11 * MINUTE]);
+        let copied_at = |minute| lost_table_rows(&loss(7), Some(CopyStamp { boot: 1, at: at(minute) }));
+        let restored_to = |minute| lost_table_rows(&Loss { restored_to: Some(at(minute)), ..loss(7) }, None);
+        for lost_rows_since in [&copied_at as &dyn Fn(i64) -> LostRows, &restored_to] {
+            assert_eq!([9, 11].map(|minute| lost_rows_since(minute).period.start), [i64::MIN, 11 * MINUTE]);
         }
     }
 
     #[test]
     fn losses_share_a_note_and_those_without_a_known_start_reach_back_without_end() {
-        let merged = gap_of_journal(&Loss { merged: 4, ..loss(1) }, NOTICED_WITHIN);
-        let gaps = [merged, gap_of_tables(&loss(2), None), gap_of_tables(&loss(3), Some(UNSTAMPED))];
+        let merged = lost_journal_rows(&Loss { merged: 4, ..loss(1) }, NOTICED_WITHIN);
+        let gaps = [merged, lost_table_rows(&loss(2), None), lost_table_rows(&loss(3), Some(UNSTAMPED))];
         assert_eq!(
             note(&gaps, &read(0..1, 5)).unwrap(),
             "rows that were logged before 1970-01-01T00:30:00Z may be missing, because nodes 3, 2, 1 and 4 more were removed without handing over their inference logs"

@@ -5,19 +5,19 @@ use super::table_choice::TableChoice;
 use super::worker_protocol::{REWARDS, SHADOWS};
 
 /// A query with one of these words needs the tables of all models.
-const OF_ALL_MODELS: [&str; 5] = ["predictions", "labels", "_labels", "information_schema", "show"];
+const ALL_MODELS_KEYWORDS: [&str; 5] = ["predictions", "labels", "_labels", "information_schema", "show"];
 /// SQL tables that have rows of all models.
 const SHARED_TABLES: [&str; 4] = ["predictions", "labels", "feedback", "shadows"];
 
 /// Returns the models whose tables a query needs; `None` for all of them.
-pub(super) fn to_open<'a>(sql: &str, models: impl Iterator<Item = &'a String>) -> Option<Vec<String>> {
+pub(super) fn models_to_open<'a>(sql: &str, models: impl Iterator<Item = &'a String>) -> Option<Vec<String>> {
     let sql = sql.to_lowercase();
-    let needs_all = OF_ALL_MODELS.into_iter().any(|word| has_word(&sql, word));
+    let needs_all = ALL_MODELS_KEYWORDS.into_iter().any(|word| has_word(&sql, word));
     (!needs_all).then(|| models.filter(|model| has_word(&sql, model)).cloned().collect())
 }
 
-/// Returns the tables that must be up to date. `models` is the result of [`to_open`].
-pub(super) fn to_copy(sql: &str, models: Option<&[String]>) -> TableChoice {
+/// Returns the tables that must be up to date. `models` is the result of [`models_to_open`].
+pub(super) fn tables_to_copy(sql: &str, models: Option<&[String]>) -> TableChoice {
     let Some(models) = models else { return TableChoice::All };
     let sql = sql.to_lowercase();
     let shared =
@@ -56,7 +56,7 @@ mod tests {
             ("SELECT * FROM labels", None, "m churn-eu"),
             ("Show tables", None, ""),
         ] {
-            assert_eq!(to_open(sql, models.iter()).map(|it| it.join(" ")).as_deref(), opened, "{sql}");
+            assert_eq!(models_to_open(sql, models.iter()).map(|it| it.join(" ")).as_deref(), opened, "{sql}");
             assert_eq!(models_in(sql, models.iter()).join(" "), read, "{sql}");
         }
     }

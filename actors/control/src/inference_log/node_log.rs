@@ -23,22 +23,22 @@ use tokio::sync::Mutex;
 
 use super::Capture;
 use super::batch_logs::{self, AttemptOutcomeOf};
-use super::copies::Copied;
+use super::copies::CopyReport;
 use super::drift;
 use super::entry::Hasher;
 use super::journal::Journal;
 use super::losses::ALL_TIME;
-use super::named_tables::{models_in, to_copy, to_open};
+use super::named_tables::{models_in, models_to_open, tables_to_copy};
 use super::names::with_bound_inputs;
 use super::peers::PeerRecordService;
 use super::restored_disk::DiskHistory;
-use super::table_choice::{TableChoice, is_of_model};
+use super::table_choice::{TableChoice, is_model_table};
 use super::table_writer::WriterState;
 use super::transfer::DELTA_LOG;
 use super::upkeep::Upkeep;
 use super::worker_protocol::{LogWork, LogWorkReply, REWARDS, SHADOWS, TablePaths};
 use crate::feedback::FeedbackHandle;
-use crate::peer_health::obstacle;
+use crate::peer_health::unreachable_reason;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
 use crate::worker_process::{self, ProcessError};
@@ -48,7 +48,7 @@ use starling_serving::task_supervisor::TaskSupervisor;
 /// Argument that starts this program as the process that works on the inference log.
 pub const COMMAND: &str = "record-work";
 /// Longest time for which the worker process may write no output.
-const SILENT_MAX: Duration = Duration::from_mins(10);
+const OUTPUT_TIMEOUT: Duration = Duration::from_mins(10);
 /// Longest time that the end of a node waits for its journal.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Subfolder of the inference log with the node's own tables.
@@ -63,7 +63,7 @@ pub struct InferenceLogConfig {
     /// Whether this node leaves the cluster when it stops, and so must not keep tables on its own disk.
     pub is_non_voting: bool,
     /// Decides which predictions of batch jobs are logged.
-    pub batch_judge: AttemptOutcomeOf,
+    pub attempt_outcome_of: AttemptOutcomeOf,
 }
 
 pub struct InferenceLogQuery {
@@ -187,7 +187,7 @@ impl InferenceLog {
         let failing = Arc::clone(&upkeep);
         let reports = inference.reports();
         reports.add_section(move |report| {
-            report.machine.get_or_insert_default().unrecorded = Some(missing.dropped_of_late());
+            report.machine.get_or_insert_default().unrecorded = Some(missing.recent_drops());
             report.unlogged_fields.extend(missing.omissions.recent());
             report.failing_retention = failing.problem();
         });
@@ -334,7 +334,7 @@ impl InferenceLogInner {
         let mut healthy = Vec::new();
         let mut unhealthy = BTreeMap::new();
         for node in state.members.iter().map(|member| member.node_id).filter(|id| *id != me) {
-            match obstacle(&health, me, node) {
+            match unreachable_reason(&health, me, node) {
                 None => healthy.push(node),
                 Some(reason) => {
                     drop(unhealthy.insert(node, format!("node {node} is unavailable ({reason})")))
@@ -360,13 +360,13 @@ impl InferenceLogInner {
         let mut models = self.recorded_models(&[])?;
         models.retain(|model| is_allowed(model));
         let (copied, mut notes, named) = loop {
-            let named = to_open(&sql, models.iter());
+            let named = models_to_open(&sql, models.iter());
             let mut notes = Vec::new();
-            let copied = self.bring_up_to_date(&to_copy(&sql, named.as_deref()), &mut notes).await;
+            let copied = self.bring_up_to_date(&tables_to_copy(&sql, named.as_deref()), &mut notes).await;
             let here = self.recorded_models(&copied.locations)?;
             models.extend(here.iter().chain(&copied.models).filter(|model| is_allowed(model)).cloned());
             // A model that does not log any more is known only to the nodes that have its table.
-            if to_open(&sql, models.iter()) == named {
+            if models_to_open(&sql, models.iter()) == named {
                 break (copied, notes, named);
             }
         };
@@ -416,7 +416,7 @@ impl InferenceLogInner {
 
     /// Writes this node's journal, and copies the chosen tables of the others. This node's location comes
     /// first.
-    pub(super) async fn bring_up_to_date(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
+    pub(super) async fn bring_up_to_date(&self, choice: &TableChoice, notes: &mut Vec<String>) -> CopyReport {
         if let Err(error) = self.write().await {
             notes.push(format!("the newest predictions of this node are missing: {error}"));
         }
@@ -456,7 +456,7 @@ pub(super) fn add_models_with_tables(
                 .file_name()
                 .into_string()
                 .ok()
-                .filter(|name| is_of_model(name) && !models.contains(name));
+                .filter(|name| is_model_table(name) && !models.contains(name));
             // Looking for a table that does not exist leaves an empty folder.
             if let Some(name) = name
                 && table.path().join(DELTA_LOG).exists()
@@ -482,7 +482,7 @@ pub(super) async fn work(task: &LogWork) -> Result<u64, InferenceLogError> {
 pub(super) async fn call_worker(task: &LogWork) -> Result<LogWorkReply, InferenceLogError> {
     let mut reply = None;
     let on_line = |line: &str| reply = serde_json::from_str(line).ok();
-    worker_process::run(COMMAND, task.model(), task, task.secret_file(), SILENT_MAX, on_line).await?;
+    worker_process::run(COMMAND, task.model(), task, task.secret_file(), OUTPUT_TIMEOUT, on_line).await?;
     match reply {
         Some(LogWorkReply::NothingRecorded { why: reason }) => {
             Err(InferenceLogError::NothingRecorded(reason))

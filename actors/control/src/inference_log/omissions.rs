@@ -49,7 +49,7 @@ impl Omissions {
         recent.retain(|_, (_, at)| at.elapsed() < VISIBLE_FOR);
         let formatted = recent.iter().map(|((model, field), (reason, _))| UnloggedField {
             model: model.clone(),
-            why: described(field, *reason),
+            why: describe_omission(field, *reason),
         });
         formatted.collect()
     }
@@ -63,7 +63,7 @@ fn name(reason: Reason) -> &'static str {
     }
 }
 
-fn described(field: &str, reason: Reason) -> String {
+fn describe_omission(field: &str, reason: Reason) -> String {
     match reason {
         Reason::RoundedId => format!(
             "ids in '{field}' arrive as floats that are too large to be exact, so no click can find their items; send them in an integer tensor, or as plain JSON"

@@ -32,9 +32,9 @@ use super::worker_protocol::{MatchedDecisions, MatchedRequest};
 use crate::peer_health::while_healthy;
 
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
-const COPIES_LISTED_WITHIN: Duration = Duration::from_secs(10);
+const LIST_COPIES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a search or an erasure on another node.
-const FORGOTTEN_WITHIN: Duration = Duration::from_mins(5);
+const ERASE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Maximum number of decisions in one message.
 const DECISIONS_AT_ONCE: usize = 10_000;
 const OLDER_RELEASE: &str = "it runs an older release; upgrade it";
@@ -224,10 +224,10 @@ impl From<InferenceLogError> for Status {
 pub(super) async fn list_copies(peers: &Peers, node: NodeId) -> Result<Stamps, String> {
     let mut client = client(peers, node)?;
     let response =
-        Box::pin(tokio::time::timeout(COPIES_LISTED_WITHIN, client.list_copies(ListCopiesRequest {})));
+        Box::pin(tokio::time::timeout(LIST_COPIES_TIMEOUT, client.list_copies(ListCopiesRequest {})));
     match while_healthy(peers, node, response)
         .await?
-        .map_err(|_| format!("no answer within {COPIES_LISTED_WITHIN:?}"))?
+        .map_err(|_| format!("no answer within {LIST_COPIES_TIMEOUT:?}"))?
     {
         Ok(response) => Ok(stamps_from_wire(&response.into_inner().copies)),
         // An older release takes copies only from their own nodes.
@@ -258,10 +258,10 @@ pub(super) async fn find(
         }
         Ok::<_, Status>(found)
     };
-    let response = Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, call));
+    let response = Box::pin(tokio::time::timeout(ERASE_TIMEOUT, call));
     let response = while_healthy(peers, node, response).await.map_err(InferenceLogError::Failed)?;
     let response =
-        response.map_err(|_| InferenceLogError::Failed(format!("no answer within {FORGOTTEN_WITHIN:?}")))?;
+        response.map_err(|_| InferenceLogError::Failed(format!("no answer within {ERASE_TIMEOUT:?}")))?;
     response.map_err(|status: Status| match status.code() {
         tonic::Code::InvalidArgument => InferenceLogError::Mistake(status.message().to_owned()),
         tonic::Code::Unimplemented => InferenceLogError::Failed(OLDER_RELEASE.to_owned()),
@@ -292,8 +292,8 @@ async fn erased<T>(
     node: NodeId,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, String> {
-    let response = while_healthy(peers, node, Box::pin(tokio::time::timeout(FORGOTTEN_WITHIN, call))).await?;
-    match response.map_err(|_| format!("no answer within {FORGOTTEN_WITHIN:?}"))? {
+    let response = while_healthy(peers, node, Box::pin(tokio::time::timeout(ERASE_TIMEOUT, call))).await?;
+    match response.map_err(|_| format!("no answer within {ERASE_TIMEOUT:?}"))? {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == tonic::Code::Unimplemented => Err(OLDER_RELEASE.to_owned()),
         Err(status) => Err(status.message().to_owned()),

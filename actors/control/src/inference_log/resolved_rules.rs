@@ -12,7 +12,7 @@ use super::names::{self, NameSet};
 
 /// How an input or output is logged.
 #[derive(Clone, Copy)]
-pub(super) struct LoggedForm {
+pub(super) struct LoggedFormat {
     pub(super) data_type: DataType,
     /// Depth of the nested lists in one row.
     pub(super) depth: u32,
@@ -20,7 +20,7 @@ pub(super) struct LoggedForm {
     pub(super) is_hashed: bool,
 }
 
-impl LoggedForm {
+impl LoggedFormat {
     /// Whether a tensor that no version has accepted would go into the column that the signature describes. Otherwise
     /// a caller's mistake could make a column of another type, and take the input's name for good.
     pub(super) fn fits(self, shape: &[i64], rows: u32, has_packed_lists: bool) -> bool {
@@ -33,7 +33,7 @@ impl LoggedForm {
     }
 }
 
-pub(super) type LoggedForms = HashMap<String, LoggedForm>;
+pub(super) type LoggedFormats = HashMap<String, LoggedFormat>;
 
 pub(super) struct ResolvedRules {
     /// Whether one request may contain several rows. This also holds for models in which rows change each other's
@@ -41,8 +41,8 @@ pub(super) struct ResolvedRules {
     pub(super) has_rows: bool,
     pub(super) dropped: NameSet,
     pub(super) hashed: NameSet,
-    pub(super) inputs: LoggedForms,
-    pub(super) outputs: LoggedForms,
+    pub(super) inputs: LoggedFormats,
+    pub(super) outputs: LoggedFormats,
     /// Matrices with a column that is dropped or hashed. Such a matrix cannot be logged.
     pub(super) hidden_matrices: Vec<NamedMatrix>,
 }
@@ -53,11 +53,11 @@ impl ResolvedRules {
         let [drop, hash] = [&rules.drop, &rules.hash].map(|declared| names::with_columns(declared, matrices));
         let mut all = signature.inputs.iter().chain(&signature.outputs);
         let has_rows = signature.batchable || all.all(|spec| spec.shape.first() == Some(&-1));
-        let forms = |specs: &[TensorSpec]| -> LoggedForms {
+        let forms = |specs: &[TensorSpec]| -> LoggedFormats {
             let known = specs.iter().map(|spec| spec.name.as_str());
             let dropped = names::matching(&drop, known.clone());
             let hashed = names::matching(&hash, known);
-            let form = |spec: &TensorSpec| LoggedForm {
+            let form = |spec: &TensorSpec| LoggedFormat {
                 data_type: spec.data_type,
                 depth: depth(&spec.shape, has_rows),
                 is_dropped: dropped.contains(spec.name.as_str()),
@@ -76,10 +76,10 @@ impl ResolvedRules {
     }
 
     /// Returns how a field is logged that is not in the version's signature.
-    pub(super) fn other_form(&self, name: &str, data_type: DataType, shape: &[i64]) -> LoggedForm {
+    pub(super) fn other_field_format(&self, name: &str, data_type: DataType, shape: &[i64]) -> LoggedFormat {
         let is_dropped = self.dropped.has(name);
         let is_hashed = self.hashed.has(name);
-        LoggedForm { data_type, depth: depth(shape, self.has_rows), is_dropped, is_hashed }
+        LoggedFormat { data_type, depth: depth(shape, self.has_rows), is_dropped, is_hashed }
     }
 }
 

@@ -35,7 +35,7 @@ const STARTS: &str = "starts";
 const STARTS_MAX: usize = 16;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// At a start, the tables wait this long for a quorum, and then as long for the other members.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
+const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest time between two messages to the voters.
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -114,7 +114,7 @@ impl InferenceLogInner {
         *self.disk.state.lock() = Changes { last: Some(change), unchecked, older: Vec::new() };
         self.disk.has_changed.notify_one();
         // An older disk does not know all members.
-        let _ = self.consensus.linearize(ANSWERED_WITHIN).await;
+        let _ = self.consensus.linearize(STARTUP_CHECK_TIMEOUT).await;
         let (reachable, silent) = self.others();
         let answers =
             self.notify_nodes(reachable.into_iter().chain(silent.into_keys()).collect(), change).await;
@@ -122,7 +122,7 @@ impl InferenceLogInner {
         if is_older {
             let mut own = TableStamps::for_all_tables(change);
             for (holder, offered) in answers {
-                if let Err(error) = self.take_back(holder, &offered, &mut own).await {
+                if let Err(error) = self.restore_tables_from(holder, &offered, &mut own).await {
                     tracing::warn!(%holder, %error, "rows that this disk lacks cannot be copied from another node");
                 }
             }
@@ -131,7 +131,7 @@ impl InferenceLogInner {
     }
 
     /// Replaces this node's tables with the newer copies on the member `holder`, unless their histories have diverged.
-    async fn take_back(
+    async fn restore_tables_from(
         &self,
         holder: NodeId,
         offered: &TableStamps,
@@ -208,7 +208,7 @@ impl InferenceLogInner {
             let request = NoteChangeRequest { node_id: me.get(), change: Some(stamp_to_wire(change)) };
             let mut client = client(&self.peers, node).ok()?;
             let answer =
-                tokio::time::timeout(ANSWERED_WITHIN, client.note_change(request)).await.ok()?.ok()?;
+                tokio::time::timeout(STARTUP_CHECK_TIMEOUT, client.note_change(request)).await.ok()?.ok()?;
             let NoteChangeResponse { known, copies } = answer.into_inner();
             let known = stamp_from_wire(known.unwrap_or_default());
             let mut state = self.disk.state.lock();

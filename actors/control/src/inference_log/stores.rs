@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use starling_serving::erasure::{ErasedRow, Erasure};
-use starling_serving::request::recent_data::Unwanted;
+use starling_serving::request::recent_data::EraseFilter;
 
 use super::erased_rows::{self, MICROS, any_of, is_one_of};
 use super::node_log::{InferenceLogError, InferenceLogInner};
@@ -107,18 +107,18 @@ impl InferenceLogInner {
             !(erasure.rows.is_empty() && erasure.request_ids.is_empty() && erasure.ids.is_empty());
         let (table, conditions) = match store {
             Store::RecentDecisions => {
-                let removed = inference.remove_decision_records(model, Unwanted::Erased(&requests));
-                inference.remove_served_lists(model, Unwanted::Erased(&requests));
+                let removed = inference.remove_decision_records(model, EraseFilter::Erased(&requests));
+                inference.remove_served_lists(model, EraseFilter::Erased(&requests));
                 // A request that is not logged may be known to the other stores by its decision alone.
                 let complete = |decision| ErasedRow { decision, ..ErasedRow::default() };
                 erasure.rows.extend(removed.iter().map(ToString::to_string).map(complete));
                 return Ok(removed.len() as u64);
             }
             Store::ShadowExamples => {
-                return Ok(inference.remove_shadow_examples(model, Unwanted::Erased(&requests)) as u64);
+                return Ok(inference.remove_shadow_examples(model, EraseFilter::Erased(&requests)) as u64);
             }
             Store::RequestErrors => {
-                return Ok(inference.remove_error_quotations(model, Unwanted::Erased(&requests)) as u64);
+                return Ok(inference.remove_error_quotations(model, EraseFilter::Erased(&requests)) as u64);
             }
             Store::Caches | Store::FeedbackJournal if !has_requests => return Ok(0),
             Store::Caches => return Ok(inference.clear_caches(model) as u64),
@@ -148,9 +148,9 @@ impl InferenceLogInner {
 
     /// Removes expired entries from memory. Returns all tables, each with its expired rows.
     pub(super) fn expire(&self, cutoffs: &Cutoffs) -> Vec<(String, Option<ExpiredRows>)> {
-        let in_memory = |remove: &dyn Fn(&str, Unwanted<'_>) -> usize| {
+        let in_memory = |remove: &dyn Fn(&str, EraseFilter<'_>) -> usize| {
             for (model, before) in cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?))) {
-                remove(model, Unwanted::Before(before.max(0).unsigned_abs()));
+                remove(model, EraseFilter::Before(before.max(0).unsigned_abs()));
             }
         };
         let inference = &self.inference;

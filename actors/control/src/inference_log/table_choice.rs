@@ -55,7 +55,7 @@ pub(super) fn table_of(path: &str) -> Option<&str> {
 }
 
 /// Whether the table holds a model's predictions. The other tables hold rewards, labels and shadow predictions.
-pub(super) fn is_of_model(table: &str) -> bool {
+pub(super) fn is_model_table(table: &str) -> bool {
     !table.starts_with('_')
 }
 

@@ -26,7 +26,7 @@ pub(super) struct WriterState {
 
 impl WriterState {
     /// Counts a try, and tells whether it was the last one for this journal file.
-    fn is_hopeless(&mut self, segment: &Path) -> bool {
+    fn count_failed_try(&mut self, segment: &Path) -> bool {
         let tries = self.stuck.take().filter(|(stuck, _)| stuck == segment).map_or(0, |(_, tries)| tries) + 1;
         self.stuck = Some((segment.to_owned(), tries));
         tries >= TRIES_MAX
@@ -37,7 +37,7 @@ impl InferenceLogInner {
     pub(super) async fn run_writer(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.config.interval).await;
-            if let Err(error) = self.bring(FlushReason::Timer).await {
+            if let Err(error) = self.flush_journal(FlushReason::Timer).await {
                 tracing::warn!(%error, "predictions wait in the journal; trying again");
             }
             if let Err(error) = self.send_pending_erasures().await {
@@ -51,11 +51,11 @@ impl InferenceLogInner {
 
     /// After this, the tables contain everything that was served here before the call.
     pub(super) async fn write(&self) -> Result<(), InferenceLogError> {
-        self.bring(FlushReason::Read).await
+        self.flush_journal(FlushReason::Read).await
     }
 
     /// Writes all finished journal files to the tables, or forwards them if this node keeps no tables.
-    async fn bring(&self, flush_reason: FlushReason) -> Result<(), InferenceLogError> {
+    async fn flush_journal(&self, flush_reason: FlushReason) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
         let mut batch_size = if self.forwards_journal() { 1 } else { SEGMENTS_AT_ONCE };
@@ -91,7 +91,7 @@ impl InferenceLogInner {
                 // one by one.
                 (Err(_), [_, _, ..]) => batch_size = 1,
                 (Err(error @ (InferenceLogError::Mistake(_) | InferenceLogError::Died(_))), [segment])
-                    if flush_reason == FlushReason::Timer && writing.is_hopeless(segment) =>
+                    if flush_reason == FlushReason::Timer && writing.count_failed_try(segment) =>
                 {
                     self.journal.quarantine(segment, &error)?;
                 }
@@ -151,7 +151,7 @@ mod tests {
         let mut writing = WriterState::default();
         let one = Path::new("1");
         let other = Path::new("2");
-        let tries = [one, one, other, one, one, one].map(|segment| writing.is_hopeless(segment));
+        let tries = [one, one, other, one, one, one].map(|segment| writing.count_failed_try(segment));
         assert_eq!(tries, [false, false, false, false, false, true]);
     }
 }

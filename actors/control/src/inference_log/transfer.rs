@@ -20,15 +20,15 @@ use tonic::{Code, Status};
 use super::backgrounds::BACKGROUNDS;
 use super::copy_space;
 use super::copy_stamps::TableStamps;
-use super::table_choice::{TableChoice, is_of_model, table_of};
+use super::table_choice::{TableChoice, is_model_table, table_of};
 use crate::peer_health::while_healthy;
 
 /// Enough for the names of a few hundred thousand files.
 pub(super) const LIST_BYTES_MAX: usize = 32 << 20;
 /// Time for another node to list its files. It writes its journal to its tables first.
-const LISTED_WITHIN: Duration = Duration::from_secs(30);
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the next chunk of a file.
-const CHUNK_WITHIN: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A transfer starts again if the tables are compacted or erased from meanwhile. It keeps the data files that it
 /// has.
 const TRIES_MAX: usize = 3;
@@ -128,11 +128,11 @@ struct Source {
 impl Source {
     async fn list(&mut self, choice: &TableChoice) -> Result<RecordFilesResponse, CopyError> {
         let listing = self.client.files(RecordFilesRequest { copy_of: self.copy_of, only: choice.to_wire() });
-        let listing = tokio::time::timeout(LISTED_WITHIN, listing).await;
-        let mut listing = listing.map_err(|_| format!("no answer within {LISTED_WITHIN:?}"))??.into_inner();
+        let listing = tokio::time::timeout(LIST_TIMEOUT, listing).await;
+        let mut listing = listing.map_err(|_| format!("no answer within {LIST_TIMEOUT:?}"))??.into_inner();
         // An earlier release lists all tables, and names no models.
         let tables = BTreeSet::from_iter(listing.files.iter().filter_map(|file| table_of(&file.path)));
-        listing.models.extend(tables.into_iter().filter(|table| is_of_model(table)).map(str::to_owned));
+        listing.models.extend(tables.into_iter().filter(|table| is_model_table(table)).map(str::to_owned));
         listing.files.retain(|file| choice.has_file(&file.path));
         Ok(listing)
     }
@@ -187,17 +187,17 @@ impl Source {
         expected_bytes: Option<u64>,
         folder: &Path,
     ) -> Result<bool, CopyError> {
-        let late = |_| format!("no answer within {CHUNK_WITHIN:?}");
+        let late = |_| format!("no answer within {CHUNK_TIMEOUT:?}");
         let request = FetchRecordFileRequest { path: path.to_owned(), copy_of: self.copy_of };
         let chunks =
-            match tokio::time::timeout(CHUNK_WITHIN, self.client.fetch_file(request)).await.map_err(late)? {
+            match tokio::time::timeout(CHUNK_TIMEOUT, self.client.fetch_file(request)).await.map_err(late)? {
                 Err(status) if status.code() == Code::NotFound => return Ok(false),
                 answer => answer?.into_inner().map_ok(|response| response.chunk),
             };
         let final_path = folder.join(path);
         let temp_path = final_path.with_extension("part");
         fs::create_dir_all(final_path.parent().unwrap_or(folder))?;
-        let received = file_transfer::receive(chunks, &temp_path, expected_bytes, CHUNK_WITHIN).await;
+        let received = file_transfer::receive(chunks, &temp_path, expected_bytes, CHUNK_TIMEOUT).await;
         received.map_err(|error| error.to_string())?;
         fs::rename(temp_path, final_path)?;
         Ok(true)

@@ -34,7 +34,7 @@ pub(super) struct Upkeep {
     /// The failed rounds since the last complete one, and the last reason.
     failures: parking_lot::Mutex<(u32, String)>,
     /// Cancelled when a copy is about to be replaced or deleted.
-    copies_stay: parking_lot::Mutex<CancellationToken>,
+    copies_cancel_token: parking_lot::Mutex<CancellationToken>,
     /// Held while a process reads or changes copies.
     using_copies: tokio::sync::Mutex<()>,
 }
@@ -48,11 +48,11 @@ impl Upkeep {
 
     /// Ends any process that uses copies. No other begins while the caller holds `copying`.
     pub(super) async fn release_copies(&self) {
-        self.copies_stay.lock().cancel();
+        self.copies_cancel_token.lock().cancel();
         drop(self.using_copies.lock().await);
     }
 
-    async fn while_copies_stay(
+    async fn until_copies_change(
         &self,
         cancellation: &CancellationToken,
         order: &LogWork,
@@ -123,8 +123,9 @@ impl InferenceLogInner {
         let copies = self.copies()?;
         // Feedback and labels go first, while their predictions still show that they have expired.
         if !outcomes.logs.is_empty() {
-            done = done
-                .and(self.upkeep.while_copies_stay(&cancellation, &own(Vec::new(), outcomes.clone())).await);
+            done = done.and(
+                self.upkeep.until_copies_change(&cancellation, &own(Vec::new(), outcomes.clone())).await,
+            );
             for copy in &copies {
                 done = done.and(self.tidy_copy(copy, &cancellation, Vec::new(), outcomes.clone()).await);
             }
@@ -143,7 +144,7 @@ impl InferenceLogInner {
     /// Returns a token that is cancelled before any copy is replaced or deleted.
     async fn watch_copies(&self) -> CancellationToken {
         let _copying = self.copying.lock().await;
-        let mut cancellation = self.upkeep.copies_stay.lock();
+        let mut cancellation = self.upkeep.copies_cancel_token.lock();
         if cancellation.is_cancelled() {
             *cancellation = CancellationToken::new();
         }
@@ -171,7 +172,7 @@ impl InferenceLogInner {
         drop(copying);
         let location = copy.display().to_string();
         self.upkeep
-            .while_copies_stay(cancellation, &LogWork::Tidy { place: location, tables, outcomes })
+            .until_copies_change(cancellation, &LogWork::Tidy { place: location, tables, outcomes })
             .await
     }
 
@@ -181,7 +182,9 @@ impl InferenceLogInner {
         if let Ok(_transferring) = self.transferring.try_lock() {
             self.drop_incoming()?;
         }
-        for segment in self.journal.left()?.into_iter().filter(|segment| journal::is_quarantined(segment)) {
+        for segment in
+            self.journal.pending_files()?.into_iter().filter(|segment| journal::is_quarantined(segment))
+        {
             let cutoffs = cutoffs.clone();
             let _writing = self.writing.lock().await;
             tokio::task::spawn_blocking(move || expire_in(&segment, &cutoffs))

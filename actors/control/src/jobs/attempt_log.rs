@@ -48,7 +48,7 @@ impl AttemptLog {
         let unfinished =
             tempfile::Builder::new().prefix("process").suffix(".unfinished").tempdir_in(&attempt);
         let unfinished = unfinished.map_err(|error| cannot_log(&error))?;
-        let pass_through = named::<PassThrough>(&state, model).and_then(spec_of::<PassThrough>);
+        let pass_through = find_resource::<PassThrough>(&state, model).and_then(spec_of::<PassThrough>);
         let run = &assignment.run.run;
         let settings = BatchLogSettings {
             folder: unfinished.path().to_owned(),
@@ -89,8 +89,8 @@ impl AttemptLog {
 
 /// Returns the `spec` of the model's `Capture`, without which a job cannot log.
 pub(super) fn capture_of(state: &State, model: &str) -> Result<Value, WorkError> {
-    let document =
-        named::<Capture>(state, model).and_then(|capture| serde_json::from_str(&capture.document).ok());
+    let document = find_resource::<Capture>(state, model)
+        .and_then(|capture| serde_json::from_str(&capture.document).ok());
     document.map(|mut document: Value| document["spec"].take()).ok_or_else(|| {
         WorkError::Permanent(format!(
             "the job has `capture: true`, but model '{model}' has no inference log; `capture: {{}}` in the model's spec turns it on"
@@ -98,7 +98,7 @@ pub(super) fn capture_of(state: &State, model: &str) -> Result<Value, WorkError>
     })
 }
 
-fn named<'a, K: Kind>(state: &'a State, name: &str) -> Option<&'a Resource> {
+fn find_resource<'a, K: Kind>(state: &'a State, name: &str) -> Option<&'a Resource> {
     all_of::<K>(state).find(|resource| resource.key.name.as_str() == name).map(AsRef::as_ref)
 }
 

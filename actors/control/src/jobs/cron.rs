@@ -32,7 +32,7 @@ pub(super) fn check(schedule: &str) -> Result<(), String> {
 pub(super) fn due(job: &Job, last: Timestamp, now: Timestamp) -> DueRuns {
     let schedule = if job.is_stream() { None } else { job.schedule.as_deref() };
     let Some(cron) = schedule.and_then(|schedule| parse(schedule).ok()) else { return DueRuns::default() };
-    let (latest, next) = around(&cron, &now.to_zoned(job.zone()));
+    let (latest, next) = last_and_next(&cron, &now.to_zoned(job.zone()));
     let latest = latest.filter(|latest| *latest > last);
     let is_missed = |at: &Timestamp| now.duration_since(*at).unsigned_abs() > MISSED_AFTER;
     let run = latest.filter(|at| job.if_missed == IfMissed::Run || !is_missed(at));
@@ -42,7 +42,7 @@ pub(super) fn due(job: &Job, last: Timestamp, now: Timestamp) -> DueRuns {
 /// Returns the last scheduled time up to now, and the next one. When daylight saving time begins or ends, an
 /// hourly schedule still runs in each hour that passes. Any other schedule runs once for each of its times:
 /// if clocks show the time twice, at the first one; if they skip it, at the moment of the change.
-fn around(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
+fn last_and_next(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
     if cron.pattern.hours.values().len() == HOURS {
         let latest = cron.find_previous_occurrence(now, true).ok();
         let next = cron.find_next_occurrence(now, false).ok();
@@ -95,7 +95,7 @@ pub(super) struct DueRuns {
 }
 
 /// Placeholders for the time of the run in addresses, each with its format.
-const WORDS: [(&str, &str); 6] = [
+const PLACEHOLDERS: [(&str, &str); 6] = [
     ("{date}", "%Y-%m-%d"),
     ("{yesterday}", "%Y-%m-%d"),
     ("{year}", "%Y"),
@@ -107,7 +107,7 @@ const WORDS: [(&str, &str); 6] = [
 /// Fills the time of the run into the placeholders of an address.
 pub(super) fn expand_placeholders(address: &str, at: &Zoned) -> String {
     let yesterday = at.checked_sub(1.day()).unwrap_or_else(|_| at.clone());
-    WORDS.iter().filter(|(word, _)| address.contains(word)).fold(
+    PLACEHOLDERS.iter().filter(|(word, _)| address.contains(word)).fold(
         address.to_owned(),
         |address, (word, form)| {
             let at = if *word == "{yesterday}" { &yesterday } else { at };
@@ -123,9 +123,9 @@ pub(super) fn check_placeholders(address: &str) -> Result<(), String> {
         let word = &address[begin..=begin + address[begin..].find('}')?];
         word[1..word.len() - 1].chars().all(char::is_alphabetic).then_some(word)
     });
-    match words.find(|word| !WORDS.iter().any(|(known, _)| known == word)) {
+    match words.find(|word| !PLACEHOLDERS.iter().any(|(known, _)| known == word)) {
         Some(word) => {
-            let known = WORDS.map(|(word, _)| word).join(", ");
+            let known = PLACEHOLDERS.map(|(word, _)| word).join(", ");
             Err(format!("has {word} in it, which is not a placeholder; the placeholders are {known}"))
         }
         None => Ok(()),

@@ -80,7 +80,7 @@ pub(super) fn first_decision(assignment: &Assignment, partition: u32, model_id: 
 }
 
 /// Decides whether the predictions in the folder with this name are logged.
-pub fn batch_fate(applied: &AppliedState, folder: &str) -> AttemptOutcome {
+pub fn batch_outcome(applied: &AppliedState, folder: &str) -> AttemptOutcome {
     let [uid, run, partition, token] = folder.split('-').collect::<Vec<_>>()[..] else {
         return AttemptOutcome::Discard;
     };
@@ -94,11 +94,16 @@ pub fn batch_fate(applied: &AppliedState, folder: &str) -> AttemptOutcome {
         return AttemptOutcome::Wait;
     }
     let job = all_of::<Job>(&applied.state).find(|job| job.uid.get() == uid);
-    job.and_then(|job| fate(job, run, partition, token)).unwrap_or(AttemptOutcome::Discard)
+    job.and_then(|job| attempt_outcome(job, run, partition, token)).unwrap_or(AttemptOutcome::Discard)
 }
 
 /// Returns `None` if the attempt can never count.
-pub(super) fn fate(job: &Resource, run_id: &str, partition: u32, token: u64) -> Option<AttemptOutcome> {
+pub(super) fn attempt_outcome(
+    job: &Resource,
+    run_id: &str,
+    partition: u32,
+    token: u64,
+) -> Option<AttemptOutcome> {
     let (run, _) = read::<Run>(job, &run_name(run_id))?;
     if run.state == RunStage::Done {
         let (Tokens { tokens }, _) = read(job, &tokens_name(run_id, run.logged?, partition))?;

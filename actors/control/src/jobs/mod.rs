@@ -40,7 +40,7 @@ use std::collections::BTreeMap;
 use jiff::tz::TimeZone;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_domain::resources::{RESOURCES_SINCE, TOGETHER_SINCE};
+use starling_domain::resources::{ATOMIC_DETAILS_SINCE, RESOURCES_SINCE};
 use starling_domain::{FeatureLevel, ModelName, State, VersionRef};
 
 pub use self::call_options::CallOptions;
@@ -48,7 +48,7 @@ pub(crate) use self::controller::JobController;
 pub use self::csv::Csv;
 pub(crate) use self::locations::check_table;
 pub use self::locations::covers;
-pub use self::logged_attempts::batch_fate;
+pub use self::logged_attempts::batch_outcome;
 pub use self::protocol::JobsConfig;
 pub(crate) use self::runner::JobRunner;
 pub use self::runner::progress;
@@ -306,7 +306,7 @@ impl Job {
     }
 
     /// Whether an address or a query contains the time of the run, such as `{date}`.
-    fn names_its_time(&self) -> bool {
+    fn has_time_placeholder(&self) -> bool {
         self.locations()
             .chain(self.sql_with_placeholders().map(|(_, sql)| sql.clone()))
             .any(|text| text.contains('{'))
@@ -499,7 +499,7 @@ impl Kind for Job {
             {
                 PARTITIONS_SINCE
             }
-            _ if self.placeholders.is_some() => TOGETHER_SINCE,
+            _ if self.placeholders.is_some() => ATOMIC_DETAILS_SINCE,
             (true, _) => ON_OUTAGE_SINCE,
             (false, Some(_)) => CAPTURE_SINCE,
             (false, None) => Self::SINCE,

@@ -13,7 +13,7 @@ const MISSING_MAX: usize = 100;
 /// Maximum number of scheduled times that are searched for skipped periods. More than the hours of a year.
 const SEARCHED_MAX: usize = 10_000;
 /// Placeholders with the form of their period, the finest first.
-const FORMS: [(&str, &str); 6] = [
+const PERIOD_FORMATS: [(&str, &str); 6] = [
     ("{hour}", "{date}T{hour}"),
     ("{date}", "{date}"),
     ("{yesterday}", "{date}"),
@@ -23,7 +23,10 @@ const FORMS: [(&str, &str); 6] = [
 ];
 
 fn finest<'a>(texts: impl Iterator<Item = &'a String> + Clone) -> Option<&'static str> {
-    FORMS.into_iter().find(|(word, _)| texts.clone().any(|text| text.contains(word))).map(|(_, form)| form)
+    PERIOD_FORMATS
+        .into_iter()
+        .find(|(word, _)| texts.clone().any(|text| text.contains(word)))
+        .map(|(_, period_format)| period_format)
 }
 
 fn inputs(job: &Job) -> Vec<&String> {
@@ -31,7 +34,7 @@ fn inputs(job: &Job) -> Vec<&String> {
 }
 
 /// The finest form among all placeholders of the job.
-fn form(job: &Job) -> Option<&'static str> {
+fn period_format(job: &Job) -> Option<&'static str> {
     finest(inputs(job).into_iter().chain([&job.to]))
 }
 
@@ -43,8 +46,8 @@ pub fn period_of(job: &Job, run: &Run) -> String {
     }
     let is_cut =
         !job.only_new && (finest(inputs(job).into_iter()).is_some() || job.write == Some(Write::Replace));
-    match form(job) {
-        Some(form) if is_cut => job.fill(form, run),
+    match period_format(job) {
+        Some(period_format) if is_cut => job.fill(period_format, run),
         _ => run.at.clone(),
     }
 }
@@ -69,7 +72,7 @@ impl MissingPeriod<'_> {
 
 /// Whether a period stays without its output unless it has a run of its own.
 fn has_periods(job: &Job) -> bool {
-    !job.is_stream() && !job.only_new && form(job).is_some()
+    !job.is_stream() && !job.only_new && period_format(job).is_some()
 }
 
 /// One scheduled time in `(after, until]` for each of the newest periods that have none of `runs`, the oldest first.

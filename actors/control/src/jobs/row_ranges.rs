@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 /// Number of processes that may crash on one partition. The Raft log can list the output chunks that they
 /// leave.
-const DEATHS_MAX: u32 = 50;
+const CRASHES_MAX: u32 = 50;
 /// Number of processes in a row that may die before the model gets a row.
-const DEATHS_AT_ONCE_MAX: u32 = 3;
+const STARTUP_CRASHES_MAX: u32 = 3;
 
 /// Rows of a partition, by their index in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,9 +31,9 @@ pub(super) struct RowRanges {
     pub rows: u64,
     pub bad_rows: u64,
     pub unknown_categories: super::run::UnknownCategories,
-    deaths: u32,
+    crash_count: u32,
     /// Number of consecutive processes that died without reporting a batch.
-    deaths_at_once: u32,
+    startup_crashes: u32,
 }
 
 impl RowRanges {
@@ -59,25 +59,25 @@ impl RowRanges {
         self.written.push(self.name(range));
         self.rows += rows;
         self.bad_rows += bad_rows;
-        self.deaths_at_once = 0;
+        self.startup_crashes = 0;
     }
 
     /// Narrows the search after a process has died. `during` holds the rows that the model had then. Returns
     /// an error if further tries are of no use.
     pub(super) fn crashed(&mut self, during: Option<(u64, u64)>) -> Result<(), &'static str> {
-        self.deaths += 1;
+        self.crash_count += 1;
         let Some(range) = self.left.pop() else { return Ok(()) };
         let Some((first, end)) = during.filter(|(first, end)| range.reports_each_batch && first < end) else {
             // The process may have died for a reason other than its rows.
-            self.deaths_at_once += 1;
+            self.startup_crashes += 1;
             self.left.push(RowRange { reports_each_batch: true, ..range });
-            return if self.deaths_at_once >= DEATHS_AT_ONCE_MAX {
+            return if self.startup_crashes >= STARTUP_CRASHES_MAX {
                 Err("before it has scored a row")
             } else {
                 Ok(())
             };
         };
-        self.deaths_at_once = 0;
+        self.startup_crashes = 0;
         let half = first + (end - first) / 2;
         let mut subranges = Vec::new();
         let mut add = |from: u64, to: Option<u64>, reports_each_batch: bool, is_poison_row: bool| {
@@ -96,7 +96,7 @@ impl RowRanges {
             add(end, range.to, false, false);
         }
         self.left.extend(subranges.into_iter().rev());
-        if self.deaths >= DEATHS_MAX { Err("again and again") } else { Ok(()) }
+        if self.crash_count >= CRASHES_MAX { Err("again and again") } else { Ok(()) }
     }
 }
 
@@ -140,7 +140,7 @@ mod tests {
         let (ranges, scored, quarantined) = score(1_000, &[130]).unwrap();
         assert_eq!(quarantined, [130]);
         assert_eq!((scored.len(), ranges.rows, ranges.bad_rows), (999, 999, 1));
-        assert!(ranges.deaths <= 9, "{} processes died", ranges.deaths);
+        assert!(ranges.crash_count <= 9, "{} processes died", ranges.crash_count);
         assert_eq!(ranges.written.first().unwrap(), "0007-0-128");
         assert_eq!(score(10, &[]).unwrap().0.written, ["0007-0-end"]);
     }

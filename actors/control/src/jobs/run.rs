@@ -19,7 +19,7 @@ pub const PARTITIONS_MAX: u64 = 1_000;
 pub const RUNS_KEPT: usize = 10;
 
 /// Suffix of [`Run::why`], after the user's name. It is the only sign in the Raft log that a user has cancelled a run.
-pub const CANCELLED_IT: &str = " cancelled it";
+pub const CANCELLED_SUFFIX: &str = " cancelled it";
 /// Begins the `why` of a cancelled run that only records a period which the schedule has skipped.
 pub(super) const SKIPPED: &str = "it was skipped";
 /// Name of the detail that holds a [`StartedStream`].
@@ -137,8 +137,8 @@ impl Run {
     }
 
     /// Whether a user has cancelled the run.
-    pub fn is_waived(&self) -> bool {
-        self.state == RunStage::Cancelled && self.why.ends_with(CANCELLED_IT)
+    pub fn is_cancelled_by_user(&self) -> bool {
+        self.state == RunStage::Cancelled && self.why.ends_with(CANCELLED_SUFFIX)
     }
 
     /// Whether this is the run's own id or its caller's.

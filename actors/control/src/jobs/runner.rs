@@ -37,9 +37,9 @@ use crate::lookups::LookedUpColumns;
 use crate::worker_process::{self, ProcessError};
 
 /// A process that prints nothing for this long is ended. A single run of a large model may take a while.
-const SILENT_MAX: Duration = Duration::from_hours(1);
+const OUTPUT_TIMEOUT: Duration = Duration::from_hours(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Implements [`JobHost`] for a real node.
 pub(crate) struct JobRunner {
@@ -216,7 +216,8 @@ impl JobHost for JobRunner {
             };
             let secret_file = self.config.secret_file.as_deref();
             let model = assignment.spec.as_ref().map(|job| job.model.as_str());
-            let exit = worker_process::run("work", model, &request, secret_file, SILENT_MAX, on_line).await;
+            let exit =
+                worker_process::run("work", model, &request, secret_file, OUTPUT_TIMEOUT, on_line).await;
             let reason = match (result, exit) {
                 (Some(result), _) => {
                     if let (Ok(_), Some(log)) = (&result, log) {
@@ -251,7 +252,7 @@ impl JobHost for JobRunner {
                         tracing::warn!(%error, "the result of a job's work is not recorded yet; retrying")
                     }
                 }
-                tokio::time::sleep(PROPOSE_AGAIN).await;
+                tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
             }
         })
     }

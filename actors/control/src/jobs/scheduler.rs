@@ -27,11 +27,11 @@ const STREAM_TRIES_MAX: u32 = 3;
 /// Number of ended runs with a caller's id that the log keeps for each job.
 const NAMED_RUNS_KEPT: usize = 200;
 /// A longer output address is not stored in the run, whose size is limited.
-const TO_BYTES_MAX: usize = 400;
+const OUTPUT_ADDRESS_BYTES_MAX: usize = 400;
 /// Maximum number of runs of one job that have not ended.
 const RUNS_WAITING_MAX: usize = 2;
 /// The same limit for jobs whose runs read different files, because their addresses contain the time.
-pub(super) const RUNS_OF_TIMES_MAX: usize = 100;
+pub(super) const DATED_RUNS_WAITING_MAX: usize = 100;
 /// If the last scheduled time lies further ahead than this, a wrong clock has noted it.
 const CLOCK_AHEAD_MAX: SignedDuration = SignedDuration::from_mins(10);
 
@@ -223,7 +223,9 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
             );
         }
         // A waiting run will find all files, unless each run reads the files of its own time.
-        _ if active.len() >= if job.names_its_time() { RUNS_OF_TIMES_MAX } else { RUNS_WAITING_MAX } => {
+        _ if active.len()
+            >= if job.has_time_placeholder() { DATED_RUNS_WAITING_MAX } else { RUNS_WAITING_MAX } =>
+        {
             due = None
         }
         _ => {}
@@ -496,7 +498,7 @@ fn assign(
             let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
             let revision = job.revision.get();
             let to = parsed.job.as_ref().map(|job| job.fill(&job.to, &run));
-            let to = to.filter(|to| to.len() <= TO_BYTES_MAX).unwrap_or_default();
+            let to = to.filter(|to| to.len() <= OUTPUT_ADDRESS_BYTES_MAX).unwrap_or_default();
             let period = parsed.job.as_ref().map(|job| periods::period_of(job, &run)).unwrap_or_default();
             let state = RunStage::Planning;
             let run = Run { state, on, version, digest, began: started, nodes, revision, to, period, ..run };

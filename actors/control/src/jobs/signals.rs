@@ -83,7 +83,7 @@ fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let runs = Some(runs_of(resource)).filter(|runs| runs.iter().any(|it| it.run.has_failed()))?;
         let mut missing =
             periods::missing(&spec_of(resource)?, runs.iter().map(|it| (it.id.as_str(), &it.run)));
-        missing.retain(|it| !it.run.is_waived());
+        missing.retain(|it| !it.run.is_cancelled_by_user());
         let since = missing.iter().map(|it| &it.run.ended).min()?.parse().ok();
         let dates = Vec::from_iter(missing.iter().map(|it| it.period.as_str())).join(", ");
         let count = if missing.len() == 1 {

@@ -2,14 +2,14 @@
 //! A run is one execution of a batch job. A detail is a named JSON record that the Raft log stores with a resource.
 
 use jiff::Timestamp;
-use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DetailUpdate, TOGETHER_SINCE};
+use starling_domain::resources::{ATOMIC_DETAILS_SINCE, DETAILS_FOR_STARTS_MAX, DetailUpdate};
 use starling_domain::{FeatureLevel, LogIndex, Resource, ResourceCommand, State};
 
 use super::run::{
     Partition, Run, RunStage, StoredRun, format_time, next_id, partition_name, run_name, runs_of, set_detail,
     time_of,
 };
-use super::scheduler::{RUNS_OF_TIMES_MAX, SCHEDULE, has_only_bad_rows};
+use super::scheduler::{DATED_RUNS_WAITING_MAX, SCHEDULE, has_only_bad_rows};
 use super::{Job, PARTITIONS_SINCE, Write, cron};
 use crate::resources::document::spec_of;
 
@@ -107,9 +107,9 @@ pub fn decide(
             )));
         }
     }
-    if runs.iter().filter(|run| !run.run.state.is_over()).count() >= RUNS_OF_TIMES_MAX {
+    if runs.iter().filter(|run| !run.run.state.is_over()).count() >= DATED_RUNS_WAITING_MAX {
         return Err(StartError::Full(format!(
-            "{key} has {RUNS_OF_TIMES_MAX} runs that are not over; try again later"
+            "{key} has {DATED_RUNS_WAITING_MAX} runs that are not over; try again later"
         )));
     }
     if details >= DETAILS_FOR_STARTS_MAX {
@@ -229,7 +229,7 @@ pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<Det
 /// Writes updates that create or resume a run. From its feature level on, the command changes nothing if another run of
 /// the job has started since `state`.
 pub fn command(mut details: Vec<DetailUpdate>, job: &Resource, state: &State) -> ResourceCommand {
-    if state.cluster.feature_level < TOGETHER_SINCE {
+    if state.cluster.feature_level < ATOMIC_DETAILS_SINCE {
         return ResourceCommand::SetDetails { details };
     }
     let after = job.details.get(RUNS).map(|detail| detail.index).unwrap_or_default();

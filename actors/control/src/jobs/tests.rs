@@ -8,7 +8,7 @@ use starling_domain::resources::{Detail, DetailUpdate};
 use starling_domain::{LogIndex, LogTime, Resource, ResourceKey};
 
 use super::Job;
-use super::logged_attempts::{LoggedAttempt, fate, store_tokens};
+use super::logged_attempts::{LoggedAttempt, attempt_outcome, store_tokens};
 use super::run::{Assignee, Partition, PlanRef, Run, RunStage, next_id, runs_of, set_detail};
 use super::scheduler::{
     ParsedJob, SchedulerTime, WorkerNode, cancel_run, new_run, next_steps, removed_consumers,
@@ -176,7 +176,7 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     let mut log = Log::new(SPEC, &[1, 2]);
     let finish = |log: &mut Log, number: u32| {
         let token = runs_of(&log.job)[0].parts[&u64::from(number)].index.get();
-        assert_eq!(fate(&log.job, "A", number, token), Some(AttemptOutcome::Wait));
+        assert_eq!(attempt_outcome(&log.job, "A", number, token), Some(AttemptOutcome::Wait));
         let done = log.report("A", number.into(), |part| {
             let logged = part.on.map(|on| LoggedAttempt { node: on.node, token });
             Partition { on: None, pieces: vec![number.to_string()], logged, rows: 10, ..part }
@@ -190,13 +190,13 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     log.look();
     let kept = finish(&mut log, 0);
     let lost = finish(&mut log, 1);
-    assert_eq!(fate(&log.job, "A", 1, lost), Some(AttemptOutcome::Wait));
+    assert_eq!(attempt_outcome(&log.job, "A", 1, lost), Some(AttemptOutcome::Wait));
     log.workers.remove(&2);
     // A restart leaves the predictions on the node's disk.
     log.boot(1, 2);
     log.look();
     assert_eq!(log.held("A"), [(1, 1)]);
-    assert_eq!(fate(&log.job, "A", 1, lost), None);
+    assert_eq!(attempt_outcome(&log.job, "A", 1, lost), None);
     let repeated = finish(&mut log, 1);
     log.look();
     let stored = runs_of(&log.job).remove(0);
@@ -207,8 +207,8 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     log.take(updates);
     log.look();
     assert!(runs_of(&log.job)[0].parts.is_empty());
-    let fates =
-        [(0, kept), (1, repeated), (1, lost)].map(|(number, token)| fate(&log.job, "A", number, token));
+    let fates = [(0, kept), (1, repeated), (1, lost)]
+        .map(|(number, token)| attempt_outcome(&log.job, "A", number, token));
     assert_eq!(fates, [Some(AttemptOutcome::Log), Some(AttemptOutcome::Log), None]);
 }
 

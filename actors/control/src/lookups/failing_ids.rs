@@ -8,7 +8,7 @@ use starling_serving::lookups::StoredRow;
 
 /// Maximum number of calls after the first.
 const CALLS_MAX: usize = 32;
-const RAISES: &str = "the store answers other ids, and fails for this one";
+const FAILING_ID_REASON: &str = "the store answers other ids, and fails for this one";
 
 /// The join keys and the request data of one row.
 pub(super) type Entity = Vec<Value>;
@@ -84,7 +84,7 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
     for (at, answer) in suspects.into_iter().zip(answers) {
         match answer {
             Ok(found) => drop(rows.splice(at..=at, found)),
-            Err(CallFailure::Raised(_)) => rows[at] = StoredRow::Missing(RAISES),
+            Err(CallFailure::Raised(_)) => rows[at] = StoredRow::Missing(FAILING_ID_REASON),
             Err(CallFailure::Other(reason)) => return Err(reason),
         }
     }
@@ -126,7 +126,7 @@ mod tests {
         for (ids, bad, answered) in [(1, 0, Some(7)), (2, 0, None), (3, 2, None), (10_000, 4_321, Some(7))] {
             let rows = isolated(ids, answered, |id, _| id == bad).await.0.unwrap();
             let not_found = rows.iter().zip(0..).filter(|(row, _)| !matches!(row, StoredRow::Found(_)));
-            assert_eq!(Vec::from_iter(not_found), [(&StoredRow::Missing(RAISES), bad)], "{ids}");
+            assert_eq!(Vec::from_iter(not_found), [(&StoredRow::Missing(FAILING_ID_REASON), bad)], "{ids}");
         }
     }
 

@@ -38,7 +38,7 @@ pub(super) struct FeastClient {
     /// When a reply of the server was last written to the node's log.
     logged_at: Mutex<Option<Instant>>,
     /// An entity of a call that succeeded. It distinguishes a failing id from a failing server.
-    answered: Mutex<Option<Entity>>,
+    known_good_entity: Mutex<Option<Entity>>,
 }
 
 struct Pool {
@@ -91,15 +91,15 @@ impl FeastClient {
             Pool { endpoint, unreachable, calls: Semaphore::new(CALLS_MAX) }
         };
         let pools = runtimes.iter().map(start).collect();
-        Self { spec, pools, logged_at: Mutex::default(), answered: Mutex::default() }
+        Self { spec, pools, logged_at: Mutex::default(), known_good_entity: Mutex::default() }
     }
 
     pub(super) fn unreachable_reason(&self) -> Option<String> {
         self.pools.iter().find_map(|pool| pool.unreachable.borrow().clone())
     }
 
-    pub(super) fn forget_answered(&self) {
-        *self.answered.lock() = None;
+    pub(super) fn clear_known_good(&self) {
+        *self.known_good_entity.lock() = None;
     }
 
     pub(super) async fn read(
@@ -115,8 +115,8 @@ impl FeastClient {
             Ok(rows) => Ok(rows),
             Err(CallFailure::Other(reason)) => Err(reason),
             Err(CallFailure::Raised(reason)) => {
-                let answered = self.answered.lock().clone();
-                failing_ids::isolate(&entities, answered, reason, call).await
+                let known_good_entity = self.known_good_entity.lock().clone();
+                failing_ids::isolate(&entities, known_good_entity, reason, call).await
             }
         }
     }
@@ -203,13 +203,13 @@ impl FeastClient {
         let is_invalid_id = |message: &str| INVALID_ID.iter().any(|text| message.contains(text));
         match sent.and_then(|response| response.json()) {
             Ok(features) => {
-                *self.answered.lock() = ids.first().cloned();
+                *self.known_good_entity.lock() = ids.first().cloned();
                 Ok(Some(features))
             }
             Err(error) if error.rejection().is_some_and(|it| is_invalid_id(&it.message)) => Ok(None),
             // The address may be a secret.
             Err(error) => {
-                let reason = self.logged(&describe(&error.kind));
+                let reason = self.log_reply(&describe(&error.kind));
                 let has_raised = error.status().is_some_and(|status| status.as_u16() == 500);
                 Err(if has_raised { CallFailure::Raised(reason) } else { CallFailure::Other(reason) })
             }
@@ -217,7 +217,7 @@ impl FeastClient {
     }
 
     /// Returns the description. The server's reply may quote ids, so it goes only to the node's log.
-    fn logged(&self, reason: &Reason) -> String {
+    fn log_reply(&self, reason: &Reason) -> String {
         let mut logged_at = self.logged_at.lock();
         if reason.has_quotation() && logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged_at = Some(Instant::now());

@@ -82,7 +82,7 @@ impl Inputs {
             let mut column = InputBuilder::new(data_type, shape);
             let fits = match text_of(default) {
                 Some(text) => column.push(&text),
-                None => column.push_gap(),
+                None => column.push_missing_row(),
             };
             (!fits).then(|| {
                 format!(

@@ -63,7 +63,7 @@ pub(super) struct Connector {
     /// Set once a server has named another node for a key. From then on, each check asks whether it is a cluster.
     has_redirected: AtomicBool,
     /// Set once a proxy has closed the connection in response to cluster detection.
-    knows_no_cluster: AtomicBool,
+    cluster_unsupported: AtomicBool,
     tls: Option<Tls>,
     tls_config: Mutex<Option<(Instant, Arc<ClientConfig>)>>,
 }
@@ -96,7 +96,7 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
             biased;
             is_cluster = connector.is_cluster(&mut connection) => is_cluster,
             () = &mut driver => {
-                if connector.knows_no_cluster.swap(true, Relaxed) {
+                if connector.cluster_unsupported.swap(true, Relaxed) {
                     return CLOSED.to_owned();
                 }
                 continue;
@@ -204,7 +204,7 @@ impl Connector {
             other_nodes: spec.other_nodes(),
             sentinel: spec.sentinel.clone(),
             has_redirected: AtomicBool::new(false),
-            knows_no_cluster: AtomicBool::new(spec.sentinel.is_some()),
+            cluster_unsupported: AtomicBool::new(spec.sentinel.is_some()),
             tls,
             tls_config: Mutex::default(),
         }
@@ -279,12 +279,12 @@ impl Connector {
     /// A server that is no cluster answers with an error.
     async fn is_cluster(&self, connection: &mut MultiplexedConnection) -> bool {
         let is_suspected = self.has_redirected.load(Relaxed) && self.sentinel.is_none();
-        if self.knows_no_cluster.load(Relaxed) && !is_suspected {
+        if self.cluster_unsupported.load(Relaxed) && !is_suspected {
             return false;
         }
         let slots =
             timeout(WAIT_TIMEOUT, connection.send_packed_command(redis::cmd("CLUSTER").arg("SLOTS"))).await;
-        self.knows_no_cluster.fetch_or(matches!(slots, Ok(Err(_))), Relaxed);
+        self.cluster_unsupported.fetch_or(matches!(slots, Ok(Err(_))), Relaxed);
         matches!(slots, Ok(Ok(Value::Array(_))))
     }
 

@@ -244,7 +244,7 @@ impl FeatureStore for LookupStore {
 
     fn clear_cache(&self) -> usize {
         if let Backend::Feast(feast) = &self.backend {
-            feast.forget_answered();
+            feast.clear_known_good();
         }
         self.cache.as_ref().map_or(0, RowCache::clear)
     }

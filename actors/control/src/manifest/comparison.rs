@@ -8,7 +8,7 @@ use serde::Deserialize;
 use starling_domain::PartsPerMillion;
 use starling_domain::routes::shadows::{Agreement, Comparison};
 
-use super::envelope::or_word;
+use super::envelope::allow_keyword;
 use super::values::{Nano, Portion};
 
 /// Conditions under which two predictions count as the same.
@@ -29,7 +29,7 @@ pub enum ComparisonForm {
 /// How an output is compared.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-#[schemars(transform = or_word)]
+#[schemars(transform = allow_keyword)]
 pub enum AgreementForm {
     /// The same bytes.
     Exact {},
@@ -89,7 +89,7 @@ mod tests {
 
     fn read(value: serde_json::Value) -> Result<Comparison, String> {
         let read = reader::read(&value, &value).map(comparison);
-        read.map_err(|error| error.below("comparison").to_string())
+        read.map_err(|error| error.with_path_prefix("comparison").to_string())
     }
 
     #[test]

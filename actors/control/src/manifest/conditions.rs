@@ -27,8 +27,8 @@ pub fn conditions(forms: Option<Vec<ConditionForm>>) -> Parsed<Vec<Condition>> {
 }
 
 fn condition(form: ConditionForm) -> Parsed<Condition> {
-    const SUCH_AS: &str = "such as { parameter: country, equals: DE }";
-    let invalid = |needs: &str| FieldError::new("", format!("needs one of {needs}, {SUCH_AS}"));
+    const EXAMPLE_HINT: &str = "such as { parameter: country, equals: DE }";
+    let invalid = |needs: &str| FieldError::new("", format!("needs one of {needs}, {EXAMPLE_HINT}"));
     let attribute = match (form.parameter, form.metadata) {
         (Some(Text(name)), None) => Attribute::Parameter(name),
         (None, Some(Text(name))) => Attribute::Metadata(name_of_metadata(&name)?),
@@ -63,7 +63,7 @@ mod tests {
 
     fn read(value: &Value) -> Result<Vec<Condition>, String> {
         let read = reader::read(value, value).and_then(conditions);
-        read.map_err(|error| error.below("when").to_string())
+        read.map_err(|error| error.with_path_prefix("when").to_string())
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub fn schema<Spec: JsonSchema>(kind: &str, generator: &mut SchemaGenerator) -> 
 
 /// Adds to the schema of an enum that each alternative may also be a word, or have nothing after its name. For
 /// enums whose alternatives need no fields.
-pub fn or_word(schema: &mut Schema) {
+pub fn allow_keyword(schema: &mut Schema) {
     let Some(Value::Array(alternatives)) = schema.get_mut("oneOf") else { return };
     let mut words = Vec::new();
     for (word, content) in

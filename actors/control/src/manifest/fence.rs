@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_proto::admin::WhenCutOff;
 
-use super::values::{Stands, Word, Words};
+use super::values::{Keyword, Stands, Words};
 
 impl Words for WhenCutOff {
     const WORDS: &'static [(&'static str, Self)] =
@@ -19,7 +19,7 @@ impl Words for WhenCutOff {
 pub enum Fence {
     Object {
         /// What a node does while it is partitioned from the cluster.
-        when_cut_off: Option<Word<WhenCutOff>>,
+        when_cut_off: Option<Keyword<WhenCutOff>>,
     },
     Otherwise(Stands),
 }
@@ -43,7 +43,7 @@ mod tests {
 
     fn read(value: &Value) -> Result<WhenCutOff, String> {
         let fence: Result<Fence, _> = reader::read(value, value);
-        fence.map(WhenCutOff::from).map_err(|error| error.below("spec.fence").to_string())
+        fence.map(WhenCutOff::from).map_err(|error| error.with_path_prefix("spec.fence").to_string())
     }
 
     #[test]

@@ -61,21 +61,21 @@ impl Words for DeviceKind {
 
 /// One of the words of a type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Word<T>(pub T);
+pub struct Keyword<T>(pub T);
 
-impl<'de, T: Words> Deserialize<'de> for Word<T> {
+impl<'de, T: Words> Deserialize<'de> for Keyword<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let found = T::WORDS.iter().find(|(word, _)| *word == text);
         found.map(|(_, value)| Self(*value)).ok_or_else(|| {
-            let known = words::<T>();
+            let known = keywords::<T>();
             let suggestion = did_you_mean(&text, known.iter().copied());
             D::Error::custom(format!("is '{text}' and must be one of {}{suggestion}", known.join(", ")))
         })
     }
 }
 
-impl<T: Words> JsonSchema for Word<T> {
+impl<T: Words> JsonSchema for Keyword<T> {
     fn inline_schema() -> bool {
         true
     }
@@ -85,11 +85,11 @@ impl<T: Words> JsonSchema for Word<T> {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({ "enum": words::<T>() })
+        json_schema!({ "enum": keywords::<T>() })
     }
 }
 
-fn words<T: Words>() -> Vec<&'static str> {
+fn keywords<T: Words>() -> Vec<&'static str> {
     T::WORDS.iter().map(|(word, _)| *word).collect()
 }
 
@@ -157,7 +157,7 @@ value! {
 }
 value! {
     /// Whether there is a fence.
-    Stands(bool), Value as "boolean", stands
+    Stands(bool), Value as "boolean", parse_fence_flag
 }
 
 /// Parses a text that is no value of its own, such as the name of a field.
@@ -167,7 +167,7 @@ pub fn parse<T: FromStr<Err: Display>>(text: &str) -> Parsed<T> {
 
 /// Prefixes the path of an error with the location of its value.
 pub fn at<T>(path: &str, value: Parsed<T>) -> Parsed<T> {
-    value.map_err(|error| error.below(path))
+    value.map_err(|error| error.with_path_prefix(path))
 }
 
 /// Converts the elements of a list, which may be absent.
@@ -254,9 +254,9 @@ fn size(value: &Value) -> Result<u64, String> {
         .ok_or_else(|| format!("is {} and must be a size such as 512MiB or 2GiB", describe_value(value)))
 }
 
-fn stands(value: &Value) -> Result<bool, String> {
+fn parse_fence_flag(value: &Value) -> Result<bool, String> {
     value.as_bool().ok_or_else(|| {
-        let known = words::<WhenCutOff>().join(", ");
+        let known = keywords::<WhenCutOff>().join(", ");
         format!("must be true, false, or {{ whenCutOff: … }} with one of {known}")
     })
 }

@@ -7,7 +7,7 @@ use starling_domain::{Model, State, Version, VersionLabel};
 use starling_statistics::quality::{Metric, Task};
 use starling_statistics::verdict::COMPARED_SHARE_MIN;
 
-use super::meaning::Meaning;
+use super::meaning::OutputSemantics;
 use super::{Quality, QualityTask, document_of};
 use crate::inference_log::quality::not_replayed_reason;
 use crate::inference_log::{Capture, names};
@@ -84,7 +84,7 @@ impl Quality {
         let outputs = &version.signature.outputs;
         let name = metric.name();
         let label = &version.label;
-        let meaning = Meaning::new(self, outputs, version.classes.as_deref().unwrap_or_default());
+        let meaning = OutputSemantics::new(self, outputs, version.classes.as_deref().unwrap_or_default());
         let (task, kind) = match self.task {
             Some(QualityTask::Regression) => (Task::Regression, "predicts numbers"),
             // Otherwise only the labels show the task.

@@ -10,7 +10,7 @@ use super::{Quality, QualityTask};
 use crate::explanations::ClassLabel;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Meaning {
+pub struct OutputSemantics {
     /// The output with the score. There are none or several if that is not known.
     pub(super) scores: Vec<String>,
     /// The class of each column of the score or its source; empty if only logged predictions and labels can show them.
@@ -21,7 +21,7 @@ pub struct Meaning {
     is_positive_doubtful: bool,
 }
 
-impl Meaning {
+impl OutputSemantics {
     pub fn new(quality: &Quality, outputs: &[TensorSpec], known: &[OutputClasses]) -> Self {
         let is_regression = quality.task == Some(QualityTask::Regression);
         let positive = quality.positive.as_ref().map(ClassLabel::text);
@@ -160,7 +160,7 @@ mod tests {
                 optional: false,
             };
             let outputs = Vec::from_iter(outputs.split(' ').map(spec));
-            let meaning = Meaning::new(&serde_json::from_value(settings).unwrap(), &outputs, &known);
+            let meaning = OutputSemantics::new(&serde_json::from_value(settings).unwrap(), &outputs, &known);
             assert_eq!(meaning.describe(), expected);
         }
     }

@@ -16,11 +16,11 @@ use tokio::sync::Semaphore;
 
 use super::Quality;
 use super::custom::NOT_FOR_RANKERS;
-use super::meaning::Meaning;
+use super::meaning::OutputSemantics;
 use super::response::{self, Confidence};
 use crate::inference_log::node_log::{InferenceLog, InferenceLogError};
 use crate::inference_log::quality::{ComparisonRequest, QualityRequest as WorkerRequest};
-use crate::periods::{self, Every, PeriodError};
+use crate::periods::{self, PeriodError, PeriodLength};
 use crate::ranking::Ranking;
 use crate::resources::{FieldError, all_of};
 
@@ -81,7 +81,8 @@ impl KnownVersion {
 /// Adds the versions to the query. A score that is named by its class becomes an output and a class, because
 /// versions may have that in different columns.
 fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVersion]) {
-    let meanings = versions.iter().map(|version| Meaning::new(quality, &version.outputs, &version.classes));
+    let meanings =
+        versions.iter().map(|version| OutputSemantics::new(quality, &version.outputs, &version.classes));
     query.version_scores = meanings.filter_map(|meaning| meaning.score().map(str::to_owned)).collect();
     query.version_classes =
         versions.iter().map(|version| (version.label.clone(), version.score_classes())).collect();
@@ -109,7 +110,7 @@ fn default_element(versions: &[KnownVersion]) -> Option<String> {
 
 impl Quality {
     /// The settings of a model whose quality can be measured.
-    pub fn to_measure(state: &State, model: &str) -> Result<Self, QualityError> {
+    pub fn measurable_settings(state: &State, model: &str) -> Result<Self, QualityError> {
         let quality =
             Self::from_model(state, model).ok_or_else(|| QualityError::NotDeclared(model.to_owned()))?;
         quality.check_logging(state, model).map_err(QualityError::NotLogged)?;
@@ -130,7 +131,7 @@ impl Quality {
     ) -> Result<QualityResponse, QualityError> {
         let Measurement { request, confidence, locations, databases, comparison, versions: known, ranking } =
             measurement;
-        let every = Every::from_wire(request.every_ms, request.calendar)?;
+        let every = PeriodLength::from_wire(request.every_ms, request.calendar)?;
         let QualityRequest {
             model,
             last_ms,

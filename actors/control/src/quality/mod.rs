@@ -229,21 +229,21 @@ impl<'de> Deserialize<'de> for Labels {
 
 struct LabelsVisitor;
 
-const LABELS_FORM: &str =
+const LABELS_FORMAT: &str =
     "'feedback' or a table such as { from: s3://lake/outcomes/, column: churned, by: customer_id }";
 
 impl<'de> Visitor<'de> for LabelsVisitor {
     type Value = Labels;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(LABELS_FORM)
+        formatter.write_str(LABELS_FORMAT)
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Labels, E> {
         if text == FEEDBACK {
             Ok(Labels::Feedback)
         } else {
-            Err(E::custom(format!("is '{text}' and must be {LABELS_FORM}")))
+            Err(E::custom(format!("is '{text}' and must be {LABELS_FORMAT}")))
         }
     }
 

@@ -37,7 +37,7 @@ type Key = (u64, Duration);
 
 /// A measurement that the documents of the cluster ask for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Wanted {
+struct MeasurementSpec {
     model: String,
     /// The signals whose values are needed for each segment.
     segment_signals: BTreeSet<Signal>,
@@ -46,7 +46,7 @@ struct Wanted {
 }
 
 struct Measurement {
-    wanted: Wanted,
+    wanted: MeasurementSpec,
     due: Instant,
     result: MeasuredQuality,
 }
@@ -103,7 +103,7 @@ impl QualityMonitor {
     }
 
     /// Drops outdated results. Returns a measurement that was never made, or else the most overdue one.
-    fn next_due(&self, plan: &BTreeMap<Key, Wanted>) -> Option<(Key, Wanted)> {
+    fn next_due(&self, plan: &BTreeMap<Key, MeasurementSpec>) -> Option<(Key, MeasurementSpec)> {
         let mut measurements = self.measurements.lock();
         measurements.retain(|key, measurement| plan.get(key) == Some(&measurement.wanted));
         let due = |key: &Key| measurements.get(key).map(|measurement| measurement.due);
@@ -118,7 +118,7 @@ fn has_same_documents(one: &State, other: &State) -> bool {
 
 /// Each model is measured over the windows of its alerts. Without alerts it is measured over the default window,
 /// so that `starling status` reports an unreadable label table.
-fn wanted(state: &State) -> BTreeMap<Key, Wanted> {
+fn wanted(state: &State) -> BTreeMap<Key, MeasurementSpec> {
     let mut plan = BTreeMap::new();
     if all_of::<Quality>(state).next().is_none() {
         return plan;
@@ -135,7 +135,7 @@ fn wanted(state: &State) -> BTreeMap<Key, Wanted> {
         let name = quality.key.name.as_str();
         let Some(model) = state.models.get(name) else { continue };
         let revision = quality.revision.max(captures.get(name).copied().unwrap_or_default());
-        let basic = Wanted { model: name.to_owned(), segment_signals: BTreeSet::new(), revision };
+        let basic = MeasurementSpec { model: name.to_owned(), segment_signals: BTreeSet::new(), revision };
         let mut covering = alerts.iter().filter(|(_, condition, _)| condition.covers_model(name)).peekable();
         if covering.peek().is_none() {
             plan.insert((model.id, QUALITY_WINDOW), basic.clone());

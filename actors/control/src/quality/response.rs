@@ -10,7 +10,7 @@ use starling_proto::admin::{
 };
 use starling_statistics::Alpha;
 use starling_statistics::quality::{
-    ConfusionMatrix, Group, Measured, Metric, MetricValues, PairedComparison, Period, QualityReport,
+    ConfusionMatrix, EstimateResult, Group, Metric, MetricValues, PairedComparison, Period, QualityReport,
     UnusableCause,
 };
 
@@ -55,7 +55,7 @@ pub fn from_report(
     let custom_metrics = report.custom_names.iter().map(|(metric, name)| CustomQualityMetric {
         name: name.clone(),
         higher_is_better: metric.is_better_if_larger() == Some(true),
-        reads_prediction: metric.is_of_classes(),
+        reads_prediction: metric.uses_predicted_classes(),
     });
     QualityResponse {
         custom_metrics: custom_metrics.collect(),
@@ -89,7 +89,7 @@ pub fn from_report(
 }
 
 /// Summarizes how the labels were used, such as `1200 read, 1200 matched, …`. `number` formats a count.
-pub fn label_account(response: &QualityResponse, number: impl Fn(u64) -> String) -> Option<String> {
+pub fn label_summary(response: &QualityResponse, number: impl Fn(u64) -> String) -> Option<String> {
     let labels = response.labels?;
     let always = [
         (labels.read, "read"),
@@ -170,7 +170,7 @@ fn cells(matrix: &ConfusionMatrix) -> Vec<ConfusionCell> {
     rows.collect()
 }
 
-fn metric(name: &str, measured: &Measured, alpha: Alpha) -> QualityMetric {
+fn metric(name: &str, measured: &EstimateResult, alpha: Alpha) -> QualityMetric {
     let name = name.to_owned();
     match measured {
         Ok(estimate) => {
@@ -186,7 +186,7 @@ fn metric(name: &str, measured: &Measured, alpha: Alpha) -> QualityMetric {
 fn comparison(report: &QualityReport, comparison: &PairedComparison, alpha: Alpha) -> QualityComparison {
     let PairedComparison { baseline, candidate, .. } = comparison;
     let differences = |[baseline_metrics, candidate_metrics, differences]: [&MetricValues; 3]| {
-        let difference = |(name, measured): (&Metric, &Measured)| {
+        let difference = |(name, measured): (&Metric, &EstimateResult)| {
             let metric_in = |metrics: &MetricValues| {
                 metrics.get(name).map(|measured| metric(report.name_of(*name), measured, alpha))
             };

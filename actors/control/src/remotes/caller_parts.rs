@@ -4,7 +4,7 @@
 use starling_engine::parameters::{ParameterMap, is_for_server};
 use starling_engine::remote::{BodyForm, CallerParts, RawBody};
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::explanations::WANTED;
+use starling_serving::explanations::FACTORS_REQUEST_PARAMETER;
 use url::Url;
 
 use super::spec::Format;
@@ -12,13 +12,13 @@ use super::spec::Format;
 /// Open Inference Protocol parameters that Starling does not use, but that the remote server may need.
 const FOR_TENSOR_SERVERS: [&str; 4] = ["content_type", "sequence_id", "sequence_start", "sequence_end"];
 
-/// Selects the parts to forward. `WANTED`, the parameter that requests SHAP values, is handled by Starling.
+/// Selects the parts to forward. `FACTORS_REQUEST_PARAMETER`, the parameter that requests SHAP values, is handled by Starling.
 pub(super) fn from_request(
     format: Format,
     request: &ModelInferRequest,
     body: Option<&RawBody>,
 ) -> CallerParts {
-    let is_caller_parameter = |name: &str| !is_for_server(name) && name != WANTED;
+    let is_caller_parameter = |name: &str| !is_for_server(name) && name != FACTORS_REQUEST_PARAMETER;
     if format.has_tensors() {
         // Parameters with these prefixes only describe how the tensor reached this node, so they are not forwarded.
         let describes_values =
@@ -39,8 +39,9 @@ pub(super) fn from_request(
         };
     }
     let sent = body.map_or("", |body| &body.query);
-    let query =
-        without_keys(sent, |key| key == "routing_key" || key == WANTED || key.starts_with("starling_"));
+    let query = without_keys(sent, |key| {
+        key == "routing_key" || key == FACTORS_REQUEST_PARAMETER || key.starts_with("starling_")
+    });
     let body = body.filter(|body| takes(format, body.form())).cloned();
     let has_parameters = body.is_none() && matches!(format, Format::Mlflow | Format::KserveV1);
     let is_in_body =

@@ -11,7 +11,7 @@ use serde_json::Value;
 use starling_domain::models::TensorSpec;
 use starling_engine::local_model::OutputColumn;
 use starling_engine::remote::{
-    CallerParts, Envelope, RawBody, RawReply, RemoteAnswer, RemoteCall, RemoteMetadata, RemoteService,
+    CallerParts, Envelope, RawBody, RawReply, RemoteCall, RemoteMetadata, RemoteResponse, RemoteService,
 };
 use starling_engine::run_error::RunError;
 use starling_proto::inference::ModelInferRequest;
@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 use url::Url;
 
-use super::outcome::{self, Outcome, wrong_answer};
+use super::outcome::{self, Outcome, invalid_response};
 use super::spec::{Format, Remote};
 use super::tensors::{self, ModelAddress, ServerConfig};
 use super::{caller_parts, json_replies, json_rows};
@@ -53,7 +53,7 @@ pub(super) struct ServiceClient {
     pub envelope: Option<Envelope>,
     /// Drives the connections, separately from Raft's runtime.
     runtime: Handle,
-    answer_bytes_max: usize,
+    response_bytes_max: usize,
     calls: Semaphore,
     /// `None` until the secrets have been read.
     endpoint: Mutex<Option<Arc<Endpoint>>>,
@@ -79,7 +79,7 @@ impl ServiceClient {
         spec: Remote,
         envelope: Option<Envelope>,
         runtime: Handle,
-        answer_bytes_max: usize,
+        response_bytes_max: usize,
     ) -> Self {
         let calls = Semaphore::new(spec.concurrency());
         let endpoint = Mutex::default();
@@ -88,7 +88,7 @@ impl ServiceClient {
             spec,
             envelope,
             runtime,
-            answer_bytes_max,
+            response_bytes_max,
             calls,
             endpoint,
             declared_inputs: Mutex::default(),
@@ -180,9 +180,9 @@ impl ServiceClient {
         let is_grpc = self.spec.format == Format::V2Grpc;
         let request =
             if is_grpc { grpc(address.grpc_metadata()) } else { Request::get(address.metadata_url()) };
-        let answer = self.send_request(endpoint, request).await;
+        let call_service = self.send_request(endpoint, request).await;
         let read = |body| if is_grpc { tensors::grpc_metadata(&body) } else { tensors::json_metadata(&body) };
-        let metadata = answer.map_err(|error| error.into_reason().to_string()).and_then(read);
+        let metadata = call_service.map_err(|error| error.into_reason().to_string()).and_then(read);
         let metadata = metadata.map_err(|reason| format!("the model's metadata cannot be read: {reason}"))?;
         *self.declared_inputs.lock() = Some(metadata.inputs.as_slice().into());
         Ok(RemoteMetadata { notice: address.notice(), ..metadata })
@@ -199,23 +199,23 @@ impl ServiceClient {
         ServerConfig::read(&self.send_request(endpoint, request).await.ok()?, is_grpc)
     }
 
-    async fn answer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
+    async fn call_service(&self, call: &RemoteCall<'_>) -> Result<RemoteResponse, RunError> {
         let endpoint = self.endpoint().await.map_err(outage)?;
         let format = self.spec.format;
         match &call.terms.parts.body {
             _ if format.has_tensors() => Ok(self.tensors(&endpoint, call).await?.into()),
-            Some(body) => self.pass_on(&endpoint, body, call).await,
+            Some(body) => self.forward_body(&endpoint, body, call).await,
             None if format == Format::Json => Err(invalid(ONLY_BODIES.to_owned())),
-            None => self.rebuilt(&endpoint, call).await,
+            None => self.call_with_json_rows(&endpoint, call).await,
         }
     }
 
-    async fn pass_on(
+    async fn forward_body(
         &self,
         endpoint: &Endpoint,
         body: &RawBody,
         call: &RemoteCall<'_>,
-    ) -> Result<RemoteAnswer, RunError> {
+    ) -> Result<RemoteResponse, RunError> {
         let mut request = Request::post(&endpoint.url, JSON, body.bytes.clone()).read_complete_errors();
         if let Ok(content_type) = HeaderValue::try_from(&body.content_type) {
             request = request.header(http::header::CONTENT_TYPE, content_type);
@@ -228,20 +228,26 @@ impl ServiceClient {
             bytes: endpoint.without_secrets(response.body.clone()),
             underived: String::new(),
         };
-        let mut answer = json_replies::relayed(self.spec.format, self.envelope.as_ref(), reply, body, call);
+        let mut call_service =
+            json_replies::relayed_outputs(self.spec.format, self.envelope.as_ref(), reply, body, call);
         if call.terms.parts.is_sample {
-            Box::pin(self.add_bentoml_route(endpoint, &response, &mut answer)).await;
+            Box::pin(self.add_bentoml_route(endpoint, &response, &mut call_service)).await;
         }
-        Ok(answer)
+        Ok(call_service)
     }
 
     /// If BentoML has answered the sample, records the description of the method that its client needs.
-    async fn add_bentoml_route(&self, endpoint: &Endpoint, response: &Response, answer: &mut RemoteAnswer) {
+    async fn add_bentoml_route(
+        &self,
+        endpoint: &Endpoint,
+        response: &Response,
+        call_service: &mut RemoteResponse,
+    ) {
         let is_bentoml = response.headers.keys().any(|name| name.as_str().starts_with("x-bentoml-"));
         if !is_bentoml {
             return;
         }
-        let Some(exchange) = answer.exchange.as_mut() else { return };
+        let Some(exchange) = call_service.exchange.as_mut() else { return };
         let path = endpoint.url.path();
         // A proxy may have added a prefix to the method's route.
         for (start, _) in path.match_indices('/') {
@@ -258,11 +264,15 @@ impl ServiceClient {
                 return;
             }
         }
-        answer.notices.push("the service's /schema.json cannot be read or does not describe this path, so BentoML's client cannot call the model".to_owned());
+        call_service.notices.push("the service's /schema.json cannot be read or does not describe this path, so BentoML's client cannot call the model".to_owned());
     }
 
     /// Calls the service with JSON bodies that are built from the input tensors.
-    async fn rebuilt(&self, endpoint: &Endpoint, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
+    async fn call_with_json_rows(
+        &self,
+        endpoint: &Endpoint,
+        call: &RemoteCall<'_>,
+    ) -> Result<RemoteResponse, RunError> {
         let format = self.spec.format;
         // No row is sent if a later one cannot be.
         let bodies = json_rows::bodies(format, call.inputs, &call.terms.parts).map_err(invalid)?;
@@ -278,20 +288,22 @@ impl ServiceClient {
         let mut total_bytes = 0;
         let mut first_call = None;
         while let Some((body, response, rows)) = answers.try_next().await? {
-            let answer = endpoint.without_secrets(response.body.clone());
-            total_bytes += answer.len();
-            if total_bytes > self.answer_bytes_max {
-                return Err(wrong_answer(format!("it is larger than {} bytes", self.answer_bytes_max)));
+            let call_service = endpoint.without_secrets(response.body.clone());
+            total_bytes += call_service.len();
+            if total_bytes > self.response_bytes_max {
+                return Err(invalid_response(format!("it is larger than {} bytes", self.response_bytes_max)));
             }
-            values.extend(json_replies::values_of(format, &envelope, &answer, rows).map_err(wrong_answer)?);
+            values.extend(
+                json_replies::values_of(format, &envelope, &call_service, rows).map_err(invalid_response)?,
+            );
             if call.terms.parts.is_sample && first_call.is_none() {
                 first_call = Some((body, response, rows));
             }
         }
-        let mut answer = json_replies::outputs_of(format, &values, call);
+        let mut call_service = json_replies::outputs_of(format, &values, call);
         if let Some((body, response, rows)) = first_call {
             let rows = (format != Format::Row).then_some(rows);
-            answer.exchange = Some(json_replies::exchange(
+            call_service.exchange = Some(json_replies::exchange(
                 format,
                 self.envelope.as_ref(),
                 &body,
@@ -299,9 +311,9 @@ impl ServiceClient {
                 &response.body,
                 values,
             ));
-            Box::pin(self.add_bentoml_route(endpoint, &response, &mut answer)).await;
+            Box::pin(self.add_bentoml_route(endpoint, &response, &mut call_service)).await;
         }
-        Ok(answer)
+        Ok(call_service)
     }
 
     async fn tensors(
@@ -321,11 +333,11 @@ impl ServiceClient {
         if self.spec.format == Format::V2Grpc {
             let request = grpc(address.grpc_infer(inputs, parts, call.outputs));
             return tensors::grpc_outputs(&self.call(endpoint, request, call).await?.body)
-                .map_err(wrong_answer);
+                .map_err(invalid_response);
         }
         let body = tensors::json_body(&inputs, parts, call.outputs).map_err(invalid)?;
         let response = self.call(endpoint, Request::post(&address.infer_url(), JSON, body), call).await?;
-        tensors::json_outputs(&response.body).map_err(wrong_answer)
+        tensors::json_outputs(&response.body).map_err(invalid_response)
     }
 
     /// Waits for a concurrency permit, and adds the caller's query, deadline and trace.
@@ -337,7 +349,7 @@ impl ServiceClient {
     ) -> Result<Response, RunError> {
         let mut request = request.add_query(caller_parts::query_for(&endpoint.url, &call.terms.parts.query));
         let _permit = self.calls.acquire().await;
-        let limits = [call.terms.deadline, call.terms.run_ends].into_iter().flatten();
+        let limits = [call.terms.deadline, call.terms.run_deadline].into_iter().flatten();
         let remaining = limits
             .map(|end| end.saturating_duration_since(Instant::now()))
             .fold(self.spec.timeout(), Duration::min);
@@ -382,8 +394,10 @@ impl ServiceClient {
         let timeout = self.spec.timeout();
         let request = request.retry(Retry::NEVER).follow_redirects(false);
         let request = endpoint.path_secrets.iter().fold(request, |request, secret| request.secret(secret));
-        let request =
-            request.credentials(&endpoint.credentials).timeout(timeout).body_bytes_max(self.answer_bytes_max);
+        let request = request
+            .credentials(&endpoint.credentials)
+            .timeout(timeout)
+            .body_bytes_max(self.response_bytes_max);
         let late = |_| {
             (
                 Outcome::unanswered(format!(
@@ -406,7 +420,7 @@ impl ServiceClient {
                         Err((outcome::from_status(status.code(), message.clone()), Some(message)))
                     }
                     None => {
-                        Err((Outcome::Decided(wrong_answer("it has no status of gRPC".to_owned())), None))
+                        Err((Outcome::Decided(invalid_response("it has no status of gRPC".to_owned())), None))
                     }
                 }
             }
@@ -443,7 +457,7 @@ impl Endpoint {
 }
 
 impl RemoteService for ServiceClient {
-    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
+    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteResponse, RunError> {
         let until = |end: Option<Instant>| async move {
             match end {
                 Some(end) => tokio::time::sleep_until(end.into()).await,
@@ -455,10 +469,10 @@ impl RemoteService for ServiceClient {
                 biased;
                 () = call.stop.until_ended() => Err(RunError::Failed("the run was stopped".into())),
                 () = until(call.terms.deadline) => Err(RunError::DeadlineExceeded),
-                () = until(call.terms.run_ends) => {
+                () = until(call.terms.run_deadline) => {
                     Err(RunError::Failed("the service has not answered within the version's maxRunTime".into()))
                 }
-                answer = Box::pin(self.answer(call)) => answer,
+                call_service = Box::pin(self.call_service(call)) => call_service,
             }
         })
     }

@@ -9,8 +9,8 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::local_model::OutputColumn;
 use starling_engine::remote::contract::Exchange;
 use starling_engine::remote::{
-    Envelope, ONLY_OUTPUT, RawBody, RawReply, RemoteAnswer, RemoteCall, column_of_json, fields_of, is_record,
-    texts_of_json, value_at,
+    Envelope, ONLY_OUTPUT, RawBody, RawReply, RemoteCall, RemoteResponse, column_of_json, fields_of,
+    is_record, texts_of_json, value_at,
 };
 use starling_tensors::python_json;
 
@@ -34,13 +34,13 @@ pub(super) fn values_of(
 }
 
 /// Derives the outputs from the reply to a body. That cannot fail the call.
-pub(super) fn relayed(
+pub(super) fn relayed_outputs(
     format: Format,
     envelope: Option<&Envelope>,
     mut reply: RawReply,
     body: &RawBody,
     call: &RemoteCall<'_>,
-) -> RemoteAnswer {
+) -> RemoteResponse {
     let parsed = python_json::from_slice::<Value>(&reply.bytes).ok();
     let is_rewritten = parsed.as_ref().is_some_and(|answer| is_rewritten(format, envelope, answer));
     let as_text =
@@ -65,10 +65,10 @@ pub(super) fn relayed(
         }
         Err(problem) => {
             reply.underived = problem;
-            RemoteAnswer::default()
+            RemoteResponse::default()
         }
     };
-    RemoteAnswer { reply: Some(Box::new(reply)), is_rewritten, ..answer }
+    RemoteResponse { reply: Some(Box::new(reply)), is_rewritten, ..answer }
 }
 
 /// Whether the response, or one of its fields, is a list of this length.
@@ -79,7 +79,7 @@ fn has_entries(envelope: Option<&Envelope>, answer: &Value, length: usize) -> bo
     })
 }
 
-/// See [`RemoteAnswer::is_rewritten`].
+/// See [`RemoteResponse::is_rewritten`].
 fn is_rewritten(format: Format, envelope: Option<&Envelope>, answer: &Value) -> bool {
     match format {
         _ if envelope.is_some() => false,
@@ -155,13 +155,13 @@ fn by_row(format: Format, mut answer: Value, rows: Option<usize>) -> Result<Vec<
 }
 
 /// Returns the expected outputs that the rows have, and ignores other fields. At the push, returns all that they have.
-pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) -> RemoteAnswer {
+pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) -> RemoteResponse {
     if call.expected.is_empty() {
-        return guessed(format, rows, call.outputs);
+        return infer_outputs(format, rows, call.outputs);
     }
     // A response without any expected field may be an error, and must not become a row of missing values.
     if !rows.iter().all(|row| call.expected.iter().any(|spec| cell(row, &spec.name).is_some())) {
-        return RemoteAnswer::default();
+        return RemoteResponse::default();
     }
     let output = |TensorSpec { name, data_type, shape, .. }: &TensorSpec| {
         let values = column(rows, name);
@@ -177,7 +177,7 @@ pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) 
 }
 
 /// The outputs in the order of their names. `paths` adds nested ones.
-fn guessed(format: Format, rows: &[Value], paths: &[String]) -> RemoteAnswer {
+fn infer_outputs(format: Format, rows: &[Value], paths: &[String]) -> RemoteResponse {
     let mut names = BTreeSet::new();
     if rows.iter().all(is_record) {
         names.extend(rows.iter().flat_map(|row| fields_of(row, format == Format::Json)).map(|(name, _)| name))
@@ -186,7 +186,7 @@ fn guessed(format: Format, rows: &[Value], paths: &[String]) -> RemoteAnswer {
     }
     let mut names = BTreeSet::from_iter(names.into_iter().take(FIELDS_MAX));
     names.extend(paths.iter().filter(|path| rows.iter().any(|row| cell(row, path).is_some())).cloned());
-    let mut answer = RemoteAnswer::default();
+    let mut answer = RemoteResponse::default();
     for name in names {
         let values = column(rows, &name);
         let is_empty = values.iter().all(|value| value.is_null());

@@ -48,10 +48,12 @@ impl Outcome {
 /// Classifies a failed HTTP call. A 401 or a 404 does not count as the caller's mistake, because that would hide an
 /// expired secret from the error rate.
 pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerParts) -> Outcome {
-    let reason = || Reason::from(described(failure));
+    let reason = || Reason::from(describe_failure(failure));
     let rejection = match failure {
         ErrorKind::Rejected(rejection) => rejection,
-        ErrorKind::Timeout(_) | ErrorKind::Interrupted(_) => return Outcome::unanswered(described(failure)),
+        ErrorKind::Timeout(_) | ErrorKind::Interrupted(_) => {
+            return Outcome::unanswered(describe_failure(failure));
+        }
         ErrorKind::InvalidResponse(_) => return Outcome::Decided(RunError::Failed(reason())),
         _ => return Outcome::Decided(RunError::Outage(reason())),
     };
@@ -61,7 +63,7 @@ pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerPa
     // MLflow has one code for its model's exceptions and for bad input.
     let has_raised = format == Format::Mlflow
         && field("error_code").is_some_and(|it| *it == "BAD_REQUEST")
-        && !parts.lacks_inputs;
+        && !parts.has_invalid_inputs;
     let with_reply =
         |error: RunError| match parts.body.as_ref().and_then(|_| reply(rejection, format, &error)) {
             Some(reply) => RunError::Relayed(Box::new(error), Box::new(reply)),
@@ -124,12 +126,12 @@ fn declined(status: DeclinedStatus, message: String) -> RunError {
     RunError::Declined(status, Reason::quoting("the service has declined the request", bounded(message)))
 }
 
-pub(super) fn wrong_answer(problem: String) -> RunError {
+pub(super) fn invalid_response(problem: String) -> RunError {
     RunError::Failed(format!("the service's answer is wrong: {problem}").into())
 }
 
 /// Has neither the service's address nor its error message.
-fn described(failure: &ErrorKind) -> String {
+fn describe_failure(failure: &ErrorKind) -> String {
     match failure {
         ErrorKind::Rejected(rejection) if rejection.status.is_redirection() => {
             format!("the service has answered with {}, and redirects are not followed", rejection.status)
@@ -181,8 +183,8 @@ mod tests {
 
     #[test]
     fn a_bad_request_of_mlflow_is_its_models_error_if_the_inputs_fit() {
-        let of = |code: &str, lacks_inputs| {
-            let parts = CallerParts { lacks_inputs, ..CallerParts::default() };
+        let of = |code: &str, has_invalid_inputs| {
+            let parts = CallerParts { has_invalid_inputs, ..CallerParts::default() };
             kind(&rejected(400, &format!(r#"{{"error_code": "{code}"}}"#)), &parts, None)
         };
         let kinds = [of("BAD_REQUEST", false), of("BAD_REQUEST", true), of("INVALID_PARAMETER_VALUE", false)];

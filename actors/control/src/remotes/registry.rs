@@ -24,14 +24,14 @@ const CONNECTION_THREADS: usize = 2;
 
 pub struct Remotes {
     consensus: Consensus,
-    answer_bytes_max: usize,
+    response_bytes_max: usize,
     /// By name, with the revision of the document.
     clients: Mutex<BTreeMap<String, (LogIndex, Arc<ServiceClient>)>>,
 }
 
 impl Remotes {
-    pub fn new(consensus: &Consensus, answer_bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { consensus: consensus.clone(), answer_bytes_max, clients: Mutex::default() })
+    pub fn new(consensus: &Consensus, response_bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self { consensus: consensus.clone(), response_bytes_max, clients: Mutex::default() })
     }
 
     /// Adds the failing services to this node's report, and drops the clients of deleted documents meanwhile.
@@ -69,7 +69,7 @@ impl Remotes {
             spec_of(document)?,
             envelope,
             runtime.clone(),
-            self.answer_bytes_max,
+            self.response_bytes_max,
         ));
         runtime.spawn(keep_checking(Arc::downgrade(&client)));
         clients.insert(name.to_owned(), (document.revision, Arc::clone(&client)));

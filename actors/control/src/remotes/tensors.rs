@@ -297,7 +297,7 @@ impl ServerConfig {
     }
 
     pub(super) fn add_to(&self, metadata: &mut RemoteMetadata) {
-        metadata.lacks_batches = self.max_batch_size == 0;
+        metadata.has_no_batch_axis = self.max_batch_size == 0;
         for input in &mut metadata.inputs {
             input.optional = self.input.iter().any(|it| it.name == input.name && it.optional);
         }

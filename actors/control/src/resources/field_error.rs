@@ -49,14 +49,14 @@ impl FieldError {
     }
 
     /// Prefixes the error's path with `path`, the value's location in its parent, such as `gates` or `[0]`.
-    pub fn below(mut self, path: &str) -> Self {
+    pub fn with_path_prefix(mut self, path: &str) -> Self {
         let is_field = !self.path.is_empty() && !self.path.starts_with('[') && !path.is_empty();
         self.path = format!("{path}{}{}", if is_field { "." } else { "" }, self.path);
         self
     }
 }
 
-/// For deserializers that put the path before the error themselves, with [`FieldError::below`].
+/// For deserializers that put the path before the error themselves, with [`FieldError::with_path_prefix`].
 impl serde::de::Error for FieldError {
     fn custom<T: Display>(problem: T) -> Self {
         Self::new("", problem.to_string())

@@ -21,7 +21,7 @@ pub type Parsed<T> = Result<T, FieldError>;
 
 /// Name of the last variant of an enum that is chosen by the form of the value, not by a word in it. The other
 /// variants are called `object`, or by the fields of which the object must have one, such as `outputs|others`.
-const OTHERWISE: &str = "otherwise";
+const FALLBACK_VARIANT: &str = "otherwise";
 
 /// Name of a newtype that takes a string or a list of strings.
 const ONE_OR_MANY: &str = "OneOrMany";
@@ -103,9 +103,9 @@ impl<'a> Field<'a> {
     }
 
     /// Whether the value has the form after which a variant is named.
-    fn has_form(self, variant: &str) -> bool {
+    fn matches_variant(self, variant: &str) -> bool {
         match variant {
-            OTHERWISE => true,
+            FALLBACK_VARIANT => true,
             "object" => self.value.is_object(),
             names => names.split('|').any(|name| self.value.get(name).is_some()),
         }
@@ -240,10 +240,11 @@ impl<'de> Deserializer<'de> for Field<'de> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Parsed<V::Value> {
-        if variants.last() != Some(&OTHERWISE) {
+        if variants.last() != Some(&FALLBACK_VARIANT) {
             return visitor.visit_enum(self.choice(variants)?);
         }
-        let variant = variants.iter().find(|variant| self.has_form(variant)).unwrap_or(&OTHERWISE);
+        let variant =
+            variants.iter().find(|variant| self.matches_variant(variant)).unwrap_or(&FALLBACK_VARIANT);
         visitor.visit_enum(Choice { variant, path: "", content: self })
     }
 
@@ -269,12 +270,12 @@ impl<'de> MapAccess<'de> for Entries<'de> {
         let written = self.written.get(name).unwrap_or(value);
         self.current = (name.as_str(), Field { value, written, ..self.current.1 });
         let key: Parsed<K::Value> = seed.deserialize(BorrowedStrDeserializer::new(name));
-        key.map(Some).map_err(|error| error.below(name))
+        key.map(Some).map_err(|error| error.with_path_prefix(name))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Parsed<V::Value> {
         let (name, field) = self.current;
-        seed.deserialize(field).map_err(|error| error.below(name))
+        seed.deserialize(field).map_err(|error| error.with_path_prefix(name))
     }
 }
 
@@ -291,7 +292,7 @@ impl<'de> SeqAccess<'de> for Items<'de> {
         let Some((index, value)) = self.rest.next() else { return Ok(None) };
         let written = self.list.written.get(index).unwrap_or(value);
         let item = seed.deserialize(Field { value, written, ..self.list });
-        item.map(Some).map_err(|error| error.below(&format!("[{index}]")))
+        item.map(Some).map_err(|error| error.with_path_prefix(&format!("[{index}]")))
     }
 }
 
@@ -318,15 +319,15 @@ impl<'de> VariantAccess<'de> for Choice<'de> {
 
     fn unit_variant(self) -> Parsed<()> {
         let nothing = self.content.value.is_null();
-        if nothing { Ok(()) } else { Err(self.content.mismatch("left out").below(self.path)) }
+        if nothing { Ok(()) } else { Err(self.content.mismatch("left out").with_path_prefix(self.path)) }
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Parsed<T::Value> {
-        seed.deserialize(self.content).map_err(|error| error.below(self.path))
+        seed.deserialize(self.content).map_err(|error| error.with_path_prefix(self.path))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Parsed<V::Value> {
-        self.content.deserialize_seq(visitor).map_err(|error| error.below(self.path))
+        self.content.deserialize_seq(visitor).map_err(|error| error.with_path_prefix(self.path))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -334,6 +335,8 @@ impl<'de> VariantAccess<'de> for Choice<'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Parsed<V::Value> {
-        self.content.deserialize_struct("", fields, visitor).map_err(|error| error.below(self.path))
+        self.content
+            .deserialize_struct("", fields, visitor)
+            .map_err(|error| error.with_path_prefix(self.path))
     }
 }

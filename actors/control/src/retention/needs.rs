@@ -16,7 +16,7 @@ use crate::resources::document::spec_of;
 
 /// The reason why an old version stays.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum KeepReason {
     Route,
     Rollout(String),
     Rollback,
@@ -29,7 +29,7 @@ pub(super) enum Need {
     Field(String),
 }
 
-impl fmt::Display for Need {
+impl fmt::Display for KeepReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Route => write!(f, "in the route"),
@@ -46,7 +46,7 @@ impl fmt::Display for Need {
 
 /// The versions that jobs, streams and automations use, by model.
 #[derive(Default)]
-pub(super) struct Uses(BTreeMap<String, Vec<(VersionRef, Need)>>);
+pub(super) struct Uses(BTreeMap<String, Vec<(VersionRef, KeepReason)>>);
 
 impl Uses {
     pub(super) fn from_state(state: &State) -> Self {
@@ -59,7 +59,7 @@ impl Uses {
                 .filter(|stored| !stored.run.state.is_over())
                 .chain(resumable(resource, &runs).ok());
             for version in job.version.iter().chain(unfinished.map(|stored| &stored.run.version)) {
-                uses.add(&job.model, version.parse().ok(), Need::Job(resource.key.name.to_string()));
+                uses.add(&job.model, version.parse().ok(), KeepReason::Job(resource.key.name.to_string()));
             }
         }
         for resource in all_of::<Automation>(state) {
@@ -73,13 +73,13 @@ impl Uses {
             uses.add(
                 &push.model,
                 newest.map(VersionRef::Label),
-                Need::Automation(resource.key.name.to_string()),
+                KeepReason::Automation(resource.key.name.to_string()),
             );
         }
         uses
     }
 
-    fn add(&mut self, model: &str, version: Option<VersionRef>, need: Need) {
+    fn add(&mut self, model: &str, version: Option<VersionRef>, need: KeepReason) {
         self.0.entry(model.to_owned()).or_default().extend(version.map(|version| (version, need)));
     }
 }
@@ -92,7 +92,7 @@ pub(super) fn old_versions<'a>(
     rule: &'a VersionRetention,
     uses: &'a Uses,
     is_loaded: impl Fn(Ordinal) -> bool + 'a,
-) -> impl Iterator<Item = (&'a Arc<Version>, Option<Need>)> {
+) -> impl Iterator<Item = (&'a Arc<Version>, Option<KeepReason>)> {
     let route = state.routes.get(model.name.as_str());
     let finished_rollouts = state.rollouts.for_model(model.name.as_str()).filter(|rollout| rollout.is_over());
     let last_rollout = finished_rollouts.max_by_key(|rollout| rollout.started_at);
@@ -101,18 +101,18 @@ pub(super) fn old_versions<'a>(
         let ordinal = version.ordinal;
         let label = &version.label;
         if route.is_some_and(|route| route.names(ordinal)) {
-            return Some(Need::Route);
+            return Some(KeepReason::Route);
         }
         if let Some(rollout) = state.rollouts.owner_of(&model.name)
             && (rollout.versions().contains(&ordinal)
                 || rollout.before.iter().any(|(had, _)| *had == ordinal))
         {
-            return Some(Need::Rollout(rollout.name.to_string()));
+            return Some(KeepReason::Rollout(rollout.name.to_string()));
         }
         let is_before_last_rollout =
             last_rollout.is_some_and(|last| last.before.iter().any(|(had, _)| *had == ordinal));
         if is_before_last_rollout || target == Some(ordinal) {
-            return Some(Need::Rollback);
+            return Some(KeepReason::Rollback);
         }
         let is_this = |used: &VersionRef| model.version(used).is_some_and(|used| used.ordinal == ordinal);
         if let Some((_, need)) =
@@ -125,12 +125,12 @@ pub(super) fn old_versions<'a>(
         if rule.listed.iter().any(|listed| listed == label.as_str())
             || declared.is_some_and(|route| route.weights.iter().any(has_label))
         {
-            return Some(Need::Manifest);
+            return Some(KeepReason::Manifest);
         }
         if is_loaded(ordinal) {
-            return Some(Need::Loaded);
+            return Some(KeepReason::Loaded);
         }
-        fields_lost(state, model, ordinal).0.into_iter().next().map(Need::Field)
+        fields_lost(state, model, ordinal).0.into_iter().next().map(KeepReason::Field)
     };
     let old = model.versions.values().take(model.versions.len().saturating_sub(rule.keep));
     old.map(move |version| (version, need(version)))

@@ -59,7 +59,7 @@ pub fn analyze(
         Some(stop) => {
             let probability_min = f64::from(stop.probability_best.get()) / 1e6;
             let loss = stop.expected_loss.map_or(f64::MAX, |loss| loss.0 as f64 / 1e6);
-            match StopCriteria::new(probability_min, loss, stop.min_rewards)?.judge(&publication) {
+            match StopCriteria::new(probability_min, loss, stop.min_rewards)?.evaluate_stop(&publication) {
                 StopVerdict::Winner(winner) => {
                     let mut waiting = Vec::new();
                     let since = first_counted_slice(rollout, bandit, now);

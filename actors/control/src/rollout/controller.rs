@@ -312,11 +312,12 @@ impl RolloutController {
         let applied = self.consensus.applied();
         // The last log entry may be old, and its time with it.
         let now = self.consensus.log_time_now();
-        let (state, changed) = started(&applied, now, name, spec, again).map_err(DryRunError::Refused)?;
-        let started = state.rollouts.get(name.as_str());
+        let (state, changed) =
+            state_if_started(&applied, now, name, spec, again).map_err(DryRunError::Refused)?;
+        let state_if_started = state.rollouts.get(name.as_str());
         let model = state.models.get(spec.model.as_str());
         let refused = || DryRunError::Refused(Rejection::UnknownModel(spec.model.clone()));
-        let (rollout, model) = started.zip(model).ok_or_else(refused)?;
+        let (rollout, model) = state_if_started.zip(model).ok_or_else(refused)?;
         let (traffic, _) = self.traffic(|model_id| model_id == model.id).ok_or(DryRunError::NotLeading)?;
         let traffic = traffic.as_if_in_stage(self.reports.traffic.directed_to(model.id), model.id, rollout);
         let at = Instant::now();
@@ -352,7 +353,7 @@ fn step_of(command: &RolloutCommand) -> (&'static str, Option<&StepHeader>) {
 
 /// Returns the state as if the rollout had begun `now`, and whether that changes anything. A start loads
 /// versions that are retired; here they are taken to be loaded.
-fn started(
+fn state_if_started(
     applied: &AppliedState,
     now: LogTime,
     name: &RolloutName,

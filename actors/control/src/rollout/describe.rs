@@ -104,8 +104,8 @@ fn version_report(
     let requests = measures.requests.get(&version);
     let rewards = measures.rewards_of(version);
     let latency = |at| quantile(&requests?.latency, at);
-    let Beliefs { reward_mean, reward_interval, probability_best } =
-        beliefs(rollout, measures, plan, version);
+    let RewardEstimates { reward_mean, reward_interval, probability_best } =
+        reward_estimates(rollout, measures, plan, version);
     let is_copied = rollout.shadow().is_some_and(|shadow| shadow.version == version);
     let copies = measures.copies.get(&version).map(copies_report);
     VersionReport {
@@ -192,7 +192,7 @@ fn copies_report(copies: &CopyCounts) -> CopiesReport {
 
 /// Estimates from a version's rewards.
 #[derive(Default)]
-struct Beliefs {
+struct RewardEstimates {
     /// Set only for a bandit that forgets: the mean of the rewards by their present weight. Otherwise the
     /// plain mean is used.
     reward_mean: Option<f64>,
@@ -200,7 +200,12 @@ struct Beliefs {
     probability_best: Option<f64>,
 }
 
-fn beliefs(rollout: &Rollout, measures: &Measures, plan: &RolloutPlan, version: Ordinal) -> Beliefs {
+fn reward_estimates(
+    rollout: &Rollout,
+    measures: &Measures,
+    plan: &RolloutPlan,
+    version: Ordinal,
+) -> RewardEstimates {
     let within = |(lower, upper): (f64, f64)| match rollout.spec.reward().map(|reward| reward.kind) {
         Some(RewardKind::Conversion) => (lower.max(0.0), upper.min(1.0)),
         Some(RewardKind::Bounded { floor, ceiling }) => {
@@ -212,18 +217,18 @@ fn beliefs(rollout: &Rollout, measures: &Measures, plan: &RolloutPlan, version: 
     let analysis = &plan.arms;
     if let Strategy::AbTest(experiment) = strategy {
         let interval = measures.rewards.get(&version).and_then(|sums| mean_interval(experiment, sums));
-        return Beliefs { reward_interval: interval.map(within), ..Beliefs::default() };
+        return RewardEstimates { reward_interval: interval.map(within), ..RewardEstimates::default() };
     }
     let (Strategy::Bandit(bandit), ArmsAnalysis::Bandit(analysis)) = (strategy, analysis) else {
-        return Beliefs::default();
+        return RewardEstimates::default();
     };
     let Some((_, estimate)) = analysis.arms.iter().find(|(arm, _)| *arm == version) else {
-        return Beliefs::default();
+        return RewardEstimates::default();
     };
     let mean = estimate.posterior_mean;
     let deviation = estimate.posterior_deviation;
     let interval = deviation.is_finite().then_some((mean - 2.0 * deviation, mean + 2.0 * deviation));
-    Beliefs {
+    RewardEstimates {
         reward_mean: bandit.half_life.and_then(|_| mean.is_finite().then_some(mean)),
         reward_interval: interval.map(within),
         probability_best: estimate.probability_best,

@@ -57,15 +57,19 @@ impl ExperimentAnalysis {
     /// comparison can be trusted.
     pub fn failed_guardrails(&self) -> impl Iterator<Item = &GuardrailResult> {
         let is_believed = !matches!(self.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
-        self.guardrails.iter().filter(move |guarded| is_believed && guarded.fails())
+        self.guardrails.iter().filter(move |guardrail_results| is_believed && guardrail_results.fails())
     }
 
     /// Guardrails that still keep an arm from winning, although it is better than the control.
     pub fn open_guardrails(&self) -> impl Iterator<Item = &GuardrailResult> {
         let better = self.outcome.arms.iter().filter(|result| result.better.verdict == Verdict::Pass);
         let better: Vec<Ordinal> = better.filter_map(|result| self.arms.get(result.arm).copied()).collect();
-        let is_open = |guarded: &&GuardrailResult| guarded.judgement.verdict != Verdict::Pass;
-        self.guardrails.iter().filter(is_open).filter(move |guarded| better.contains(&guarded.version))
+        let is_open =
+            |guardrail_results: &&GuardrailResult| guardrail_results.judgement.verdict != Verdict::Pass;
+        self.guardrails
+            .iter()
+            .filter(is_open)
+            .filter(move |guardrail_results| better.contains(&guardrail_results.version))
     }
 
     /// Approximate number of units behind the rewards of an arm and of the control, if they are too few for a
@@ -141,22 +145,22 @@ pub fn analyze(
             .collect(),
         sample_ratio: outcome.sample_ratio,
     };
-    let guardrails = guarded(experiment, &versions, &outcome);
+    let guardrails = guardrail_results(experiment, &versions, &outcome);
     Ok(ExperimentAnalysis { arms: versions, outcome, guardrails, kept })
 }
 
-fn guarded(
+fn guardrail_results(
     experiment: &Experiment,
     versions: &[Ordinal],
     outcome: &ExperimentResult,
 ) -> Vec<GuardrailResult> {
-    let mut guarded = Vec::new();
+    let mut guardrail_results = Vec::new();
     for result in &outcome.arms {
         let Some(version) = versions.get(result.arm).copied() else { continue };
         for (guardrail, judgement) in experiment.guardrails.iter().zip(&result.guardrails) {
             let guardrail = guardrail.clone();
             let judgement = judgement.clone();
-            guarded.push(GuardrailResult {
+            guardrail_results.push(GuardrailResult {
                 guardrail,
                 version,
                 judgement,
@@ -164,7 +168,7 @@ fn guarded(
             });
         }
     }
-    guarded
+    guardrail_results
 }
 
 /// The control, then the other arms that take part in the order of the plan.

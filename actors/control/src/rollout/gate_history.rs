@@ -24,7 +24,7 @@ const GATES_MAX: usize = 512;
 const QUIET_US: u64 = 10 * 60 * 1_000_000;
 /// Maximum number of rollouts whose last evaluation is kept: the finished ones in the state, and as many
 /// active ones.
-const LAST_LOOKS_MAX: usize = 2 * FINISHED_KEPT_MAX;
+const LAST_EVALUATIONS_MAX: usize = 2 * FINISHED_KEPT_MAX;
 /// Used instead of a gate's index for the difference between an arm of an A/B test and the control.
 const DIFFERENCE: u32 = u32::MAX;
 
@@ -40,7 +40,7 @@ pub(super) struct GateHistory {
     behind_us: u64,
     /// For each gate, the time from which its points have changed since they were saved.
     unsaved_points: BTreeMap<Key, u64>,
-    unsaved_looks: BTreeSet<u64>,
+    unsaved_evaluations: BTreeSet<u64>,
 }
 
 /// The history of one gate or guardrail for one version.
@@ -117,16 +117,16 @@ impl GateHistory {
         if self.last_looks.get(&look.started_at_index).is_some_and(|known| known.unix_us >= look.unix_us) {
             return;
         }
-        self.unsaved_looks.insert(look.started_at_index);
+        self.unsaved_evaluations.insert(look.started_at_index);
         self.last_looks.insert(look.started_at_index, look);
-        if self.last_looks.len() > LAST_LOOKS_MAX
+        if self.last_looks.len() > LAST_EVALUATIONS_MAX
             && let Some((_, oldest)) = self.last_looks.iter().map(|(run, look)| (look.unix_us, *run)).min()
         {
             self.last_looks.remove(&oldest);
         }
     }
 
-    pub(super) fn last_look(&self, rollout: &Rollout) -> Option<&LastLook> {
+    pub(super) fn last_evaluation(&self, rollout: &Rollout) -> Option<&LastLook> {
         self.last_looks.get(&rollout.started_at.get())
     }
 
@@ -208,7 +208,7 @@ impl GateHistory {
     /// The changes since the last call. Merged into the history of that time, they give the present one.
     pub(super) fn take_changed(&mut self) -> Option<GatePoints> {
         let points = std::mem::take(&mut self.unsaved_points);
-        let looks = std::mem::take(&mut self.unsaved_looks);
+        let looks = std::mem::take(&mut self.unsaved_evaluations);
         let series = points.into_iter().filter_map(|(key, from)| self.series(key, from)).collect();
         let last_looks = looks.iter().filter_map(|run| self.last_looks.get(run).cloned()).collect();
         Some(GatePoints { series, last_looks }).filter(|changed| *changed != GatePoints::default())

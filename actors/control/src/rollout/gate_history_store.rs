@@ -77,7 +77,7 @@ impl GateHistoryStore {
     /// Gives the report of a finished rollout the verdicts and counts of its last evaluation.
     pub(super) fn restore(&self, report: &mut RolloutReport) {
         let history = self.history.lock();
-        let last = history.last_look(&report.rollout);
+        let last = history.last_evaluation(&report.rollout);
         final_analysis::restore(report, last);
     }
 

@@ -133,7 +133,8 @@ impl Finding<'_> {
         let Self { version, judgement, period, .. } = self;
         let estimate = judgement.estimate.filter(|estimate| estimate.is_finite());
         let yet = if judgement.verdict == Verdict::Fail { "" } else { " yet" };
-        let claim = estimate.map_or_else(|| format!("no result for {version}{yet}"), |it| self.claim(it));
+        let describe_estimate =
+            estimate.map_or_else(|| format!("no result for {version}{yet}"), |it| self.describe_estimate(it));
         let bound = if self.quantity == Quantity::Agreement { "minimum" } else { "limit" };
         // After "0.02 worse", negative bounds would read as better.
         let is_worse = matches!(self.quantity, Quantity::Advantage { .. } | Quantity::Quality)
@@ -142,10 +143,10 @@ impl Finding<'_> {
         let mut details = Vec::from_iter(estimate.and_then(|_| Some(format!("{title}{}", self.interval()?))));
         details.push(format!("{bound} {}", self.format_value(judgement.threshold)));
         details.push(format!("{}{period}", self.samples(judgement.samples)));
-        format!("{claim} ({})", details.join("; "))
+        format!("{describe_estimate} ({})", details.join("; "))
     }
 
-    fn claim(&self, estimate: f64) -> String {
+    fn describe_estimate(&self, estimate: f64) -> String {
         let Self { version, baseline, .. } = self;
         let formatted = self.format_value(estimate);
         let (above, below) = match self.quantity {

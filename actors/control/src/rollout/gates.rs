@@ -99,7 +99,7 @@ pub fn judge(
 ) -> Vec<GateResult> {
     let candidates = tried_versions(rollout);
     let rewards_are_rates = rollout.spec.reward().is_some_and(|reward| reward.kind == RewardKind::Conversion);
-    let mut judged = Vec::new();
+    let mut evaluated_requests = Vec::new();
     for (index, gate) in gates_of(rollout, stage).enumerate() {
         for version in &candidates {
             let key = (index, *version);
@@ -116,7 +116,7 @@ pub fn judge(
                 }
             };
             let seen = lately.map_or(measures, |lately| &lately.measures);
-            let turned_away = GateInput { measures: seen, ..context }.turns_away_more(gate);
+            let turned_away = GateInput { measures: seen, ..context }.excess_rejections(gate);
             let counts_rejections = turned_away.is_some();
             let judgement = turned_away.unwrap_or(judgement);
             let span = if counts_rejections && lately.is_some() { GateWindow::Window } else { span };
@@ -125,7 +125,7 @@ pub fn judge(
             let reason = rollout.verdict_of(gate).and_then(|(_, verdict)| verdict.reason);
             let quality = context.quality_progress(gate);
             let gate = gate.clone();
-            judged.push(GateResult {
+            evaluated_requests.push(GateResult {
                 sees_only_successes: matches!(gate.test, GateTest::RewardDifference { .. })
                     && measures.only_successes([rollout.stable(), *version]).is_some(),
                 key,
@@ -143,7 +143,7 @@ pub fn judge(
             });
         }
     }
-    judged
+    evaluated_requests
 }
 
 /// Rewards and labels are few and may come late, so all of them count.
@@ -167,31 +167,36 @@ fn for_which_time(
             let verdict = Verdict::Inconclusive(Reason::StillOpen);
             (TestResult { verdict, ..overall }, GateWindow::NotAllSeen(only))
         }
-        (_, None) if speaks_against(gate, &recent) => (recent, GateWindow::Window),
+        (_, None) if violates_threshold(gate, &recent) => (recent, GateWindow::Window),
         (_, None) => (overall, GateWindow::Stage),
     }
 }
 
-fn speaks_against(gate: &Gate, recent: &TestResult) -> bool {
+fn violates_threshold(gate: &Gate, recent: &TestResult) -> bool {
     let is_beyond = |estimate: f64| {
-        if wants_more(&gate.test) { estimate < recent.threshold } else { estimate > recent.threshold }
+        if is_minimum_threshold(&gate.test) {
+            estimate < recent.threshold
+        } else {
+            estimate > recent.threshold
+        }
     };
     recent.samples >= gate.min_samples && recent.estimate.is_some_and(is_beyond)
 }
 
 /// Whether the threshold is a minimum.
-fn wants_more(test: &GateTest) -> bool {
+fn is_minimum_threshold(test: &GateTest) -> bool {
     matches!(test, GateTest::Agreement { .. } | GateTest::RewardDifference { .. })
 }
 
 /// Returns the verdicts in a row after this evaluation.
-pub fn streaks_after(before: &Streaks, judged: &[GateResult]) -> Streaks {
-    judged
+pub fn streaks_after(before: &Streaks, evaluated_requests: &[GateResult]) -> Streaks {
+    evaluated_requests
         .iter()
-        .map(|judged| {
-            let streak = before.get(&judged.key).copied().unwrap_or_default();
-            let (streak, _) = hysteresis(&judged.gate.test).after(streak, &judged.judgement.verdict);
-            (judged.key, streak)
+        .map(|evaluated_requests| {
+            let streak = before.get(&evaluated_requests.key).copied().unwrap_or_default();
+            let (streak, _) = hysteresis(&evaluated_requests.gate.test)
+                .after(streak, &evaluated_requests.judgement.verdict);
+            (evaluated_requests.key, streak)
         })
         .collect()
 }
@@ -227,15 +232,15 @@ impl GateInput<'_> {
     /// Effect of the gate in this stage. If the stable version gets no traffic any more, its earlier traffic
     /// is compared, provided that it was enough: no more will come.
     fn effect(&self, gate: &Gate) -> GateEffect {
-        let is_copied = self.is_copied();
+        let is_shadowed = self.is_shadowed();
         let has_data = match gate.test {
-            GateTest::LatencyRatio { .. } if is_copied => return GateEffect::Informs,
+            GateTest::LatencyRatio { .. } if is_shadowed => return GateEffect::Informs,
             GateTest::ErrorRate { .. } => true,
             GateTest::ErrorRateDifference { .. } | GateTest::LatencyRatio { .. } => {
                 self.stable_has_traffic() || self.measures.earlier.latency.count() >= gate.min_samples.max(1)
             }
-            GateTest::Agreement { .. } => is_copied,
-            GateTest::RewardDifference { .. } => !is_copied && self.stable_has_traffic(),
+            GateTest::Agreement { .. } => is_shadowed,
+            GateTest::RewardDifference { .. } => !is_shadowed && self.stable_has_traffic(),
             // If the rollout has gone on after a verdict against it, a user or the plan has accepted that.
             GateTest::Quality { .. } => self.rollout.verdict_of(gate).is_none_or(|(stage, verdict)| {
                 stage == self.rollout.stage || verdict.outcome == QualityOutcome::Passed
@@ -263,13 +268,13 @@ impl GateInput<'_> {
     }
 
     /// Whether the version gets shadow traffic instead of live traffic.
-    fn is_copied(&self) -> bool {
+    fn is_shadowed(&self) -> bool {
         self.stage.shadow.as_ref().is_some_and(|shadow| shadow.version == self.version)
     }
 
     /// Returns the number of errors, and that of all requests or copies.
     fn errors(&self) -> (u64, u64) {
-        if self.is_copied() {
+        if self.is_shadowed() {
             let copies = self.measures.copies.get(&self.version);
             return copies.map_or((0, 0), |copies| (copies.errors, copies.compared + copies.errors));
         }
@@ -280,30 +285,30 @@ impl GateInput<'_> {
     /// gate allows for errors. Refusals under overload and callers that give up are not errors, since they
     /// happen to both versions. But a version that is too slow rejects more. This is clear only if its weight
     /// is not higher than that of the stable one.
-    fn turns_away_more(&self, gate: &Gate) -> Option<TestResult> {
+    fn excess_rejections(&self, gate: &Gate) -> Option<TestResult> {
         let (GateTest::ErrorRate { max } | GateTest::ErrorRateDifference { max }) = gate.test else {
             return None;
         };
         let weights = weights_in_force(self.rollout);
         let weight = |version| weights.get(&version).copied().unwrap_or(0);
-        if self.is_copied() || weight(self.version) > weight(self.rollout.stable()) {
+        if self.is_shadowed() || weight(self.version) > weight(self.rollout.stable()) {
             return None;
         }
         let rejections = |version| {
             let cell = self.measures.requests.get(&version);
-            cell.map_or((0, 0), |cell| (cell.turned_away, cell.turned_away + cell.judged()))
+            cell.map_or((0, 0), |cell| (cell.turned_away, cell.turned_away + cell.evaluated_requests()))
         };
         let difference = rate_difference(
             rejections(self.rollout.stable()),
             rejections(self.version),
             share(max),
-            &bar_of(gate),
+            &gate_requirements(gate),
         );
         (difference.verdict == Verdict::Fail).then_some(difference)
     }
 
     fn judge(&self, gate: &Gate) -> TestResult {
-        let settings = bar_of(gate);
+        let settings = gate_requirements(gate);
         match gate.test {
             GateTest::ErrorRate { max } => {
                 let (errors, requests) = self.errors();
@@ -315,14 +320,17 @@ impl GateInput<'_> {
             GateTest::LatencyRatio { quantile, max_ratio } => {
                 let gate =
                     LatencyGate { quantile: probability(quantile), max_ratio: max_ratio.0 as f64 / 1e6 };
-                self.judge_latency(&gate, &TestSettings { demand: RequiredEvidence::Plausible, ..settings })
+                self.evaluate_latency(
+                    &gate,
+                    &TestSettings { required_evidence: RequiredEvidence::Plausible, ..settings },
+                )
             }
             GateTest::Agreement { min } => {
                 let copies = self.measures.copies.get(&self.version);
                 let (agreed, compared) = copies.map_or((0, 0), |copies| (copies.agreed, copies.compared));
                 agreement(agreed, compared, probability(min), &settings)
             }
-            GateTest::RewardDifference { max_drop } => self.judge_reward(max_drop, &settings),
+            GateTest::RewardDifference { max_drop } => self.evaluate_reward(max_drop, &settings),
             GateTest::Quality { margin, .. } => {
                 let verdict = self.rollout.verdict_of(gate).map(|(_, verdict)| verdict);
                 quality_gate::judgement(
@@ -342,9 +350,9 @@ impl GateInput<'_> {
         is_undecided.then(|| found().unwrap_or_default())
     }
 
-    fn judge_latency(&self, gate: &LatencyGate, settings: &TestSettings) -> TestResult {
+    fn evaluate_latency(&self, gate: &LatencyGate, settings: &TestSettings) -> TestResult {
         let nothing = LatencySketch::default();
-        if self.is_copied() {
+        if self.is_shadowed() {
             let copies = self.measures.copies.get(&self.version);
             let (live, own) =
                 copies.map_or((&nothing, &nothing), |copies| (&copies.live_latency, &copies.latency));
@@ -355,7 +363,7 @@ impl GateInput<'_> {
         latency_ratio(&Sketch(&stable), &Sketch(&own), gate, settings)
     }
 
-    fn judge_reward(&self, max_drop: Micro, settings: &TestSettings) -> TestResult {
+    fn evaluate_reward(&self, max_drop: Micro, settings: &TestSettings) -> TestResult {
         let margin = (max_drop.0 as f64 / 1e6).max(0.0);
         let guardrail =
             GuardrailSpec { metric: metric_of(self.rollout.spec.reward()), margin, alpha: settings.alpha };
@@ -377,14 +385,14 @@ impl GateInput<'_> {
 }
 
 /// Requirements for gates on rates and rewards.
-pub(super) fn bar_of(gate: &Gate) -> TestSettings {
+pub(super) fn gate_requirements(gate: &Gate) -> TestSettings {
     let alpha = Alpha::new(share(gate.alpha)).unwrap_or(Alpha::FIVE_PERCENT);
-    TestSettings { alpha, samples_min: gate.min_samples, demand: RequiredEvidence::Proven }
+    TestSettings { alpha, samples_min: gate.min_samples, required_evidence: RequiredEvidence::Proven }
 }
 
 /// Returns the number of errors, and the number of requests that count toward the error rate.
 fn errors_of(requests: Option<&TrafficCell>) -> (u64, u64) {
-    requests.map_or((0, 0), |cell| (cell.errors, cell.judged()))
+    requests.map_or((0, 0), |cell| (cell.errors, cell.evaluated_requests()))
 }
 
 /// Makes a latency sketch readable for the statistics.
@@ -432,7 +440,7 @@ impl GateResult {
     }
 
     /// Whether the gate has enough samples and is still inconclusive.
-    pub fn is_open_with_enough(&self) -> bool {
+    pub fn is_inconclusive_with_samples(&self) -> bool {
         let is_all_seen = !matches!(self.span, GateWindow::NotAllSeen(_));
         is_all_seen
             && matches!(self.judgement.verdict, Verdict::Pass | Verdict::Inconclusive(Reason::StillOpen))

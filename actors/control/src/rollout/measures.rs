@@ -112,7 +112,7 @@ impl Measures {
     }
 
     /// Number of requests that a version has served in the present stage.
-    pub fn answered_by(&self, version: Ordinal) -> u64 {
+    pub fn served_count(&self, version: Ordinal) -> u64 {
         self.requests.get(&version).map_or(0, |cell| cell.latency.count())
     }
 
@@ -122,7 +122,7 @@ impl Measures {
     }
 
     /// Number of a version's copies that were compared in the present stage.
-    pub fn compared_of(&self, version: Ordinal) -> u64 {
+    pub fn compared_count(&self, version: Ordinal) -> u64 {
         self.copies.get(&version).map_or(0, |copies| copies.compared)
     }
 

@@ -26,7 +26,7 @@ use starling_serving::traffic::{Ledger, TrafficCell};
 /// Maximum number of rollouts that have series of their own, in order of model.
 pub const ROLLOUTS_MAX: usize = 1_000;
 
-const OF_ARM: [&str; 4] = ["model", "version", "rollout", "arm"];
+const ARM_LABELS: [&str; 4] = ["model", "version", "rollout", "arm"];
 const PHASES: [&str; 3] = ["running", "paused", "held"];
 /// Upper bounds in seconds, the same as for all predictions.
 const DURATION_BUCKETS: [f64; 16] = [
@@ -74,26 +74,27 @@ struct DisplayedArm {
 impl RolloutMetrics {
     /// Fails if the series are already registered.
     pub fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauges = |name: &str, help: &str| registry.add(GaugeVec::new(Opts::new(name, help), &OF_ARM)?);
+        let gauges =
+            |name: &str, help: &str| registry.add(GaugeVec::new(Opts::new(name, help), &ARM_LABELS)?);
         Ok(Self {
             requests: registry.counters(
                 "starling_rollout_requests_total",
-                &OF_ARM,
+                &ARM_LABELS,
                 "Prediction requests to this node, by the rollout arm that they were routed to",
             )?,
             errors: registry.counters(
                 "starling_rollout_errors_total",
-                &OF_ARM,
+                &ARM_LABELS,
                 "Requests to an arm that failed, without client errors",
             )?,
             turned_away: registry.counters(
                 "starling_rollout_turned_away_total",
-                &OF_ARM,
+                &ARM_LABELS,
                 "Requests to an arm that were shed or timed out; they do not count as errors",
             )?,
             durations: registry.histograms(
                 "starling_rollout_request_duration_seconds",
-                &OF_ARM,
+                &ARM_LABELS,
                 &DURATION_BUCKETS,
                 "Response latency, accurate to one percent",
             )?,
@@ -442,7 +443,7 @@ mod tests {
             metrics.observe(&world.cluster.state, &own);
         }
         let measures = world.measures();
-        assert_eq!((measures.requests[&CANDIDATE].requests, measures.answered_by(CANDIDATE)), (300, 300));
+        assert_eq!((measures.requests[&CANDIDATE].requests, measures.served_count(CANDIDATE)), (300, 300));
         let labels = ["digits", "v2", "digits-v2", "b"];
         assert_eq!(metrics.requests.with_label_values(&labels).get(), 300);
         assert_eq!(metrics.errors.with_label_values(&labels).get(), 0);

@@ -49,13 +49,17 @@ pub fn with_missing_by_unit(
         }
     }
     let filled = move |(cell, SliceCounts { decisions, rewards }): (RewardCell, _)| {
-        (cell, rewards.plus(lacking(decisions.saturating_sub(rewards.count), filled_metrics[&cell.metric])))
+        (
+            cell,
+            rewards
+                .plus(default_rewards(decisions.saturating_sub(rewards.count), filled_metrics[&cell.metric])),
+        )
     };
     seen.into_iter().map(filled).chain(others)
 }
 
 /// The default rewards for `count` decisions that got no reward.
-fn lacking(count: i64, missing: MissingReward) -> RewardTotals {
+fn default_rewards(count: i64, missing: MissingReward) -> RewardTotals {
     let count = count.max(0);
     let value = i128::from(fixed(missing.value).units());
     let times = |value: i128| i128::from(count).saturating_mul(value);
@@ -89,7 +93,7 @@ pub fn with_missing(
         *surplus = unrewarded.saturating_neg().max(0);
         (
             RewardCell { slice, arm, stratum, cluster: 0, metric: PRIMARY },
-            rewards.plus(lacking(unrewarded, missing)),
+            rewards.plus(default_rewards(unrewarded, missing)),
         )
     })
 }

@@ -41,12 +41,12 @@ pub(super) async fn past_plan(
     while end > 0 {
         let start = end.saturating_sub(entries);
         match newest_plan(history, name, start, end).await? {
-            Newest::Plan(plan) => return Ok(Some(*plan)),
-            Newest::Gap(gap) => {
+            PlanSearchResult::Plan(plan) => return Ok(Some(*plan)),
+            PlanSearchResult::Gap(gap) => {
                 tracing::warn!(rollout = %name, "its webhooks are not known, because this node is missing {gap}");
                 return Ok(None);
             }
-            Newest::Nothing => {}
+            PlanSearchResult::Nothing => {}
         }
         end = start;
         entries = entries.saturating_mul(TIMES_LONGER);
@@ -54,7 +54,7 @@ pub(super) async fn past_plan(
     Ok(None)
 }
 
-enum Newest {
+enum PlanSearchResult {
     Plan(Box<RolloutSpec>),
     /// A plan before the gap may be that of an earlier run.
     Gap(HistoryGap),
@@ -67,15 +67,15 @@ async fn newest_plan(
     name: &RolloutName,
     start: u64,
     end: u64,
-) -> io::Result<Newest> {
+) -> io::Result<PlanSearchResult> {
     let mut from = start;
-    let mut newest = Newest::Nothing;
+    let mut newest = PlanSearchResult::Nothing;
     while from < end {
         let HistoryPage { records, lost } = match history.page(LogIndex::new(from)).await {
             Err(HistoryError::Incomplete(gap)) if gap.indexes.start >= end => break,
             Err(HistoryError::Incomplete(gap)) => {
                 from = gap.indexes.end;
-                newest = Newest::Gap(gap);
+                newest = PlanSearchResult::Gap(gap);
                 continue;
             }
             page => page?,
@@ -83,14 +83,14 @@ async fn newest_plan(
         let mut after = 0;
         if let Some(gap) = lost.within(&(start..end)).iter().next_back() {
             after = gap.indexes.start;
-            newest = Newest::Gap(gap.clone());
+            newest = PlanSearchResult::Gap(gap.clone());
         }
         let Some(last) = records.last().map(|record| record.log_index.get()) else { break };
         for record in records.into_iter().filter(|record| (after..end).contains(&record.log_index.get())) {
             if let Event::Rollout(RolloutEvent::RolloutStarted { name: started, spec, .. }) = record.event
                 && started == *name
             {
-                newest = Newest::Plan(spec);
+                newest = PlanSearchResult::Plan(spec);
             }
         }
         from = last + 1;

@@ -18,7 +18,7 @@ use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::rollouts::quality::QualityOutcome;
 use starling_domain::rollouts::spec::{Arm, OnFailure, Strategy};
 use starling_domain::rollouts::stages::Stage;
-use starling_domain::rollouts::{EVIDENCE_MAX, Measure, RolloutOutcome, RolloutPhase, SECOND_FORM_SINCE};
+use starling_domain::rollouts::{EVIDENCE_MAX, Measure, RolloutOutcome, RolloutPhase, SECOND_FORMAT_SINCE};
 use starling_domain::{
     FeatureLevel, LogIndex, LogTime, Model, NodeId, Ordinal, Rollout, RolloutCommand, State,
 };
@@ -48,7 +48,7 @@ pub struct PlanInput<'a> {
     /// allow.
     pub unreported: &'a [NodeId],
     /// Descriptions of the conditions that the route's atomic traffic switch still waits for.
-    pub behind_fence: &'a [String],
+    pub fence_conditions: &'a [String],
     /// Reasons why the counts are unreliable: a feature store that a candidate needs is failing, or a table of
     /// counts was full.
     pub outages: &'a [String],
@@ -122,7 +122,7 @@ impl ArmsAnalysis {
 }
 
 /// A command, if there is one, and a description of the next step.
-struct Decided {
+struct StepDecision {
     command: Option<RolloutCommand>,
     next: NextStep,
     needs_person: Option<ManualAction>,
@@ -170,7 +170,7 @@ pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
     if let ArmsAnalysis::Experiment(analysis) = &arms {
         memory.p_values = analysis.kept.clone();
     }
-    let Decided { command, next, needs_person } = decided;
+    let StepDecision { command, next, needs_person } = decided;
     RolloutPlan { command, gates, arms, next, needs_person, memory }
 }
 
@@ -180,17 +180,17 @@ fn decide(
     gates: &[GateResult],
     arms: &ArmsAnalysis,
     declines_are_known: bool,
-) -> Decided {
+) -> StepDecision {
     let rollout = input.rollout;
     if let RolloutPhase::Finished { ending, why: reason, .. } = &rollout.phase {
-        return Decided::waiting(format!("nothing: {} ({reason})", outcome_name(*ending)), Vec::new());
+        return StepDecision::waiting(format!("nothing: {} ({reason})", outcome_name(*ending)), Vec::new());
     }
     let unservable = unservable(input);
     if !unservable.is_empty() {
         let (versions, reason): (BTreeSet<Ordinal>, Vec<String>) = unservable.into_iter().unzip();
-        return take_back(input, &versions, reason.join("; "), Vec::new());
+        return roll_back_versions(input, &versions, reason.join("; "), Vec::new());
     }
-    if let Some(failed) = taken_back(input, gates, arms) {
+    if let Some(failed) = roll_back_failed(input, gates, arms) {
         return failed;
     }
     let may_hold = matches!(rollout.phase, RolloutPhase::Running) && !declines_are_known;
@@ -200,7 +200,7 @@ fn decide(
     match &rollout.phase {
         RolloutPhase::Paused { by, .. } => {
             let resume = format!("`starling rollout resume {}`", rollout.name);
-            Decided::waiting(format!("nothing: paused by {}", by.as_str()), vec![resume])
+            StepDecision::waiting(format!("nothing: paused by {}", by.as_str()), vec![resume])
         }
         RolloutPhase::Held { why: reason } => {
             let name = &rollout.name;
@@ -212,12 +212,13 @@ fn decide(
             let person = format!(
                 "a person: {resume}`starling rollout promote {name}` or `starling rollout abort {name}`"
             );
-            Decided::waiting(format!("nothing: held ({reason})"), vec![person])
+            StepDecision::waiting(format!("nothing: held ({reason})"), vec![person])
         }
         _ => match &rollout.spec.strategy {
-            Strategy::AbTest(_) | Strategy::Bandit(_) if !input.outages.is_empty() => {
-                Decided::waiting("nothing while the counts say little".to_owned(), input.outages.to_vec())
-            }
+            Strategy::AbTest(_) | Strategy::Bandit(_) if !input.outages.is_empty() => StepDecision::waiting(
+                "nothing while the counts say little".to_owned(),
+                input.outages.to_vec(),
+            ),
             Strategy::AbTest(experiment) => arms::decide_experiment(input, experiment, gates, arms),
             Strategy::Bandit(bandit) => arms::decide_bandit(input, bandit, gates, arms),
             _ => stages::decide(input, stage, gates),
@@ -239,22 +240,25 @@ fn unservable(input: &PlanInput<'_>) -> Vec<(Ordinal, String)> {
 
 /// The stable version gets all traffic back. If an experiment has other arms left, only the traffic of these
 /// versions is taken away.
-fn take_back(
+fn roll_back_versions(
     input: &PlanInput<'_>,
     versions: &BTreeSet<Ordinal>,
     reason: String,
     evidence: Vec<Measure>,
-) -> Decided {
+) -> StepDecision {
     let rollout = input.rollout;
     let is_left = |arm: &Arm| arm.version != rollout.stable() && !versions.contains(&arm.version);
     let step = input.step(reason.clone(), evidence);
-    if input.feature_level < SECOND_FORM_SINCE || !rollout.arms_taking_part().any(is_left) {
+    if input.feature_level < SECOND_FORMAT_SINCE || !rollout.arms_taking_part().any(is_left) {
         let what = format!("{} gets everything back: {reason}", input.label(rollout.stable()));
-        return Decided::doing(RolloutCommand::RollBack { step }, what);
+        return StepDecision::with_command(RolloutCommand::RollBack { step }, what);
     }
     let labels: Vec<String> = versions.iter().map(|version| input.label(*version)).collect();
     let what = format!("{} gets nothing any more, and the others go on: {reason}", labels.join(" and "));
-    Decided::doing(RolloutCommand::Quarantine { step, arms: versions.iter().copied().collect() }, what)
+    StepDecision::with_command(
+        RolloutCommand::Quarantine { step, arms: versions.iter().copied().collect() },
+        what,
+    )
 }
 
 /// A version that failed a gate or a guardrail, with the numbers.
@@ -279,7 +283,11 @@ fn failures(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) ->
 
 /// Rolls back the versions that have failed, in every phase. With `onFailure: hold`, the rollout is held for
 /// a user instead, unless it is already stopped.
-fn taken_back(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) -> Option<Decided> {
+fn roll_back_failed(
+    input: &PlanInput<'_>,
+    gates: &[GateResult],
+    arms: &ArmsAnalysis,
+) -> Option<StepDecision> {
     let failures = failures(input, gates, arms);
     if failures.is_empty() {
         return None;
@@ -290,10 +298,13 @@ fn taken_back(input: &PlanInput<'_>, gates: &[GateResult], arms: &ArmsAnalysis) 
     let rollout = input.rollout;
     let reason = description.join("; ");
     match (rollout.spec.on_failure, &rollout.phase) {
-        (OnFailure::Rollback, _) => Some(take_back(input, &versions, reason, evidence)),
+        (OnFailure::Rollback, _) => Some(roll_back_versions(input, &versions, reason, evidence)),
         (OnFailure::Hold, RolloutPhase::Running) => {
             let what = format!("a person is asked: {reason}");
-            Some(Decided::doing(RolloutCommand::Hold { step: input.step(reason, evidence) }, what))
+            Some(StepDecision::with_command(
+                RolloutCommand::Hold { step: input.step(reason, evidence) },
+                what,
+            ))
         }
         // The rollout is already stopped, and a user decides how it continues.
         (OnFailure::Hold, _) => None,
@@ -307,7 +318,7 @@ impl PlanInput<'_> {
 
     fn step(&self, reason: String, mut evidence: Vec<Measure>) -> StepHeader {
         evidence.truncate(EVIDENCE_MAX);
-        if self.feature_level < SECOND_FORM_SINCE {
+        if self.feature_level < SECOND_FORMAT_SINCE {
             evidence.iter_mut().for_each(|measure| {
                 measure.threshold = None;
                 measure.alpha = None;
@@ -338,8 +349,8 @@ impl PlanInput<'_> {
     }
 }
 
-impl Decided {
-    fn doing(command: RolloutCommand, what: String) -> Self {
+impl StepDecision {
+    fn with_command(command: RolloutCommand, what: String) -> Self {
         let next = NextStep { what, waits_for: Vec::new(), not_before: None };
         Self { command: Some(command), next, needs_person: None }
     }

@@ -19,7 +19,7 @@ use starling_serving::routing::routing_table::VersionId;
 pub const GONE_AFTER: Duration = Duration::from_secs(3);
 /// Shortest time between two updates. One update serves all rollouts, but each rollout has its own
 /// evaluations.
-const NOTED_EVERY: Duration = Duration::from_millis(500);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The versions that are missing.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub struct MissingVersions {
     missed: HashMap<VersionId, Missed>,
     /// By the id of the model. Empty while a live node has not reported.
     absent: HashMap<u64, AbsentVersions>,
-    noted: Option<Instant>,
+    updated_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -43,10 +43,13 @@ impl MissingVersions {
     /// Records which versions are missing, unless that was done a moment ago. As long as a live node has not
     /// reported anything, no version counts as missing.
     pub fn update(&mut self, state: &State, view: &ReadinessView, live: &BTreeSet<NodeId>, at: Instant) {
-        if self.noted.is_some_and(|noted| at.saturating_duration_since(noted) < NOTED_EVERY) {
+        if self
+            .updated_at
+            .is_some_and(|updated_at| at.saturating_duration_since(updated_at) < UPDATE_INTERVAL)
+        {
             return;
         }
-        self.noted = Some(at);
+        self.updated_at = Some(at);
         let mut missed = HashMap::new();
         let placement = PlacementView::new(state, live, view);
         self.absent.clear();

@@ -8,12 +8,12 @@ use starling_domain::{LogTime, Rollout};
 use starling_proto::admin::{QualityComparison, QualityResponse};
 use starling_statistics::quality::Metric;
 use starling_statistics::verdict::{
-    Difference, Evidence, LabelAccount, OWN_LABELS_MIN, Obstacle, PairedAdvantage, Reason, TestResult,
+    Difference, Evidence, LabelCounts, OWN_LABELS_MIN, Obstacle, PairedAdvantage, Reason, TestResult,
     Verdict, evidence,
 };
 use starling_statistics::{Interval, UNITS_MIN};
 
-use super::gates::{bar_of, gates_of, micro, number};
+use super::gates::{gate_requirements, gates_of, micro, number};
 use crate::contacts::message::shortened;
 use crate::metric_names::find_metric;
 
@@ -83,7 +83,7 @@ pub(super) fn conclude(
     };
     let failures = counts.candidate_failures + counts.live_failures;
     let labels = compared.rows + counts.candidate_failures;
-    let account = LabelAccount {
+    let account = LabelCounts {
         with_label: counts.with_label,
         own_labels: compared.labeled,
         compared: labels,
@@ -103,7 +103,7 @@ pub(super) fn conclude(
         difference,
         gate.min_samples,
         from_millionths(margin),
-        bar_of(gate).alpha,
+        gate_requirements(gate).alpha,
     ) {
         Evidence::TooFewLabels => {
             let unmatched = counts.unusable_labels + response.labels.map_or(0, |labels| labels.unknown_key);

@@ -47,7 +47,7 @@ pub fn oriented(reward: &Reward, rewards: &ArmRewards) -> Result<ArmRewards, Ban
     }
     let mut flipped = ArmRewards::default();
     for (batch, moments) in rewards.batches() {
-        flipped.add(batch, &turned_moments(reward, moments)?)?;
+        flipped.add(batch, &inverted_moments(reward, moments)?)?;
     }
     Ok(flipped)
 }
@@ -68,7 +68,7 @@ pub fn unoriented(reward: &Reward, mean: f64) -> f64 {
 }
 
 /// Conversions become 1 - x, all other rewards -x.
-fn turned_moments(reward: &Reward, moments: &Moments) -> Result<Moments, BanditError> {
+fn inverted_moments(reward: &Reward, moments: &Moments) -> Result<Moments, BanditError> {
     let count = moments.count();
     let sum = moments.sum_units();
     let squares = moments.squares_units();

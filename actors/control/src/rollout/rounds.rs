@@ -64,7 +64,7 @@ impl RoundInput<'_> {
         let quality = self.quality.get(&rollout.started_at).cloned().unwrap_or_default();
         let measures = Measures { quality, ..Measures::new(rollout, model.id, self.traffic, self.now) };
         let gone = (self.gone)(rollout, model);
-        let behind_fence =
+        let fence_conditions =
             pending_conditions(self.state.routes.get(model.name.as_str()).map(|route| &**route));
         let plan = plan(&PlanInput {
             state: self.state,
@@ -76,7 +76,7 @@ impl RoundInput<'_> {
             gone: &gone,
             absent: &(self.absent)(model),
             unreported: self.unreported,
-            behind_fence: &behind_fence,
+            fence_conditions: &fence_conditions,
             outages: &self.outages(rollout, model),
             memory,
         });

@@ -245,7 +245,7 @@ impl World {
         let rollout = self.rollout();
         let model = self.cluster.state.models.get("digits").unwrap();
         let route = self.cluster.state.routes.get("digits");
-        let behind_fence = pending_conditions(route.map(|route| &**route));
+        let fence_conditions = pending_conditions(route.map(|route| &**route));
         look(&PlanInput {
             state: &self.cluster.state,
             rollout: &rollout,
@@ -256,7 +256,7 @@ impl World {
             gone: &self.gone,
             absent: &self.absent,
             unreported: &self.unreported,
-            behind_fence: &behind_fence,
+            fence_conditions: &fence_conditions,
             outages: &self.outages,
             memory: &self.memory,
         })

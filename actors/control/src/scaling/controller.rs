@@ -102,7 +102,7 @@ fn observation(
     let candidates = candidates(state, &available);
     let mut seen = Observation {
         nodes_for_memory: nodes_for_memory(state, &candidates),
-        lacks_memory: Assignments::new(state, &candidates).shortages().iter().any(|it| it.needs_a_node),
+        needs_memory: Assignments::new(state, &candidates).shortages().iter().any(|it| it.needs_a_node),
         demand: ClusterUsage::from_state(state, &measured).demand(),
         is_complete: true,
         needs_gpu: state.models.iter().any(|model| needs_gpu(state, model)),

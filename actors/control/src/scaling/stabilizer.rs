@@ -22,7 +22,7 @@ pub(super) struct Observation {
     /// A number of nodes on which all replicas are sure to fit. Fewer may do.
     pub nodes_for_memory: u32,
     /// Whether a replica does not fit, and would on a new node.
-    pub lacks_memory: bool,
+    pub needs_memory: bool,
     /// False if a node that may be serving requests has not reported its load.
     pub is_complete: bool,
     /// Healthy nodes that take requests.
@@ -125,7 +125,7 @@ impl Stabilizer {
         let needed =
             nodes_for(observed.demand.serving, TARGET_UTILIZATION).min(observed.nodes * GROWTH_FACTOR_MAX);
         let for_memory =
-            if observed.lacks_memory { observed.nodes_for_memory.min(observed.nodes + 1) } else { 0 };
+            if observed.needs_memory { observed.nodes_for_memory.min(observed.nodes + 1) } else { 0 };
         let nodes_wanted = kept.max(needed).max(for_gpus(TARGET_UTILIZATION)).max(for_memory).max(floor);
         // A fixed node that only restarts is not replaced by a non-voting one.
         let non_voting_wanted = nodes_wanted.saturating_sub(highest(|sample| sample.fixed_nodes));

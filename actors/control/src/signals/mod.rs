@@ -374,7 +374,7 @@ impl Signal {
             Self::NodesWanted => &[Per::Cluster],
             Self::Drift | Self::PredictionDrift => &[Per::Model],
             Self::QualityFailing => &[Per::Model],
-            _ if self.is_of_labels() => &[Per::Segment, Per::Version],
+            _ if self.is_quality_metric() => &[Per::Segment, Per::Version],
             Self::VersionNotServed | Self::NonFiniteRatio => &[Per::Version],
             Self::RolloutHeld => &[Per::Rollout],
             Self::ContactFailing => &[Per::Contact],
@@ -386,7 +386,7 @@ impl Signal {
             | Self::StreamLag
             | Self::StreamErrors => &[Per::Job],
             Self::TokenTimeLeft | Self::TokenExpiring => &[Per::Token],
-            _ if self.is_of_requests() => &[Per::Model, Per::Version, Per::Node, Per::Cluster],
+            _ if self.is_request_metric() => &[Per::Model, Per::Version, Per::Node, Per::Cluster],
             _ => &[Per::Node],
         }
     }
@@ -416,7 +416,7 @@ impl Signal {
     }
 
     /// Whether the signal is a metric of model quality, which is measured from predictions and their labels.
-    pub fn is_of_labels(self) -> bool {
+    pub fn is_quality_metric(self) -> bool {
         self.is_fraction()
             || matches!(
                 self,
@@ -451,11 +451,11 @@ impl Signal {
 
     /// The window of an alert without `over`, and of the values in `/metrics`.
     pub fn default_window(self) -> Duration {
-        if self.is_of_labels() { QUALITY_WINDOW } else { Duration::from_mins(1) }
+        if self.is_quality_metric() { QUALITY_WINDOW } else { Duration::from_mins(1) }
     }
 
     /// Whether the signal is counted from requests, over a window of time.
-    pub fn is_of_requests(self) -> bool {
+    pub fn is_request_metric(self) -> bool {
         matches!(
             self,
             Self::RequestRate
@@ -526,7 +526,7 @@ impl Unit {
     }
 
     /// Formats an amount for display.
-    pub fn show(self, amount: f64) -> String {
+    pub fn format_amount(self, amount: f64) -> String {
         match self {
             Self::Ratio if amount >= 0.1 => format!("{:.0}%", amount * 100.0),
             Self::Ratio => format_number(amount * 100.0, 2, "%"),
@@ -583,7 +583,7 @@ mod tests {
         let signal: Signal = serde_json::from_value("openFiles".into()).unwrap();
         assert_eq!(signal.for_machine(&machine), Some(0.9));
         assert_eq!(signal.for_machine(&Machine::default()), None);
-        assert_eq!((signal.unit().show(0.9), signal.per()), ("90%".to_owned(), &[Per::Node][..]));
+        assert_eq!((signal.unit().format_amount(0.9), signal.per()), ("90%".to_owned(), &[Per::Node][..]));
     }
 
     #[test]
@@ -604,7 +604,7 @@ mod tests {
         ] {
             let read = unit.read(text).unwrap();
             assert!((read - amount).abs() < 1e-12, "{text}: {read}");
-            assert_eq!(unit.show(read), formatted);
+            assert_eq!(unit.format_amount(read), formatted);
         }
         for (unit, text, refusal) in [
             (Unit::Ratio, "1", "is '1' and must be written as 1%"),

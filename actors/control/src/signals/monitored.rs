@@ -99,7 +99,7 @@ impl Reading {
 
     /// A custom metric has a different name than its signal.
     pub(crate) fn describe_as(&self, signal: Signal, name: &str) -> String {
-        let gap = match (self.is_incomplete, signal.is_of_requests()) {
+        let gap = match (self.is_incomplete, signal.is_request_metric()) {
             (false, _) => String::new(),
             (true, true) => format!(" ({})", self.reason),
             (true, false) => " (those of a node are missing)".to_owned(),
@@ -107,15 +107,24 @@ impl Reading {
         match (self.value, signal.unit()) {
             (Some(value), unit) if signal == Signal::NonFiniteRatio => {
                 let reason = if value > 0.0 { ": scores are NaN or infinite" } else { "" };
-                format!("{name} is {}, of {} predictions{gap}{reason}", unit.show(value), self.requests)
+                format!(
+                    "{name} is {}, of {} predictions{gap}{reason}",
+                    unit.format_amount(value),
+                    self.requests
+                )
             }
             (_, Unit::Fact) => self.reason.clone(),
             (Some(value), unit) if signal.is_drift() => {
-                format!("{name} is {}, of {} rows{gap}: {}", unit.show(value), self.requests, self.reason)
+                format!(
+                    "{name} is {}, of {} rows{gap}: {}",
+                    unit.format_amount(value),
+                    self.requests,
+                    self.reason
+                )
             }
-            (Some(value), unit) if signal.is_of_labels() => {
+            (Some(value), unit) if signal.is_quality_metric() => {
                 let (low, high) = self.interval.unwrap_or((value, value));
-                let [value, low, high] = [value, low, high].map(|number| unit.show(number));
+                let [value, low, high] = [value, low, high].map(|number| unit.format_amount(number));
                 let rows = if signal == Signal::LabelCoverage { "rows" } else { "labeled rows" };
                 format!("{name} is {value} ({low} to {high}), of {} {rows}{gap}", self.requests)
             }
@@ -124,12 +133,14 @@ impl Reading {
             }
             (None, _) if self.reason.is_empty() => format!("{name} has no data"),
             (None, _) => format!("{name} has no data: {}", self.reason),
-            (Some(value), unit) if signal.is_of_requests() && signal != Signal::RequestRate => {
+            (Some(value), unit) if signal.is_request_metric() && signal != Signal::RequestRate => {
                 let plural = if self.requests == 1 { "" } else { "s" };
-                format!("{name} is {}, of {} request{plural}{gap}", unit.show(value), self.requests)
+                format!("{name} is {}, of {} request{plural}{gap}", unit.format_amount(value), self.requests)
             }
-            (Some(value), unit) if signal.is_of_requests() => format!("{name} is {}{gap}", unit.show(value)),
-            (Some(value), unit) => format!("{name} is {}", unit.show(value)),
+            (Some(value), unit) if signal.is_request_metric() => {
+                format!("{name} is {}{gap}", unit.format_amount(value))
+            }
+            (Some(value), unit) => format!("{name} is {}", unit.format_amount(value)),
         }
     }
 }

@@ -34,7 +34,7 @@ const FILES_MAX: usize = 10_000;
 /// Longest time for all files of a model. A server that sends nothing is given up much earlier.
 const FETCH_TIMEOUT: Duration = Duration::from_hours(12);
 
-const FORMS: &str = "a source is mlflow:MODEL@ALIAS, mlflow:MODEL/VERSION, hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…";
+const SOURCE_FORMATS: &str = "a source is mlflow:MODEL@ALIAS, mlflow:MODEL/VERSION, hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…";
 
 /// The location of a model, as users write it: `mlflow:churn@champion`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl ModelSource {
                     Ok(Self::Bucket(format!("{scheme}:{}", rest.trim_end_matches('/'))))
                 }
             }
-            _ => Err(invalid(format!("is no source; {FORMS}"))),
+            _ => Err(invalid(format!("is no source; {SOURCE_FORMATS}"))),
         }
     }
 

@@ -27,12 +27,12 @@ use crate::routing::routing_table::VersionId;
 use crate::versions::host::LoadedVersion;
 
 /// Parameter of a request that asks for this many factors, or with `true` for as many as the model declares.
-pub const WANTED: &str = "factors";
+pub const FACTORS_REQUEST_PARAMETER: &str = "factors";
 /// Parameters of a response: the factors as JSON, or the reason why there are none.
 pub const FACTORS: &str = "starling_factors";
 pub const MISSING: &str = "starling_factors_missing";
 /// Longest time for an explanation.
-const EXPLAINED_WITHIN: Duration = Duration::from_secs(10);
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Share of the caller's remaining time that an explanation may take, so that the response is sent in time.
 const SHARE_OF_TIME: f64 = 0.8;
 /// Maximum number of rows of a request that are explained.
@@ -52,11 +52,11 @@ pub struct ExplanationSetup {
 }
 
 /// For each version whose model declares explanations: its setup, or the reason why it has none.
-type Bases = HashMap<VersionId, Result<Arc<ExplanationSetup>, String>>;
+type ExplanationSetups = HashMap<VersionId, Result<Arc<ExplanationSetup>, String>>;
 
 #[derive(Default)]
-pub struct Explaining {
-    bases: ArcSwap<Bases>,
+pub struct ExplanationRegistry {
+    version_setups: ArcSwap<ExplanationSetups>,
 }
 
 /// A request whose prediction is to be explained.
@@ -79,14 +79,14 @@ impl ExplanationSetup {
     }
 }
 
-impl Explaining {
-    pub fn set_rules(&self, bases: Bases) {
-        self.bases.store(Arc::new(bases));
+impl ExplanationRegistry {
+    pub fn set_rules(&self, version_setups: ExplanationSetups) {
+        self.version_setups.store(Arc::new(version_setups));
     }
 
     /// Frees the explainer of a version that is being unloaded.
     pub(crate) fn release(&self, version: VersionId) {
-        if let Some(Ok(setup)) = self.bases.load().get(&version) {
+        if let Some(Ok(setup)) = self.version_setups.load().get(&version) {
             setup.explainer.store(Arc::default());
         }
     }
@@ -98,13 +98,13 @@ impl Explaining {
         request: &ModelInferRequest,
         version: VersionId,
     ) -> Result<Option<Box<PendingExplanation>>, InferError> {
-        if !request.parameters.contains_key(WANTED) {
+        if !request.parameters.contains_key(FACTORS_REQUEST_PARAMETER) {
             return Ok(None);
         }
         match wanted(&request.parameters) {
             Ok(0) => Ok(None),
             Ok(wanted) => Ok(Some(Box::new(PendingExplanation { request: request.clone(), wanted }))),
-            Err(error) if self.bases.load().contains_key(&version) => Err(error),
+            Err(error) if self.version_setups.load().contains_key(&version) => Err(error),
             Err(_) => Ok(None),
         }
     }
@@ -119,7 +119,7 @@ impl Explaining {
         deadline: Option<Instant>,
         response: &mut ModelInferResponse,
     ) {
-        let remaining = bounded_by(deadline, EXPLAINED_WITHIN.div_f64(SHARE_OF_TIME));
+        let remaining = bounded_by(deadline, EXPLAIN_TIMEOUT.div_f64(SHARE_OF_TIME));
         let until = Instant::now() + remaining.mul_f64(SHARE_OF_TIME);
         let factors = self.factors(pending, id, version, seed_of(decision), until).await;
         let factors =
@@ -138,7 +138,7 @@ impl Explaining {
         seed: u64,
         until: Instant,
     ) -> Result<AnswerFactors, String> {
-        let setup = match self.bases.load().get(&id) {
+        let setup = match self.version_setups.load().get(&id) {
             Some(setup) => setup.clone()?,
             None => {
                 return Err("the model declares no factors; add `explanations` to its manifest".to_owned());
@@ -179,7 +179,10 @@ fn note(name: &str, text: String, response: &mut ModelInferResponse) {
 
 /// Number of factors that a request asks for.
 fn wanted(parameters: &ParameterMap) -> Result<usize, InferError> {
-    let number = match parameters.get(WANTED).and_then(|parameter| parameter.parameter_choice.as_ref()) {
+    let number = match parameters
+        .get(FACTORS_REQUEST_PARAMETER)
+        .and_then(|parameter| parameter.parameter_choice.as_ref())
+    {
         Some(ParameterChoice::BoolParam(wanted)) => Some(if *wanted { usize::MAX } else { 0 }),
         Some(ParameterChoice::Int64Param(number)) => usize::try_from(*number).ok(),
         Some(ParameterChoice::Uint64Param(number)) => usize::try_from(*number).ok(),
@@ -199,11 +202,11 @@ mod tests {
     fn only_a_model_with_factors_has_a_meaning_for_the_parameter() {
         let declared = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
         let other = VersionId { model_id: 2, ordinal: Ordinal::new(1) };
-        let explaining = Explaining::default();
+        let explaining = ExplanationRegistry::default();
         explaining.set_rules(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
         let started = |version, choice: ParameterChoice| {
             let parameter = InferParameter { parameter_choice: Some(choice) };
-            let parameters = HashMap::from([(WANTED.to_owned(), parameter)]);
+            let parameters = HashMap::from([(FACTORS_REQUEST_PARAMETER.to_owned(), parameter)]);
             let request = ModelInferRequest { parameters, ..ModelInferRequest::default() };
             explaining.begin(&request, version).map(|pending| pending.map(|pending| pending.wanted))
         };
@@ -226,7 +229,7 @@ mod tests {
     #[tokio::test]
     async fn an_answer_without_factors_says_why() {
         let declared = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
-        let explaining = Explaining::default();
+        let explaining = ExplanationRegistry::default();
         explaining.set_rules(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
         let other = VersionId { ordinal: Ordinal::new(2), ..declared };
         for (version, expected) in [

@@ -9,7 +9,7 @@ use starling_domain::{Command, ModelName, Principal, RequestId, RouteCommand, St
 use starling_raft::consensus::Consensus;
 use uuid::Uuid;
 
-use super::LEASE_OUTLASTED;
+use super::LEASE_EXPIRED_AFTER;
 use super::lease_book::LeaseReports;
 use super::plan::{Departures, FenceInput, FenceSteps, FirstSeen, plan};
 
@@ -49,7 +49,7 @@ pub async fn run(consensus: Consensus, lease_reports: Arc<LeaseReports>) {
             settled.take().is_some_and(|before| state.models_changed_since(&before).iter().all(is_settled));
         if let Some((_, leads_since)) = leading {
             let is_member = |node| state.members.get(node).is_some();
-            lease_reports.retain(|node, report| is_member(node) || now < report.at + LEASE_OUTLASTED);
+            lease_reports.retain(|node, report| is_member(node) || now < report.at + LEASE_EXPIRED_AFTER);
             let words = lease_reports.reports();
             let input =
                 FenceInput { state: &state, words: &words, departures: &departures, leads_since, now };

@@ -28,7 +28,7 @@ pub struct LeaseReport {
 #[derive(Debug, Default)]
 pub struct LeaseReports {
     /// The latest report of each node.
-    words: Mutex<BTreeMap<NodeId, LeaseReport>>,
+    latest_by_node: Mutex<BTreeMap<NodeId, LeaseReport>>,
     changed: watch::Sender<u64>,
 }
 
@@ -47,7 +47,7 @@ impl LeaseReports {
                 .collect(),
         };
         let node_id = NodeId::new(request.node_id);
-        let mut reports = self.words.lock();
+        let mut reports = self.latest_by_node.lock();
         if reports.len() >= NODES_MAX && !reports.contains_key(&node_id) {
             return false;
         }
@@ -63,7 +63,7 @@ impl LeaseReports {
     }
 
     pub fn reports(&self) -> BTreeMap<NodeId, LeaseReport> {
-        self.words.lock().clone()
+        self.latest_by_node.lock().clone()
     }
 
     /// Signals changed reports, but not repeated ones.
@@ -73,6 +73,6 @@ impl LeaseReports {
 
     /// Removes the nodes for which `is_needed` returns false.
     pub fn retain(&self, is_needed: impl Fn(NodeId, &LeaseReport) -> bool) {
-        self.words.lock().retain(|node_id, report| is_needed(*node_id, report));
+        self.latest_by_node.lock().retain(|node_id, report| is_needed(*node_id, report));
     }
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Fences rest on one rule: a node uses the weights of a fenced route only while it has a [`Lease`], and a
-//! lease requested after a step was committed is given only once that step is applied. So [`LEASE_OUTLASTED`]
+//! lease requested after a step was committed is given only once that step is applied. So [`LEASE_EXPIRED_AFTER`]
 //! after a step, no node uses older weights, whatever the network does. The leader need not wait that long
 //! for nodes that report earlier that they have applied the step.
 
@@ -23,7 +23,7 @@ use std::time::Duration;
 pub const LEASE: Duration = Duration::from_secs(5);
 /// After this time on the leader's clock, a lease has expired on any node's clock. The speed of clocks may
 /// differ by a tenth, and differs by much less.
-pub const LEASE_OUTLASTED: Duration = Duration::from_millis(5_500);
+pub const LEASE_EXPIRED_AFTER: Duration = Duration::from_millis(5_500);
 
 pub use crate::routing::lease::Lease;
 pub use renewal::{LeaseManager, LeaseState};

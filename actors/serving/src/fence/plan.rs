@@ -10,7 +10,7 @@ use starling_domain::members::NODE_ID_OFFSET;
 use starling_domain::routes::fence::{AWAITED_MAX, Fence, FenceAcks, FenceCommand, PendingNode, WhenCutOff};
 use starling_domain::{LogIndex, Model, ModelName, NodeId, Route, State};
 
-use super::LEASE_OUTLASTED;
+use super::LEASE_EXPIRED_AFTER;
 use super::lease_book::LeaseReport;
 
 /// If a step is delayed for this long, the log names the node it waits for.
@@ -42,7 +42,7 @@ impl Departures {
         let members = state.members.iter().map(|member| member.node_id).collect();
         let departed = self.members.difference(&members);
         self.since.extend(departed.map(|node| (*node, now)));
-        self.since.retain(|_, since| now < *since + LEASE_OUTLASTED);
+        self.since.retain(|_, since| now < *since + LEASE_EXPIRED_AFTER);
         self.members = members;
     }
 }
@@ -60,7 +60,7 @@ pub struct FenceSteps {
 
 /// A pending step of one route.
 #[derive(Debug, Clone, Copy)]
-struct Due<'a> {
+struct PendingStep<'a> {
     model: &'a Model,
     fence: &'a Fence,
     /// Entry that nodes must have applied for this step.
@@ -93,14 +93,18 @@ pub fn plan(input: &FenceInput<'_>, seen: &mut FirstSeen) -> FenceSteps {
         let since = known.unwrap_or(input.now);
         seen.insert(name.clone(), (index, since));
         due_now.insert(name.clone());
-        look(input, Due { model, fence, index, activates: prepared.is_some(), seen: since }, &mut steps);
+        plan_step(
+            input,
+            PendingStep { model, fence, index, activates: prepared.is_some(), seen: since },
+            &mut steps,
+        );
     }
     seen.retain(|name, _| due_now.contains(name));
     steps
 }
 
 /// Adds the command for a pending step to `steps`, or the time at which to check the step again.
-fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
+fn plan_step(input: &FenceInput<'_>, due: PendingStep<'_>, steps: &mut FenceSteps) {
     let mut witnesses = FenceAcks::default();
     let mut waits_for = Vec::new();
     let mut schedule_recheck = |at: Instant| {
@@ -109,7 +113,7 @@ fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
     let Departures { members, since: departed } = input.departures;
     let nodes: BTreeSet<NodeId> = members.iter().chain(departed.keys()).copied().collect();
     for node in nodes {
-        match input.stand(node, &due) {
+        match input.node_status(node, &due) {
             NodeStatus::Acknowledged => witnesses.acknowledged.push(node),
             NodeStatus::CutOff => witnesses.cut_off.push(node),
             NodeStatus::Awaited { reason, lease_ends } => {
@@ -138,7 +142,7 @@ fn look(input: &FenceInput<'_>, due: Due<'_>, steps: &mut FenceSteps) {
 
 impl FenceInput<'_> {
     /// Whether a node has acknowledged the step, is partitioned, or must still be waited for.
-    fn stand(&self, node: NodeId, due: &Due<'_>) -> NodeStatus {
+    fn node_status(&self, node: NodeId, due: &PendingStep<'_>) -> NodeStatus {
         let report = self.words.get(&node);
         let has_applied = report.is_some_and(|report| report.routed_index >= due.index);
         let obstacle =
@@ -150,9 +154,9 @@ impl FenceInput<'_> {
         // Only nodes that have applied the entry get a lease that was requested after its commit.
         let newest = if due.activates { newest } else { newest.min(due.seen) };
         let newest = self.departures.since.get(&node).map_or(newest, |departed| newest.min(*departed));
-        let lease_ends = newest + LEASE_OUTLASTED;
+        let lease_ends = newest + LEASE_EXPIRED_AFTER;
         let is_cut_off = self.now >= lease_ends;
-        if is_cut_off && surely_knows(node, due.fence) {
+        if is_cut_off && knows_fence_rule(node, due.fence) {
             return NodeStatus::CutOff;
         }
         let reason = match obstacle {
@@ -169,7 +173,7 @@ impl FenceInput<'_> {
 /// Whether a node follows the fence's rule once it is partitioned. With `Freeze` it continues as before,
 /// which a node does even if it has not learned of the fence. For the other rules it must have learned of the
 /// fence, so it must have been a member when every member had.
-fn surely_knows(node: NodeId, fence: &Fence) -> bool {
+fn knows_fence_rule(node: NodeId, fence: &Fence) -> bool {
     let joined_at = LogIndex::new(node.get().saturating_sub(NODE_ID_OFFSET));
     let has_received = fence.settled >= fence.since && joined_at <= fence.settled;
     fence.when_cut_off == WhenCutOff::Freeze || has_received

@@ -31,7 +31,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct LeaseManager {
     /// Reports of the other nodes.
-    pub book: Arc<LeaseReports>,
+    pub lease_reports: Arc<LeaseReports>,
     parts: LeaseDeps,
     lease: watch::Sender<LeaseState>,
 }
@@ -84,7 +84,7 @@ impl LeaseState {
 
     /// Since when this node has been partitioned; `None` if it is not. It counts as partitioned once its
     /// lease has expired and its attempts have failed for a while.
-    pub fn cut_off_since(&self) -> Option<Instant> {
+    pub fn partitioned_since(&self) -> Option<Instant> {
         let (first, newest) = self.failed?;
         (newest >= self.expires && newest >= first + WAIT_TIMEOUT).then_some(self.last_seen)
     }
@@ -94,7 +94,7 @@ impl LeaseManager {
     /// Starts without a lease.
     pub fn new(parts: LeaseDeps) -> Self {
         Self {
-            book: Arc::default(),
+            lease_reports: Arc::default(),
             parts,
             lease: watch::Sender::new(LeaseState::unanswered(Instant::now())),
         }
@@ -213,7 +213,7 @@ impl LeaseManager {
         if is_unhealthy && (is_behind() || !request.obstacles.is_empty()) {
             return Err(format!("node {} is unhealthy, and not ready for the newest route", request.node_id));
         }
-        if !self.book.record(request, Instant::now()) {
+        if !self.lease_reports.record(request, Instant::now()) {
             return Err("more nodes ask for leases than a cluster has".to_owned());
         }
         self.parts.consensus.confirm_leadership(REQUEST_TIMEOUT).await.map_err(|error| error.to_string())
@@ -244,12 +244,12 @@ mod tests {
         let mut lease = LeaseState::unanswered(now).after(now, true);
         for after in [1, 2, 3, 4] {
             lease = lease.after(now + seconds(after), false);
-            assert_eq!(lease.cut_off_since(), None, "it has a lease after {after} s");
+            assert_eq!(lease.partitioned_since(), None, "it has a lease after {after} s");
         }
         lease = lease.after(now + seconds(5), false);
-        assert_eq!(lease.cut_off_since(), Some(now));
+        assert_eq!(lease.partitioned_since(), Some(now));
         lease = lease.after(now + seconds(6), true);
-        assert_eq!(lease.cut_off_since(), None);
+        assert_eq!(lease.partitioned_since(), None);
     }
 
     #[test]
@@ -260,8 +260,8 @@ mod tests {
             ("started", LeaseState::unanswered(now), now),
         ] {
             let lease = lease.after(woke, false).after(woke + seconds(1), false);
-            assert_eq!(lease.cut_off_since(), None, "{what}");
-            assert_eq!(lease.after(woke + seconds(2), false).cut_off_since(), Some(now), "{what}");
+            assert_eq!(lease.partitioned_since(), None, "{what}");
+            assert_eq!(lease.after(woke + seconds(2), false).partitioned_since(), Some(now), "{what}");
         }
     }
 }

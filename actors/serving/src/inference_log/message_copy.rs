@@ -23,7 +23,7 @@ const ROW_BYTES_MAX: usize = 16 << 10;
 const LAYOUTS_MAX: usize = 32;
 const LAYOUT_BYTES_MAX: usize = 64 << 10;
 /// These parameters are only display hints for clients. The log does not read them.
-const FOR_CLIENTS: [&str; 2] = [CLASSES_PARAMETER, KEEP_LIST_PARAMETER];
+const DISPLAY_PARAMETERS: [&str; 2] = [CLASSES_PARAMETER, KEEP_LIST_PARAMETER];
 /// The parameters that joined tensors may have. The last only matters where the response asks for decoding.
 const JOINABLE: [&str; 3] = [MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER];
 
@@ -184,7 +184,7 @@ impl MessageCopy {
 }
 
 fn is_for_log(parameter: &str) -> bool {
-    !FOR_CLIENTS.contains(&parameter)
+    !DISPLAY_PARAMETERS.contains(&parameter)
 }
 
 fn parameter_bytes(parameters: &Parameters) -> usize {

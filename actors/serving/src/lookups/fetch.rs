@@ -25,7 +25,7 @@ const PART_BYTES: usize = 4 << 20;
 const TEXT_BYTES_PER_BYTE: usize = 16;
 
 /// An input that some version takes and the request does not have in all rows.
-pub(super) struct Wanted<'a> {
+pub(super) struct MissingInput<'a> {
     pub binding: &'a BoundInput,
     /// Index of its field in the stored rows.
     pub index: usize,
@@ -35,7 +35,7 @@ pub(super) struct Wanted<'a> {
     pub sent: Option<super::overrides::SentRows>,
 }
 
-impl Wanted<'_> {
+impl MissingInput<'_> {
     fn row_bytes(&self) -> Option<usize> {
         InputBuilder::new(self.data_type, self.shape).row_bytes()
     }
@@ -45,14 +45,14 @@ impl Wanted<'_> {
 pub(super) struct Task<'a> {
     pub lookup: &'a BoundLookup,
     pub store: Option<Arc<dyn FeatureStore>>,
-    pub wanted: Vec<Wanted<'a>>,
+    pub wanted: Vec<MissingInput<'a>>,
     pub ids: Vec<EntityId>,
     /// For each part of an id, whether it is JSON rather than a string.
     pub are_json: Vec<bool>,
 }
 
 /// State that the lookups of one request share.
-pub(super) struct Fetching<'a> {
+pub(super) struct FetchContext<'a> {
     pub deadline: Option<Instant>,
     pub is_of_stream: bool,
     pub permit: Mutex<&'a mut AdmissionPermit>,
@@ -68,12 +68,13 @@ pub(super) fn too_large(lookup: &BoundLookup) -> InferError {
 impl Task<'_> {
     /// The size of the inputs, as far as their types and shapes decide it.
     pub(super) fn known_bytes(&self) -> usize {
-        let bytes_per_row = self.wanted.iter().filter_map(Wanted::row_bytes).fold(0, usize::saturating_add);
+        let bytes_per_row =
+            self.wanted.iter().filter_map(MissingInput::row_bytes).fold(0, usize::saturating_add);
         bytes_per_row.saturating_mul(self.ids.len())
     }
 
     /// Fetches each distinct id from the store once.
-    pub(super) async fn fetch(&self, fetching: &Fetching<'_>) -> Result<Vec<StoredRow>, InferError> {
+    pub(super) async fn fetch(&self, fetching: &FetchContext<'_>) -> Result<Vec<StoredRow>, InferError> {
         let mut indexes: HashMap<&EntityId, usize> = HashMap::new();
         let position_of = |id| {
             let next = indexes.len();
@@ -105,7 +106,7 @@ impl Task<'_> {
     async fn fetch_distinct(
         &self,
         distinct_ids: &[EntityId],
-        fetching: &Fetching<'_>,
+        fetching: &FetchContext<'_>,
     ) -> Result<Vec<StoredRow>, InferError> {
         let Some(store) = &self.store else {
             return Ok(vec![

@@ -18,9 +18,9 @@ use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferRes
 use starling_tensors::stored_values::InputBuilder;
 
 use super::defaults::{LookupRecord, UsedDefaults};
-use super::fetch::{ADDED_BYTES_MAX, Fetching, Task, Wanted, too_large};
+use super::fetch::{ADDED_BYTES_MAX, FetchContext, MissingInput, Task, too_large};
 use super::gaps::{MissReason, no_value, push};
-use super::ids::Form;
+use super::ids::ValueFormat;
 use super::tally::Tally;
 use super::{FeatureStores, StoredRow, ValueCounts, ids, overrides};
 use crate::context::RequestContext;
@@ -33,7 +33,7 @@ use crate::traffic::LookupOutcome;
 
 /// A shadow that gets no copy of a request, because it lacks an input or would get a default for a failed store.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LackingShadow {
+pub(crate) struct SkippedShadow {
     pub(crate) version: VersionId,
     /// A store failed, which is not the shadow's fault. Otherwise the copy counts as its error.
     pub(crate) is_outage: bool,
@@ -48,7 +48,7 @@ pub(crate) struct FilledRequest {
     /// Set if the candidate lacks its input because a store fails. That is not the candidate's fault, so the request
     /// goes to the stable version, and counts like one that named it.
     pub(crate) stand_in: Option<Routed>,
-    pub(crate) lacking_shadows: Vec<LackingShadow>,
+    pub(crate) lacking_shadows: Vec<SkippedShadow>,
     /// False if the caller has sent every input itself.
     pub(crate) has_values: bool,
     /// Whether each row has got what it would get alone. A missing value in one row can change the type of its whole
@@ -85,7 +85,7 @@ impl FilledRequest {
 
 /// The state of one request while its inputs are added.
 #[derive(Clone)]
-struct Filling<'a> {
+struct FillState<'a> {
     routed: &'a Routed,
     defaults: UsedDefaults,
     /// Only for the inputs that the chosen version takes.
@@ -95,15 +95,15 @@ struct Filling<'a> {
     waits_for_stores: bool,
     candidate_error: Option<InferError>,
     has_outage: bool,
-    lacking_shadows: Vec<LackingShadow>,
+    lacking_shadows: Vec<SkippedShadow>,
     /// The stable version of the rollout lacks an input too.
-    stable_lacks_input: bool,
+    stable_misses_input: bool,
     is_by_row: bool,
 }
 
 /// The stored rows for the ids of a request, which are not among its inputs yet.
-pub(crate) struct Fetched<'a> {
-    filling: Filling<'a>,
+pub(crate) struct FetchedRows<'a> {
+    filling: FillState<'a>,
     tasks: Vec<Task<'a>>,
     /// The fetched rows for each entry of `tasks`.
     rows: Vec<Vec<StoredRow>>,
@@ -113,7 +113,7 @@ pub(crate) struct Fetched<'a> {
 /// One row of a request whose stored rows are fetched already.
 #[derive(Clone, Copy)]
 pub(crate) struct FetchedRow<'a> {
-    pub(crate) fetched: &'a Fetched<'a>,
+    pub(crate) fetched: &'a FetchedRows<'a>,
     pub(crate) row: usize,
     /// Whether its unusable values and defaults are in the metrics already.
     pub(crate) is_counted: bool,
@@ -153,10 +153,10 @@ impl FeatureStores {
         context: &RequestContext<'_>,
         permit: &mut AdmissionPermit,
         known: Option<FetchedRow<'_>>,
-    ) -> Result<Fetched<'a>, InferError> {
+    ) -> Result<FetchedRows<'a>, InferError> {
         let started = Instant::now();
         let is_of_stream = context.group.is_some();
-        let mut filling = Filling {
+        let mut filling = FillState {
             routed,
             defaults: UsedDefaults::default(),
             own_defaults: UsedDefaults::default(),
@@ -165,7 +165,7 @@ impl FeatureStores {
             candidate_error: None,
             has_outage: false,
             lacking_shadows: Vec::new(),
-            stable_lacks_input: false,
+            stable_misses_input: false,
             is_by_row: true,
         };
         let tasks = filling.plan(self, request)?;
@@ -177,7 +177,7 @@ impl FeatureStores {
             }
         }
         permit.grow(known_bytes as u64)?;
-        let fetching = &Fetching { deadline: context.deadline, is_of_stream, permit: Mutex::new(permit) };
+        let fetching = &FetchContext { deadline: context.deadline, is_of_stream, permit: Mutex::new(permit) };
         let rows = try_join_all(tasks.iter().map(|task| async move {
             match known.and_then(|known| known.stored(task.lookup)) {
                 Some(row) => Ok(vec![row]),
@@ -185,11 +185,11 @@ impl FeatureStores {
             }
         }))
         .await?;
-        Ok(Fetched { filling, tasks, rows, took: started.elapsed() })
+        Ok(FetchedRows { filling, tasks, rows, took: started.elapsed() })
     }
 }
 
-impl Fetched<'_> {
+impl FetchedRows<'_> {
     /// Adds the inputs to the request for which they were fetched. Fails if the chosen version lacks an input without
     /// a default, unless that is a candidate's error.
     pub(super) fn add(
@@ -209,7 +209,7 @@ impl Fetched<'_> {
         });
         let filled = added.and_then(|()| {
             let candidate_error = match filling.candidate_error {
-                Some(error) if filling.stable_lacks_input => return Err(error),
+                Some(error) if filling.stable_misses_input => return Err(error),
                 // The caller sees the same status, and the rollout an error of the version.
                 Some(InferError::InvalidArgument(reason)) => Some(InferError::RefusedByModel(reason)),
                 other => other,
@@ -233,15 +233,16 @@ impl Fetched<'_> {
 
 /// The request fields that a lookup sends to its store. A key of Feast that the model takes as a float may be request
 /// data.
-fn sent_fields<'a>(lookup: &'a BoundLookup, schema: &RequestSchema) -> Vec<(&'a String, Form)> {
+fn sent_fields<'a>(lookup: &'a BoundLookup, schema: &RequestSchema) -> Vec<(&'a String, ValueFormat)> {
     let is_float = |field: &str| schema.input_type(field).is_some_and(|(data_type, _)| data_type.is_float());
-    let form =
-        |key: &str| if lookup.request_data.is_some() && is_float(key) { Form::Number } else { Form::Id };
+    let form = |key: &str| {
+        if lookup.request_data.is_some() && is_float(key) { ValueFormat::Number } else { ValueFormat::Id }
+    };
     let keys = lookup.key_fields.iter().map(|key| (key, form(key)));
-    keys.chain(lookup.request_data.iter().flatten().map(|field| (field, Form::Json))).collect()
+    keys.chain(lookup.request_data.iter().flatten().map(|field| (field, ValueFormat::Json))).collect()
 }
 
-impl<'a> Filling<'a> {
+impl<'a> FillState<'a> {
     fn plan(
         &mut self,
         stores: &FeatureStores,
@@ -278,7 +279,7 @@ impl<'a> Filling<'a> {
                             id.iter_mut().for_each(String::clear);
                         }
                     }
-                    let are_json = fields.iter().map(|(_, form)| *form != Form::Id).collect();
+                    let are_json = fields.iter().map(|(_, form)| *form != ValueFormat::Id).collect();
                     tasks.push(Task { lookup, store: stores.get(&lookup.name), wanted, ids, are_json });
                 }
                 Err(error) => {
@@ -295,13 +296,13 @@ impl<'a> Filling<'a> {
         &mut self,
         request: &mut ModelInferRequest,
         task: &'t Task<'_>,
-        wanted: &Wanted<'_>,
+        wanted: &MissingInput<'_>,
         rows: &[StoredRow],
         counts: &mut ValueCounts,
         tally: &mut Tally<'t>,
     ) -> Result<(), InferError> {
         let lookup = task.lookup;
-        let BoundInput { name, default, defaults_to_gap, max_age, .. } = wanted.binding;
+        let BoundInput { name, default, defaults_to_missing, max_age, .. } = wanted.binding;
         let mut column = InputBuilder::new(wanted.data_type, wanted.shape);
         let mut defaulted = Vec::new();
         let mut has_failed = false;
@@ -330,7 +331,7 @@ impl<'a> Filling<'a> {
                     && !matches!(miss, MissReason::WrongType);
                 let mut is_filled = || match default {
                     Some(default) => column.push(default),
-                    None => (*defaults_to_gap || stays_missing) && column.push_gap(),
+                    None => (*defaults_to_missing || stays_missing) && column.push_missing_row(),
                 };
                 if waits || !is_filled() {
                     let error = || no_value(lookup, wanted, row, &miss, &column.expected(), waits);
@@ -344,7 +345,7 @@ impl<'a> Filling<'a> {
         }
         if has_failed {
             self.withhold_from_shadows(name, true);
-        } else if (default.is_some() || *defaults_to_gap) && wanted.sent.is_none() {
+        } else if (default.is_some() || *defaults_to_missing) && wanted.sent.is_none() {
             tally.add_defaults(task, wanted.index, defaulted.len() as u64, defaulted.len() < rows.len());
         }
         counts.defaults += defaulted.len() as u64;
@@ -375,7 +376,7 @@ impl<'a> Filling<'a> {
     /// it is a candidate's error shows only once all inputs of the stable version are known.
     fn leave_out(
         &mut self,
-        wanted: &Wanted<'_>,
+        wanted: &MissingInput<'_>,
         is_outage: bool,
         error: impl FnOnce() -> InferError,
     ) -> Result<(), InferError> {
@@ -383,10 +384,10 @@ impl<'a> Filling<'a> {
         let Routed { model, version, .. } = self.routed;
         let stable = self.routed.rollout().map(|rollout| &rollout.stable);
         let stable_takes_input = stable.is_none_or(|stable| takes(&model.schema, &stable.version, name));
-        self.stable_lacks_input |= stable_takes_input;
+        self.stable_misses_input |= stable_takes_input;
         self.is_by_row = false;
         if takes(&model.schema, &version.version, name) {
-            let has_stand_in = self.routed.rollout().is_some_and(|rollout| rollout.answers_in_outage);
+            let has_stand_in = self.routed.rollout().is_some_and(|rollout| rollout.serves_in_outage);
             if stable_takes_input || is_outage && !has_stand_in {
                 return Err(error());
             }
@@ -402,7 +403,7 @@ impl<'a> Filling<'a> {
         let lacking =
             model.shadows.iter().filter(|shadow| takes(&model.schema, &shadow.version.version, input));
         self.lacking_shadows
-            .extend(lacking.map(|shadow| LackingShadow { version: shadow.version.id, is_outage }));
+            .extend(lacking.map(|shadow| SkippedShadow { version: shadow.version.id, is_outage }));
     }
 }
 
@@ -428,7 +429,7 @@ fn wanted<'a>(
     lookup: &'a BoundLookup,
     request: &ModelInferRequest,
     sent: &HashSet<&str>,
-) -> Result<Vec<Wanted<'a>>, InferError> {
+) -> Result<Vec<MissingInput<'a>>, InferError> {
     let schema = &routed.model.schema;
     let version = &routed.version.version;
     let mut wanted = Vec::with_capacity(lookup.inputs.len());
@@ -440,10 +441,16 @@ fn wanted<'a>(
         let own = own.map(|input| (input.data_type, &input.shape[..]));
         let Some((data_type, shape)) = own.or_else(|| schema.input_type(name)) else { continue };
         if !sent.contains(name) {
-            wanted.push(Wanted { binding, index, data_type, shape, sent: None });
+            wanted.push(MissingInput { binding, index, data_type, shape, sent: None });
         } else if binding.is_overridable {
-            let sent = overrides::with_gaps(request, name, data_type);
-            wanted.extend(sent.map(|sent| Wanted { binding, index, data_type, shape, sent: Some(sent) }));
+            let sent = overrides::with_missing_values(request, name, data_type);
+            wanted.extend(sent.map(|sent| MissingInput {
+                binding,
+                index,
+                data_type,
+                shape,
+                sent: Some(sent),
+            }));
         } else {
             return Err(InferError::InvalidArgument(format!(
                 "input '{name}' of model '{}' comes from lookup '{}', so a request must not have it; send '{}' instead, or set `override: true` for the input",

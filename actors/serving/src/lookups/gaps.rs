@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use starling_engine::InferError;
 use starling_tensors::stored_values::InputBuilder;
 
-use super::fetch::Wanted;
+use super::fetch::MissingInput;
 use super::{StoredRow, StoredValue};
 use crate::request_schema::bindings::BoundLookup;
 
@@ -40,7 +40,7 @@ pub(super) fn push<'a>(
 /// The error contains neither the id nor a stored value. Only a failure of the store is worth a retry.
 pub(super) fn no_value(
     lookup: &BoundLookup,
-    wanted: &Wanted<'_>,
+    wanted: &MissingInput<'_>,
     row: Option<usize>,
     miss: &MissReason<'_>,
     expected: &str,
@@ -57,7 +57,7 @@ pub(super) fn no_value(
     };
     let row = row.map(|row| format!(", row {row}")).unwrap_or_default();
     let default = match wanted.binding.default {
-        _ if waits && (wanted.binding.default.is_some() || wanted.binding.defaults_to_gap) => {
+        _ if waits && (wanted.binding.default.is_some() || wanted.binding.defaults_to_missing) => {
             "a stream waits for it unless it has `onOutage: default`".to_owned()
         }
         Some(_) => format!("the default of input '{input}' cannot be read as {expected}"),

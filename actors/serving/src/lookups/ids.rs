@@ -20,7 +20,7 @@ const EXACT_FP32_BELOW: f64 = 16_777_216.0;
 
 /// How the values of a field are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum ValueFormat {
     Id,
     /// Like an id, but it may have a fraction, and is sent as JSON.
     Number,
@@ -30,7 +30,7 @@ pub(super) enum Form {
 /// Returns the id of each row. An error describes the caller's mistake, and contains no value.
 pub(super) fn from_request(
     request: &ModelInferRequest,
-    fields: &[(&String, Form)],
+    fields: &[(&String, ValueFormat)],
 ) -> Result<Vec<EntityId>, String> {
     let mut ids: Vec<EntityId> = Vec::new();
     for (index, (field, form)) in fields.iter().enumerate() {
@@ -58,13 +58,13 @@ fn repeated<T: Clone>(value: &T, rows: usize, bytes: usize) -> Result<Vec<T>, St
     }
 }
 
-fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<String>, String> {
+fn values(request: &ModelInferRequest, field: &str, form: ValueFormat) -> Result<Vec<String>, String> {
     let mut indexes = (0..request.inputs.len()).filter(|index| request.inputs[*index].name == field);
     let index = indexes.next().ok_or_else(|| format!("the request needs the field '{field}'"))?;
     if indexes.next().is_some() {
         return Err(format!("the request has the field '{field}' twice"));
     }
-    let kinds = if form == Form::Json { "one value" } else { "one string or one integer" };
+    let kinds = if form == ValueFormat::Json { "one value" } else { "one string or one integer" };
     let invalid = || format!("the field '{field}' must have {kinds} in each row");
     let tensor = message_tensors::input(request, index);
     let rows = match tensor.shape {
@@ -90,14 +90,14 @@ fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<St
     };
     let elements = Elements::new(data_type, raw);
     let write = |element: &[u8]| match form {
-        Form::Id => text(data_type, element),
+        ValueFormat::Id => text(data_type, element),
         // A large integer may be an id that has lost digits.
-        Form::Number => {
+        ValueFormat::Number => {
             text(data_type, element).or_else(|| json(data_type, element).filter(|json| json.contains('.')))
         }
-        Form::Json => json(data_type, element),
+        ValueFormat::Json => json(data_type, element),
     };
-    let gap = || if form == Form::Json { "null".to_owned() } else { String::new() };
+    let gap = || if form == ValueFormat::Json { "null".to_owned() } else { String::new() };
     let value =
         |(row, element)| if missing.contains(&row) { Ok(gap()) } else { write(element).ok_or_else(invalid) };
     elements.iter().enumerate().map(value).collect()

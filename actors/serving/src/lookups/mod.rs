@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 
 pub use defaults::DefaultNames;
 pub(crate) use defaults::LookupRecord;
-pub(crate) use fill::{FetchedRow, FilledRequest, LackingShadow};
+pub(crate) use fill::{FetchedRow, FilledRequest, SkippedShadow};
 pub(crate) use rows::RowGroup;
 
 /// The values of the key fields in one row, in the order of the lookup's key fields, and then its request data.

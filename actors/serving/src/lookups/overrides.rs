@@ -18,7 +18,11 @@ pub(super) struct SentRows {
 }
 
 /// Returns `None` unless the request has a tensor of this name in which all values of some row are missing.
-pub(super) fn with_gaps(request: &ModelInferRequest, name: &str, declared: DataType) -> Option<SentRows> {
+pub(super) fn with_missing_values(
+    request: &ModelInferRequest,
+    name: &str,
+    declared: DataType,
+) -> Option<SentRows> {
     let index = request.inputs.iter().position(|input| input.name == name)?;
     let tensor = message_tensors::input(request, index);
     let (sent, raw) = tensor.data_type().zip(tensor.raw)?;

@@ -6,7 +6,7 @@ use starling_proto::inference::ModelInferRequest;
 
 use super::FeatureStores;
 use super::defaults::{LookupRecord, UsedDefaults};
-use super::fill::{Fetched, FetchedRow, FilledRequest};
+use super::fill::{FetchedRow, FetchedRows, FilledRequest};
 use super::tally::Tally;
 use crate::context::RequestContext;
 use crate::routing::router::Routed;
@@ -26,12 +26,12 @@ struct RowDefaults {
     /// The defaults used for the inputs that the version takes.
     own: UsedDefaults,
     /// The defaults used for the inputs of all versions.
-    of_all: UsedDefaults,
+    all_versions: UsedDefaults,
 }
 
 impl RowDefaults {
     fn new(filled: &FilledRequest, row: usize) -> Self {
-        Self { own: filled.own_defaults.for_row(row), of_all: filled.defaults.for_row(row) }
+        Self { own: filled.own_defaults.for_row(row), all_versions: filled.defaults.for_row(row) }
     }
 }
 
@@ -46,11 +46,11 @@ impl RowGroup {
     }
 
     pub(crate) fn record(&self, row: usize) -> LookupRecord {
-        let Some(RowDefaults { own, of_all }) = self.defaults.get(row) else {
+        let Some(RowDefaults { own, all_versions }) = self.defaults.get(row) else {
             return LookupRecord::default();
         };
         let outcome = if own.is_empty() { LookupOutcome::Complete } else { LookupOutcome::Defaulted };
-        LookupRecord { outcome, defaults: of_all.names() }
+        LookupRecord { outcome, defaults: all_versions.names() }
     }
 
     /// The inputs of the version that got their default in this row.
@@ -65,7 +65,7 @@ impl FeatureStores {
         &self,
         request: ModelInferRequest,
         rows: usize,
-        fetched: &Fetched<'_>,
+        fetched: &FetchedRows<'_>,
         routed: &Routed,
         context: &RequestContext<'_>,
         permit: &mut AdmissionPermit,
@@ -89,7 +89,7 @@ impl FeatureStores {
             by_row.push(self.fetch(request, routed, context, permit, known).await.ok());
         }
         let fill = |(own, request)| {
-            let (filled, tally) = Fetched::add(Option::as_ref(own)?, request);
+            let (filled, tally) = FetchedRows::add(Option::as_ref(own)?, request);
             let filled = filled.ok().filter(|filled| filled.candidate_error.is_none())?;
             Some((RowDefaults::new(&filled, 0), tally))
         };

@@ -37,7 +37,7 @@ struct Interval {
     cpu_with_batch: f64,
     busy: Vec<(VersionId, f64)>,
     /// The versions that needed a higher setting `instances`.
-    lacking_instances: Vec<VersionId>,
+    short_of_instances: Vec<VersionId>,
     was_loading: bool,
 }
 
@@ -133,7 +133,7 @@ impl Meter {
             };
             // A run counts when it ends, so a long one makes a single interval more than full.
             interval.busy.push((id, used.running / used.instances as f64));
-            interval.lacking_instances.extend(version.note_use(&used, now).then_some(id));
+            interval.short_of_instances.extend(version.note_use(&used, now).then_some(id));
         }
         Some(interval)
     }
@@ -168,7 +168,7 @@ impl Window {
         let mut busy: HashMap<VersionId, f64> = HashMap::new();
         let mut lacked: HashMap<VersionId, Duration> = HashMap::new();
         for interval in &self.intervals {
-            for id in &interval.lacking_instances {
+            for id in &interval.short_of_instances {
                 *lacked.entry(*id).or_default() += interval.length;
             }
             let weight = interval.length.div_duration_f64(length);

@@ -1,5 +1,5 @@
 //! Replicates the cluster's traffic counts to all voters, in memory and on disk, and lets a new leader take over the
-//! newest copy. [`Holder`] has the rules. A copy's position is the Raft term and the number of its last update.
+//! newest copy. [`CountsReplica`] has the rules. A copy's position is the Raft term and the number of its last update.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 
 use super::{NodeReports, REPORT_TIMEOUT, RETRY_INTERVAL};
 use crate::traffic::cluster_store::CountsFile;
-use crate::traffic::holder::{Holder, NewerTerm, Position, SnapshotAssembler};
+use crate::traffic::holder::{CountsReplica, NewerTerm, Position, SnapshotAssembler};
 
 const COUNTS_FILE: &str = "counts";
 /// Longest time that a new leader waits for the positions of live nodes.
@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const PART_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a voter, which may fetch a snapshot before it answers.
 const COPY_TIMEOUT: Duration = Duration::from_mins(2);
-const COPY_AGAIN: Duration = Duration::from_millis(250);
+const COPY_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// An idle leader checks the copies this often, and a file that could not be written is tried again.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// Placeholder position for a node of an older release, which keeps no copy and is not waited for.
@@ -56,7 +56,7 @@ impl From<NewerTerm> for Status {
 
 impl CountCopies {
     /// Also returns the copy that this node has saved. Blocks.
-    pub(crate) fn open(data_dir: &Path, consensus: &Consensus) -> (Self, Holder) {
+    pub(crate) fn open(data_dir: &Path, consensus: &Consensus) -> (Self, CountsReplica) {
         let cluster_id = consensus.cluster_id().to_string();
         let (file, holder) =
             CountsFile::open(data_dir.join(COUNTS_FILE), cluster_id, wall_time(), Instant::now());
@@ -119,7 +119,8 @@ impl NodeReports {
         let mut awaited =
             BTreeSet::from_iter(self.peers.live().borrow().keys().copied().filter(|node| *node != this));
         let others = BTreeSet::from_iter(awaited.iter().chain(voters).copied().filter(|node| *node != this));
-        let query = |node| async move { (node, self.send_copy(node, question(term), REQUEST_TIMEOUT).await) };
+        let query =
+            |node| async move { (node, self.send_copy(node, position_query(term), REQUEST_TIMEOUT).await) };
         let mut answers: FuturesUnordered<_> = others.into_iter().map(query).collect();
         let mut positions = BTreeMap::from([(this, own)]);
         while !(awaited.is_empty() && is_majority(voters, |voter| positions.contains_key(voter))) {
@@ -148,7 +149,7 @@ impl NodeReports {
                 let message =
                     known.map(|known| self.traffic.holder.lock().message_for(known, Instant::now()));
                 let message =
-                    message.filter(|message| message.term == term).unwrap_or_else(|| question(term));
+                    message.filter(|message| message.term == term).unwrap_or_else(|| position_query(term));
                 self.send_copy(node, message, COPY_TIMEOUT).await
             };
             known = answer.as_ref().ok().copied().filter(|position| *position != NOT_AWAITED);
@@ -163,7 +164,7 @@ impl NodeReports {
                 }
                 Err(status) => {
                     tracing::debug!(%node, reason = status.message(), "a voter did not receive the traffic counts");
-                    sleep(COPY_AGAIN).await;
+                    sleep(COPY_RETRY_DELAY).await;
                 }
             }
         }
@@ -177,7 +178,10 @@ impl NodeReports {
     ) -> Result<Position, Status> {
         let channel = self.peers.channel(to).map_err(|error| Status::unavailable(error.to_string()))?;
         let message = CopyCountsRequest { leader: self.consensus.node_id().get(), ..message };
-        match timeout(limit, PeerInferenceClient::new(channel).copy_counts(message)).await.map_err(late)? {
+        match timeout(limit, PeerInferenceClient::new(channel).copy_counts(message))
+            .await
+            .map_err(timeout_status)?
+        {
             Err(status) if status.code() == Code::Unimplemented => Ok(NOT_AWAITED),
             answer => Ok(answer?.into_inner().into()),
         }
@@ -206,11 +210,13 @@ impl NodeReports {
     async fn fetch_snapshot(&self, from: NodeId, term: u64) -> Result<(), Status> {
         let channel = self.peers.channel(from).map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(usize::MAX);
-        let parts = timeout(PART_TIMEOUT, client.fetch_counts(FetchCountsRequest {})).await.map_err(late)?;
+        let parts = timeout(PART_TIMEOUT, client.fetch_counts(FetchCountsRequest {}))
+            .await
+            .map_err(timeout_status)?;
         let mut parts = parts?.into_inner();
         let mut snapshot = SnapshotAssembler::default();
         let started = Instant::now();
-        while let Some(part) = timeout(PART_TIMEOUT, parts.message()).await.map_err(late)?? {
+        while let Some(part) = timeout(PART_TIMEOUT, parts.message()).await.map_err(timeout_status)?? {
             snapshot.add(&part);
         }
         let snapshot = snapshot.finish(started).ok_or_else(|| Status::data_loss("the copy is incomplete"))?;
@@ -255,7 +261,7 @@ impl NodeReports {
 }
 
 /// Builds a query for the position of a copy.
-fn question(term: u64) -> CopyCountsRequest {
+fn position_query(term: u64) -> CopyCountsRequest {
     CopyCountsRequest { term, ..CopyCountsRequest::default() }
 }
 
@@ -263,6 +269,6 @@ fn is_majority(voters: &[NodeId], is_counted: impl Fn(&NodeId) -> bool) -> bool 
     2 * voters.iter().filter(|voter| is_counted(voter)).count() > voters.len()
 }
 
-fn late(_: tokio::time::error::Elapsed) -> Status {
+fn timeout_status(_: tokio::time::error::Elapsed) -> Status {
     Status::deadline_exceeded("no answer in time")
 }

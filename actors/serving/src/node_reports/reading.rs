@@ -111,7 +111,8 @@ impl NodeReports {
     pub async fn cached(&self, timeout: Duration) -> Result<Arc<Vec<NodeReport>>, InferError> {
         let timeout_error =
             |_| InferError::Unavailable(format!("other queries have waited for the leader for {timeout:?}"));
-        let mut cache = tokio::time::timeout(timeout, self.looked_at.lock()).await.map_err(timeout_error)?;
+        let mut cache =
+            tokio::time::timeout(timeout, self.cached_reports.lock()).await.map_err(timeout_error)?;
         if let Some((at, reports)) = &*cache
             && at.elapsed() < READING_TTL
         {

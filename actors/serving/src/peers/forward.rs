@@ -67,7 +67,7 @@ pub struct Forwarder {
     /// By outcome: `answered`, `refused`, `unavailable`.
     pub outcomes: IntCounterVec,
     /// Counts forwarded requests by transport: `short` (direct connection) or `ordinary` (gRPC).
-    pub ways: IntCounterVec,
+    pub by_transport: IntCounterVec,
 }
 
 impl Forwarder {
@@ -133,7 +133,7 @@ impl Forwarder {
             Err(_) => "refused",
         };
         self.outcomes.with_label_values(&[outcome]).inc();
-        answer.map(|answer| wire::read_answer(answer, peer.node_id))
+        answer.map(|answer| wire::read_response(answer, peer.node_id))
     }
 
     pub(crate) fn timeout(&self, version: &RoutedVersion) -> Duration {
@@ -165,7 +165,7 @@ impl Forwarder {
         };
         tokio::select! {
             biased;
-            answer = self.call(chosen.node_id, request) => Ok(wire::read_answer(wire::read_relayed(answer?)?, chosen.node_id).response),
+            answer = self.call(chosen.node_id, request) => Ok(wire::read_response(wire::read_relayed(answer?)?, chosen.node_id).response),
             () = chosen.load.lost.cancelled() => Err(lost()),
         }
     }
@@ -181,10 +181,10 @@ impl Forwarder {
         let limit = remaining.map_or(timeout, |remaining| remaining.min(timeout));
         let answer = async {
             if let Some(pending) = self.direct_pool.request(peer, forwarded, remaining) {
-                self.ways.with_label_values(&["short"]).inc();
+                self.by_transport.with_label_values(&["short"]).inc();
                 return pending.answer().await;
             }
-            self.ways.with_label_values(&["ordinary"]).inc();
+            self.by_transport.with_label_values(&["ordinary"]).inc();
             self.forward_over_grpc(peer.node_id, forwarded, remaining).await
         };
         let is_lost = async {

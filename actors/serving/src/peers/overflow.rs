@@ -11,8 +11,8 @@ use crate::placement::readiness_view::{Replica, less_loaded_of_two};
 use crate::routing::routing_table::VersionId;
 
 /// Bounds on the time for which a full peer is skipped. Within them, the peer's `retry_after` applies.
-const REST_MIN: Duration = Duration::from_millis(1);
-const REST_MAX: Duration = Duration::from_millis(100);
+const COOLDOWN_MIN: Duration = Duration::from_millis(1);
+const COOLDOWN_MAX: Duration = Duration::from_millis(100);
 
 /// The peers that recently had no capacity for a version, each with the time until which it is not tried.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl Overflow {
     pub(crate) fn mark_full(&self, peer: NodeId, version: VersionId, retry_after: Duration, now: Instant) {
         let mut full = self.full.lock();
         full.retain(|_, until| now < *until);
-        full.insert((peer, version), now + retry_after.clamp(REST_MIN, REST_MAX));
+        full.insert((peer, version), now + retry_after.clamp(COOLDOWN_MIN, COOLDOWN_MAX));
     }
 }
 

@@ -29,7 +29,7 @@ use super::forward::FORWARD_BYTES_MAX;
 use super::forward_status::to_status;
 use super::wire;
 use crate::context::{RunContext, RunFacts, Trace};
-use crate::explanations::Explaining;
+use crate::explanations::ExplanationRegistry;
 use crate::fence::LeaseManager;
 use crate::machine;
 use crate::node_reports::NodeReports;
@@ -66,7 +66,7 @@ pub(crate) struct Backend {
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) reports: Arc<NodeReports>,
     pub(crate) leases: Arc<LeaseManager>,
-    pub(crate) explaining: Arc<Explaining>,
+    pub(crate) explaining: Arc<ExplanationRegistry>,
     /// Takes the spans of forwarded requests; `None` if this node exports none.
     pub(crate) spans: Option<SpanQueue>,
 }
@@ -171,7 +171,7 @@ impl Backend {
         }
         let notes = answer.notes.map(Arc::unwrap_or_clone);
         let mut answer =
-            ForwardResponse { reply: answer.reply, ..wire::write_answer(answer.response, notes) };
+            ForwardResponse { reply: answer.reply, ..wire::write_response(answer.response, notes) };
         if is_from_older_node {
             wire::move_notes_to_parameters(&mut answer);
         }
@@ -194,7 +194,7 @@ impl Backend {
             });
         }
         let run = RunContext::new(facts, deadline.or_else(|| Some(Instant::now() + COPY_TIME_MAX)));
-        Ok(wire::write_answer(version.infer_copy(request, &run).await?, None))
+        Ok(wire::write_response(version.infer_copy(request, &run).await?, None))
     }
 
     /// The node that runs a request notes it too, so that the version stays loaded if the sender goes away.

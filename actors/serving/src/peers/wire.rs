@@ -29,7 +29,7 @@ pub(super) fn read_facts(sent: Option<RunFacts>, request: &mut ModelInferRequest
     sent.unwrap_or(RunFacts { is_shared, body: None })
 }
 
-pub(super) fn write_answer(response: ModelInferResponse, notes: Option<RunNotes>) -> ForwardResponse {
+pub(super) fn write_response(response: ModelInferResponse, notes: Option<RunNotes>) -> ForwardResponse {
     let ModelInferResponse { model_name, model_version, id, parameters, outputs, raw_output_contents } =
         response;
     let parameters = parameters.into_iter().collect();
@@ -69,7 +69,7 @@ pub(super) fn move_notes_to_parameters(answer: &mut ForwardResponse) {
     answer.parameters.extend(notes.into_iter().filter_map(|(name, note)| Some((name.to_owned(), note?))));
 }
 
-pub(super) fn read_answer(answer: ForwardResponse, by: NodeId) -> NodeResponse {
+pub(super) fn read_response(answer: ForwardResponse, by: NodeId) -> NodeResponse {
     let ForwardResponse {
         model_name,
         model_version,
@@ -145,9 +145,9 @@ mod tests {
             ("starling_resolved_cells".into(), InferParameter::text(&notes.resolved_cells)),
             ("starling_from_feast".into(), InferParameter::text(r#"["seen"]"#)),
         ]);
-        let mut answer = write_answer(response.clone(), Some(notes.clone()));
+        let mut answer = write_response(response.clone(), Some(notes.clone()));
         for bytes in [answer.encode_to_vec(), released.encode_to_vec()] {
-            let read = read_answer(ForwardResponse::decode(&bytes[..]).unwrap(), NodeId::new(1));
+            let read = read_response(ForwardResponse::decode(&bytes[..]).unwrap(), NodeId::new(1));
             assert_eq!((&read.response, read.notes.as_deref()), (&response, Some(&notes)));
         }
         move_notes_to_parameters(&mut answer);

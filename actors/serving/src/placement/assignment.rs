@@ -21,9 +21,11 @@ pub struct Assignments {
 impl Assignments {
     /// Iterates over all versions, so reuse the result for many queries.
     pub fn new(state: &State, candidates: &[NodeId]) -> Self {
-        let with_gpus = publishing(state).into_iter().filter(|member| member.labels.contains_key(GPUS_LABEL));
+        let with_gpus =
+            capacity_publishers(state).into_iter().filter(|member| member.labels.contains_key(GPUS_LABEL));
         let gpu_nodes = with_gpus.map(|member| member.node_id).collect();
-        let order = |model: &Model, ordinal| ranked(model, &able(model, ordinal, candidates, &gpu_nodes));
+        let order =
+            |model: &Model, ordinal| ranked(model, &capable_nodes(model, ordinal, candidates, &gpu_nodes));
         let packing = pack(state, &budgets(state, candidates), order);
         Self { gpu_nodes, packing }
     }
@@ -31,7 +33,9 @@ impl Assignments {
     /// The nodes of a version, the most preferred first.
     pub fn nodes(&self, model: &Model, ordinal: Ordinal, candidates: &[NodeId]) -> Vec<NodeId> {
         let moved = self.packing.moved.get(&VersionId { model_id: model.id, ordinal });
-        moved.cloned().unwrap_or_else(|| placed_on(model, &able(model, ordinal, candidates, &self.gpu_nodes)))
+        moved
+            .cloned()
+            .unwrap_or_else(|| placed_on(model, &capable_nodes(model, ordinal, candidates, &self.gpu_nodes)))
     }
 
     pub fn shortages(&self) -> &[Shortage] {
@@ -66,7 +70,7 @@ impl AssignmentCache {
 }
 
 /// All members, or none while one is too old to publish its capacity or to place by it.
-fn publishing(state: &State) -> Vec<&Member> {
+fn capacity_publishers(state: &State) -> Vec<&Member> {
     let all_do = state.members.iter().all(|member| member.max_feature_level >= CAPACITIES_SINCE);
     if all_do { state.members.iter().map(|member| -> &Member { member }).collect() } else { Vec::new() }
 }
@@ -74,13 +78,19 @@ fn publishing(state: &State) -> Vec<&Member> {
 /// The memory budget of each candidate node, in bytes. Empty unless every candidate has published one.
 pub(super) fn budgets(state: &State, candidates: &[NodeId]) -> BTreeMap<NodeId, u64> {
     let budget = |member: &Member| Some((member.node_id, member.labels.get(MEMORY_LABEL)?.parse().ok()?));
-    let members = publishing(state).into_iter().filter(|member| candidates.contains(&member.node_id));
+    let members =
+        capacity_publishers(state).into_iter().filter(|member| candidates.contains(&member.node_id));
     members.map(budget).collect::<Option<_>>().unwrap_or_default()
 }
 
 /// A version that needs a GPU gets only nodes that have one. If no candidate has, all remain, so that their attempts
 /// to load it report the reason.
-fn able(model: &Model, ordinal: Ordinal, candidates: &[NodeId], gpu_nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
+fn capable_nodes(
+    model: &Model,
+    ordinal: Ordinal,
+    candidates: &[NodeId],
+    gpu_nodes: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
     let needs_gpu =
         model.versions.get(&ordinal).is_some_and(|version| version.settings.device == DeviceKind::Gpu);
     let with_gpus: Vec<NodeId> =

@@ -43,7 +43,7 @@ impl TrafficChange {
     /// `model` is the model as `after` has it.
     pub fn between(before: &State, after: &State, model: &Model) -> Self {
         let weight = |state: &State, ordinal| {
-            state.routes.get(model.name.as_str()).map_or(0, |route| coming_weight(route, ordinal))
+            state.routes.get(model.name.as_str()).map_or(0, |route| pending_weight(route, ordinal))
         };
         let mut change = Self::default();
         for &ordinal in model.versions.keys() {
@@ -72,7 +72,7 @@ impl TrafficChange {
 }
 
 /// The weight that a version has once a pending atomic switch (fence) has taken effect.
-pub fn coming_weight(route: &Route, ordinal: Ordinal) -> u32 {
+pub fn pending_weight(route: &Route, ordinal: Ordinal) -> u32 {
     match route.fence.as_ref().and_then(|fence| fence.prepared.as_ref()) {
         Some(next) => {
             next.weights.iter().find(|(named, _)| *named == ordinal).map_or(0, |(_, weight)| weight.get())
@@ -142,8 +142,9 @@ impl<'a> PlacementView<'a> {
         for node in self.nodes_of(model, ordinal) {
             let failure = self.view.node(node).and_then(|report| report.failed.get(&id));
             let capacity = self.rooms().get(&node);
-            let fits =
-                |freed: &[Ordinal]| capacity.is_none_or(|capacity| capacity.takes(id, footprint, freed));
+            let fits = |freed: &[Ordinal]| {
+                capacity.is_none_or(|capacity| capacity.fits_budget(id, footprint, freed))
+            };
             let reason = match failure {
                 None if fits(&[]) => return Availability::Loadable,
                 Some(failure) if !failure.lacks_memory => failure.reason.clone(),
@@ -231,7 +232,7 @@ impl<'a> PlacementView<'a> {
 
 impl Capacity {
     /// Whether the version fits in the memory budget once the model's `freed` versions are unloaded.
-    fn takes(&self, id: VersionId, footprint: Footprint, freed: &[Ordinal]) -> bool {
+    fn fits_budget(&self, id: VersionId, footprint: Footprint, freed: &[Ordinal]) -> bool {
         let mut staying = Residents::default();
         for (other, footprint) in &self.residents {
             if other.model_id != id.model_id || (*other != id && !freed.contains(&other.ordinal)) {

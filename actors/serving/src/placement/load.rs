@@ -50,14 +50,18 @@ pub(super) async fn load(
             Ok(()) => Ok(loaded),
             Err(reason) => {
                 loaded.fail(&reason);
-                Err(again(format!("it was loaded, but a probe through its queue failed: {reason}")))
+                Err(transient_failure(format!(
+                    "it was loaded, but a probe through its queue failed: {reason}"
+                )))
             }
         },
         Ok(Err(error)) => {
             let refused = !matches!(error, InferError::Unavailable(_) | InferError::Cancelled);
             Err(LoadFailure::new(error.to_string(), refused))
         }
-        Err(_) => Err(again(format!("it was not loaded within {timeout:?} (config key `load_timeout`)"))),
+        Err(_) => Err(transient_failure(format!(
+            "it was not loaded within {timeout:?} (config key `load_timeout`)"
+        ))),
     }
 }
 
@@ -72,16 +76,16 @@ pub(super) async fn prepare(
     let runtime = host.runtime_for(&order.key, &order.version, order.may_fall_back);
     let prepared = tokio::task::spawn_blocking(move || runtime.prepare_packages(&path));
     match tokio::time::timeout(timeout, prepared).await {
-        Ok(Ok(prepared)) => prepared.map_err(|reason| again(reason.to_string())),
-        Ok(Err(panic)) => Err(again(format!("installing its packages panicked: {panic}"))),
-        Err(_) => Err(again(format!(
+        Ok(Ok(prepared)) => prepared.map_err(|reason| transient_failure(reason.to_string())),
+        Ok(Err(panic)) => Err(transient_failure(format!("installing its packages panicked: {panic}"))),
+        Err(_) => Err(transient_failure(format!(
             "its packages were not installed within {timeout:?} (config key `load_timeout`)"
         ))),
     }
 }
 
 /// A failure that may be temporary, so the load is retried.
-fn again(reason: String) -> LoadFailure {
+fn transient_failure(reason: String) -> LoadFailure {
     LoadFailure::new(reason, false)
 }
 
@@ -90,17 +94,17 @@ async fn unpacked(
     order: &LoadOrder,
     timeout: Duration,
 ) -> Result<PathBuf, LoadFailure> {
-    let file = sound_file(&artifacts, order, timeout).await.map_err(again)?;
+    let file = verified_file(&artifacts, order, timeout).await.map_err(transient_failure)?;
     let digest = order.version.digest;
     tokio::task::spawn_blocking(move || unpack::settle(&artifacts, digest, file))
         .await
-        .map_err(|error| again(format!("unpacking panicked: {error}")))?
-        .map_err(|error| again(error.to_string()))
+        .map_err(|error| transient_failure(format!("unpacking panicked: {error}")))?
+        .map_err(|error| transient_failure(error.to_string()))
 }
 
 /// Returns the artifact after comparing it with its digest, because a disk may have changed it since it was
 /// written.
-async fn sound_file(
+async fn verified_file(
     artifacts: &ArtifactStore,
     order: &LoadOrder,
     timeout: Duration,

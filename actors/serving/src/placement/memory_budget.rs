@@ -80,7 +80,7 @@ pub(super) fn claim(
 
 /// Eviction order. Among the versions that may be unloaded, the lowest value goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Hold {
+pub(super) enum EvictionOrder {
     /// The version has no traffic. A newer version is more likely to be needed for a rollback.
     Spare(Ordinal),
     /// The version has an idle time, and was last used at this time.
@@ -101,13 +101,14 @@ pub(super) enum Capacity {
 }
 
 /// Chooses which `held` versions to evict so that `needed` bytes fit.
-pub(super) fn free_capacity(budget: u64, needed: u64, held: &[(VersionId, u64, Hold)]) -> Capacity {
-    if held.iter().all(|(_, _, hold)| *hold == Hold::Fixed) {
+pub(super) fn free_capacity(budget: u64, needed: u64, held: &[(VersionId, u64, EvictionOrder)]) -> Capacity {
+    if held.iter().all(|(_, _, hold)| *hold == EvictionOrder::Fixed) {
         return Capacity::Exhausted;
     }
-    let mut evictable: Vec<_> = held.iter().filter(|(_, _, hold)| *hold < Hold::Unloading).collect();
+    let mut evictable: Vec<_> = held.iter().filter(|(_, _, hold)| *hold < EvictionOrder::Unloading).collect();
     evictable.sort_unstable_by_key(|(id, _, hold)| (*hold, *id));
-    let staying = held.iter().filter(|(_, _, hold)| *hold != Hold::Unloading).map(|(_, bytes, _)| *bytes);
+    let staying =
+        held.iter().filter(|(_, _, hold)| *hold != EvictionOrder::Unloading).map(|(_, bytes, _)| *bytes);
     let mut excess = staying.fold(needed, u64::saturating_add).saturating_sub(budget);
     let mut unloads = Vec::new();
     for (id, bytes, _) in evictable {

@@ -9,7 +9,7 @@ use starling_proto::peer::node_report::Machine;
 use tokio::time::Instant;
 
 /// Evictions free their memory within this time.
-const BEYOND_FOR_MIN: Duration = Duration::from_secs(10);
+const OVER_BUDGET_MIN: Duration = Duration::from_secs(10);
 /// A load counts as a reload if the version has been evicted within this time.
 const RELOAD_WITHIN: Duration = Duration::from_secs(30);
 const RELOADS_WINDOW: Duration = Duration::from_mins(1);
@@ -20,14 +20,14 @@ pub(crate) struct MemoryPressure(Mutex<Pressure>);
 #[derive(Debug, Default)]
 struct Pressure {
     /// Since when the models take more than the budget, and how many bytes more they take now.
-    beyond: Option<(Instant, u64)>,
+    over_budget: Option<(Instant, u64)>,
     reloads: VecDeque<Instant>,
 }
 
 impl MemoryPressure {
     pub(super) fn note_use(&self, used: u64, budget: u64, now: Instant) {
-        let beyond = &mut self.0.lock().beyond;
-        *beyond = (used > budget).then(|| (beyond.map_or(now, |(since, _)| since), used - budget));
+        let over_budget = &mut self.0.lock().over_budget;
+        *over_budget = (used > budget).then(|| (over_budget.map_or(now, |(since, _)| since), used - budget));
     }
 
     /// Records the reload of an evicted version.
@@ -42,7 +42,7 @@ impl MemoryPressure {
     pub(crate) fn report(&self, machine: &mut Machine, now: Instant) {
         let mut pressure = self.0.lock();
         pressure.forget_old(now);
-        let lasting = pressure.beyond.filter(|(since, _)| now.duration_since(*since) >= BEYOND_FOR_MIN);
+        let lasting = pressure.over_budget.filter(|(since, _)| now.duration_since(*since) >= OVER_BUDGET_MIN);
         machine.model_bytes_beyond = lasting.map_or(0, |(_, bytes)| bytes);
         machine.reloads = u32::try_from(pressure.reloads.len()).unwrap_or(u32::MAX);
     }

@@ -58,7 +58,7 @@ pub(crate) struct NodeReady {
 
 impl NodeReady {
     /// Whether the node is ready now. Checks only the models that have changed.
-    pub(crate) fn judge(&mut self, input: &ReadinessInput<'_>) -> bool {
+    pub(crate) fn evaluate_readiness(&mut self, input: &ReadinessInput<'_>) -> bool {
         let known_for = input.now.duration_since(*self.known_since.get_or_insert(input.now));
         let was_ready = self.was_ready;
         let is_nowhere = |version: &RoutedVersion| {
@@ -245,7 +245,7 @@ mod tests {
         }
 
         fn is_ready(&mut self) -> bool {
-            self.node.judge(&ReadinessInput {
+            self.node.evaluate_readiness(&ReadinessInput {
                 table: &self.table,
                 view: &self.view,
                 own: self.view.node(NodeId::new(HERE)),

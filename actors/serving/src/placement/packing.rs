@@ -8,7 +8,7 @@ use starling_domain::{Model, ModelName, Models, NodeId, Ordinal, Phase, State, V
 
 use super::footprint::{Footprint, Residents, footprint};
 use super::placement_plan::routed_and_newest;
-use super::rank::{MemoryPriority, Rank, has_ranks, rank, turns};
+use super::rank::{MemoryPriority, Rank, has_ranks, memory_priorities, rank};
 use crate::routing::idle_time::is_outdated;
 use crate::routing::routing_table::VersionId;
 
@@ -81,7 +81,7 @@ fn bytes_for_everything(state: &State) -> u64 {
 /// A version that is to be placed.
 struct Claim<'a> {
     /// The order in which versions get memory.
-    turn: MemoryPriority,
+    memory_priority: MemoryPriority,
     model: &'a Model,
     version: &'a Version,
     footprint: Footprint,
@@ -91,12 +91,13 @@ impl Claim<'_> {
     /// Whether the version reserves its memory against later versions. Other versions only have to fit next
     /// to those that do.
     fn stays(&self) -> bool {
-        self.turn.rank.is_resident() || self.turn.rank == Rank::Pushed && self.model.idle_millis == 0
+        self.memory_priority.rank.is_resident()
+            || self.memory_priority.rank == Rank::Pushed && self.model.idle_millis == 0
     }
 }
 
 /// Versions in placement order. All nodes must agree, so traffic counts only once all support ranks.
-fn in_turn(state: &State) -> Vec<Claim<'_>> {
+fn in_priority_order(state: &State) -> Vec<Claim<'_>> {
     let mut all = Vec::new();
     let has_ranks = has_ranks(state);
     for model in state.models.iter() {
@@ -110,10 +111,15 @@ fn in_turn(state: &State) -> Vec<Claim<'_>> {
             (false, true) => (Rank::Idle, version),
             (false, false) => (Rank::Fixed, version),
         });
-        let claim = |(turn, version)| Claim { turn, model, version, footprint: footprint(version, None) };
-        all.extend(turns(model, ranked).map(claim));
+        let claim = |(memory_priority, version)| Claim {
+            memory_priority,
+            model,
+            version,
+            footprint: footprint(version, None),
+        };
+        all.extend(memory_priorities(model, ranked).map(claim));
     }
-    all.sort_unstable_by_key(|claim| claim.turn);
+    all.sort_unstable_by_key(|claim| claim.memory_priority);
     all
 }
 
@@ -136,7 +142,7 @@ impl Capacity {
     }
 
     /// Whether there is enough memory to load a version with this footprint.
-    fn takes(&self, footprint: Footprint) -> bool {
+    fn has_memory_for(&self, footprint: Footprint) -> bool {
         if self.has_best_order {
             self.residents.fit_with(footprint, self.budget)
         } else {
@@ -158,13 +164,14 @@ pub(super) fn pack(
     let mut capacities: BTreeMap<NodeId, Capacity> =
         budgets.iter().map(|(node, budget)| (*node, Capacity::new(state, *budget))).collect();
     let mut new_node = Capacity::new(state, budgets.values().copied().max().unwrap_or(0));
-    for claim in in_turn(state) {
-        let Claim { turn, model, version, footprint } = claim;
+    for claim in in_priority_order(state) {
+        let Claim { memory_priority, model, version, footprint } = claim;
         let ordinal = version.ordinal;
         let preferred = order(model, version.ordinal);
         let count =
             if model.replicas == 0 { preferred.len() } else { preferred.len().min(model.replicas as usize) };
-        let is_full = |node: &NodeId| capacities.get(node).is_none_or(|capacity| !capacity.takes(footprint));
+        let is_full =
+            |node: &NodeId| capacities.get(node).is_none_or(|capacity| !capacity.has_memory_for(footprint));
         let mut nodes = preferred.clone();
         if count < nodes.len() {
             nodes.sort_by_cached_key(is_full);
@@ -172,12 +179,12 @@ pub(super) fn pack(
         }
         let (full, free): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| is_full(node));
         if let Some(&node) = full.first()
-            && turn.rank != Rank::Spare
+            && memory_priority.rank != Rank::Spare
         {
             packing.shortages.push(Shortage {
                 model: model.name.clone(),
                 ordinal,
-                needs_a_node: model.replicas > 0 && new_node.takes(footprint),
+                needs_a_node: model.replicas > 0 && new_node.has_memory_for(footprint),
                 label: version.label.to_string(),
                 loading_bytes: footprint.while_loading(),
                 node,
@@ -211,7 +218,9 @@ pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u3
     let mut placed_bytes = 0_u64;
     let mut placed_replicas = 0_u64;
     let mut enough = 0;
-    for claim in in_turn(state).into_iter().filter(|claim| claim.turn.rank != Rank::Spare) {
+    for claim in
+        in_priority_order(state).into_iter().filter(|claim| claim.memory_priority.rank != Rank::Spare)
+    {
         let replicas = u64::from(claim.model.replicas);
         let is_fixed = u64::from(claim.stays());
         if replicas == 0 {
@@ -266,7 +275,7 @@ mod tests {
             let nodes = Vec::from_iter(budgets.keys().copied());
             assert_eq!(packing.shortages, []);
             let mut used = BTreeMap::new();
-            for Claim { model, version, .. } in in_turn(state) {
+            for Claim { model, version, .. } in in_priority_order(state) {
                 let id = VersionId { model_id: model.id, ordinal: version.ordinal };
                 let placed = packing.moved.get(&id).cloned().unwrap_or_else(|| ranked(model, &nodes));
                 for node in &placed[..model.replicas as usize] {

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use self::entry::{Demand, Entry, Phase, Recent};
 use self::making_room::{Admission, demand};
-use self::measuring::Measuring;
+use self::measuring::MemorySampler;
 use super::load::{load, prepare, with_node_defaults};
 use super::memory_budget::MemoryBudget;
 use super::memory_budget::MemoryUse;
@@ -37,8 +37,8 @@ use super::readiness::ReadinessBoard;
 use super::readiness_view::{LoadFailure, NodeReadiness};
 use super::timers::{Timers, sleep_until};
 use super::usage::VersionUsage;
-use crate::explanations::Explaining;
-use crate::routing::catching_up::CatchingUp;
+use crate::explanations::ExplanationRegistry;
+use crate::routing::catching_up::CatchUpState;
 use crate::routing::idle_time::idle_time;
 use crate::routing::routing_table::VersionId;
 use crate::versions::crashes::CrashHistory;
@@ -67,10 +67,10 @@ const TURN_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Longest wait of a starting node for the cluster's health, and for the log while it has a quorum.
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(60);
-const START_LOOK_AGAIN: Duration = Duration::from_millis(10);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of refusals after which a load failure counts as permanent. The runtime may also refuse a model
 /// because memory is short.
-const REFUSALS_BELIEVED: u32 = 3;
+const REFUSALS_UNTIL_PERMANENT: u32 = 3;
 /// Time between two checks of a version that does not work, or that requests are waiting for.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -82,7 +82,7 @@ pub(crate) struct PlacementFollower {
     pub consensus: Consensus,
     /// Supplies the health of the nodes.
     pub peers: Peers,
-    pub catching_up: Arc<CatchingUp>,
+    pub catching_up: Arc<CatchUpState>,
     /// Holds the files of the versions.
     pub artifacts: ArtifactStore,
     /// Loads the versions.
@@ -94,7 +94,7 @@ pub(crate) struct PlacementFollower {
     /// Knows which versions get requests.
     pub usage: Arc<VersionUsage>,
     /// Is notified of unloads, because explainers hold their own sessions.
-    pub explaining: Arc<Explaining>,
+    pub explaining: Arc<ExplanationRegistry>,
     /// Knows which versions must not be loaded again at once.
     pub crashes: Arc<CrashHistory>,
     /// Receives updates on how well the versions fit into the memory budget.
@@ -160,9 +160,9 @@ struct Work {
     failed_attempts: u64,
     loads_running: usize,
     memory: MemoryUse,
-    measuring: Measuring,
+    measuring: MemorySampler,
     /// The memory of extra instances, which `memory` does not count.
-    lent_bytes: u64,
+    extra_instance_bytes: u64,
     /// Versions whose load has ended since the last round.
     just_loaded: Vec<(ModelName, VersionId)>,
     /// Whether a version has been measured since the budget was last checked.
@@ -284,17 +284,17 @@ impl PlacementFollower {
     /// A node that planned before it knew the other nodes and the current placement would load every model.
     async fn wait_for_cluster(&self) {
         let started = Instant::now();
-        while !self.knows_enough(started.elapsed()) {
-            tokio::time::sleep(START_LOOK_AGAIN).await;
+        while !self.can_start_planning(started.elapsed()) {
+            tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
         }
     }
 
-    fn knows_enough(&self, waited: Duration) -> bool {
+    fn can_start_planning(&self, waited: Duration) -> bool {
         let status = self.consensus.status();
         if status.voters == [self.this_node] && status.learners.is_empty() {
             return true;
         }
-        if !self.catching_up.is_over() {
+        if !self.catching_up.is_caught_up() {
             return waited >= if status.has_quorum { CATCH_UP_WAIT_MAX } else { HEALTH_WAIT_MAX };
         }
         let health = self.peers.health().borrow().clone();
@@ -338,12 +338,12 @@ impl PlacementFollower {
             versions: model.entries.iter().map(|(id, entry)| (*id, phase(*id, entry))).collect(),
             is_overdue: model.turn_at.is_some_and(|at| at <= now),
         };
-        self.carry_out(work, input, &mut model, plan(input, name, &local), now);
+        self.apply_plan(work, input, &mut model, plan(input, name, &local), now);
         for (id, entry) in &model.entries {
             entry.add_to(&mut work.report, *id);
             // For a model without an idle time, only `displaced` shows requests that an evicted version can be
             // reloaded.
-            if entry.has_given_way && idle.is_zero() && !matches!(entry.phase, Phase::Failed { .. }) {
+            if entry.has_yielded_memory && idle.is_zero() && !matches!(entry.phase, Phase::Failed { .. }) {
                 work.report.displaced.insert(*id);
             }
             due.extend(entry.next_due(idle, now));
@@ -356,7 +356,7 @@ impl PlacementFollower {
         }
     }
 
-    fn carry_out(
+    fn apply_plan(
         &self,
         work: &mut Work,
         input: &PlacementInput<'_>,
@@ -406,7 +406,7 @@ impl PlacementFollower {
         } else if let Some(cooldown) = self.crashes.cooldown(&order.key, std::time::Instant::now()) {
             tracing::warn!(model = %order.key.model, version = %order.version.label, reason = cooldown.reason, "version is not loaded");
             entry.try_again(demand, now);
-            entry.has_given_way = false;
+            entry.has_yielded_memory = false;
             entry.fail(
                 work.attempt(LoadFailure::new(cooldown.reason.clone(), false)),
                 Some(cooldown.until.into()),
@@ -438,7 +438,7 @@ impl PlacementFollower {
             }
             work.queue.remove(&ticket);
             let Some(entry) = work.entry(&order.key.model, order.id) else { continue };
-            entry.has_given_way |= admission == Admission::LeaveOut;
+            entry.has_yielded_memory |= admission == Admission::LeaveOut;
             // A rollback must not be the first to find out that its target cannot be installed.
             let is_target = || demand(input, &order.key.model, order.id).is_rollback_target;
             if admission == Admission::LeaveOut && (entry.is_prepared || !is_target()) {
@@ -537,7 +537,7 @@ impl PlacementFollower {
                 work.measuring.add(name.clone(), id, version.processes());
                 work.just_loaded.push((name.clone(), id));
                 work.has_grown = true;
-                entry.has_given_way = false;
+                entry.has_yielded_memory = false;
                 tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "version is loaded");
                 self.local.insert(id, &version);
                 let loaded_at = Instant::now();
@@ -545,9 +545,9 @@ impl PlacementFollower {
                 entry.succeed(Phase::Loaded { version, loaded_at, release_at: None, recent });
             }
             Done::Load(Err(mut failure)) => {
-                entry.has_given_way = false;
+                entry.has_yielded_memory = false;
                 entry.refusals += u32::from(failure.refused);
-                failure.refused &= entry.refusals >= REFUSALS_BELIEVED;
+                failure.refused &= entry.refusals >= REFUSALS_UNTIL_PERMANENT;
                 let reason = failure.reason.clone();
                 let wait = entry.fail(failure, None, Instant::now());
                 tracing::warn!(

@@ -18,7 +18,7 @@ use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 use starling_engine::VersionKey;
 
 use super::nodes::PlacementNodes;
-use super::rank::{MemoryPriority, rank, turns};
+use super::rank::{MemoryPriority, memory_priorities, rank};
 use super::readiness_view::ReadinessView;
 pub use crate::routing::idle_time::has_traffic;
 use crate::routing::idle_time::{VERSIONS_KEPT_WARM_MAX, idle_time, is_outdated, may_be_loaded};
@@ -185,15 +185,18 @@ fn plan_wanted(
     let mut wanted = BTreeSet::new();
     let ordinals = wanted_versions(input.state, model, input.view);
     let by_age = ordinals.iter().collect::<BTreeSet<_>>().into_iter().filter_map(|it| model.versions.get(it));
-    let turns = turns(model, by_age.map(|version| (rank(input.state, model, version), &**version)));
-    let turns: BTreeMap<Ordinal, MemoryPriority> =
-        turns.map(|(turn, version)| (version.ordinal, turn)).collect();
+    let memory_priorities =
+        memory_priorities(model, by_age.map(|version| (rank(input.state, model, version), &**version)));
+    let memory_priorities: BTreeMap<Ordinal, MemoryPriority> =
+        memory_priorities.map(|(turn, version)| (version.ordinal, turn)).collect();
     for &ordinal in &ordinals {
-        let Some((version, &turn)) = model.versions.get(&ordinal).zip(turns.get(&ordinal)) else { continue };
+        let Some((version, &turn)) = model.versions.get(&ordinal).zip(memory_priorities.get(&ordinal)) else {
+            continue;
+        };
         let id = VersionId { model_id: model.id, ordinal };
         let phase = local.versions.get(&id);
         let has_fallen_back = input.view.node(input.this_node).is_some_and(|own| own.has_fallen_back(id));
-        if has_fallen_back && has_sound_peer(input, id) {
+        if has_fallen_back && peer_serves_as_declared(input, id) {
             plan.withdraw.insert(id);
         }
         let placed = input.nodes.get(model, ordinal);
@@ -217,7 +220,7 @@ fn plan_wanted(
         if skips_turn || is_our_turn(input, local, &placed, id) {
             let key = VersionKey { model: model.name.clone(), ordinal };
             // An unresponsive peer may hold the version.
-            let may_fall_back = input.nodes.silent.is_empty() && !has_sound_peer(input, id);
+            let may_fall_back = input.nodes.silent.is_empty() && !peer_serves_as_declared(input, id);
             plan.load.push(LoadOrder { id, key, version: Arc::clone(version), urgency, turn, may_fall_back });
         } else {
             plan.waits_for_turn = true;
@@ -240,8 +243,8 @@ fn is_stranded(input: &PlacementInput<'_>, placed: &[NodeId], id: VersionId) -> 
 }
 
 /// Whether a peer serves the version in the environment that its files describe.
-fn has_sound_peer(input: &PlacementInput<'_>, id: VersionId) -> bool {
-    input.view.sound_holders(id).any(|node| node != input.this_node)
+fn peer_serves_as_declared(input: &PlacementInput<'_>, id: VersionId) -> bool {
+    input.view.holders_as_declared(id).any(|node| node != input.this_node)
 }
 
 fn urgency(input: &PlacementInput<'_>, version: &Version, id: VersionId) -> Urgency {

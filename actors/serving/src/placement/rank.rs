@@ -41,7 +41,7 @@ impl Rank {
     }
 
     /// Whether such a version evicts others only while a request waits for it.
-    pub(super) fn gives_way(self) -> bool {
+    pub(super) fn evicts_only_on_demand(self) -> bool {
         matches!(self, Self::Idle | Self::Spare)
     }
 }
@@ -64,7 +64,7 @@ pub(super) fn rank(state: &State, model: &Model, version: &Version) -> Rank {
 }
 
 /// The priorities of some versions of one model, which must be given from the oldest to the newest.
-pub(super) fn turns<'a>(
+pub(super) fn memory_priorities<'a>(
     model: &Model,
     ranked: impl Iterator<Item = (Rank, &'a Version)>,
 ) -> impl Iterator<Item = (MemoryPriority, &'a Version)> {

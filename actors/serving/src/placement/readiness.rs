@@ -20,7 +20,7 @@ use super::readiness_view::{NodeReadiness, ReadinessView};
 pub const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// If a peer has been unresponsive for this long, its report is forgotten.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const PEER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const RECONNECT_WAIT_MIN: Duration = Duration::from_millis(50);
 const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -182,7 +182,7 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
     };
     let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let request = WatchReadinessRequest { accepts_changes: true };
-    let opened = tokio::time::timeout(SILENCE_MAX, client.watch_readiness(request)).await;
+    let opened = tokio::time::timeout(PEER_REPORT_TIMEOUT, client.watch_readiness(request)).await;
     let mut stream = match opened {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {
@@ -191,15 +191,15 @@ async fn listen(board: &ReadinessBoard, peers: &Peers, node_id: NodeId, backoff:
             }
             return status.to_string();
         }
-        Err(_) => return format!("no answer within {SILENCE_MAX:?}"),
+        Err(_) => return format!("no answer within {PEER_REPORT_TIMEOUT:?}"),
     };
     let mut report = NodeReadiness::default();
     loop {
-        let message = match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
+        let message = match tokio::time::timeout(PEER_REPORT_TIMEOUT, stream.message()).await {
             Ok(Ok(Some(message))) => message,
             Ok(Ok(None)) => return "the peer ended it".to_owned(),
             Ok(Err(status)) => return status.to_string(),
-            Err(_) => return format!("no message for {SILENCE_MAX:?}"),
+            Err(_) => return format!("no message for {PEER_REPORT_TIMEOUT:?}"),
         };
         if message.node_id != node_id.get() {
             return format!("node {} answers at its address", message.node_id);

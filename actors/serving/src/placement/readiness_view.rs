@@ -207,7 +207,7 @@ impl ReadinessView {
     }
 
     /// The nodes that serve a version in the environment that its files describe.
-    pub(super) fn sound_holders(&self, id: VersionId) -> impl Iterator<Item = NodeId> {
+    pub(super) fn holders_as_declared(&self, id: VersionId) -> impl Iterator<Item = NodeId> {
         let is_sound = move |node: &NodeId| {
             self.node(*node).is_some_and(|node| !node.installs_nothing && !node.has_fallen_back(id))
         };
@@ -220,7 +220,9 @@ impl ReadinessView {
         state.models.iter().any(|model| {
             let mut same = model.versions.values().filter(|version| version.digest == digest);
             same.any(|it| {
-                self.sound_holders(VersionId { model_id: model.id, ordinal: it.ordinal }).next().is_some()
+                self.holders_as_declared(VersionId { model_id: model.id, ordinal: it.ordinal })
+                    .next()
+                    .is_some()
             })
         })
     }

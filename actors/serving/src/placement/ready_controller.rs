@@ -119,10 +119,10 @@ impl Pending {
             self.candidates = candidates;
             self.assignments = assignments.clone();
         }
-        changed.iter().flat_map(|name| self.look_at(name, state, view, now)).collect()
+        changed.iter().flat_map(|name| self.evaluate_model(name, state, view, now)).collect()
     }
 
-    fn look_at(
+    fn evaluate_model(
         &mut self,
         name: &ModelName,
         state: &State,

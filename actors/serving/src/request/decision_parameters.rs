@@ -21,7 +21,7 @@ use crate::routing::routing_table::RoutedVersion;
 pub struct DecisionParameters {
     pub routed: Routed,
     /// The node that ran the request.
-    pub answered_by: NodeId,
+    pub served_by: NodeId,
     /// The version that answered in place of the chosen one.
     pub retried_on: Option<Arc<RoutedVersion>>,
 }
@@ -81,7 +81,7 @@ impl DecisionParameters {
         }
         visit("starling_propensity", ParamValue::Probability(routed.propensity));
         visit("starling_sticky", ParamValue::Flag(routed.sticky));
-        visit("starling_node", ParamValue::Number(self.answered_by.get()));
+        visit("starling_node", ParamValue::Number(self.served_by.get()));
         if self.retried_on.is_some() {
             visit("starling_retried", ParamValue::Flag(true));
         }
@@ -174,7 +174,7 @@ mod tests {
         let request = RouteRequest { model: "digits", version: "", key: Some("ada"), attributes };
         let routed = route(&table, request, || ids.next()).unwrap();
         let decision = routed.decision.to_string();
-        let decided = DecisionParameters { routed, answered_by: NodeId::new(1_004), retried_on: None };
+        let decided = DecisionParameters { routed, served_by: NodeId::new(1_004), retried_on: None };
         let mut parameters = ParameterMap::new();
         decided.write(&mut parameters);
         let parameter = |name: &str| parameters.get(name).unwrap().parameter_choice.clone().unwrap();

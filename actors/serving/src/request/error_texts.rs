@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use starling_domain::decision::Decision;
 use starling_domain::{ModelName, Ordinal};
 use starling_engine::InferError;
-use starling_engine::log_pace::Pace;
+use starling_engine::log_pace::LogRateLimiter;
 use starling_reason::Reason;
 
 use crate::routing::router::Routed;
@@ -29,7 +29,7 @@ const LOGGED_PER_SECOND_MAX: u32 = 5;
 pub(crate) struct ErrorTexts {
     by_version: Mutex<HashMap<VersionId, Vec<ErrorText>>>,
     /// Rate limiters for logging, by model id.
-    paces: Mutex<HashMap<u64, Pace>>,
+    log_limiters: Mutex<HashMap<u64, LogRateLimiter>>,
 }
 
 /// Requests that failed for the same reason.
@@ -75,17 +75,18 @@ impl ErrorTexts {
     /// gRPC stream.
     pub(crate) fn log(&self, routed: &Routed, request_id: &str, id: &str, error: &InferError) {
         let InferError::Internal(reason) = error else { return };
-        let mut paces = self.paces.lock();
+        let mut log_limiters = self.log_limiters.lock();
         let now = Instant::now();
-        if paces.len() > VERSIONS_MAX {
-            paces.clear();
+        if log_limiters.len() > VERSIONS_MAX {
+            log_limiters.clear();
         }
-        let pace =
-            paces.entry(routed.version.id.model_id).or_insert_with(|| Pace::new(now, LOGGED_PER_SECOND_MAX));
+        let pace = log_limiters
+            .entry(routed.version.id.model_id)
+            .or_insert_with(|| LogRateLimiter::new(now, LOGGED_PER_SECOND_MAX));
         if pace.admits(now) {
             let model = routed.version.key.model.as_str();
             let left_out = pace.left_out();
-            drop(paces);
+            drop(log_limiters);
             let id = Some(id).filter(|id| !id.is_empty());
             tracing::error!(model, reason, request_id, id, left_out, "prediction failed");
         }

@@ -29,21 +29,21 @@ impl InferenceInner {
         let mut lease = self.leases.watch();
         let give_up_at = tokio::time::Instant::now() + bounded_by(context.deadline, LEASE_WAIT_MAX);
         loop {
-            let cut_off_since = lease.borrow_and_update().cut_off_since();
-            let (routed, has_lease) = self.draw(request, context, Instant::now())?;
+            let partitioned_since = lease.borrow_and_update().partitioned_since();
+            let (routed, has_lease) = self.route_by_table(request, context, Instant::now())?;
             if has_lease {
                 return Ok(routed);
             }
-            if cut_off_since.is_some() {
-                return self.route_cut_off(routed, cut_off_since);
+            if partitioned_since.is_some() {
+                return self.route_partitioned(routed, partitioned_since);
             }
             if !matches!(tokio::time::timeout_at(give_up_at, lease.changed()).await, Ok(Ok(()))) {
-                return self.route_cut_off(routed, None);
+                return self.route_partitioned(routed, None);
             }
         }
     }
 
-    fn route_cut_off(&self, routed: Routed, since: Option<Instant>) -> Result<Routed, InferError> {
+    fn route_partitioned(&self, routed: Routed, since: Option<Instant>) -> Result<Routed, InferError> {
         let Some(fence) = &routed.model.fence else { return Ok(routed) };
         self.metrics.cut_off(fence.when_cut_off);
         match fence.when_cut_off {

@@ -192,7 +192,7 @@ pub fn index_entry(model: &RoutedModel, version: &RoutedVersion, view: &Readines
 
 /// Counts of a version that is not loaded here. All groups are present, because Triton's clients read them
 /// without a check.
-pub fn statistics_of_none(version: &RoutedVersion) -> ModelStatistics {
+pub fn empty_statistics(version: &RoutedVersion) -> ModelStatistics {
     let none = Some(StatisticDuration::default());
     ModelStatistics {
         name: version.key.model.to_string(),

@@ -17,7 +17,7 @@ use starling_proto::inference::{
 use starling_proto::peer::RecentFieldsResponse;
 use tokio::sync::watch;
 
-use super::model_config::{config, index_entry, metadata, statistics_of_none};
+use super::model_config::{config, empty_statistics, index_entry, metadata};
 use super::serve::Inference;
 use crate::placement::node_ready::{MissingVersion, missing_versions};
 use crate::placement::readiness_view::ReadinessView;
@@ -25,11 +25,11 @@ use crate::placement::usage::UsageGuard;
 use crate::request_schema::RequestSchema;
 use crate::routing::router::{find_model, find_version};
 use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, VersionId};
-use crate::traffic::draw_counts::DrawCell;
+use crate::traffic::draw_counts::AssignmentCell;
 use crate::traffic::run_statistics::FailureCounts;
 use crate::traffic::stage_traffic::Traffic;
 
-const LOADING_LOOK_AGAIN: Duration = Duration::from_millis(20);
+const LOADING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Inference {
     /// Whether this node can serve the model. `version` is a label or ordinal; if empty, the versions in the
@@ -80,7 +80,7 @@ impl Inference {
                 Loading::UnderWay if Instant::now() < give_up_at => {}
                 Loading::UnderWay => return Err(failed(&format!("it is not ready after {timeout:?}"))),
             }
-            tokio::time::sleep(LOADING_LOOK_AGAIN).await;
+            tokio::time::sleep(LOADING_POLL_INTERVAL).await;
         }
     }
 
@@ -95,14 +95,14 @@ impl Inference {
     }
 
     /// Takes the request counts since the last call, for A/B tests that have a default reward (`missing`).
-    pub fn take_draws(&self) -> std::collections::BTreeMap<DrawCell, u64> {
-        self.inner.reports.traffic.requests.draws.take()
+    pub fn take_draws(&self) -> std::collections::BTreeMap<AssignmentCell, u64> {
+        self.inner.reports.traffic.requests.assignment_counts.take()
     }
 
     /// Whether requests to the model can name a prompt. Its metadata does not show that.
     pub fn has_prompts(&self, model: &str) -> Result<bool, InferError> {
         self.inner.look_up(|table| {
-            let (_, version) = described(table, model, "")?;
+            let (_, version) = find_model_version(table, model, "")?;
             Ok(version.version.signature.inputs.iter().any(is_prompt_name))
         })
     }
@@ -110,7 +110,7 @@ impl Inference {
     /// The signature in the format of the Open Inference Protocol.
     pub fn model_metadata(&self, model: &str, version: &str) -> Result<ModelMetadataResponse, InferError> {
         self.inner.look_up(|table| {
-            let (model, version) = described(table, model, version)?;
+            let (model, version) = find_model_version(table, model, version)?;
             Ok(metadata(model, version))
         })
     }
@@ -122,7 +122,7 @@ impl Inference {
             if version.is_empty() && !model.model.versions.is_empty() {
                 return Ok(Arc::clone(&model.schema));
             }
-            let (model, version) = described(table, model.model.name.as_str(), version)?;
+            let (model, version) = find_model_version(table, model.model.name.as_str(), version)?;
             let pinned = Some(version.id.ordinal);
             let schema =
                 || RequestSchema::with_declared(table.state(), &model.model, pinned, &model.declared);
@@ -165,7 +165,7 @@ impl Inference {
     /// The signature in Triton's format.
     pub fn model_config(&self, model: &str, version: &str) -> Result<ModelConfigResponse, InferError> {
         self.inner.look_up(|table| {
-            let (model, version) = described(table, model, version)?;
+            let (model, version) = find_model_version(table, model, version)?;
             let instances_here = self.inner.local.get(version.id).map(|loaded| loaded.instances());
             let config = config(model, version, &self.inner.board.view(), instances_here);
             Ok(ModelConfigResponse { config: Some(config) })
@@ -182,7 +182,7 @@ impl Inference {
         let inner = &*self.inner;
         let version_statistics = |version: &Arc<RoutedVersion>| match inner.local.get(version.id) {
             Some(loaded) => loaded.statistics(),
-            None => statistics_of_none(version),
+            None => empty_statistics(version),
         };
         let is_loaded = |version: &&Arc<RoutedVersion>| inner.local.get(version.id).is_some();
         let model_stats = inner.look_up(|table| {
@@ -267,7 +267,7 @@ impl Inference {
     }
 
     /// Why recent calls of a model's service from this node did not fit its signature.
-    pub fn underived_reasons(&self, model: &str) -> Vec<String> {
+    pub fn signature_mismatch_reasons(&self, model: &str) -> Vec<String> {
         self.inner.underived.recent_reasons(model)
     }
 
@@ -345,7 +345,7 @@ fn loading(model: &RoutedModel, view: &ReadinessView) -> Loading {
 }
 
 /// Finds the model and the version to describe.
-fn described<'a>(
+fn find_model_version<'a>(
     table: &'a RoutingTable,
     model: &str,
     version: &str,

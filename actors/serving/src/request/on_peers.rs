@@ -69,7 +69,7 @@ impl InferenceInner {
     /// Asks peers. If none can answer, runs the request here if that has become possible; otherwise waits for
     /// the next change of the versions that nodes have. `refused_here` is the error of this node's own
     /// version, if it had the request.
-    pub(super) async fn answer_elsewhere(
+    pub(super) async fn serve_on_peers(
         &self,
         request: Box<ModelInferRequest>,
         attempt: &Attempt<'_>,
@@ -87,9 +87,10 @@ impl InferenceInner {
             view.mark_unchanged();
             if has_failed_in_place && let Some(successor) = self.successor_of(version) {
                 drop(waiter);
-                let answer =
-                    Box::pin(self.answer(request, &Attempt { version: &successor, ..*attempt })).await?;
-                return Ok(NodeResponse { retried_on: Some(successor), ..answer });
+                let run_or_forward =
+                    Box::pin(self.run_or_forward(request, &Attempt { version: &successor, ..*attempt }))
+                        .await?;
+                return Ok(NodeResponse { retried_on: Some(successor), ..run_or_forward });
             }
             let mut candidates = self.forwarder.candidates(version, is_serving);
             let here = self.local.get(version.id);
@@ -100,7 +101,7 @@ impl InferenceInner {
             let refusal =
                 match self.forwarder.forward(attempt.forwarded(&request, &decision), candidates).await {
                     Err(refusal @ InferError::Unavailable(_)) => refusal,
-                    answer => return answer,
+                    run_or_forward => return run_or_forward,
                 };
             if let Some(here) = here {
                 // This version would refuse again, and count the refusal twice.
@@ -109,8 +110,8 @@ impl InferenceInner {
                 {
                     return Err(refused);
                 }
-                let (answer, timer) = here.infer_timed(*request, run).await?;
-                return Ok(self.own_answer(answer, timer, run));
+                let (run_or_forward, timer) = here.infer_timed(*request, run).await?;
+                return Ok(self.local_response(run_or_forward, timer, run));
             }
             if waiter.is_none() {
                 let permit = self.waiters.try_acquire().map_err(|_| no_replica(version))?;

@@ -49,7 +49,7 @@ pub(super) struct RequestFacts<'a> {
 
 impl<'a> RequestFacts<'a> {
     /// The version that runs the request and for which it counts. In an outage, that is not the assigned version.
-    pub fn counted(&self) -> &'a Routed {
+    pub fn counted_version(&self) -> &'a Routed {
         self.prepared.stand_in().unwrap_or(self.routed)
     }
 }
@@ -65,7 +65,7 @@ impl InferenceInner {
         fetched: Option<&FetchedRow<'_>>,
     ) -> Result<Prepared, InferError> {
         let mut prepared = Prepared::before_lookups(request, context, routed)?;
-        if routed.model.schema.has_lookups() && !context.is_own {
+        if routed.model.schema.has_lookups() && !context.is_self_test {
             // Boxed, because every request holds space for the largest of its futures.
             let filled =
                 Box::pin(self.feature_stores.fill(request, routed, context, permit, fetched.copied()));
@@ -135,7 +135,7 @@ impl Prepared {
     ) -> Result<Self, InferError> {
         let schema = &routed.model.schema;
         schema.correct_names(request);
-        Candidates::refuse_none(schema, context, request)?;
+        Candidates::require_candidates(schema, context, request)?;
         let classification = Classification::new(request)?;
         classification.check(&routed.version.version.signature.outputs)?;
         Ok(Self {
@@ -193,7 +193,7 @@ impl Prepared {
     }
 
     /// The error of a candidate that cannot run, because a store lacks an input that only it takes.
-    pub fn lacking_input(&self) -> Option<&InferError> {
+    pub fn missing_input_error(&self) -> Option<&InferError> {
         self.lookups.as_ref().filter(|lookups| lookups.stand_in.is_none())?.candidate_error.as_ref()
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct Candidates {
 impl Candidates {
     /// Refuses a request without candidates. Runs before all other checks of lengths, whose errors would hide the
     /// cause.
-    pub(crate) fn refuse_none(
+    pub(crate) fn require_candidates(
         schema: &RequestSchema,
         context: &RequestContext<'_>,
         request: &ModelInferRequest,
@@ -55,7 +55,7 @@ impl Candidates {
         request: &mut ModelInferRequest,
     ) -> Result<Option<Self>, InferError> {
         let Some(rules) = schema.ranking.as_ref() else { return Ok(None) };
-        if context.is_own {
+        if context.is_self_test {
             return Ok(None);
         }
         let refuse = |problem: String| Err(InferError::InvalidArgument(problem));
@@ -180,7 +180,11 @@ fn scores_in(response: &ModelInferResponse, output: &str, column: usize) -> Opti
 }
 
 /// Keeps only the returned rows in the outputs and their explanations, and lists these rows in the response.
-pub(super) fn cut(list: &ServedList, signature: &Signature, response: &mut ModelInferResponse) {
+pub(super) fn keep_returned_rows(
+    list: &ServedList,
+    signature: &Signature,
+    response: &mut ModelInferResponse,
+) {
     let best = list.returned();
     let has_item_axis = |name: &str| {
         let declared = signature.outputs.iter().find(|output| output.name == name);

@@ -16,7 +16,7 @@ use crate::shadowing::examples::{Excerpt, ShadowExample};
 
 /// Selects the entries of a model that are erased.
 #[derive(Clone, Copy)]
-pub enum Unwanted<'a> {
+pub enum EraseFilter<'a> {
     Erased(&'a ErasedRequests<'a>),
     /// Entries from before this time, in microseconds since 1970.
     Before(u64),
@@ -24,10 +24,10 @@ pub enum Unwanted<'a> {
 
 impl Inference {
     /// Returns the decisions whose records were removed. A record has only what all rows of its request share.
-    pub fn remove_decision_records(&self, model: &str, unwanted: Unwanted<'_>) -> Vec<Decision> {
+    pub fn remove_decision_records(&self, model: &str, unwanted: EraseFilter<'_>) -> Vec<Decision> {
         let is_unwanted = |record: &DecisionRecord| match unwanted {
-            Unwanted::Before(time) => record.arrived_unix_micros < time,
-            Unwanted::Erased(erased) => {
+            EraseFilter::Before(time) => record.arrived_unix_micros < time,
+            EraseFilter::Erased(erased) => {
                 let is_named = |(name, value): &(String, ParameterChoice)| {
                     erased.ids_of(&["parameters"], name).any(|id| id == value.to_text().into_owned())
                 };
@@ -44,16 +44,16 @@ impl Inference {
     }
 
     /// A list is erased if any of its items is.
-    pub fn remove_served_lists(&self, model: &str, unwanted: Unwanted<'_>) {
+    pub fn remove_served_lists(&self, model: &str, unwanted: EraseFilter<'_>) {
         let table = self.inner.routing.table();
         let Ok(model) = find_model(&table, model) else { return };
         let named: HashSet<u32> = match unwanted {
-            Unwanted::Erased(erased) => erased.ids().map(|id| fingerprint(id.as_bytes())).collect(),
-            Unwanted::Before(_) => HashSet::new(),
+            EraseFilter::Erased(erased) => erased.ids().map(|id| fingerprint(id.as_bytes())).collect(),
+            EraseFilter::Before(_) => HashSet::new(),
         };
         let is_unwanted = |list: &RememberedList| match unwanted {
-            Unwanted::Before(time) => list.unix_micros < time,
-            Unwanted::Erased(erased) => {
+            EraseFilter::Before(time) => list.unix_micros < time,
+            EraseFilter::Erased(erased) => {
                 erased.extent(&list.decision, "").is_some() || list.items.iter().any(|it| named.contains(it))
             }
         };
@@ -62,10 +62,10 @@ impl Inference {
 
     /// An example shows the values of several rows, so it is erased if any of them is. Returns the number of
     /// examples.
-    pub fn remove_shadow_examples(&self, model: &str, unwanted: Unwanted<'_>) -> usize {
+    pub fn remove_shadow_examples(&self, model: &str, unwanted: EraseFilter<'_>) -> usize {
         let is_unwanted = |example: &ShadowExample| match unwanted {
-            Unwanted::Before(time) => example.compared_unix_micros < time,
-            Unwanted::Erased(erased) => {
+            EraseFilter::Before(time) => example.compared_unix_micros < time,
+            EraseFilter::Erased(erased) => {
                 let is_named = |input: &Excerpt| {
                     let is_visible =
                         |id: &str| input.values.iter().any(|value| value.trim_matches('"') == id);
@@ -80,13 +80,13 @@ impl Inference {
     }
 
     /// Descriptions and counts stay. Returns the number of quotations.
-    pub fn remove_error_quotations(&self, model: &str, unwanted: Unwanted<'_>) -> usize {
+    pub fn remove_error_quotations(&self, model: &str, unwanted: EraseFilter<'_>) -> usize {
         fn texts(error: &ErrorText) -> impl Iterator<Item = &str> {
             [error.text.with_quotation(), error.text.traceback().unwrap_or_default()].into_iter()
         }
         self.inner.error_texts.remove_quotations(model, |error| match unwanted {
-            Unwanted::Before(time) => error.newest_unix_micros < time,
-            Unwanted::Erased(erased) => {
+            EraseFilter::Before(time) => error.newest_unix_micros < time,
+            EraseFilter::Erased(erased) => {
                 erased.extent(&error.decision, &error.request_id).is_some()
                     || erased.ids().any(|id| texts(error).any(|text| text.contains(id)))
             }

@@ -140,7 +140,7 @@ impl RecentDecisions {
             principal: &context.principal,
             routed,
             arrived,
-            request_id: cut(&request.id).to_owned(),
+            request_id: truncate_text(&request.id).to_owned(),
             key,
             parameters,
             left_out,
@@ -186,7 +186,7 @@ fn value_bytes(choice: &ParameterChoice) -> usize {
     }
 }
 
-fn cut(text: &str) -> &str {
+fn truncate_text(text: &str) -> &str {
     let mut end = text.len().min(REQUEST_ID_BYTES_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;

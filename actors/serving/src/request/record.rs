@@ -55,7 +55,8 @@ impl InferenceInner {
     ) -> OpenRecord<'a> {
         let RequestFacts { context, routed, run, .. } = facts;
         let counts = &self.reports.traffic.requests;
-        let count = CountGuard::new(&self.metrics, counts, facts.counted(), run.arrived, run.deadline);
+        let count =
+            CountGuard::new(&self.metrics, counts, facts.counted_version(), run.arrived, run.deadline);
         OpenRecord {
             count: count.after_lookups(lookups.outcome).hold_with(context.group.as_deref()),
             decision: self.recent_decisions.begin(request, context, routed, run.arrived, &lookups.defaults),
@@ -90,7 +91,7 @@ impl OpenRecord<'_> {
             count.discard();
         }
         let answer = logged.as_ref().and(answer);
-        PendingRecord::finish(decision, latency, answer.map(|it| (it.by, it.retried_on.as_ref())));
+        PendingRecord::finish(decision, latency, answer.map(|it| (it.serving_node, it.retried_on.as_ref())));
         if let Ok(answer) = answer {
             if let Some(list) = &answer.list {
                 lists.remember(facts.routed.decision, list, starling_timing::unix_micros());

@@ -38,8 +38,8 @@ impl InferenceInner {
         } = prepared;
         // The model's message may quote looked-up values, which the caller may not read.
         let may_quote = !lookups.as_ref().is_some_and(|lookups| lookups.has_values);
-        let NodeResponse { mut response, notes: _, reply, list, by, account, retried_on } = answer
-            .map_err(|error| if may_quote { error.into_quoting() } else { error.into_described() })
+        let NodeResponse { mut response, notes: _, reply, list, serving_node, account, retried_on } = answer
+            .map_err(|error| if may_quote { error.into_quoting() } else { error.into_description_only() })
             .inspect_err(|error| self.error_texts.log(&routed, context.request_id, &logged_id, error))?;
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let model = routed.model.model.name.as_str();
@@ -53,11 +53,12 @@ impl InferenceInner {
             copies.take().into_iter().for_each(|copies| copies.count_as_incomparable(&routed.decision));
         }
         // Like the inference log, the shadows get all rows as the model gave them.
-        let copies = copies.map(|copies| copies.answered(&response, version, routed.decision, latency));
+        let copies =
+            copies.map(|copies| copies.record_response(&response, version, routed.decision, latency));
         classification.apply(is_batched(&version.version), &mut response)?;
         pass_through.add_to(&version.version.signature.outputs, &mut response);
         match explanation {
-            Some(mut pending) if by == self.this_node => {
+            Some(mut pending) if serving_node == self.this_node => {
                 routed.model.schema.fit(&mut pending.request, &version.version)?;
                 let loaded = self.local.get(version.id);
                 let explained = self.explaining.explain(
@@ -75,7 +76,7 @@ impl InferenceInner {
             None => {}
         }
         if let Some(list) = &list {
-            ranking::cut(list, &version.version.signature, &mut response);
+            ranking::keep_returned_rows(list, &version.version.signature, &mut response);
         }
         if let Some(lookups) = &lookups {
             lookups.name_defaults(
@@ -86,7 +87,8 @@ impl InferenceInner {
         }
         response.model_version.clone_from(&version.ordinal_text);
         let is_quiet = context.quiet || routed.version.version.settings.quiet;
-        let decided = (!is_quiet).then_some(DecisionParameters { routed, answered_by: by, retried_on });
-        Ok(Prediction { response, reply, decided, list, account, copies })
+        let decision_params =
+            (!is_quiet).then_some(DecisionParameters { routed, served_by: serving_node, retried_on });
+        Ok(Prediction { response, reply, decision_params, list, account, copies })
     }
 }

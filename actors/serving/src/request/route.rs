@@ -37,12 +37,12 @@ impl InferenceInner {
         if let Some(epoch) = context.min_epoch {
             Box::pin(self.wait_for_epoch(epoch, context.deadline)).await?;
         }
-        let (routed, may_rely) = match self.draw(request, context, context.arrived) {
+        let (routed, may_rely) = match self.route_by_table(request, context, context.arrived) {
             Err(_) => {
                 Box::pin(self.wait_until_caught_up(context.deadline)).await?;
                 // The table is checked again even without a wait: the node may have caught up since the first
                 // check.
-                self.draw(request, context, context.arrived)?
+                self.route_by_table(request, context, context.arrived)?
             }
             Ok(routed) => routed,
         };
@@ -55,7 +55,7 @@ impl InferenceInner {
 
     /// Routes by the current table. Also returns whether the result is reliable for a request that arrived at
     /// `at`. It always is, unless the model has a fence.
-    pub(super) fn draw(
+    pub(super) fn route_by_table(
         &self,
         request: &ModelInferRequest,
         context: &RequestContext<'_>,
@@ -69,8 +69,8 @@ impl InferenceInner {
         };
         let table = self.routing.table();
         let mut routed = route(&table, requested, || self.decisions.next())?;
-        if table.ids_include_draw {
-            routed.record_draw(|| self.consensus.log_time_at(at));
+        if table.ids_include_assignment {
+            routed.record_assignment(|| self.consensus.log_time_at(at));
         }
         // A request that names a version gets it, whatever the weights are.
         let may_rely =
@@ -93,7 +93,7 @@ impl InferenceInner {
     }
 
     pub(crate) async fn wait_until_caught_up(&self, deadline: Option<Instant>) -> Result<(), InferError> {
-        if self.catching_up.is_over() {
+        if self.catching_up.is_caught_up() {
             return Ok(());
         }
         let Ok(_waiter) = self.waiters.try_acquire() else { return Err(still_behind()) };
@@ -111,7 +111,7 @@ impl InferenceInner {
         find: impl FnOnce(&RoutingTable) -> Result<T, InferError>,
     ) -> Result<T, InferError> {
         // This is read first, so that the table is at least as new.
-        let has_caught_up = self.catching_up.is_over();
+        let has_caught_up = self.catching_up.is_caught_up();
         match find(&self.routing.table()) {
             Err(InferError::NotFound(_)) if !has_caught_up => Err(still_behind()),
             found => found,

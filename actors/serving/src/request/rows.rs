@@ -27,7 +27,7 @@ use crate::versions::request_timer::RequestTimer;
 /// Maximum number of runs of one version and one call that wait or run at the same time.
 const RUNS_AT_ONCE: usize = 4;
 /// Maximum number of rows of one call that are served alone at the same time.
-const ALONE_AT_ONCE: usize = 64;
+const CONCURRENT_SINGLE_ROWS_MAX: usize = 64;
 /// Limits on how many rows are timed individually for a latency gate, and for how long, per version and call.
 const TIMED_ROWS_MAX: usize = 16;
 const TIMED_FOR_MAX: Duration = Duration::from_millis(25);
@@ -35,11 +35,11 @@ const TIMED_FOR_MAX: Duration = Duration::from_millis(25);
 #[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each row")]
 pub enum RowsOutcome {
     Alone(usize, Result<Prediction, InferError>),
-    Together(AnsweredRows),
+    Together(ServedRows),
 }
 
 /// Rows that one version has answered in one run.
-pub struct AnsweredRows {
+pub struct ServedRows {
     pub rows: Vec<usize>,
     /// The combined response, with the parameters that all rows share.
     pub response: ModelInferResponse,
@@ -68,7 +68,7 @@ struct Row<'a> {
 struct Call<'a> {
     inference: &'a Inference,
     request: &'a RequestRows,
-    alone: Semaphore,
+    single_row_permits: Semaphore,
     emit: &'a (dyn Fn(RowsOutcome) + Sync),
 }
 
@@ -92,49 +92,55 @@ impl Inference {
         contexts: &[RequestContext<'_>],
         emit: &(dyn Fn(RowsOutcome) + Sync),
     ) {
-        let call = Call { inference: self, request, alone: Semaphore::new(ALONE_AT_ONCE), emit };
+        let call = Call {
+            inference: self,
+            request,
+            single_row_permits: Semaphore::new(CONCURRENT_SINGLE_ROWS_MAX),
+            emit,
+        };
         let mut groups = BTreeMap::<_, Vec<Row<'_>>>::new();
         let mut unrouted = Vec::new();
         let mut frame = request.frame().clone();
         parameters::remove_internal(&mut frame);
         for (index, context) in contexts.iter().enumerate() {
             set_routing_key(&mut frame.parameters, key_of(context));
-            match self.inner.draw(&frame, context, context.arrived) {
+            match self.inner.route_by_table(&frame, context, context.arrived) {
                 Ok((routed, true)) if context.min_epoch.is_none() => {
                     let key = (routed.version.id, routed.decision.epoch, routed.rollout().is_some());
                     groups.entry(key).or_default().push(Row { index, context, routed });
                 }
                 // The row has to wait, or its routing fails.
-                _ => unrouted.push(call.answer_alone(index, context, None, None)),
+                _ => unrouted.push(call.serve_single_row(index, context, None, None)),
             }
         }
-        join_all(groups.values_mut().map(|rows| call.answer_timed_rows(rows))).await;
+        join_all(groups.values_mut().map(|rows| call.serve_timed_rows(rows))).await;
         let groups =
-            join_all(groups.values().filter(|rows| !rows.is_empty()).map(|rows| call.answer_group(rows)));
+            join_all(groups.values().filter(|rows| !rows.is_empty()).map(|rows| call.serve_group(rows)));
         futures::future::join(groups, join_all(unrouted)).await;
     }
 }
 
 impl<'a> Call<'a> {
-    async fn answer_alone(
+    async fn serve_single_row(
         &self,
         index: usize,
         context: &RequestContext<'_>,
         routed: Option<&Routed>,
         fetched: Option<FetchedRow<'_>>,
     ) {
-        let _permit = self.alone.acquire().await;
+        let _permit = self.single_row_permits.acquire().await;
         let mut request = Box::new(self.request.take(&[index]));
         set_routing_key(&mut request.parameters, key_of(context));
         // Time spent waiting for earlier rows must not count as the version's latency.
         let context = RequestContext { arrived: Instant::now(), ..context.clone() };
-        let answer = Box::pin(self.inference.predict_as(request, &context, routed, fetched.as_ref())).await;
-        (self.emit)(RowsOutcome::Alone(index, answer));
+        let serve_batch =
+            Box::pin(self.inference.predict_as(request, &context, routed, fetched.as_ref())).await;
+        (self.emit)(RowsOutcome::Alone(index, serve_batch));
     }
 
     /// A version with more traffic has longer runs, which would make it look slower. So for a latency gate the first
     /// rows are answered one after the other, like requests, and only they count. They are taken out of `rows`.
-    async fn answer_timed_rows(&self, rows: &mut Vec<Row<'_>>) {
+    async fn serve_timed_rows(&self, rows: &mut Vec<Row<'_>>) {
         if !rows[0].routed.rollout().is_some_and(|rollout| rollout.compares_latency) {
             return;
         }
@@ -142,14 +148,14 @@ impl<'a> Call<'a> {
         let mut timed = 0;
         while timed < rows.len().min(TIMED_ROWS_MAX) && (timed == 0 || started.elapsed() < TIMED_FOR_MAX) {
             let Row { index, context, routed } = &rows[timed];
-            self.answer_alone(*index, context, Some(routed), None).await;
+            self.serve_single_row(*index, context, Some(routed), None).await;
             timed += 1;
         }
         rows.drain(..timed);
-        rows.iter_mut().for_each(|row| row.routed.is_crowded = true);
+        rows.iter_mut().for_each(|row| row.routed.is_in_stream_batch = true);
     }
 
-    async fn answer_group(&self, rows: &[Row<'a>]) {
+    async fn serve_group(&self, rows: &[Row<'a>]) {
         let inner = &*self.inference.inner;
         let Row { routed, context, .. } = &rows[0];
         let has_lookups = routed.model.schema.has_lookups();
@@ -190,7 +196,7 @@ impl<'a> Call<'a> {
                     let range = number * run_rows..number * run_rows + indexes.len();
                     let batch =
                         Batch { rows: indexes.iter().map(|index| &rows[*index]).collect(), group, range };
-                    let outcomes = batch.answer(inner, prepared.for_shared_run());
+                    let outcomes = batch.serve_batch(inner, prepared.for_shared_run());
                     runs.push(async move { (indexes, outcomes.await) });
                 }
             }
@@ -200,31 +206,32 @@ impl<'a> Call<'a> {
                 outcomes.into_iter().flatten().for_each(self.emit);
             }
         }
-        let alone = rows.iter().zip(pending).enumerate().filter_map(|(index, (row, is_counted))| {
-            let is_counted = is_counted?;
-            let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: index, is_counted });
-            Some(self.answer_alone(row.index, row.context, Some(&row.routed), fetched))
-        });
-        join_all(Vec::from_iter(alone)).await;
+        let single_row_permits =
+            rows.iter().zip(pending).enumerate().filter_map(|(index, (row, is_counted))| {
+                let is_counted = is_counted?;
+                let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: index, is_counted });
+                Some(self.serve_single_row(row.index, row.context, Some(&row.routed), fetched))
+            });
+        join_all(Vec::from_iter(single_row_permits)).await;
     }
 }
 
 impl Batch<'_> {
     /// `None` if each row must be answered alone. None of them has been counted then.
-    async fn answer(self, inner: &InferenceInner, prepared: Prepared) -> Option<Vec<RowsOutcome>> {
+    async fn serve_batch(self, inner: &InferenceInner, prepared: Prepared) -> Option<Vec<RowsOutcome>> {
         let Row { routed, context, .. } = *self.rows.get(1)?;
         let run = context.for_run(Instant::now(), &prepared.facts);
         let facts = RequestFacts { context, routed, prepared: &prepared, run: &run };
         let request = Box::new(self.group.request.take(&Vec::from_iter(self.range.clone())));
-        let mut answer = inner.run_shared(request, facts).await.ok()?;
+        let mut serve_batch = inner.run_shared(request, facts).await.ok()?;
         let latency = run.arrived.elapsed();
-        let Some(by_row) = ResponseRows::new(answer.response.clone(), self.rows.len()) else {
-            answer.account.into_iter().for_each(RequestTimer::discard);
+        let Some(by_row) = ResponseRows::new(serve_batch.response.clone(), self.rows.len()) else {
+            serve_batch.account.into_iter().for_each(RequestTimer::discard);
             return None;
         };
         let mut outcomes = Vec::new();
         let mut answered = Vec::with_capacity(self.rows.len());
-        for (index, recorded) in self.record(inner, facts, latency, &answer, &by_row).await {
+        for (index, recorded) in self.record(inner, facts, latency, &serve_batch, &by_row).await {
             match recorded {
                 Ok(()) => answered.push(index),
                 Err(error) => outcomes.push(RowsOutcome::Alone(self.rows[index].index, Err(error))),
@@ -232,11 +239,11 @@ impl Batch<'_> {
         }
         answered.sort_unstable();
         if !outcomes.is_empty() {
-            answer.response = by_row.take(&answered);
+            serve_batch.response = by_row.take(&answered);
         }
-        match inner.respond(Ok(answer), latency, context, routed.clone(), prepared).await {
+        match inner.respond(Ok(serve_batch), latency, context, routed.clone(), prepared).await {
             Ok(_) if answered.is_empty() => {}
-            Ok(prediction) => outcomes.push(RowsOutcome::Together(self.answered_rows(prediction, &answered))),
+            Ok(prediction) => outcomes.push(RowsOutcome::Together(self.served_rows(prediction, &answered))),
             Err(error) => {
                 let failed = |index: &usize| RowsOutcome::Alone(self.rows[*index].index, Err(error.clone()));
                 outcomes.extend(answered.iter().map(failed));
@@ -251,7 +258,7 @@ impl Batch<'_> {
         inner: &InferenceInner,
         facts: RequestFacts<'_>,
         latency: Duration,
-        answer: &NodeResponse,
+        serve_batch: &NodeResponse,
         by_row: &ResponseRows,
     ) -> Vec<(usize, Result<(), InferError>)> {
         let mut recorded = Vec::with_capacity(self.rows.len());
@@ -262,9 +269,13 @@ impl Batch<'_> {
             // Only the inference log needs the values of a row.
             let rules = inner.inference_logger.rules_for(&routed.decision);
             let own_request = rules.as_ref().map(|_| self.group.request.take(&[index_in_group]));
-            let own_answer = rules
-                .as_ref()
-                .map(|_| Box::new(NodeResponse::new(by_row.row(index), answer.notes.clone(), answer.by)));
+            let own_answer = rules.as_ref().map(|_| {
+                Box::new(NodeResponse::new(
+                    by_row.row(index),
+                    serve_batch.notes.clone(),
+                    serve_batch.serving_node,
+                ))
+            });
             let request = own_request.as_ref().unwrap_or_else(|| self.group.request.frame());
             let open = inner.open_record(
                 request,
@@ -272,7 +283,7 @@ impl Batch<'_> {
                 self.group.record(index_in_group),
             );
             let outcome = async move {
-                (index, open.record(latency, Ok(own_answer.as_deref().unwrap_or(answer))).await)
+                (index, open.record(latency, Ok(own_answer.as_deref().unwrap_or(serve_batch))).await)
             };
             // Only rows whose logging is required wait for the disk. They wait together, to share its syncs.
             if rules.is_some_and(|rules| rules.is_required) {
@@ -285,15 +296,15 @@ impl Batch<'_> {
         recorded
     }
 
-    fn answered_rows(
+    fn served_rows(
         &self,
-        Prediction { mut response, decided, .. }: Prediction,
+        Prediction { mut response, decision_params, .. }: Prediction,
         indexes: &[usize],
-    ) -> AnsweredRows {
+    ) -> ServedRows {
         let rows = indexes.iter().map(|index| self.rows[*index]);
         let mut decisions = Vec::new();
-        if let Some(decided) = decided {
-            decided.write_shared(&mut response.parameters);
+        if let Some(decision_params) = decision_params {
+            decision_params.write_shared(&mut response.parameters);
             decisions.extend(rows.clone().map(|row| row.routed.decision.to_text()));
         }
         let mut defaults =
@@ -301,6 +312,6 @@ impl Batch<'_> {
         if defaults.iter().all(String::is_empty) {
             defaults.clear();
         }
-        AnsweredRows { rows: rows.map(|row| row.index).collect(), response, decisions, defaults }
+        ServedRows { rows: rows.map(|row| row.index).collect(), response, decisions, defaults }
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct Attempt<'a> {
 
 impl<'a> Attempt<'a> {
     fn new(facts: RequestFacts<'a>, timeout: Duration) -> Self {
-        let Routed { version, decision, .. } = facts.counted();
+        let Routed { version, decision, .. } = facts.counted_version();
         Self { version, decision, principal: &facts.context.principal, run: facts.run, timeout }
     }
 }
@@ -52,15 +52,15 @@ impl InferenceInner {
         facts: RequestFacts<'_>,
         count: &mut CountGuard<'_>,
     ) -> Result<NodeResponse, InferError> {
-        let routed = facts.counted();
+        let routed = facts.counted_version();
         // The tensors are shared, not copied.
         let fallback = routed.retried_on().map(|stable| (stable, request.clone()));
         // If another version can answer, there is no wait for a node that has this one.
         let attempt = Attempt::new(facts, if fallback.is_some() { Duration::ZERO } else { HOLDER_WAIT_MAX });
-        let error = match facts.prepared.lacking_input() {
+        let error = match facts.prepared.missing_input_error() {
             Some(error) => error.clone(),
-            None => match self.answer(request, &attempt).await {
-                Ok(answer) => return self.complete(answer, facts),
+            None => match self.run_or_forward(request, &attempt).await {
+                Ok(run_or_forward) => return self.complete(run_or_forward, facts),
                 Err(error) => error,
             },
         };
@@ -75,8 +75,8 @@ impl InferenceInner {
         self.metrics.retried_on_stable(&routed.version);
         tracing::debug!(%error, decision = %routed.decision, "retried on the stable version");
         let attempt = Attempt { version: stable, timeout: HOLDER_WAIT_MAX, ..attempt };
-        let answer = Box::pin(self.answer(request, &attempt)).await?;
-        self.complete(NodeResponse { retried_on: Some(Arc::clone(stable)), ..answer }, facts)
+        let run_or_forward = Box::pin(self.run_or_forward(request, &attempt)).await?;
+        self.complete(NodeResponse { retried_on: Some(Arc::clone(stable)), ..run_or_forward }, facts)
     }
 
     /// Runs the rows of a stream. If that fails, each of them gets the waits and the retry of [`Self::run`].
@@ -85,31 +85,31 @@ impl InferenceInner {
         request: Box<ModelInferRequest>,
         facts: RequestFacts<'_>,
     ) -> Result<NodeResponse, InferError> {
-        let answer = self.answer(request, &Attempt::new(facts, Duration::ZERO)).await?;
-        self.complete(answer, facts)
+        let run_or_forward = self.run_or_forward(request, &Attempt::new(facts, Duration::ZERO)).await?;
+        self.complete(run_or_forward, facts)
     }
 
     /// Records a fallback version, and ranks the candidates. This comes before `record`, so a failure to rank counts as
     /// an error.
     fn complete(
         &self,
-        mut answer: NodeResponse,
+        mut run_or_forward: NodeResponse,
         facts: RequestFacts<'_>,
     ) -> Result<NodeResponse, InferError> {
         let RequestFacts { routed, prepared, .. } = facts;
         if let Some(stand_in) = prepared.stand_in() {
             self.metrics.retried_on_stable(&routed.version);
-            answer.retried_on = Some(Arc::clone(&stand_in.version));
+            run_or_forward.retried_on = Some(Arc::clone(&stand_in.version));
         }
         if let Some(candidates) = &prepared.candidates {
-            let version = answer.retried_on.as_ref().unwrap_or(&routed.version);
-            answer.list = candidates.choose(version, &answer.response)?.map(Arc::new);
+            let version = run_or_forward.retried_on.as_ref().unwrap_or(&routed.version);
+            run_or_forward.list = candidates.choose(version, &run_or_forward.response)?.map(Arc::new);
         }
-        Ok(answer)
+        Ok(run_or_forward)
     }
 
     /// Runs the request on this node or on a peer. A draining node tries its peers first.
-    pub(super) async fn answer(
+    pub(super) async fn run_or_forward(
         &self,
         mut request: Box<ModelInferRequest>,
         attempt: &Attempt<'_>,
@@ -123,32 +123,34 @@ impl InferenceInner {
             && loaded.is_healthy()
         {
             return match loaded.infer_timed(*request, attempt.run).await {
-                Ok((answer, account)) => Ok(self.own_answer(answer, account, attempt.run)),
+                Ok((run_or_forward, account)) => {
+                    Ok(self.local_response(run_or_forward, account, attempt.run))
+                }
                 // The version was given up or unloaded while the request waited.
                 Err(ServeError { error: error @ InferError::Unavailable(_), overflow: Some(overflow) }) => {
                     let request = Box::new(loaded.restore(&overflow));
-                    Box::pin(self.answer_elsewhere(request, attempt, Some(error))).await
+                    Box::pin(self.serve_on_peers(request, attempt, Some(error))).await
                 }
                 Err(refused) => Box::pin(self.serve_on_free_replica(refused, &loaded, attempt)).await,
             };
         }
         // Boxed, because every request holds space for the largest of its futures.
-        Box::pin(self.answer_elsewhere(request, attempt, None)).await
+        Box::pin(self.serve_on_peers(request, attempt, None)).await
     }
 
-    pub(super) fn own_answer(
+    pub(super) fn local_response(
         &self,
-        answer: TimedResponse,
+        run_or_forward: TimedResponse,
         account: RequestTimer,
         run: &RunContext<'_>,
     ) -> NodeResponse {
         if let Some(span) = run.span() {
-            span.add_run(&answer);
+            span.add_run(&run_or_forward);
         }
         NodeResponse {
             account: Some(account),
-            reply: answer.reply,
-            ..NodeResponse::new(answer.response, answer.notes, self.this_node)
+            reply: run_or_forward.reply,
+            ..NodeResponse::new(run_or_forward.response, run_or_forward.notes, self.this_node)
         }
     }
 }

@@ -16,9 +16,9 @@ use super::error_texts::ErrorTexts;
 use super::prepare::RequestFacts;
 use super::recent_decisions::{DecisionRing, RecentDecisions, RecordLimits};
 use super::record;
-use super::underived::Underived;
+use super::underived::SignatureMismatches;
 use crate::context::RequestContext;
-use crate::explanations::Explaining;
+use crate::explanations::ExplanationRegistry;
 use crate::fence::LeaseManager;
 use crate::inference_log::InferenceLogger;
 use crate::lookups::{FeatureStores, FetchedRow};
@@ -31,7 +31,7 @@ use crate::placement::node_ready::NodeReady;
 use crate::placement::readiness::ReadinessBoard;
 use crate::placement::usage::VersionUsage;
 use crate::request_schema::ranking::ServedList;
-use crate::routing::catching_up::CatchingUp;
+use crate::routing::catching_up::CatchUpState;
 use crate::routing::decision_ids::DecisionIds;
 use crate::routing::router::Routed;
 use crate::routing::routing_feed::RoutingFeed;
@@ -77,12 +77,12 @@ pub struct InferenceConfig {
 /// A response that is not encoded yet.
 #[derive(Default)]
 pub struct Prediction {
-    /// Does not contain the parameters in `decided`.
+    /// Does not contain the parameters in `decision_params`.
     pub response: ModelInferResponse,
     /// The response of a remote service, which replaces `response`.
     pub reply: Option<Box<RawReply>>,
     /// Parameters about the decision; `None` if the request asked for none.
-    pub decided: Option<DecisionParameters>,
+    pub decision_params: Option<DecisionParameters>,
     /// `None` if the request is not ranked.
     pub list: Option<Arc<ServedList>>,
     /// The request's timer. Close it once the response can be sent. `None` if a peer has counted the request.
@@ -95,8 +95,8 @@ impl Prediction {
     /// The response with its parameters, for callers with their own encoding.
     pub fn into_response(self) -> ModelInferResponse {
         let mut response = self.response;
-        if let Some(decided) = &self.decided {
-            decided.write(&mut response.parameters);
+        if let Some(decision_params) = &self.decision_params {
+            decision_params.write(&mut response.parameters);
         }
         response
     }
@@ -119,7 +119,7 @@ pub(crate) struct InferenceInner {
     pub(crate) recent_decisions: RecentDecisions,
     pub(crate) records: Arc<DecisionRing>,
     pub(crate) served_lists: ServedLists,
-    pub(crate) underived: Arc<Underived>,
+    pub(crate) underived: Arc<SignatureMismatches>,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
     pub(crate) board: Arc<ReadinessBoard>,
@@ -131,13 +131,13 @@ pub(crate) struct InferenceInner {
     pub(crate) metrics: Arc<RequestMetrics>,
     pub(crate) shadowing: Shadowing,
     pub(crate) inference_logger: Arc<InferenceLogger>,
-    pub(crate) explaining: Arc<Explaining>,
+    pub(crate) explaining: Arc<ExplanationRegistry>,
     pub(crate) feature_stores: Arc<FeatureStores>,
     pub(crate) error_texts: ErrorTexts,
     pub(crate) memory_pressure: Arc<MemoryPressure>,
     /// Limits the requests that wait for this node to catch up, or for a version to load.
     pub(crate) waiters: Semaphore,
-    pub(crate) catching_up: Arc<CatchingUp>,
+    pub(crate) catching_up: Arc<CatchUpState>,
     pub(crate) node_ready: Mutex<NodeReady>,
     pub(crate) tasks: TaskSupervisor,
 }

@@ -23,13 +23,13 @@ const FRACTION: &str = "fraction";
 
 type ModelSide = (String, &'static str);
 
-pub(crate) struct Underived {
+pub(crate) struct SignatureMismatches {
     counts: IntCounterVec,
     /// The first reason and the latest time.
     recent: Mutex<BTreeMap<ModelSide, (String, Instant)>>,
 }
 
-impl Underived {
+impl SignatureMismatches {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let help = "Calls of remote services with values that are missing from logs and shadows, by side";
         let counts = registry.counters("starling_underived_calls_total", &["side"], help)?;

@@ -35,7 +35,7 @@ pub struct BoundInput {
     /// The default value, encoded like a value from the store.
     pub default: Option<Vec<u8>>,
     /// Whether the default is a missing value (`default: null` in the manifest).
-    pub defaults_to_gap: bool,
+    pub defaults_to_missing: bool,
     pub max_age: Option<Duration>,
     pub is_overridable: bool,
 }
@@ -57,7 +57,7 @@ pub fn for_model(state: &State, model: &str) -> Vec<BoundLookup> {
         lookup.inputs.push(BoundInput {
             name: input.clone(),
             default: text_of(&binding["default"]),
-            defaults_to_gap: binding.get("default").is_some_and(Value::is_null),
+            defaults_to_missing: binding.get("default").is_some_and(Value::is_null),
             max_age: binding["maxAge"].as_str().and_then(duration::parse),
             is_overridable: binding["override"] == true,
         });

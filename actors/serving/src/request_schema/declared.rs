@@ -19,7 +19,7 @@ const KINDS: &[&str] =
 
 /// The source of an input that callers need not send.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LookedUp {
+pub struct LookupSource {
     /// Name of the lookup.
     pub lookup: String,
     /// Whether a caller may send the input all the same.

@@ -27,7 +27,7 @@ use starling_tensors::names::NameIndex;
 use self::bindings::BoundLookup;
 use self::ranking::RankRules;
 pub use contracts::{Adapter, Binding, inherited_contract};
-pub use declared::{DeclaredFields, LookedUp};
+pub use declared::{DeclaredFields, LookupSource};
 pub use main_inputs::MainInputs;
 
 /// Whether requests must have a field.
@@ -59,7 +59,7 @@ pub struct RequestField {
     /// The field has the ids of a ranking's candidates. Requests need it whatever its presence; streams and jobs do not.
     pub is_item_id: bool,
     /// Set if a lookup provides this input. Its presence is then optional.
-    pub looked_up: Option<LookedUp>,
+    pub looked_up: Option<LookupSource>,
 }
 
 impl RequestField {
@@ -119,7 +119,7 @@ pub struct RequestSchema {
     similar: NameIndex,
     /// Like `similar`, but only for the inputs of the main version and the declared fields, which take
     /// precedence when names are matched.
-    of_main: NameIndex,
+    similar_in_main: NameIndex,
     /// Whether that precedence makes some field's name match another field.
     has_rival_spellings: bool,
     /// For an input that other versions spell differently, the indexes of those fields.
@@ -325,7 +325,7 @@ impl RequestSchema {
                 presence = presence.max(field.presence.min(most));
                 field.presence = Presence::Optional;
                 field.looked_up =
-                    Some(LookedUp { lookup: lookup.name.clone(), is_overridable: input.is_overridable });
+                    Some(LookupSource { lookup: lookup.name.clone(), is_overridable: input.is_overridable });
             }
         }
         for name in &lookup.key_fields {
@@ -363,7 +363,7 @@ impl RequestSchema {
         };
         let names =
             self.fields.iter().enumerate().map(|it| if is_of_main(&it) { it.1.name.as_str() } else { "" });
-        self.of_main = names.collect();
+        self.similar_in_main = names.collect();
         let mut others = self.fields.iter().enumerate().skip(self.main.field_count);
         self.has_rival_spellings = others.any(|(index, field)| self.resolve_name(&field.name) != Some(index));
         self.has_lookups = self.fields.iter().any(|field| field.looked_up.is_some());
@@ -382,7 +382,7 @@ impl RequestSchema {
         if name.is_empty() || exact.is_some_and(|index| index < self.main.field_count) {
             return exact;
         }
-        self.of_main.find(name).or(exact).or_else(|| self.similar.find(name))
+        self.similar_in_main.find(name).or(exact).or_else(|| self.similar.find(name))
     }
 
     /// Whether a request may have two spellings of a name, each for its own version.

@@ -54,7 +54,7 @@ impl ItemAxis {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unranked {
+pub enum RankScoreError {
     #[error("rank.by: {0}")]
     By(ScoreError),
     #[error("no single output is clearly the score; name it in `rank.by`, such as {0}")]
@@ -67,13 +67,19 @@ impl RankRules {
     }
 
     /// Finds the score among the outputs of a version.
-    pub fn score_in(&self, outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score, Unranked> {
+    pub fn score_in(
+        &self,
+        outputs: &[TensorSpec],
+        classes: &[OutputClasses],
+    ) -> Result<Score, RankScoreError> {
         choose_score(outputs, classes, self.by.as_deref(), Purpose::Ranking).map_err(|error| match error {
             ScoreError::Unclear(candidates) if candidates.is_empty() => {
-                Unranked::Unclear("probabilities[2]".to_owned())
+                RankScoreError::Unclear("probabilities[2]".to_owned())
             }
-            ScoreError::Unclear(candidates) => Unranked::Unclear(format!("one of {}", listed(&candidates))),
-            other => Unranked::By(other),
+            ScoreError::Unclear(candidates) => {
+                RankScoreError::Unclear(format!("one of {}", listed(&candidates)))
+            }
+            other => RankScoreError::By(other),
         })
     }
 
@@ -83,10 +89,10 @@ impl RankRules {
         &self,
         outputs: &[TensorSpec],
         classes: &[OutputClasses],
-    ) -> Result<Score, Unranked> {
+    ) -> Result<Score, RankScoreError> {
         self.score_in(outputs, classes).or_else(|error| match error {
-            Unranked::Unclear(_) => only_single_float(outputs).map_err(|_| error),
-            Unranked::By(_) => Err(error),
+            RankScoreError::Unclear(_) => only_single_float(outputs).map_err(|_| error),
+            RankScoreError::By(_) => Err(error),
         })
     }
 }

@@ -5,7 +5,7 @@ use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_proto::admin::RequestSchemaResponse;
 use starling_proto::admin::request_schema_response::{Field, Main, Matrix, TensorType};
 
-use super::{LookedUp, MainInputs, Presence, RequestField, RequestSchema};
+use super::{LookupSource, MainInputs, Presence, RequestField, RequestSchema};
 
 const PRESENCES: [(Presence, &str); 3] =
     [(Presence::Optional, "optional"), (Presence::Expected, "expected"), (Presence::Required, "required")];
@@ -82,7 +82,7 @@ fn field_to_wire(field: &RequestField) -> Field {
 fn field_from_wire(field: Field) -> Option<RequestField> {
     let TensorType { name, datatype, shape } = field.tensor?;
     let presence = PRESENCES.iter().find(|(_, word)| *word == field.presence);
-    let looked_up = LookedUp { lookup: field.lookup, is_overridable: field.overridable };
+    let looked_up = LookupSource { lookup: field.lookup, is_overridable: field.overridable };
     Some(RequestField {
         name,
         data_type: DataType::from_name(&datatype),

@@ -17,13 +17,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Catching up ends permanently. A node that later loses its quorum continues with the state that it has.
 #[derive(Debug, Default)]
-pub struct CatchingUp {
+pub struct CatchUpState {
     over: watch::Sender<bool>,
 }
 
-impl CatchingUp {
+impl CatchUpState {
     /// Whether the routing table has all that was committed when this node started.
-    pub fn is_over(&self) -> bool {
+    pub fn is_caught_up(&self) -> bool {
         *self.over.borrow()
     }
 

@@ -9,7 +9,7 @@ use starling_domain::rollouts::Rollout;
 use starling_domain::rollouts::spec::{GateTest, Strategy};
 use starling_domain::{LogIndex, Ordinal, PartsPerMillion, RolloutName};
 
-use super::routing_table::{DrawPurpose, RoutedVersion};
+use super::routing_table::{HashPurpose, RoutedVersion};
 
 /// The properties of a rollout that routing needs.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct RoutedRollout {
     pub retries_on_stable: bool,
     /// Whether the stable version serves requests while a feature store fails that only another version needs. In an
     /// A/B test or a bandit its rewards would count for that version's arm.
-    pub answers_in_outage: bool,
+    pub serves_in_outage: bool,
     /// Whether a gate compares the latencies of versions that share the traffic now.
     pub compares_latency: bool,
     /// The version for requests that are not enrolled.
@@ -31,7 +31,7 @@ pub struct RoutedRollout {
     /// Whether the units that each arm has answered are recorded.
     pub counts_units: bool,
     /// Whether each request is counted with its unit and time, because those without a reward count too.
-    pub counts_draws: bool,
+    pub counts_assignments: bool,
     revision: LogIndex,
     enrolment_salt: Vec<u8>,
     arm_salt: Vec<u8>,
@@ -39,8 +39,8 @@ pub struct RoutedRollout {
 }
 
 /// Salt for the hashes of one run of a rollout for one purpose.
-fn salt(purpose: DrawPurpose, rollout: &Rollout) -> Vec<u8> {
-    [&[purpose.letter()][..], rollout.salt().as_bytes()].concat()
+fn salt(purpose: HashPurpose, rollout: &Rollout) -> Vec<u8> {
+    [&[purpose.salt_prefix()][..], rollout.salt().as_bytes()].concat()
 }
 
 impl RoutedRollout {
@@ -50,7 +50,7 @@ impl RoutedRollout {
             name: rollout.name.clone(),
             started_at: rollout.started_at,
             retries_on_stable: rollout.retries_on_stable(),
-            answers_in_outage: rollout.retries_on_stable() || rollout.spec.arms().is_empty(),
+            serves_in_outage: rollout.retries_on_stable() || rollout.spec.arms().is_empty(),
             compares_latency: rollout.current_stage().is_some_and(|stage| {
                 let mut gates = rollout.spec.gates.iter().chain(&stage.gates);
                 stage.weights.len() > 1
@@ -59,10 +59,10 @@ impl RoutedRollout {
             stable: Arc::clone(stable),
             enrolment: rollout.enrolment(),
             counts_units: matches!(rollout.spec.strategy, Strategy::AbTest(_)),
-            counts_draws: rollout.missing_by_unit().is_some(),
+            counts_assignments: rollout.missing_by_unit().is_some(),
             revision: rollout.revision,
-            enrolment_salt: salt(DrawPurpose::Enrolment, rollout),
-            arm_salt: salt(DrawPurpose::Arm, rollout),
+            enrolment_salt: salt(HashPurpose::Enrolment, rollout),
+            arm_salt: salt(HashPurpose::Arm, rollout),
             arm_names: rollout.versions().into_iter().filter_map(named).collect(),
         }
     }
@@ -106,7 +106,7 @@ impl RoutedRollout {
 mod tests {
     use std::collections::HashMap;
 
-    use starling_domain::decision::Drawn;
+    use starling_domain::decision::VersionAssignment;
     use starling_domain::{LogTime, NodeId};
 
     use super::super::router::{RouteRequest, Routed, route};
@@ -136,13 +136,13 @@ mod tests {
         let mut cluster = cluster();
         let noted = |cluster: &TestState, version: &str| {
             let mut routed = send_request(&table_of(cluster), version, "user-7");
-            routed.record_draw(|| LogTime::from_micros(5_000_999));
+            routed.record_assignment(|| LogTime::from_micros(5_000_999));
             (routed.version.id.ordinal, routed.decision.drawn)
         };
         assert_eq!(noted(&cluster, "").1, None);
         cluster.start_rollout("ab", ab_test("digits", &[("a", "v1", 500_000), ("b", "v2", 500_000)]));
         let (version, drawn) = noted(&cluster, "");
-        assert_eq!(drawn, Some(Drawn { version, at_millis: 5_000 }));
+        assert_eq!(drawn, Some(VersionAssignment { version, at_millis: 5_000 }));
         assert_eq!(noted(&cluster, "v2").1, None, "the request named its version");
     }
 
@@ -150,9 +150,9 @@ mod tests {
     fn ids_say_more_once_every_node_can_read_them() {
         let mut cluster = cluster();
         let before = table_of(&cluster);
-        assert!(!before.ids_include_draw);
+        assert!(!before.ids_include_assignment);
         cluster.raise(7);
-        assert!(before.updated(&cluster.state).unwrap().ids_include_draw);
+        assert!(before.updated(&cluster.state).unwrap().ids_include_assignment);
     }
 
     fn reported(routed: &Routed) -> (Option<String>, Option<String>) {

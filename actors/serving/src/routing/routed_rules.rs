@@ -17,7 +17,7 @@ use crate::routing::decision_ids::DecisionSerial;
 #[derive(Debug)]
 struct Portion {
     salt: Vec<u8>,
-    of_million: PartsPerMillion,
+    share_ppm: PartsPerMillion,
 }
 
 impl Portion {
@@ -27,7 +27,7 @@ impl Portion {
 
     /// Whether the routing key falls within the sampled share of requests.
     fn takes(&self, key: &[u8]) -> bool {
-        self.of_million == PartsPerMillion::ALL || self.bucket(key).get() < self.of_million.get()
+        self.share_ppm == PartsPerMillion::ALL || self.bucket(key).get() < self.share_ppm.get()
     }
 }
 
@@ -60,7 +60,7 @@ impl RoutedRule {
         version: &Arc<RoutedVersion>,
         conditions: Arc<Conditions>,
     ) -> Self {
-        let portion = Portion { salt: rule_salt(version.id.model_id, &rule.name), of_million: rule.portion };
+        let portion = Portion { salt: rule_salt(version.id.model_id, &rule.name), share_ppm: rule.portion };
         Self { index, name: rule.name.clone(), version: Arc::clone(version), conditions, portion }
     }
 
@@ -76,7 +76,7 @@ impl RoutedRule {
 
     /// Share of the segment that the rule covers.
     pub fn portion(&self) -> PartsPerMillion {
-        self.portion.of_million
+        self.portion.share_ppm
     }
 
     /// Bucket of a key within the segment. The rule applies to buckets below its portion.
@@ -95,7 +95,7 @@ pub struct RoutedShadow {
     /// Definition of agreement between two responses.
     pub comparison: Comparison,
     /// A rollout evaluates the copies.
-    of_rollout: bool,
+    is_for_rollout: bool,
     conditions: Arc<Conditions>,
     draw: Portion,
 }
@@ -105,15 +105,15 @@ impl RoutedShadow {
         shadow: &Shadow,
         version: &Arc<RoutedVersion>,
         conditions: Arc<Conditions>,
-        of_rollout: bool,
+        is_for_rollout: bool,
     ) -> Self {
         let ordinal = version.id.ordinal.get().to_le_bytes();
-        let draw = Portion { salt: salt(b's', version.id.model_id, &ordinal), of_million: shadow.portion };
+        let draw = Portion { salt: salt(b's', version.id.model_id, &ordinal), share_ppm: shadow.portion };
         Self {
             version: Arc::clone(version),
             portion: shadow.portion,
             comparison: shadow.comparison.clone(),
-            of_rollout,
+            is_for_rollout,
             conditions,
             draw,
         }
@@ -124,7 +124,7 @@ impl RoutedShadow {
     /// versions chosen by weight, not with versions that a client asked for.
     pub fn picks(&self, attributes: Attributes<'_>, decision: &Decision) -> bool {
         let Decision { node, boot, sequence, .. } = *decision;
-        (!self.of_rollout || decision.arm.is_some())
+        (!self.is_for_rollout || decision.arm.is_some())
             && self.conditions.hold(attributes)
             && self.draw.takes(&DecisionSerial { node, boot, sequence }.as_key())
     }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use starling_domain::bucket::Bucket;
-use starling_domain::decision::{Decision, Drawn};
+use starling_domain::decision::{Decision, VersionAssignment};
 use starling_domain::{Epoch, LogTime, Phase};
 use starling_engine::InferError;
 
@@ -43,7 +43,7 @@ pub struct Routed {
     /// The model has a fence and this node is partitioned from the cluster, so the weights may have changed.
     pub cut_off: bool,
     /// The request is answered among other rows of a stream, so its time is left out of latency gates.
-    pub is_crowded: bool,
+    pub is_in_stream_batch: bool,
 }
 
 /// Chooses a version. Calls `ticket` for the serial number of the decision, once a version or a route is found.
@@ -62,7 +62,7 @@ pub fn route(
             propensity: 1.0,
             sticky: false,
             cut_off: false,
-            is_crowded: false,
+            is_in_stream_batch: false,
         });
     }
     let Some(route) = &model.route else { return Err(no_route(model)) };
@@ -77,7 +77,7 @@ pub fn route(
         propensity,
         sticky: request.key.is_some(),
         cut_off: false,
-        is_crowded: false,
+        is_in_stream_batch: false,
     };
     if let Some(rule) = model.rules.iter().find(|rule| rule.takes(request.attributes, key)) {
         decision.rule = Some(rule.index);
@@ -113,9 +113,9 @@ impl Routed {
     }
 
     /// If a rollout assigned the version, adds the version and the time to the decision's id.
-    pub fn record_draw(&mut self, at: impl FnOnce() -> LogTime) {
+    pub fn record_assignment(&mut self, at: impl FnOnce() -> LogTime) {
         if self.decision.arm.is_some() && self.model.rollout.is_some() {
-            self.decision.drawn = Some(Drawn::new(self.version.id.ordinal, at()));
+            self.decision.drawn = Some(VersionAssignment::new(self.version.id.ordinal, at()));
         }
     }
 
@@ -216,7 +216,7 @@ mod tests {
 
     use super::*;
     use crate::routing::decision_ids::DecisionIds;
-    use crate::routing::routing_table::{DrawPurpose, salt};
+    use crate::routing::routing_table::{HashPurpose, salt};
     use crate::routing::test_states::TestState;
 
     fn two_versions(v2_ppm: u32) -> TestState {
@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(decision.epoch.get(), cluster.index);
         assert_eq!(decision.rule, None);
         assert_eq!(decision.enrolment, None);
-        assert_eq!(decision.arm, Some(Bucket::from_key(&salt(DrawPurpose::Arm, 2), b"ada")));
+        assert_eq!(decision.arm, Some(Bucket::from_key(&salt(HashPurpose::Arm, 2), b"ada")));
         assert!(routed.sticky);
     }
 
@@ -344,8 +344,8 @@ mod tests {
 
     #[test]
     fn enrolment_and_arm_are_salted_apart() {
-        assert_ne!(salt(DrawPurpose::Arm, 1), salt(DrawPurpose::Enrolment, 1));
-        assert_ne!(salt(DrawPurpose::Arm, 1), salt(DrawPurpose::Arm, 2));
+        assert_ne!(salt(HashPurpose::Arm, 1), salt(HashPurpose::Enrolment, 1));
+        assert_ne!(salt(HashPurpose::Arm, 1), salt(HashPurpose::Arm, 2));
     }
 
     #[test]

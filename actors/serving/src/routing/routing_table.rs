@@ -15,7 +15,7 @@ use super::idle_time::idle_time;
 use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
-use crate::request_schema::ranking::Unranked;
+use crate::request_schema::ranking::RankScoreError;
 use crate::request_schema::recent_fields::RecentFields;
 use crate::request_schema::{DeclaredFields, RequestSchema, declared};
 
@@ -30,16 +30,16 @@ pub struct VersionId {
 /// Purpose of a hash-based assignment. Each purpose has its own salt, so that taking part in an experiment is
 /// independent of the arm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DrawPurpose {
+pub enum HashPurpose {
     /// Choice of the version that answers.
     Arm,
     /// Choice of the units that take part in an experiment.
     Enrolment,
 }
 
-impl DrawPurpose {
+impl HashPurpose {
     /// First byte of every salt for this purpose.
-    pub(crate) fn letter(self) -> u8 {
+    pub(crate) fn salt_prefix(self) -> u8 {
         match self {
             Self::Arm => b'a',
             Self::Enrolment => b'e',
@@ -49,9 +49,9 @@ impl DrawPurpose {
 
 /// Salt for the hashes of one model for one purpose. It is the same on every node and at every epoch, unless
 /// a rollout owns the route.
-pub fn salt(purpose: DrawPurpose, model_id: u64) -> [u8; 9] {
+pub fn salt(purpose: HashPurpose, model_id: u64) -> [u8; 9] {
     let mut salt = [0; 9];
-    salt[0] = purpose.letter();
+    salt[0] = purpose.salt_prefix();
     salt[1..].copy_from_slice(&model_id.to_le_bytes());
     salt
 }
@@ -78,7 +78,7 @@ pub struct RoutedVersion {
     /// The schema for requests that name this version. Made when it is first asked for.
     pub(crate) pinned_schema: OnceLock<Arc<RequestSchema>>,
     /// `None` if the model has no `rank`.
-    pub(crate) rank_score: Option<Result<Score, Unranked>>,
+    pub(crate) rank_score: Option<Result<Score, RankScoreError>>,
 }
 
 /// Behaviour for requests to a fenced model while this node has no lease.
@@ -165,7 +165,7 @@ impl RoutedModel {
             let stable = by_ordinal.get(&stable).filter(|stable| stable.version.phase == Phase::Ready);
             RoutedFence { when_cut_off: fence.when_cut_off, stable: stable.map(Arc::clone) }
         });
-        let own_salt = || salt(DrawPurpose::Arm, model.id).to_vec();
+        let own_salt = || salt(HashPurpose::Arm, model.id).to_vec();
         let mut routed = Self {
             model: Arc::clone(model),
             route: route.map(Arc::clone),
@@ -310,7 +310,7 @@ pub struct RoutingTable {
     /// Validity of the table for fenced models.
     pub lease: Lease,
     /// Every node supports decision ids that contain the assigned version.
-    pub ids_include_draw: bool,
+    pub ids_include_assignment: bool,
 }
 
 impl RoutingTable {
@@ -351,15 +351,22 @@ impl RoutingTable {
             };
             changed.insert(name);
         }
-        let ids_include_draw = state.cluster.feature_level >= BY_DECISION_SINCE;
-        if changed.is_empty() && !has_other_documents && ids_include_draw == self.ids_include_draw {
+        let ids_include_assignment = state.cluster.feature_level >= BY_DECISION_SINCE;
+        if changed.is_empty() && !has_other_documents && ids_include_assignment == self.ids_include_assignment
+        {
             return None;
         }
         let kept = self.fenced.iter().filter(|model| !changed.contains(&model.model.name));
         let renewed =
             changed.iter().filter_map(|name| by_name.get(name)).filter(|model| model.fence.is_some());
         let fenced = kept.chain(renewed).map(Arc::clone).collect();
-        Some(Self { state: state.clone(), by_name, fenced, lease: self.lease.inherited(), ids_include_draw })
+        Some(Self {
+            state: state.clone(),
+            by_name,
+            fenced,
+            lease: self.lease.inherited(),
+            ids_include_assignment,
+        })
     }
 
     /// The state from which the table was made. Parts that do not concern routing may be out of date.

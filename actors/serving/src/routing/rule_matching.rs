@@ -59,11 +59,11 @@ fn last_line(text: &str) -> String {
 #[derive(Debug)]
 pub struct Conditions {
     source: Vec<Condition>,
-    tests: Vec<ReadyTest>,
+    tests: Vec<CompiledCondition>,
 }
 
 #[derive(Debug)]
-struct ReadyTest {
+struct CompiledCondition {
     attribute: AttributeSource,
     wanted: Matcher,
 }
@@ -89,7 +89,7 @@ enum Matcher {
 impl Conditions {
     /// Compiles conditions. `whose` names their owner in the log if a pattern does not compile.
     pub fn new(source: &[Condition], whose: &str) -> Self {
-        let tests = source.iter().map(|condition| ReadyTest::new(condition, whose)).collect();
+        let tests = source.iter().map(|condition| CompiledCondition::new(condition, whose)).collect();
         Self { source: source.to_vec(), tests }
     }
 
@@ -104,7 +104,7 @@ impl Conditions {
     }
 }
 
-impl ReadyTest {
+impl CompiledCondition {
     fn new(condition: &Condition, whose: &str) -> Self {
         let attribute = match &condition.attribute {
             Attribute::Parameter(name) => AttributeSource::Parameter(name.clone()),

@@ -20,7 +20,7 @@ const SHORT_RUN_ROW_COST_MAX: f64 = 1.1;
 const WORTH_DOUBLING: f64 = 0.9;
 /// After this many consecutive sizes without improvement, measuring stops. A single one may have been
 /// disturbed.
-const FRUITLESS_SIZES_MAX: usize = 2;
+const UNIMPROVED_SIZES_MAX: usize = 2;
 /// Rows per run for models that fail on generated rows or are too slow to measure.
 const UNMEASURED_ROWS: usize = 8;
 /// Up to this many measured sizes (1, 2 and 4 rows) are too few to predict larger ones.
@@ -52,7 +52,7 @@ impl RunTimes {
             times.push(time);
             rows *= 2;
             let measured = Self { times, cut_short: false };
-            if time > SHORT_RUN && measured.fruitless_sizes() >= FRUITLESS_SIZES_MAX {
+            if time > SHORT_RUN && measured.unimproved_sizes() >= UNIMPROVED_SIZES_MAX {
                 return measured;
             }
             times = measured.times;
@@ -62,7 +62,7 @@ impl RunTimes {
 
     /// Combines two passes and keeps the shorter time for each size. A disturbance may last for several
     /// sizes, but is over in the next pass.
-    pub(crate) fn at_best(self, other: Self) -> Self {
+    pub(crate) fn merge_fastest(self, other: Self) -> Self {
         let (mut times, others) = if self.times.len() >= other.times.len() {
             (self.times, other.times)
         } else {
@@ -100,7 +100,7 @@ impl RunTimes {
 
     /// Number of rows that should run together.
     pub(crate) fn best(&self) -> BatchSize {
-        if self.cut_short && self.fruitless_sizes() == 0 && self.times.len() <= UNINFORMATIVE_SIZES {
+        if self.cut_short && self.unimproved_sizes() == 0 && self.times.len() <= UNINFORMATIVE_SIZES {
             return BatchSize { rows: UNMEASURED_ROWS, time: None };
         }
         // If rows never get cheaper, sharing runs only makes requests wait.
@@ -138,7 +138,7 @@ impl RunTimes {
     }
 
     /// Number of largest sizes in a row that did not make rows cheaper.
-    fn fruitless_sizes(&self) -> usize {
+    fn unimproved_sizes(&self) -> usize {
         let mut best = f64::INFINITY;
         let mut fruitless = 0;
         for (rows, time) in self.sizes() {
@@ -250,9 +250,9 @@ mod tests {
         let undisturbed = measured(&[84, 87, 123, 241, 500, 1_010, 2_050]);
         let disturbed = measured(&[84, 87, 400, 900, 2_500, 5_000]);
         assert_eq!(disturbed.best(), size(2, 87));
-        assert_eq!(disturbed.clone().at_best(undisturbed.clone()), undisturbed);
-        assert_eq!(undisturbed.clone().at_best(disturbed), undisturbed);
-        assert_eq!(undisturbed.clone().at_best(RunTimes::unknown()), undisturbed);
+        assert_eq!(disturbed.clone().merge_fastest(undisturbed.clone()), undisturbed);
+        assert_eq!(undisturbed.clone().merge_fastest(disturbed), undisturbed);
+        assert_eq!(undisturbed.clone().merge_fastest(RunTimes::unknown()), undisturbed);
     }
 
     #[test]

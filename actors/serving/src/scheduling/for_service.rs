@@ -7,12 +7,12 @@ use starling_engine::remote::CallerParts;
 use crate::traceparent::Traceparent;
 
 #[derive(Debug, Clone)]
-pub(crate) struct ForService {
+pub(crate) struct RemoteCallContext {
     pub trace: Option<Traceparent>,
     pub parts: Arc<CallerParts>,
 }
 
-impl ForService {
+impl RemoteCallContext {
     /// Whether two requests can share a call.
     pub(crate) fn are_compatible(one: Option<&Self>, other: Option<&Self>) -> bool {
         one.map(|it| &it.parts) == other.map(|it| &it.parts)

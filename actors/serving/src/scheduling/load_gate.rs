@@ -14,7 +14,7 @@ use super::wait_estimator::{Parallelism, shared_time};
 
 /// During an overload, this many requests may wait beyond the runs that keep the instances busy, since
 /// requests arrive unevenly.
-const STANDING_REQUESTS: u32 = 10;
+const OVERLOAD_REQUESTS: u32 = 10;
 /// Without an overload, this many requests may wait. Fast models allow more, enough for a closed loop with
 /// the number of callers that users usually try first. Slow models allow no more than occasionally wait for a
 /// model that is busy 90 % of the time.
@@ -23,7 +23,7 @@ const BURST_REQUESTS_OF_FAST: u32 = 64;
 const FAST_BURST_MAX: Duration = Duration::from_millis(250);
 /// Lower limits for very short runs, whose times matter less than the delays of the operating system's
 /// scheduler.
-const STANDING_MIN: Duration = Duration::from_millis(20);
+const OVERLOAD_WAIT_MIN: Duration = Duration::from_millis(20);
 const BURST_MIN: Duration = Duration::from_millis(50);
 /// Longest time that a queue may need after its cores were stalled, and for how long it may exceed the limit
 /// for a burst.
@@ -34,7 +34,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 const WINDOW_RUNS: u32 = 20;
 /// The overload is over once fewer than one in this many requests are refused. A narrow limit refuses a few
 /// requests even if the load is slightly below capacity.
-const OVER_BELOW_ONE_IN: u32 = 10;
+const OVERLOAD_ENDS_ONE_IN: u32 = 10;
 /// After this many overloaded windows the wide limit is tried again, and later after twice as many each time.
 /// Callers that repeat refused requests at once can keep an overload going although all of them could wait.
 const WINDOWS_TO_TRIAL: u32 = 4;
@@ -97,7 +97,7 @@ impl LoadGate {
         parallelism: Parallelism,
         now: Instant,
     ) -> Result<(), WaitTooLong> {
-        self.turn_window(now, WINDOW.max(full_run.saturating_mul(WINDOW_RUNS)));
+        self.advance_window(now, WINDOW.max(full_run.saturating_mul(WINDOW_RUNS)));
         self.requested += 1;
         if wait <= burst(full_run, parallelism) {
             self.behind_since = None;
@@ -132,7 +132,7 @@ impl LoadGate {
         let is_behind_for_long = self.behind_since.map(behind_for) >= Some(BEHIND_FOR_MAX);
         match self.bound {
             QueueTime::Adaptive if self.overloaded => {
-                Some(time_of(STANDING_REQUESTS, full_run, parallelism).max(STANDING_MIN))
+                Some(time_of(OVERLOAD_REQUESTS, full_run, parallelism).max(OVERLOAD_WAIT_MIN))
             }
             QueueTime::Adaptive if is_behind_for_long || self.windows_overloaded > 0 => {
                 Some(burst(full_run, parallelism))
@@ -141,7 +141,7 @@ impl LoadGate {
         }
     }
 
-    fn turn_window(&mut self, now: Instant, window: Duration) {
+    fn advance_window(&mut self, now: Instant, window: Duration) {
         let started = *self.window_started.get_or_insert(now);
         if now.saturating_duration_since(started) < window {
             return;
@@ -150,7 +150,7 @@ impl LoadGate {
         let was_quiet = now.saturating_duration_since(started) >= window.saturating_mul(2);
         let goes_on = self.overloaded
             && !was_quiet
-            && self.refused.saturating_mul(OVER_BELOW_ONE_IN) >= self.requested.max(1);
+            && self.refused.saturating_mul(OVERLOAD_ENDS_ONE_IN) >= self.requested.max(1);
         self.windows_overloaded = if goes_on { self.windows_overloaded.saturating_add(1) } else { 0 };
         let is_trial =
             self.windows_overloaded >= WINDOWS_TO_TRIAL && self.windows_overloaded.is_power_of_two();

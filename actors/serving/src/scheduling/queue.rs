@@ -28,7 +28,7 @@ use super::local::core;
 use super::run_cost::TimingScope;
 use super::wait_estimator::{Backlog, Parallelism, WaitEstimator};
 use crate::queue_policy::QueuePolicy;
-use crate::scheduling::for_service::ForService;
+use crate::scheduling::for_service::RemoteCallContext;
 use crate::timed_response::TimedResponse;
 
 /// Every 16th batch begins with the request that has waited longest, whatever its class, so that the least
@@ -48,7 +48,7 @@ pub(crate) struct Arrival {
     pub check: Duration,
     pub terms: QueuePolicy,
     pub deadline: Option<Instant>,
-    pub for_service: Option<Box<ForService>>,
+    pub for_service: Option<Box<RemoteCallContext>>,
     pub kind: ArrivalKind,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct QueuedRequest {
     pub kind: ArrivalKind,
     class: u32,
     pub limits: TimeLimits,
-    pub for_service: Option<Box<ForService>>,
+    pub for_service: Option<Box<RemoteCallContext>>,
     /// Number of instances that were lost while they held the request.
     pub lost_instances: u32,
     /// A shared run with this request had to be ended, so it runs alone next time.
@@ -108,7 +108,7 @@ impl Batchable for QueuedRequest {
             && !self.alone
             && !other.alone
             && self.request.fits_with(&other.request)
-            && ForService::are_compatible(self.for_service.as_deref(), other.for_service.as_deref())
+            && RemoteCallContext::are_compatible(self.for_service.as_deref(), other.for_service.as_deref())
     }
 }
 
@@ -178,9 +178,9 @@ struct State {
     idle: usize,
     /// Instances without a thread.
     parked: Vec<Arc<dyn Parked>>,
-    present: RecentPeak,
+    concurrency_peak: RecentPeak,
     parallelism: Parallelism,
-    pace: WaitEstimator,
+    run_estimator: WaitEstimator,
     gate: LoadGate,
     open: Open,
 }
@@ -228,9 +228,9 @@ impl RequestQueue {
             batches: 0,
             idle: 0,
             parked: Vec::new(),
-            present: RecentPeak::default(),
+            concurrency_peak: RecentPeak::default(),
             parallelism,
-            pace: WaitEstimator::default(),
+            run_estimator: WaitEstimator::default(),
             gate: LoadGate::new(max_time),
             open: Open::Yes,
         };
@@ -272,7 +272,8 @@ impl RequestQueue {
                 }
             }
             Wakeup::Later => {
-                if let Some(answer) = ticket.answer_by(Instant::now() + wakeups::LATER).await {
+                if let Some(answer) = ticket.response_by(Instant::now() + wakeups::DEFERRED_WAKE_DELAY).await
+                {
                     return answer;
                 }
             }
@@ -327,9 +328,10 @@ impl RequestQueue {
             lost_instances: 0,
             alone: false,
         });
-        state.present.record(self.ticketed.load(Relaxed) + 1);
+        state.concurrency_peak.record(self.ticketed.load(Relaxed) + 1);
         let free = state.idle + state.parked.len();
-        let wakeup = match state.present.call(state.waiting.len(), free, state.parallelism.instances) {
+        let wakeup = match state.concurrency_peak.call(state.waiting.len(), free, state.parallelism.instances)
+        {
             Wakeup::Later if self.wakes_at_once => Wakeup::Now,
             wakeup => wakeup,
         };
@@ -367,15 +369,19 @@ impl RequestQueue {
         let parallelism = state.parallelism;
         let now = limits.queued_at;
         let (requests, rows) = state.waiting.ahead_of(class);
-        let wait = state.pace.wait(Backlog { requests, rows }, parallelism, now);
-        if let (Some(wait), Some(run)) = (wait, state.pace.for_coming_run(own_rows)) {
+        let wait = state.run_estimator.wait(Backlog { requests, rows }, parallelism, now);
+        if let (Some(wait), Some(run)) = (wait, state.run_estimator.for_coming_run(own_rows)) {
             limits.allow(wait, run).map_err(|too_short| refusals::not_in_time(&self.model, too_short))?;
         }
-        let full_run = state.pace.for_run(parallelism.max_rows);
+        let full_run = state.run_estimator.for_run(parallelism.max_rows);
         let assumed_rows = self.assumed_rows as usize;
         let assumed_wait = match assumed_rows {
             1 => wait,
-            _ => state.pace.wait(Backlog { requests: requests / assumed_rows, rows }, parallelism, now),
+            _ => state.run_estimator.wait(
+                Backlog { requests: requests / assumed_rows, rows },
+                parallelism,
+                now,
+            ),
         };
         let assumed_parallelism =
             Parallelism { max_rows: parallelism.max_rows.max(assumed_rows), ..parallelism };
@@ -485,7 +491,7 @@ impl RequestQueue {
         if !batch.is_empty() {
             let rows = batch.iter().map(|job| job.request.rows).sum();
             let instances = state.parallelism.instances;
-            state.pace.begin(rows, now, instances);
+            state.run_estimator.begin(rows, now, instances);
         }
         batch
     }
@@ -569,18 +575,18 @@ impl RequestQueue {
     pub(crate) fn record_run(&self, took: Duration, measured: TimingScope) {
         let mut state = self.state.lock();
         match measured {
-            TimingScope::Rows(rows) => state.pace.end(rows, took),
-            TimingScope::AtLeast(rows) => state.pace.end_early(rows, took),
-            TimingScope::Nothing => state.pace.end_unmeasured(),
+            TimingScope::Rows(rows) => state.run_estimator.end(rows, took),
+            TimingScope::AtLeast(rows) => state.run_estimator.end_early(rows, took),
+            TimingScope::Nothing => state.run_estimator.end_unmeasured(),
         }
     }
 
     /// Longest time that an accepted request may wait at the current pace; `None` before the first run.
     pub(crate) fn longest_wait(&self) -> Option<Duration> {
         let state = self.state.lock();
-        let full_run = state.pace.for_run(state.parallelism.max_rows)?;
+        let full_run = state.run_estimator.for_run(state.parallelism.max_rows)?;
         let (requests, rows) = state.waiting.all();
-        let wait = state.pace.wait(Backlog { requests, rows }, state.parallelism, Instant::now())?;
+        let wait = state.run_estimator.wait(Backlog { requests, rows }, state.parallelism, Instant::now())?;
         let assumed_parallelism = Parallelism {
             max_rows: state.parallelism.max_rows.max(self.assumed_rows as usize),
             ..state.parallelism
@@ -593,7 +599,7 @@ impl RequestQueue {
     /// Time until half of the waiting requests will have been answered at the current pace.
     fn retry_after(&self, state: &State, now: Instant) -> Duration {
         let (requests, rows) = state.waiting.all();
-        let wait = state.pace.wait(Backlog { requests, rows }, state.parallelism, now);
+        let wait = state.run_estimator.wait(Backlog { requests, rows }, state.parallelism, now);
         wait.unwrap_or_default() / 2
     }
 
@@ -613,7 +619,7 @@ fn pause_for_more(state: &State, limits: BatchLimits) -> Option<Duration> {
     }
     let now = Instant::now();
     let mut until = state.waiting.oldest()?.checked_add(limits.max_delay)?;
-    let run = state.pace.for_run(rows).unwrap_or_default();
+    let run = state.run_estimator.for_run(rows).unwrap_or_default();
     if let Some(join_by) = state.waiting.earliest_join_by(run) {
         until = until.min(join_by);
     }
@@ -635,7 +641,7 @@ impl Ticket<'_> {
     /// running, it is answered when its run ends.
     pub(crate) async fn wait(mut self) -> Result<TimedResponse, InferError> {
         if let Some(start_by) = self.queued.limits.start_by() {
-            if let Some(answer) = self.answer_by(start_by).await {
+            if let Some(answer) = self.response_by(start_by).await {
                 return answer;
             }
             if self.give_up() {
@@ -647,7 +653,7 @@ impl Ticket<'_> {
     }
 
     /// Returns the response if it arrives by `time`.
-    async fn answer_by(&mut self, time: Instant) -> Option<Result<TimedResponse, InferError>> {
+    async fn response_by(&mut self, time: Instant) -> Option<Result<TimedResponse, InferError>> {
         let received = tokio::time::timeout_at(time.into(), &mut self.answer).await.ok()?;
         Some(self.take(received))
     }

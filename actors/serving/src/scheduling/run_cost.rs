@@ -15,7 +15,7 @@ const RUN_TIME_SHARE_MAX: f64 = 0.125;
 /// The cost of a row is trusted for runs up to this many times the largest one so far.
 const GROWTH_MAX: usize = 16;
 /// Weight of the earlier runs relative to a new one.
-const KEPT: f64 = 0.75;
+const HISTORY_WEIGHT: f64 = 0.75;
 
 /// The runs that a measured time applies to.
 #[derive(Debug, Clone, Copy)]
@@ -79,8 +79,9 @@ impl RunCost {
         }
         self.largest_real = self.largest_real.max(rows);
         if rows > 1 {
-            self.further_rows = self.further_rows * KEPT + (rows - 1) as f64;
-            self.further_time = self.further_time * KEPT + (took.as_secs_f64() - self.one_row).max(0.0);
+            self.further_rows = self.further_rows * HISTORY_WEIGHT + (rows - 1) as f64;
+            self.further_time =
+                self.further_time * HISTORY_WEIGHT + (took.as_secs_f64() - self.one_row).max(0.0);
         }
     }
 

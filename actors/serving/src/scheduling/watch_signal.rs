@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 /// No task watches.
 const NONE: u8 = 0;
 /// A task watches, and no request has arrived since its last check.
-const LOOKED: u8 = 1;
+const CHECKED: u8 = 1;
 /// A task watches, and a request has arrived since its last check.
 const REQUESTED: u8 = 2;
 
@@ -38,8 +38,8 @@ impl WatchSignal {
     /// Called after each check. Returns whether another one is needed; if not, the next request calls the
     /// callback. `busy` means that requests are still inside, however long ago they arrived.
     pub(crate) fn needs_check(&self, busy: bool) -> bool {
-        let was_requested = self.state.swap(LOOKED, SeqCst) == REQUESTED;
-        was_requested || busy || self.state.compare_exchange(LOOKED, NONE, SeqCst, SeqCst).is_err()
+        let was_requested = self.state.swap(CHECKED, SeqCst) == REQUESTED;
+        was_requested || busy || self.state.compare_exchange(CHECKED, NONE, SeqCst, SeqCst).is_err()
     }
 }
 

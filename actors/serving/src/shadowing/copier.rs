@@ -37,7 +37,7 @@ use crate::versions::local_versions::LocalVersions;
 
 /// After the first copy has arrived, the copier waits this long for more. No caller waits for a copy, and
 /// copies that run together take much less time on the cores and space in their caches.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// Pause before a busy node is checked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Share of the copies in progress that may be at other nodes: one in this many.
@@ -91,7 +91,7 @@ impl Copier {
         while !stop.is_cancelled() {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = self.turn(&mut queues, &running) => {}
+                () = self.run_round(&mut queues, &running) => {}
             }
         }
         queues.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::Stopped));
@@ -101,7 +101,7 @@ impl Copier {
     }
 
     /// Starts the copies that may run, then waits until there may be more.
-    async fn turn(self: &Rc<Self>, queues: &mut ShadowQueues<PendingCopy>, running: &Rc<Running>) {
+    async fn run_round(self: &Rc<Self>, queues: &mut ShadowQueues<PendingCopy>, running: &Rc<Running>) {
         let busy = self.local.requests_wait();
         self.node_is_busy.store(busy, Relaxed);
         if busy {
@@ -110,7 +110,7 @@ impl Copier {
         queues.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::QueueFull));
         let mut started = false;
         while let Some(copy) = queues.next(|shadow| running.get(shadow) < self.concurrency) {
-            if copy.original.answered_at.elapsed() > self.deadline {
+            if copy.original.responded_at.elapsed() > self.deadline {
                 self.drop_copy(&copy, DropReason::TooLate);
                 continue;
             }
@@ -135,13 +135,13 @@ impl Copier {
     /// Returns some time after a copy has arrived, or earlier if the inbox is half full.
     async fn gather(&self) {
         self.inbox.wait().await;
-        let _ = tokio::time::timeout(GATHER, self.inbox.half_full()).await;
+        let _ = tokio::time::timeout(BATCH_DELAY, self.inbox.half_full()).await;
     }
 
     async fn run_copy(&self, copy: PendingCopy) {
         let started = Instant::now();
         match self.send_request(&copy, started + self.deadline).await {
-            CopyOutcome::Answered(answer) => self.compare(&copy, &answer, started.elapsed()),
+            CopyOutcome::Answered(live_response) => self.compare(&copy, &live_response, started.elapsed()),
             CopyOutcome::Dropped(reason) => self.drop_copy(&copy, reason),
             CopyOutcome::Failed(error) if Fault::new(&error) == Fault::Declined => {
                 self.recorder.count(key_of(&copy), ShadowCell::declined);
@@ -168,21 +168,21 @@ impl Copier {
             let _ = tokio::time::timeout_at(start_by.into(), loaded).await;
         }
         let run = RunContext::new(&copy.original.facts, Some(start_by));
-        let answer = match self.local.get(copy.shadow()) {
+        let live_response = match self.local.get(copy.shadow()) {
             Some(version) => version.infer_copy(request, &run).await,
             None => match self.send_to_peer(copy, &request, run).await {
-                Ok(answer) => answer,
+                Ok(live_response) => live_response,
                 Err(reason) => return CopyOutcome::Dropped(reason),
             },
         };
-        match answer {
-            Ok(answer) => CopyOutcome::Answered(answer),
+        match live_response {
+            Ok(live_response) => CopyOutcome::Answered(live_response),
             Err(InferError::InvalidArgument(_))
                 if run.facts.body.as_ref().is_some_and(|it| it.is_partial) =>
             {
                 CopyOutcome::Dropped(DropReason::InputMissing)
             }
-            Err(error) => match not_its_fault(&error) {
+            Err(error) => match external_drop_reason(&error) {
                 Some(reason) => CopyOutcome::Dropped(reason),
                 None => CopyOutcome::Failed(error),
             },
@@ -204,7 +204,8 @@ impl Copier {
         thread_local! {
             static FORWARDED: Cell<usize> = const { Cell::new(0) };
         }
-        let Some(_permit) = Counted::enter(&FORWARDED, (self.concurrency / FORWARDED_ONE_IN).max(1)) else {
+        let Some(_permit) = CountGuard::enter(&FORWARDED, (self.concurrency / FORWARDED_ONE_IN).max(1))
+        else {
             return Err(DropReason::PeersBusy);
         };
         let decision = copy.original.decision.to_string();
@@ -216,14 +217,14 @@ impl Copier {
             principal: &copy.original.principal,
             run,
         };
-        let answer = self.forwarder.send_copy(forwarded, &candidates);
+        let live_response = self.forwarder.send_copy(forwarded, &candidates);
         let timeout = self.deadline + self.forwarder.timeout(version);
-        tokio::time::timeout(timeout, answer).await.map_err(|_| DropReason::TooLate)
+        tokio::time::timeout(timeout, live_response).await.map_err(|_| DropReason::TooLate)
     }
 
-    fn compare(&self, copy: &PendingCopy, answer: &ModelInferResponse, latency: Duration) {
+    fn compare(&self, copy: &PendingCopy, live_response: &ModelInferResponse, latency: Duration) {
         let original = &copy.original;
-        let verdicts = compare(&original.answer, answer, &copy.shadow.comparison);
+        let verdicts = compare(&original.live_response, live_response, &copy.shadow.comparison);
         let agrees = |verdict: &OutputVerdict| verdict.difference.is_none();
         let outputs: Vec<_> =
             verdicts.iter().map(|verdict| (verdict.output.as_str(), agrees(verdict))).collect();
@@ -240,7 +241,7 @@ impl Copier {
                 decision: original.decision,
                 shadow: Arc::clone(&copy.shadow.version),
                 live: Arc::clone(&original.version),
-                response: answer.clone(),
+                response: live_response.clone(),
                 difference: Reason::quoting(
                     joined(OutputMismatch::without_values),
                     joined(ToString::to_string),
@@ -255,9 +256,9 @@ impl Copier {
             decision: original.decision,
             request: &original.request,
             live: &original.version,
-            live_answer: &original.answer,
+            live_answer: &original.live_response,
             shadow: &copy.shadow.version,
-            shadow_answer: answer,
+            shadow_answer: live_response,
             verdicts: &verdicts,
         };
         self.examples.keep(&disagreement, Instant::now());
@@ -270,7 +271,7 @@ impl Copier {
 
 /// The reason if a copy was dropped through no fault of the version. Copies yield to all other work, so a
 /// copy that was not run does not count against the version. A run does count, even if it was aborted.
-fn not_its_fault(error: &InferError) -> Option<DropReason> {
+fn external_drop_reason(error: &InferError) -> Option<DropReason> {
     match error {
         InferError::Overloaded { .. } => Some(DropReason::VersionBusy),
         InferError::DeadlineExceeded(_) => Some(DropReason::TooLate),
@@ -321,9 +322,9 @@ impl Drop for RunningGuard {
 }
 
 /// Counts one of a limited number on this thread, until it is dropped.
-struct Counted(&'static thread::LocalKey<Cell<usize>>);
+struct CountGuard(&'static thread::LocalKey<Cell<usize>>);
 
-impl Counted {
+impl CountGuard {
     fn enter(count: &'static thread::LocalKey<Cell<usize>>, max: usize) -> Option<Self> {
         if count.get() >= max {
             return None;
@@ -333,7 +334,7 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for CountGuard {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }

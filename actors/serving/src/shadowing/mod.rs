@@ -21,7 +21,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use crate::lookups::LackingShadow;
+use crate::lookups::SkippedShadow;
 use copier::Copier;
 use examples::ShadowExamples;
 use metrics::ShadowCollector;
@@ -132,7 +132,7 @@ impl Shadowing {
         routed: &Routed,
         context: &RequestContext<'_>,
         facts: &RunFacts,
-        lacking: &[LackingShadow],
+        lacking: &[SkippedShadow],
     ) -> Option<Box<PendingCopies>> {
         if routed.model.shadows.is_empty() {
             return None;

@@ -19,7 +19,7 @@ use crate::traffic::shadow_cells::{DropReason, ShadowCell, ShadowRecorder};
 /// A request with its response.
 pub(super) struct ShadowedRequest {
     pub(super) request: ModelInferRequest,
-    pub(super) answer: ModelInferResponse,
+    pub(super) live_response: ModelInferResponse,
     pub(super) decision: Decision,
     pub(super) principal: Principal,
     pub(super) facts: RunFacts,
@@ -27,7 +27,7 @@ pub(super) struct ShadowedRequest {
     pub(super) version: Arc<RoutedVersion>,
     /// Time from arrival to response.
     pub(super) latency: Duration,
-    pub(super) answered_at: Instant,
+    pub(super) responded_at: Instant,
     bytes: u64,
 }
 
@@ -78,28 +78,28 @@ impl PendingCopies {
 
     /// Records the response that `version` gave after `latency`. If that version is also a shadow, it gets no
     /// copy.
-    pub(crate) fn answered(
+    pub(crate) fn record_response(
         self: Box<Self>,
-        answer: &ModelInferResponse,
+        live_response: &ModelInferResponse,
         version: &Arc<RoutedVersion>,
         decision: Decision,
         latency: Duration,
     ) -> Copies {
         let Self { sink, mut shadows, request, principal, facts } = *self;
         shadows.retain(|shadow| shadow.version.id != version.id);
-        let answer_bytes: usize = answer.raw_output_contents.iter().map(bytes::Bytes::len).sum();
+        let answer_bytes: usize = live_response.raw_output_contents.iter().map(bytes::Bytes::len).sum();
         let body_bytes = facts.body.as_ref().map_or(0, |body| body.bytes.len());
         let original = Arc::new(ShadowedRequest {
             bytes: content_bytes(&request) + (answer_bytes + body_bytes) as u64 + ENVELOPE_BYTES,
             request,
             // The tensor bytes are shared, not copied.
-            answer: answer.clone(),
+            live_response: live_response.clone(),
             decision,
             principal,
             facts,
             version: Arc::clone(version),
             latency,
-            answered_at: Instant::now(),
+            responded_at: Instant::now(),
         });
         Copies { sink, shadows, original }
     }

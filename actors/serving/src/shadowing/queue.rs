@@ -28,7 +28,7 @@ pub(super) struct Inbox<T> {
     bytes: AtomicU64,
     new: Mutex<Vec<T>>,
     copier_sleeps: AtomicBool,
-    something_came: Notify,
+    copy_queued: Notify,
     half_full: Notify,
 }
 
@@ -41,7 +41,7 @@ impl<T: QueuedCopy> Inbox<T> {
             bytes: AtomicU64::new(0),
             new: Mutex::default(),
             copier_sleeps: AtomicBool::new(false),
-            something_came: Notify::new(),
+            copy_queued: Notify::new(),
             half_full: Notify::new(),
         }
     }
@@ -73,7 +73,7 @@ impl<T: QueuedCopy> Inbox<T> {
         }
         self.new.lock().push(copy);
         if self.copier_sleeps.swap(false, SeqCst) {
-            self.something_came.notify_one();
+            self.copy_queued.notify_one();
         }
         let half_of_copies = self.max_copies / 2;
         let half_of_bytes = self.max_bytes / 2;
@@ -99,7 +99,7 @@ impl<T: QueuedCopy> Inbox<T> {
                 self.copier_sleeps.store(false, SeqCst);
                 return;
             }
-            self.something_came.notified().await;
+            self.copy_queued.notified().await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Saves this node's copy of the cluster's traffic counts (`Holder`) in a file: a snapshot, followed by updates. Each
+//! Saves this node's copy of the cluster's traffic counts (`CountsReplica`) in a file: a snapshot, followed by updates. Each
 //! message has its length and a CRC32C before it, so a torn tail is noticed and left out. All calls block.
 //!
 //! The file is synced only when it is rewritten and at a stop. Any copy is correct, however old.
@@ -14,7 +14,7 @@ use starling_proto::peer::CountsPart;
 use starling_raft::{atomic_file, frames};
 use starling_timing::as_millis;
 
-use super::holder::{Holder, Position, SnapshotAssembler};
+use super::holder::{CountsReplica, Position, SnapshotAssembler};
 
 /// The file is rewritten when it has doubled, and is at least this large.
 const REWRITE_BYTES_MIN: u64 = 1 << 20;
@@ -37,25 +37,35 @@ struct Tail {
 
 impl CountsFile {
     /// Returns the file and the copy in it, which is empty if it cannot be read. `wall` is the time since 1970.
-    pub(crate) fn open(path: PathBuf, cluster_id: String, wall: Duration, now: Instant) -> (Self, Holder) {
+    pub(crate) fn open(
+        path: PathBuf,
+        cluster_id: String,
+        wall: Duration,
+        now: Instant,
+    ) -> (Self, CountsReplica) {
         let read = std::fs::read(&path).map(|content| read(&content, &cluster_id, wall, now));
         let holder = match read {
             Ok(Some(holder)) => holder,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Holder::new(wall, now),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => CountsReplica::new(wall, now),
             unread => {
                 let reason = unread.err().map_or_else(
                     || "it is corrupt, or of another cluster".to_owned(),
                     |error| error.to_string(),
                 );
                 tracing::warn!(file = %path.display(), reason, "the saved counts are ignored; other voters may have them");
-                Holder::new(wall, now)
+                CountsReplica::new(wall, now)
             }
         };
         (Self { path, cluster_id, saved: holder.position(), tail: None }, holder)
     }
 
     /// Brings the file up to date. The holder is not locked while it is written.
-    pub(crate) fn save(&mut self, holder: &Mutex<Holder>, wall: Duration, now: Instant) -> io::Result<()> {
+    pub(crate) fn save(
+        &mut self,
+        holder: &Mutex<CountsReplica>,
+        wall: Duration,
+        now: Instant,
+    ) -> io::Result<()> {
         let holder = holder.lock();
         let position = holder.position();
         let clock_ms = as_millis(holder.time(now));
@@ -112,7 +122,7 @@ fn write(file: &File, parts: impl Iterator<Item = CountsPart>) -> io::Result<u64
     Ok(written)
 }
 
-fn read(content: &[u8], cluster_id: &str, wall: Duration, now: Instant) -> Option<Holder> {
+fn read(content: &[u8], cluster_id: &str, wall: Duration, now: Instant) -> Option<CountsReplica> {
     let mut parts = frames::all(content).map_while(|record| CountsPart::decode(record).ok());
     let first = parts.next()?;
     let count = first.head.as_ref().filter(|head| head.cluster_id == cluster_id)?.parts;

@@ -21,7 +21,7 @@ use starling_timing::as_millis;
 use super::cluster_windows::ClusterWindows;
 use super::drops::{CONTINUE_FOR, DropCounts, Drops};
 use super::exposures::Exposures;
-use super::in_use::{FreedFor, InUse};
+use super::in_use::{InUse, LastSweep};
 use super::ledgers::Ledgers;
 use super::stage_traffic::stage_starts;
 use super::{CellKey, Counts, Ledger, TrafficCell};
@@ -48,7 +48,7 @@ pub struct ClusterTraffic {
     by_node: BTreeMap<NodeId, RunningBoot>,
     /// The counts of all boots that have ended, together.
     ended: Ledgers,
-    ended_freed_for: FreedFor,
+    ended_last_sweep: LastSweep,
     windows: ClusterWindows,
     /// The A/B test units (such as users) of all nodes together, since a unit may send requests to any node.
     exposures: Exposures,
@@ -169,7 +169,7 @@ impl ClusterTraffic {
     fn end(&mut self, node_id: NodeId) {
         if let Some(known) = self.by_node.remove(&node_id) {
             self.ended.absorb(&known.ledgers);
-            self.ended_freed_for = FreedFor::default();
+            self.ended_last_sweep = LastSweep::default();
         }
     }
 
@@ -185,7 +185,7 @@ impl ClusterTraffic {
         if index < self.log_index {
             return;
         }
-        if self.ended_freed_for.is_due(state) {
+        if self.ended_last_sweep.is_due(state) {
             self.ended.tidy(&stage_starts(state), &InUse::new(state, index));
         }
         self.exposures.compact(state);
@@ -210,7 +210,7 @@ impl ClusterTraffic {
 
     /// The counts that a node has reported, and for which this table had no capacity.
     pub(super) fn dropped(&self) -> DropCounts {
-        DropCounts { of_ledgers: self.ended.dropped(), of_tests: self.exposures.dropped() }
+        DropCounts { ledger_drops: self.ended.dropped(), experiment_drops: self.exposures.dropped() }
     }
 
     fn all_ledgers(&self) -> impl Iterator<Item = &Ledgers> {
@@ -294,15 +294,15 @@ pub struct ClusterCounts {
 /// All requests that the nodes counted, together.
 pub fn merged(reports: &[NodeReport]) -> BTreeMap<CellKey, TrafficCell> {
     let all = reports.iter().flat_map(|report| [&report.cells, &report.directed]);
-    together(all.map(|cells| Ledger::<TrafficCell>::from_wire(cells)))
+    merge_ledgers(all.map(|cells| Ledger::<TrafficCell>::from_wire(cells)))
 }
 
 /// Counts of all shadows, for all nodes together: by the shadow's version and the epoch of the copies.
 pub fn shadow_cells(reports: &[NodeReport]) -> BTreeMap<CellKey, ShadowCell> {
-    together(reports.iter().map(|report| Ledger::<ShadowCell>::from_wire(&report.shadows)))
+    merge_ledgers(reports.iter().map(|report| Ledger::<ShadowCell>::from_wire(&report.shadows)))
 }
 
-fn together<C: Counts>(ledgers: impl Iterator<Item = Ledger<C>>) -> BTreeMap<CellKey, C> {
+fn merge_ledgers<C: Counts>(ledgers: impl Iterator<Item = Ledger<C>>) -> BTreeMap<CellKey, C> {
     let mut cells: BTreeMap<CellKey, C> = BTreeMap::new();
     for ledger in ledgers {
         for (key, cell) in ledger.cells() {
@@ -409,7 +409,7 @@ mod tests {
         let mut traffic = ClusterTraffic::default();
         let mut node = LastDrop::default();
         let started = Instant::now();
-        for (second, of_ledgers, of_tests, through_index, are_continuing, is_missing) in [
+        for (second, ledger_drops, experiment_drops, through_index, are_continuing, is_missing) in [
             (1, 0, 0, 0, false, false),
             (2, 0, 5, 0, true, false),
             (20, 0, 5, 0, false, false),
@@ -418,7 +418,7 @@ mod tests {
             (90, 1, 5, 21, false, false),
         ] {
             let now = Duration::from_secs(second);
-            let dropped = node.observe(DropCounts { of_ledgers, of_tests }, second, started + now);
+            let dropped = node.observe(DropCounts { ledger_drops, experiment_drops }, second, started + now);
             if let Some(update) =
                 traffic.update_for(&NodeReport { dropped, ..report(1, 1, second, 0) }, now).unwrap()
             {

@@ -15,7 +15,7 @@ const CELLS_MAX: usize = 1 << 17;
 
 /// The key by which assignments are counted. `epoch` is the revision of the route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DrawCell {
+pub struct AssignmentCell {
     pub model_id: u64,
     pub epoch: Epoch,
     pub arm: Ordinal,
@@ -25,7 +25,7 @@ pub struct DrawCell {
     pub cluster: u8,
 }
 
-impl DrawCell {
+impl AssignmentCell {
     /// Depends only on the id, so a reward finds the cell of its request. `None` if no rollout assigned the
     /// version.
     pub fn new(decision: &Decision) -> Option<Self> {
@@ -42,14 +42,14 @@ impl DrawCell {
 }
 
 #[derive(Debug, Default)]
-pub struct DrawCounts {
-    fresh: Sharded<HashMap<DrawCell, u64>>,
+pub struct AssignmentCounts {
+    fresh: Sharded<HashMap<AssignmentCell, u64>>,
     dropped: AtomicU64,
 }
 
-impl DrawCounts {
+impl AssignmentCounts {
     pub(super) fn record(&self, decision: &Decision) {
-        let (Some(cell), mut counts) = (DrawCell::new(decision), self.fresh.local()) else { return };
+        let (Some(cell), mut counts) = (AssignmentCell::new(decision), self.fresh.local()) else { return };
         if counts.len() < CELLS_MAX || counts.contains_key(&cell) {
             *counts.entry(cell).or_default() += 1;
         } else {
@@ -63,7 +63,7 @@ impl DrawCounts {
     }
 
     /// Returns the counts since the last call.
-    pub fn take(&self) -> BTreeMap<DrawCell, u64> {
+    pub fn take(&self) -> BTreeMap<AssignmentCell, u64> {
         let mut all = BTreeMap::new();
         self.fresh
             .take_all()

@@ -21,9 +21,9 @@ pub struct Drops {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct DropCounts {
     /// Requests and copies, which gates and alerts count.
-    pub of_ledgers: u64,
+    pub ledger_drops: u64,
     /// Units and assignments, which only A/B tests count.
-    pub of_tests: u64,
+    pub experiment_drops: u64,
 }
 
 /// The last drop on this node.
@@ -38,10 +38,10 @@ impl LastDrop {
     /// Compares this node's counts with those of the last call, and returns the section of its report.
     pub(super) fn observe(&mut self, counts: DropCounts, index: u64, now: Instant) -> Option<Dropped> {
         let before = std::mem::replace(&mut self.counts, counts);
-        if counts.of_ledgers > before.of_ledgers {
+        if counts.ledger_drops > before.ledger_drops {
             self.through_index = index;
             self.at = Some(now);
-        } else if counts.of_tests > before.of_tests {
+        } else if counts.experiment_drops > before.experiment_drops {
             self.at = Some(now);
         }
         let ago_ms = starling_timing::as_millis(now.saturating_duration_since(self.at?));

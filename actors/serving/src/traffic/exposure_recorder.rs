@@ -69,7 +69,7 @@ impl ExposureRecorder {
         let nothing = Exposures::default();
         let listens = kept.listener.is_some_and(|listener| listener.node == node);
         let reported = if listens { &kept.reported } else { &nothing };
-        kept.all.beyond(reported, REPORT_BYTES_MAX)
+        kept.all.unreported_sets(reported, REPORT_BYTES_MAX)
     }
 
     /// Number of units that were left out because there were too many sets.

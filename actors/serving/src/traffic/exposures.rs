@@ -87,9 +87,9 @@ impl Exposures {
     }
 
     /// The sets that have units missing in `reported`, as many as fit into a report.
-    pub fn beyond(&self, reported: &Self, bytes_max: usize) -> Vec<WireExposures> {
+    pub fn unreported_sets(&self, reported: &Self, bytes_max: usize) -> Vec<WireExposures> {
         let mut remaining_bytes = bytes_max;
-        let mut beyond = Vec::new();
+        let mut unreported_sets = Vec::new();
         for (route, units) in &self.sets {
             let known = reported.at(*route);
             if known.is_some_and(|known| known.len() == units.len()) {
@@ -101,9 +101,9 @@ impl Exposures {
                 break;
             }
             remaining_bytes -= bytes;
-            beyond.push(to_wire(*route, &updates));
+            unreported_sets.push(to_wire(*route, &updates));
         }
-        beyond
+        unreported_sets
     }
 
     /// The number of sets, and each as a message that is made when it is needed.

@@ -15,7 +15,7 @@ use starling_proto::peer::node_report::Machine;
 use starling_proto::peer::piece::{Stream, Version};
 use starling_proto::peer::{NodeReport, Piece, PiecesFile, PiecesRequest};
 
-use self::merging::{busiest, merged, thinned};
+use self::merging::{busiest, downsample, merged};
 use super::windows::ByVersion;
 
 const MINUTE_S: u64 = 60;
@@ -34,17 +34,17 @@ pub(crate) struct TrafficHistory {
     minutes: BTreeMap<u64, Piece>,
     /// Ten-minute buckets, keyed by start time.
     tens: BTreeMap<u64, Piece>,
-    open: Open,
+    open: OpenMinute,
 }
 
 /// The present minute.
 #[derive(Debug, Default)]
-struct Open {
+struct OpenMinute {
     start_s: u64,
     /// How much of the minute has been observed.
-    seen: Duration,
+    observed_time: Duration,
     /// The requests received in that time.
-    came: ByVersion,
+    received_requests: ByVersion,
     machine: Option<Machine>,
     streams: Vec<Stream>,
 }
@@ -97,9 +97,9 @@ impl TrafficHistory {
             self.tidy(now_s);
             self.open.start_s = start_s;
         }
-        self.open.seen += passed;
+        self.open.observed_time += passed;
         for (version, counts) in new_counts {
-            self.open.came.entry(*version).or_default().merge(counts);
+            self.open.received_requests.entry(*version).or_default().merge(counts);
         }
     }
 
@@ -116,13 +116,14 @@ impl TrafficHistory {
 
     /// Moves the current minute's data so far to the closed buckets. The rest of that minute is added later.
     fn close(&mut self) {
-        let Open { start_s, seen, came, machine, streams } = std::mem::take(&mut self.open);
-        if seen.is_zero() {
+        let OpenMinute { start_s, observed_time, received_requests, machine, streams } =
+            std::mem::take(&mut self.open);
+        if observed_time.is_zero() {
             return;
         }
-        let requests = came.values().map(|recent| recent.requests).sum();
-        let (versions, is_cut) = busiest(came);
-        let seen_ms = starling_timing::as_millis(seen);
+        let requests = received_requests.values().map(|recent| recent.requests).sum();
+        let (versions, is_cut) = busiest(received_requests);
+        let seen_ms = starling_timing::as_millis(observed_time);
         let rest = Piece { start_s, seen_ms, requests, versions, is_cut, machine, streams };
         let known = self.minutes.remove(&start_s);
         let buckets: Vec<&Piece> = known.iter().chain([&rest]).collect();
@@ -136,7 +137,8 @@ impl TrafficHistory {
         self.minutes.retain(|start_s, _| *start_s <= now_s);
         self.tens.retain(|start_s, _| *start_s < over_s);
         let from_s = self.tens.last_key_value().map_or(0, |(start_s, _)| start_s + TEN_MINUTES_S);
-        let complete = thinned(self.minutes.range(from_s..over_s).map(|(_, bucket)| bucket), TEN_MINUTES_S);
+        let complete =
+            downsample(self.minutes.range(from_s..over_s).map(|(_, bucket)| bucket), TEN_MINUTES_S);
         self.tens.extend(complete.into_iter().map(|bucket| (bucket.start_s, bucket)));
         self.minutes.retain(|start_s, _| start_s + MINUTES_KEPT_S + 2 * MINUTE_S >= now_s);
         self.tens.retain(|start_s, _| start_s + TENS_KEPT_S + 2 * TEN_MINUTES_S >= now_s);
@@ -158,7 +160,7 @@ impl TrafficHistory {
         };
         let wanted = buckets.range(from_s..until_s).filter_map(|(_, bucket)| about(bucket, request));
         let wanted: Vec<Piece> = wanted.map(by_their_clock).collect();
-        thinned(wanted.iter(), request.step_s.max(bucket_s))
+        downsample(wanted.iter(), request.step_s.max(bucket_s))
     }
 
     fn to_file(&self) -> PiecesFile {
@@ -172,7 +174,7 @@ impl TrafficHistory {
             buckets.collect::<BTreeMap<u64, Piece>>()
         };
         let PiecesFile { minutes, tens } = file;
-        Self { minutes: all(minutes, MINUTE_S), tens: all(tens, TEN_MINUTES_S), open: Open::default() }
+        Self { minutes: all(minutes, MINUTE_S), tens: all(tens, TEN_MINUTES_S), open: OpenMinute::default() }
     }
 }
 

@@ -48,7 +48,7 @@ fn before(update: &CountsUpdate) -> Position {
 pub(crate) struct NewerTerm(u64);
 
 #[derive(Debug)]
-pub(crate) struct Holder {
+pub(crate) struct CountsReplica {
     traffic: ClusterTraffic,
     position: Position,
     /// The newest term seen from a leader since this node started. Older ones are refused.
@@ -61,7 +61,7 @@ pub(crate) struct Holder {
     clock: (Duration, Instant),
 }
 
-/// Collects the messages of [`Holder::snapshot`].
+/// Collects the messages of [`CountsReplica::snapshot`].
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotAssembler {
     traffic: ClusterTraffic,
@@ -79,14 +79,14 @@ impl SnapshotAssembler {
     }
 
     /// `None` if parts are missing.
-    pub(crate) fn finish(self, now: Instant) -> Option<Holder> {
+    pub(crate) fn finish(self, now: Instant) -> Option<CountsReplica> {
         let (head, clock) = self.head.filter(|(head, _)| head.parts == self.parts)?;
         let position = Position::from(head.position?);
-        Some(Holder { traffic: self.traffic, position, ..Holder::new(clock, now) })
+        Some(CountsReplica { traffic: self.traffic, position, ..CountsReplica::new(clock, now) })
     }
 }
 
-impl Holder {
+impl CountsReplica {
     /// No copy yet. If this node is the first to lead, the time of the windows begins at `clock`.
     pub(crate) fn new(clock: Duration, now: Instant) -> Self {
         let (traffic, position, recent) = Default::default();

@@ -51,9 +51,9 @@ impl<'a> InUse<'a> {
 
 /// The models and routes for which cells were last freed. Looking at all cells takes long with many models.
 #[derive(Debug, Clone, Default)]
-pub(super) struct FreedFor(Models, Routes);
+pub(super) struct LastSweep(Models, Routes);
 
-impl FreedFor {
+impl LastSweep {
     /// Returns true once after each change.
     pub(super) fn is_due(&mut self, state: &State) -> bool {
         let has_changed = self.0 != state.models || self.1 != state.routes;

@@ -15,9 +15,9 @@ use crate::register_metrics::RegisterMetrics;
 const TOO_LATE: &str = "too_late";
 const LABELS: [&str; 2] = ["model", "version"];
 const REFUSAL_LABELS: [&str; 3] = ["model", "version", "reason"];
-const TURNED_AWAY: &str = "starling_inference_turned_away_total";
-const TURNED_AWAY_FORMERLY: &str = "starling_inference_refused_total";
-const TURNED_AWAY_HELP: &str =
+const REJECTED_METRIC: &str = "starling_inference_turned_away_total";
+const REJECTED_METRIC_FORMER: &str = "starling_inference_refused_total";
+const REJECTED_HELP: &str =
     "Requests that were not run, by reason: queue_full, queue_time, deadline, displaced, memory, too_late";
 const SECONDS_BUCKETS: [f64; 16] = [
     0.000_01, 0.000_025, 0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1,
@@ -43,7 +43,7 @@ pub(crate) struct VersionMetrics {
     pub instance_restarts: IntCounter,
     pub healthy: IntGauge,
     /// Created for the first request. `None` if the version was unloaded before.
-    of_requests: OnceLock<Option<RequestSeries>>,
+    lazy_series: OnceLock<Option<RequestSeries>>,
     families: InferenceMetrics,
     key: VersionKey,
 }
@@ -59,7 +59,7 @@ pub(crate) struct RequestSeries {
 
 impl VersionMetrics {
     pub(crate) fn for_requests(&self) -> Option<&RequestSeries> {
-        self.of_requests.get_or_init(|| Some(self.families.request_series(&self.key))).as_ref()
+        self.lazy_series.get_or_init(|| Some(self.families.request_series(&self.key))).as_ref()
     }
 
     pub(crate) fn count_unknown_categories(&self, input: &str, count: usize) {
@@ -69,7 +69,7 @@ impl VersionMetrics {
 
     /// Called before the series are removed, so that a late request does not create them again.
     pub(crate) fn close(&self) {
-        let _ = self.of_requests.set(None);
+        let _ = self.lazy_series.set(None);
     }
 
     /// Counts a request that was not run for lack of time or capacity.
@@ -128,10 +128,10 @@ impl InferenceMetrics {
                 &LABELS,
                 "1 while an inference of the version through its queue has just worked on this node",
             )?,
-            refusals: registry.counters(TURNED_AWAY, &REFUSAL_LABELS, TURNED_AWAY_HELP)?,
+            refusals: registry.counters(REJECTED_METRIC, &REFUSAL_LABELS, REJECTED_HELP)?,
         };
         let counted = metrics.refusals.clone();
-        let former = MetricAlias::new(TURNED_AWAY_FORMERLY, TURNED_AWAY_HELP, &REFUSAL_LABELS, counted)?;
+        let former = MetricAlias::new(REJECTED_METRIC_FORMER, REJECTED_HELP, &REFUSAL_LABELS, counted)?;
         registry.register(Box::new(former))?;
         Ok(metrics)
     }
@@ -153,7 +153,7 @@ impl InferenceMetrics {
             in_flight: self.in_flight.with_label_values(&labels),
             instance_restarts: self.instance_restarts.with_label_values(&labels),
             healthy: self.healthy.with_label_values(&labels),
-            of_requests: OnceLock::new(),
+            lazy_series: OnceLock::new(),
             families: self.clone(),
             key: key.clone(),
         }

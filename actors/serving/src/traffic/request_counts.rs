@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use starling_engine::InferError;
 
-use super::draw_counts::DrawCounts;
+use super::draw_counts::AssignmentCounts;
 use super::exposure_recorder::ExposureRecorder;
 use super::exposures::RouteEpoch;
 use super::request_metrics::{RequestMetrics, code_of};
@@ -27,13 +27,13 @@ pub struct RequestCounts {
     /// Counts the units (such as users) that each arm of an A/B test has served.
     pub exposures: ExposureRecorder,
     /// Request counts for A/B tests that have a default reward (the `missing` option).
-    pub draws: DrawCounts,
+    pub assignment_counts: AssignmentCounts,
     /// Ended requests that are counted once their stream transaction (group) commits.
-    held: DeferredCounts<Ended, HELD_MAX>,
+    held: DeferredCounts<EndedRequest, HELD_MAX>,
 }
 
 #[derive(Debug, Clone)]
-struct Ended {
+struct EndedRequest {
     routed: Routed,
     ending: RequestOutcome,
     lookups: LookupOutcome,
@@ -53,10 +53,10 @@ impl RequestCounts {
         let Some(unit) = routed.decision.arm else {
             return self.directed.record_with(key, outcome, lookups, false);
         };
-        self.drawn.record_with(key, outcome, lookups, routed.is_crowded);
+        self.drawn.record_with(key, outcome, lookups, routed.is_in_stream_batch);
         // A failed request counts too, as a request that earned no reward.
-        if routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_draws) {
-            self.draws.record(&routed.decision);
+        if routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_assignments) {
+            self.assignment_counts.record(&routed.decision);
         }
         let counts_units = routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_units);
         // Requests with missing features count too. An arm that dropped those users would look better than it
@@ -75,7 +75,7 @@ impl RequestCounts {
     /// Counts the requests held back for this group, and returns their number.
     pub(crate) fn count_held(&self, group: &str, metrics: &RequestMetrics) -> Result<usize, GroupDropped> {
         let held = self.held.take(group)?;
-        for Ended { routed, ending, lookups, code } in &held {
+        for EndedRequest { routed, ending, lookups, code } in &held {
             metrics.ended(&routed.version, *ending, code);
             self.count_with(routed, *ending, *lookups);
         }
@@ -143,7 +143,7 @@ impl<'a> CountGuard<'a> {
 
     fn failure(&self, error: &InferError) -> (RequestOutcome, &'static str) {
         let fault = match error {
-            InferError::Cancelled => Fault::from_departure(self.started, self.deadline, Instant::now()),
+            InferError::Cancelled => Fault::from_disconnect(self.started, self.deadline, Instant::now()),
             _ => Fault::new(error),
         };
         (RequestOutcome::Failed(fault), code_of(error))
@@ -151,7 +151,8 @@ impl<'a> CountGuard<'a> {
 
     fn ended(&self, outcome: RequestOutcome, code: &'static str) {
         if let Some(group) = &self.group {
-            let ended = Ended { routed: self.routed.clone(), ending: outcome, lookups: self.lookups, code };
+            let ended =
+                EndedRequest { routed: self.routed.clone(), ending: outcome, lookups: self.lookups, code };
             if self.counts.held.hold(group, ended, 1, Instant::now()).is_none() {
                 return;
             }

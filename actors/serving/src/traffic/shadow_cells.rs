@@ -150,7 +150,7 @@ impl ShadowCell {
     }
 
     fn add_output(&mut self, name: &str, count: OutputCount) {
-        let name = cut(name);
+        let name = truncate_name(name);
         let own = self.outputs.contains_key(name) || self.outputs.len() < OUTPUTS_MAX;
         let name = if own { name } else { FURTHER_OUTPUTS };
         let known = match self.outputs.get_mut(name) {
@@ -298,7 +298,7 @@ impl ShadowRecorder {
     }
 }
 
-fn cut(name: &str) -> &str {
+fn truncate_name(name: &str) -> &str {
     &name[..name.floor_char_boundary(NAME_BYTES_MAX)]
 }
 
@@ -395,7 +395,7 @@ mod tests {
         #[test]
         fn cells_merge_in_any_order(
             fates in prop::collection::vec((0..4_u8, 0..90_usize, any::<bool>()), 0..60),
-            cut in any::<prop::sample::Index>(),
+            truncate_name in any::<prop::sample::Index>(),
         ) {
             let cell_of = |fates: &[(u8, usize, bool)]| {
                 let mut cell = ShadowCell::default();
@@ -408,7 +408,7 @@ mod tests {
                 }
                 cell
             };
-            let (left, right) = fates.split_at(cut.index(fates.len() + 1));
+            let (left, right) = fates.split_at(truncate_name.index(fates.len() + 1));
             let mut left_first = cell_of(left);
             left_first.merge(&cell_of(right));
             let mut right_first = cell_of(right);

@@ -32,7 +32,7 @@ pub(super) struct TimeBucket<K> {
 }
 
 /// The counts in one window.
-pub(super) struct Summed<K> {
+pub(super) struct WindowSum<K> {
     /// A window begins with a whole interval, so it is up to one interval longer than was asked for.
     pub start: Duration,
     /// The earliest time in it for which something was added.
@@ -60,7 +60,7 @@ impl<K: Ord + Copy> Tiers<K> {
         }
     }
 
-    pub(super) fn counts_in(&self, now: Duration, over: Duration) -> Summed<K> {
+    pub(super) fn counts_in(&self, now: Duration, over: Duration) -> WindowSum<K> {
         self.counts_of(.., now, over)
     }
 
@@ -69,11 +69,11 @@ impl<K: Ord + Copy> Tiers<K> {
         keys: impl RangeBounds<K> + Clone,
         now: Duration,
         over: Duration,
-    ) -> Summed<K> {
+    ) -> WindowSum<K> {
         let [.., coarsest] = &self.0;
         let tier = self.0.iter().find(|tier| tier.kept >= over).unwrap_or(coarsest);
         let start = tier.start_of(now.saturating_sub(over));
-        let mut summed = Summed { start, first: None, counts: BTreeMap::new() };
+        let mut summed = WindowSum { start, first: None, counts: BTreeMap::new() };
         for (_, bucket) in tier.buckets.range(start..) {
             summed.first.get_or_insert(bucket.first);
             for (key, bucket_counts) in bucket.counts.range(keys.clone()) {

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use super::cluster_traffic::ClusterCounts;
 use super::drops::{DropCounts, LastDrop};
 use super::history::store::TrafficStore;
-use super::holder::{Holder, Position};
-use super::in_use::{FreedFor, InUse};
+use super::holder::{CountsReplica, Position};
+use super::in_use::{InUse, LastSweep};
 use super::ledgers::Ledgers;
 use super::queue_cells::QueueCell;
 use super::request_counts::RequestCounts;
@@ -28,7 +28,7 @@ use crate::routing::routing_table::VersionId;
 
 const CLUSTER_WINDOWS_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// Readers of a time window must ask for it again within this time.
-const LOOKED_AT_FOR: Duration = Duration::from_secs(10);
+const CLIENT_WINDOW_TTL: Duration = Duration::from_secs(10);
 
 pub struct TrafficSection {
     /// Counts requests while they are served.
@@ -38,18 +38,18 @@ pub struct TrafficSection {
     /// Counts and signals of this node, for plots.
     pub(crate) history: TrafficStore,
     consensus: Consensus,
-    freed_for: Mutex<FreedFor>,
+    last_sweep: Mutex<LastSweep>,
     own_drop: Mutex<LastDrop>,
     queues: QueueTimes,
     /// The last result of `queues`, which is slow with many versions.
     queue_cells: Mutex<Ledger<QueueCell>>,
     windows: Mutex<Windows>,
     /// Time windows that the leader needs.
-    wanted: Mutex<Vec<Duration>>,
+    leader_windows: Mutex<Vec<Duration>>,
     /// Further time windows that clients read, each with the last time that it was asked for.
-    looked_at: Mutex<HashMap<Duration, Instant>>,
+    client_windows: Mutex<HashMap<Duration, Instant>>,
     /// The counts of the cluster, if this node leads or votes. Changed only by [`Self::change`].
-    pub(crate) holder: Mutex<Holder>,
+    pub(crate) holder: Mutex<CountsReplica>,
     pub(crate) position: watch::Sender<Position>,
 }
 
@@ -62,20 +62,20 @@ impl TrafficSection {
         consensus: Consensus,
         queues: QueueTimes,
         history: TrafficStore,
-        holder: Holder,
+        holder: CountsReplica,
     ) -> Self {
         Self {
             requests: RequestCounts::default(),
             shadows: Arc::default(),
             history,
             consensus,
-            freed_for: Mutex::default(),
+            last_sweep: Mutex::default(),
             own_drop: Mutex::default(),
             queues,
             queue_cells: Mutex::default(),
             windows: Mutex::default(),
-            wanted: Mutex::new(vec![WINDOWS[0]]),
-            looked_at: Mutex::default(),
+            leader_windows: Mutex::new(vec![WINDOWS[0]]),
+            client_windows: Mutex::default(),
             position: watch::Sender::new(holder.position()),
             holder: Mutex::new(holder),
         }
@@ -96,15 +96,15 @@ impl TrafficSection {
     /// Returns this node's counts, and adds the windows to its report unless they were refreshed a moment ago.
     pub(crate) fn fill(&self, report: &mut NodeReport) -> Ledgers {
         let mut ledgers = self.read();
-        let RequestCounts { exposures, draws, .. } = &self.requests;
+        let RequestCounts { exposures, assignment_counts, .. } = &self.requests;
         report.windows = self.due_windows(&mut ledgers);
         let cluster_drops = self.holder.lock().traffic().dropped();
         let dropped = DropCounts {
-            of_ledgers: cluster_drops.of_ledgers.saturating_add(ledgers.dropped()),
-            of_tests: cluster_drops
-                .of_tests
+            ledger_drops: cluster_drops.ledger_drops.saturating_add(ledgers.dropped()),
+            experiment_drops: cluster_drops
+                .experiment_drops
                 .saturating_add(exposures.dropped())
-                .saturating_add(draws.dropped()),
+                .saturating_add(assignment_counts.dropped()),
         };
         report.dropped =
             self.own_drop.lock().observe(dropped, self.consensus.applied().index.get(), Instant::now());
@@ -114,7 +114,7 @@ impl TrafficSection {
     /// Frees this node's cells that nothing needs any more, as far as the leader has `confirmed` them.
     pub(crate) fn free(&self, confirmed: &Ledgers) {
         let applied = self.consensus.applied();
-        if self.freed_for.lock().is_due(&applied.state) {
+        if self.last_sweep.lock().is_due(&applied.state) {
             let in_use = InUse::new(&applied.state, applied.index.get());
             self.requests.drawn.free(&confirmed.drawn, &in_use);
             self.requests.directed.free(&confirmed.directed, &in_use);
@@ -124,7 +124,7 @@ impl TrafficSection {
 
     /// Changes the counts of the cluster. The function gets the state and its index. They are read under the lock, so
     /// they are no older than at the change before.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Holder, (&State, u64)) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut CountsReplica, (&State, u64)) -> T) -> T {
         let mut holder = self.holder.lock();
         let applied = self.consensus.applied();
         let result = change(&mut holder, (&applied.state, applied.index.get()));
@@ -176,7 +176,7 @@ impl TrafficSection {
     }
 
     /// Moves the counts from a node's report to those of the cluster. Returns false unless this node has taken over
-    /// and [`Holder::accept`] takes them.
+    /// and [`CountsReplica::accept`] takes them.
     pub(crate) fn take_counts(&self, report: &mut NodeReport) -> bool {
         let is_changed = self.leads_in().is_some()
             && self.change(|holder, state| holder.accept(report, state, Instant::now()));
@@ -207,14 +207,14 @@ impl TrafficSection {
     pub fn want_windows(&self, windows: impl IntoIterator<Item = Duration>) {
         let windows: HashSet<Duration> = windows.into_iter().collect();
         let is_wanted = |over: &Duration| *over == WINDOWS[0] || windows.contains(over);
-        *self.wanted.lock() = WINDOWS.into_iter().filter(is_wanted).collect();
+        *self.leader_windows.lock() = WINDOWS.into_iter().filter(is_wanted).collect();
     }
 
     /// Adds windows that are counted for the next few seconds, if this node leads.
     pub(crate) fn request_windows(&self, windows: &[Duration]) {
-        let mut looked_at = self.looked_at.lock();
-        looked_at.extend(windows.iter().map(|over| (*over, Instant::now())));
-        looked_at.retain(|over, at| WINDOWS.contains(over) && at.elapsed() < LOOKED_AT_FOR);
+        let mut client_windows = self.client_windows.lock();
+        client_windows.extend(windows.iter().map(|over| (*over, Instant::now())));
+        client_windows.retain(|over, at| WINDOWS.contains(over) && at.elapsed() < CLIENT_WINDOW_TTL);
     }
 
     /// Whether alerts read the windows of the cluster. Nodes of older releases add up those of all nodes.
@@ -229,11 +229,11 @@ impl TrafficSection {
 
     /// Sorted from short to long.
     fn wanted_windows(&self) -> Vec<Duration> {
-        let wanted = self.wanted.lock();
-        let looked_at = self.looked_at.lock();
+        let leader_windows = self.leader_windows.lock();
+        let client_windows = self.client_windows.lock();
         let is_looked_at =
-            |over: &Duration| looked_at.get(over).is_some_and(|at| at.elapsed() < LOOKED_AT_FOR);
-        WINDOWS.into_iter().filter(|over| wanted.contains(over) || is_looked_at(over)).collect()
+            |over: &Duration| client_windows.get(over).is_some_and(|at| at.elapsed() < CLIENT_WINDOW_TTL);
+        WINDOWS.into_iter().filter(|over| leader_windows.contains(over) || is_looked_at(over)).collect()
     }
 
     /// This node's own counts of requests whose version was assigned by weight.
@@ -241,11 +241,11 @@ impl TrafficSection {
         self.requests.drawn.read_by_stage(&stage_starts(&self.consensus.applied().state))
     }
 
-    /// Reported counts of the `wanted` models for all nodes.
-    pub fn counts_of(&self, wanted: impl Fn(u64) -> bool) -> ClusterCounts {
+    /// Reported counts of the `leader_windows` models for all nodes.
+    pub fn counts_of(&self, leader_windows: impl Fn(u64) -> bool) -> ClusterCounts {
         let holder = self.holder.lock();
         let drops = holder.traffic().drops(holder.time(Instant::now()));
-        ClusterCounts { drops, ..holder.traffic().counts_of(wanted) }
+        ClusterCounts { drops, ..holder.traffic().counts_of(leader_windows) }
     }
 
     /// Reported requests to versions of one model that were not assigned by weight.

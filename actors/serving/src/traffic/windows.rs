@@ -12,7 +12,7 @@ use starling_proto::peer::node_report::window::Counts as WireCounts;
 use super::TrafficCell;
 use super::latency_sketch::LatencySketch;
 use super::ledgers::Ledgers;
-use super::tiers::{Summed, Tiers};
+use super::tiers::{Tiers, WindowSum};
 use crate::routing::routing_table::VersionId;
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -73,14 +73,14 @@ impl WindowCounts {
 
     /// Failures as a share of all successes and failures.
     pub fn error_ratio(&self) -> Option<f64> {
-        part(self.errors, self.judged())
+        part(self.errors, self.evaluated_requests())
     }
 
     pub fn rejected_ratio(&self) -> Option<f64> {
-        part(self.turned_away, self.judged().saturating_add(self.turned_away))
+        part(self.turned_away, self.evaluated_requests().saturating_add(self.turned_away))
     }
 
-    fn judged(&self) -> u64 {
+    fn evaluated_requests(&self) -> u64 {
         self.answered.saturating_add(self.errors)
     }
 
@@ -146,7 +146,7 @@ impl Windows {
     /// Returns the counts in a window, and how much of the window is covered.
     pub fn counts_in(&self, now: Instant, over: Duration) -> (Duration, ByVersion) {
         let now = self.marked.map_or(Duration::ZERO, |(first, _)| now - first);
-        let Summed { first, counts, .. } = self.tiers.counts_in(now, over);
+        let WindowSum { first, counts, .. } = self.tiers.counts_in(now, over);
         (first.map_or(Duration::ZERO, |first| now.saturating_sub(first)), counts)
     }
 

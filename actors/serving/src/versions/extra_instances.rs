@@ -34,7 +34,7 @@ pub(crate) struct InstanceUse {
 
 impl InstanceUse {
     /// Whether requests queue although cores are idle.
-    pub(crate) fn lacks_an_instance(&self) -> bool {
+    pub(crate) fn needs_instance(&self) -> bool {
         let instances = self.instances as f64;
         self.running >= instances * SATURATED
             && self.waiting >= WAITING_MIN
@@ -62,7 +62,7 @@ impl ExtraInstances {
     /// `planned` is the number of instances in the settings.
     pub(crate) fn note(&mut self, used: &InstanceUse, planned: usize, now: Instant) {
         let is_one_loading = used.instances < planned + self.count;
-        let is_short = used.lacks_an_instance() && !is_one_loading;
+        let is_short = used.needs_instance() && !is_one_loading;
         self.short_for = if is_short { self.short_for + used.length } else { Duration::ZERO };
         if used.running > used.instances.saturating_sub(1) as f64 * NEEDED_ABOVE {
             self.needed_at = Some(now);

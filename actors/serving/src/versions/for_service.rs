@@ -8,9 +8,9 @@ use starling_tensors::missing::NULL_PARAMETER;
 
 use super::served_version::ServedVersion;
 use crate::context::RunContext;
-use crate::scheduling::for_service::ForService;
+use crate::scheduling::for_service::RemoteCallContext;
 
-impl ForService {
+impl RemoteCallContext {
     /// `None` for a local version. Takes the requested outputs that only the service can check.
     pub(super) fn new(
         version: &ServedVersion,
@@ -34,7 +34,8 @@ impl ForService {
                     allows_missing || !it.parameters.contains_key(NULL_PARAMETER)
                 })
             };
-            parts.lacks_inputs = !version.effective.inputs.iter().all(|spec| spec.optional || fits(spec));
+            parts.has_invalid_inputs =
+                !version.effective.inputs.iter().all(|spec| spec.optional || fits(spec));
         }
         Some(Box::new(Self { trace: run.traceparent(), parts: Arc::new(parts) }))
     }

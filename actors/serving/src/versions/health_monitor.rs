@@ -21,14 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of idle versions that are probed in one probe interval.
 const IDLE_PROBES_MAX: usize = 16;
 
-struct Monitored {
+struct MonitoredVersion {
     version: Arc<LoadedVersion>,
     probe: Option<JoinHandle<Result<(), String>>>,
     /// Time and result of the latest probe that has ended.
     ended: Option<(Instant, Result<(), String>)>,
 }
 
-impl Drop for Monitored {
+impl Drop for MonitoredVersion {
     fn drop(&mut self) {
         if let Some(probe) = &self.probe {
             probe.abort();
@@ -38,7 +38,7 @@ impl Drop for Monitored {
 
 /// Checks the versions periodically, and never returns.
 pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
-    let mut watched: HashMap<VersionId, Monitored> = HashMap::new();
+    let mut watched: HashMap<VersionId, MonitoredVersion> = HashMap::new();
     let all_ids = || local.all().into_iter().map(|(id, _)| id).collect::<Vec<_>>();
     // An earlier run of this task may have been watching any version.
     let mut newly_active = all_ids();
@@ -51,7 +51,7 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
         });
         let mut start_watching = |id: VersionId, ended| {
             if let Some(version) = local.get(id) {
-                watched.entry(id).or_insert_with(|| Monitored { version, probe: None, ended });
+                watched.entry(id).or_insert_with(|| MonitoredVersion { version, probe: None, ended });
             }
         };
         // The requests have one interval to show that the version works.
@@ -66,9 +66,9 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
         }
         let mut changed = false;
         for monitored in watched.values_mut() {
-            changed |= monitored.look_after(probe_interval).await;
+            changed |= monitored.update_health(probe_interval).await;
         }
-        watched.retain(|_, monitored| monitored.needs_another_look());
+        watched.retain(|_, monitored| monitored.needs_recheck());
         if changed {
             local.health_changed();
         }
@@ -77,9 +77,9 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
     }
 }
 
-impl Monitored {
+impl MonitoredVersion {
     /// If this returns false, the next request or failure of the version calls the monitor.
-    fn needs_another_look(&self) -> bool {
+    fn needs_recheck(&self) -> bool {
         let version = &self.version;
         let liveness = self.version.liveness();
         let is_busy = self.probe.is_some() || version.in_flight() > 0;
@@ -87,7 +87,7 @@ impl Monitored {
     }
 
     /// Updates the health of the version. Returns true if it has changed.
-    async fn look_after(&mut self, probe_interval: Duration) -> bool {
+    async fn update_health(&mut self, probe_interval: Duration) -> bool {
         if let Some(probe) = self.probe.take_if(|probe| probe.is_finished()) {
             let outcome =
                 probe.await.unwrap_or_else(|error| Err(format!("the probe itself failed: {error}")));

@@ -19,7 +19,7 @@ use starling_engine::{EngineContext, InferError};
 use starling_proto::admin::model_categories_response::Input;
 use starling_proto::admin::{ModelCategoriesResponse, ModelSampleResponse};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStatistics};
-use starling_raft::cluster_node::Vital;
+use starling_raft::cluster_node::CriticalGuard;
 
 use super::extra_instances::InstanceUse;
 use super::restore::OverflowRequest;
@@ -42,7 +42,7 @@ const LOAD_TIME_MAX: Duration = Duration::from_secs(600);
 /// Longest time of an unload, which waits for the longest queue of the slowest runs.
 const UNLOAD_TIME_MAX: Duration = Duration::from_secs(600);
 /// Longest time that one actor of this process waits for the response of another.
-const ACTOR_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+const ACTOR_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A loaded, warmed version. Requests that it has accepted are answered even
 /// while it is being unloaded.
@@ -84,7 +84,7 @@ impl LoadedVersion {
 
     /// Drops the caller's request that health probes repeat. Returns whether there was one.
     pub(crate) fn drop_probe_request(&self) -> bool {
-        self.version.liveness.drop_borrowed()
+        self.version.liveness.drop_caller_request()
     }
 
     /// Does the same as [`LoadedVersion::infer`]. The request is counted when the timer is dropped, and all the time
@@ -193,7 +193,7 @@ impl LoadedVersion {
             extra_instances.lock().note(used, plan.instances_in_all(), now);
             return false;
         }
-        used.lacks_an_instance()
+        used.needs_instance()
             && local_instances.as_ref().is_none_or(|local_instances| local_instances.is_closed())
             && plan.devices().is_ok_and(|devices| devices == [Device::Cpu])
     }
@@ -328,7 +328,7 @@ impl LoadedVersion {
     /// Kills one of the instances as a fault would, for tests and drills. Another instance replaces it.
     /// Returns false if none is running.
     pub async fn kill_instance(&self) -> bool {
-        let killed = self.actor.call(VersionMessage::KillInstance, Some(ACTOR_ANSWER_TIME_MAX)).await;
+        let killed = self.actor.call(VersionMessage::KillInstance, Some(ACTOR_REPLY_TIMEOUT)).await;
         matches!(killed, Ok(ractor::rpc::CallResult::Success(true)))
     }
 
@@ -399,7 +399,7 @@ impl VersionHost {
         registry: &prometheus::Registry,
         queue_defaults: QueueDefaults,
         cores: usize,
-        vital: Option<Vital>,
+        vital: Option<CriticalGuard>,
     ) -> Result<Self, InferError> {
         let installs_packages = runtime.python().is_some_and(|python| python.environments.is_some());
         let metrics = InferenceMetrics::register(registry).map_err(|error| {

@@ -9,15 +9,15 @@ use starling_timing::as_nanos as nanos;
 
 /// Number of time buckets with a counter of their own. A counter is used again only after all others, and by
 /// then an older request has been noticed.
-const STRETCHES: usize = 64;
+const AGE_BUCKETS: usize = 64;
 
 /// Ages of the requests in flight, accurate to the length of a time bucket.
 #[derive(Debug)]
 pub(crate) struct InFlightAges {
     started: Instant,
     /// Length of one time bucket.
-    stretch: Duration,
-    counts: [AtomicU32; STRETCHES],
+    bucket_length: Duration,
+    counts: [AtomicU32; AGE_BUCKETS],
     /// Nanoseconds from `started` to the latest success, plus one; 0 if there was none.
     last_success: AtomicU64,
 }
@@ -27,10 +27,10 @@ pub(crate) struct AgeBucket(usize);
 
 impl InFlightAges {
     /// Ages up to sixty times the length of a time bucket can be distinguished.
-    pub(crate) fn new(started: Instant, stretch: Duration) -> Self {
+    pub(crate) fn new(started: Instant, bucket_length: Duration) -> Self {
         Self {
             started,
-            stretch: stretch.max(Duration::from_millis(1)),
+            bucket_length: bucket_length.max(Duration::from_millis(1)),
             counts: std::array::from_fn(|_| AtomicU32::new(0)),
             last_success: AtomicU64::new(0),
         }
@@ -38,7 +38,7 @@ impl InFlightAges {
 
     /// Counts a new request. The result must be passed to `leave`.
     pub(crate) fn enter(&self, now: Instant) -> AgeBucket {
-        let bucket = self.number(now) as usize % STRETCHES;
+        let bucket = self.number(now) as usize % AGE_BUCKETS;
         self.counts[bucket].fetch_add(1, Relaxed);
         AgeBucket(bucket)
     }
@@ -65,17 +65,17 @@ impl InFlightAges {
     /// Age of the oldest request in flight, too low by one time bucket at most.
     pub(crate) fn oldest(&self, now: Instant) -> Option<Duration> {
         let newest = self.number(now);
-        let older = (0..STRETCHES as u64).rev().filter(|back| *back <= newest);
-        let is_filled = |back: &u64| self.counts[(newest - back) as usize % STRETCHES].load(Relaxed) > 0;
+        let older = (0..AGE_BUCKETS as u64).rev().filter(|back| *back <= newest);
+        let is_filled = |back: &u64| self.counts[(newest - back) as usize % AGE_BUCKETS].load(Relaxed) > 0;
         let back = older.into_iter().find(is_filled)?;
         // The age counts from the end of the time bucket.
-        let end = self.stretch.saturating_mul(u32::try_from(newest - back + 1).unwrap_or(u32::MAX));
+        let end = self.bucket_length.saturating_mul(u32::try_from(newest - back + 1).unwrap_or(u32::MAX));
         Some(now.saturating_duration_since(self.started).saturating_sub(end))
     }
 
     fn number(&self, now: Instant) -> u64 {
         let since = now.saturating_duration_since(self.started);
-        nanos(since) / nanos(self.stretch).max(1)
+        nanos(since) / nanos(self.bucket_length).max(1)
     }
 }
 

@@ -13,14 +13,14 @@ const IN_A_ROW_MAX: usize = 5;
 /// few of them.
 const IN_WINDOW_MAX: usize = 20;
 /// Maximum number of instances that may end in a row without having begun to work.
-const FRUITLESS_RESTARTS_MAX: u32 = 6;
+const FAILED_STARTS_MAX: u32 = 6;
 
 /// The failure history of a version's instances on one device.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceFailures {
-    endings: InstanceFailures,
+    recent_exits: InstanceFailures,
     /// Number of instances in a row that ended before they had begun to work.
-    pub fruitless_restarts: u32,
+    pub failed_starts: u32,
     /// Whether the latest instance that ended was one too many.
     pub is_broken: bool,
 }
@@ -35,9 +35,9 @@ impl DeviceFailures {
         now: Instant,
         last_answer: Option<Instant>,
     ) {
-        self.fruitless_restarts = if had_started { 0 } else { self.fruitless_restarts.saturating_add(1) };
-        let too_many = by_itself && self.endings.record(now, last_answer);
-        self.is_broken = too_many || self.fruitless_restarts > FRUITLESS_RESTARTS_MAX;
+        self.failed_starts = if had_started { 0 } else { self.failed_starts.saturating_add(1) };
+        let too_many = by_itself && self.recent_exits.record(now, last_answer);
+        self.is_broken = too_many || self.failed_starts > FAILED_STARTS_MAX;
     }
 }
 

@@ -18,7 +18,7 @@ pub struct LocalVersions {
     /// Changes when a version fails or recovers.
     health: watch::Sender<()>,
     /// Versions that were added, or were idle and are in use again, since the health monitor last asked.
-    called: Arc<Mutex<Vec<VersionId>>>,
+    unwatched_versions: Arc<Mutex<Vec<VersionId>>>,
 }
 
 impl LocalVersions {
@@ -43,7 +43,7 @@ impl LocalVersions {
     }
 
     pub(super) fn take_unwatched(&self) -> Vec<VersionId> {
-        std::mem::take(&mut *self.called.lock())
+        std::mem::take(&mut *self.unwatched_versions.lock())
     }
 
     /// Notifies the watchers that a version has failed or recovered.
@@ -59,9 +59,9 @@ impl LocalVersions {
     /// Lets the version get requests from now on.
     pub fn insert(&self, id: VersionId, version: &Arc<LoadedVersion>) {
         self.by_id.rcu(|by_id| by_id.update(id, Arc::clone(version)));
-        let called = Arc::clone(&self.called);
-        version.liveness().watch_signal.on_use(move || called.lock().push(id));
-        self.called.lock().push(id);
+        let unwatched_versions = Arc::clone(&self.unwatched_versions);
+        version.liveness().watch_signal.on_use(move || unwatched_versions.lock().push(id));
+        self.unwatched_versions.lock().push(id);
     }
 
     /// Lets the version get no more requests.

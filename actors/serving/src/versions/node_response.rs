@@ -18,7 +18,7 @@ pub(crate) struct NodeResponse {
     pub(crate) reply: Option<Box<RawReply>>,
     /// `None` if the request is not ranked.
     pub(crate) list: Option<Arc<ServedList>>,
-    pub(crate) by: NodeId,
+    pub(crate) serving_node: NodeId,
     /// The timer of the run if it was on this node.
     pub(crate) account: Option<RequestTimer>,
     /// The version that answered in place of the chosen one.
@@ -26,7 +26,11 @@ pub(crate) struct NodeResponse {
 }
 
 impl NodeResponse {
-    pub(crate) fn new(response: ModelInferResponse, notes: Option<Arc<RunNotes>>, by: NodeId) -> Self {
-        Self { response, notes, reply: None, list: None, by, account: None, retried_on: None }
+    pub(crate) fn new(
+        response: ModelInferResponse,
+        notes: Option<Arc<RunNotes>>,
+        serving_node: NodeId,
+    ) -> Self {
+        Self { response, notes, reply: None, list: None, serving_node, account: None, retried_on: None }
     }
 }

@@ -24,7 +24,7 @@ use crate::scheduling::local::{Mode, ModeInput, choose};
 use crate::scheduling::run_cost::RunCost;
 
 /// A version whose first sessions are open.
-pub(super) struct Opened {
+pub(super) struct OpenedVersion {
     pub plan: VersionPlan,
     pub session: ModelSession,
     pub device: Device,
@@ -43,7 +43,7 @@ pub(super) async fn kind_of(runtime: starling_engine::EngineContext, file: PathB
 }
 
 /// Uses the first device on which the version loads. If there is none, the error is that of the first.
-pub(super) fn open_on_any(plan: &VersionPlan, devices: &[Device]) -> Result<Opened, String> {
+pub(super) fn open_on_any(plan: &VersionPlan, devices: &[Device]) -> Result<OpenedVersion, String> {
     let mut first_error = None;
     for device in devices {
         match open_and_warm(plan.clone(), *device) {
@@ -54,7 +54,7 @@ pub(super) fn open_on_any(plan: &VersionPlan, devices: &[Device]) -> Result<Open
     Err(first_error.unwrap_or_default())
 }
 
-fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String> {
+fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<OpenedVersion, String> {
     plan.check_settings()?;
     let _at_work = CrashSuspect::new(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
@@ -71,7 +71,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         }
     }));
     let (session, times) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
-    plan.runtime = plan.runtime.like(&session);
+    plan.runtime = plan.runtime.for_same_model(&session);
     if session.is_compiled() {
         plan.kind = ModelKind::Trees;
     }
@@ -143,7 +143,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     plan.may_add_instances = session.is_stateless_process() && plan.settings.instances == 0 && adapts_to_load;
     let is_onnx = plan.kind == ModelKind::Onnx;
     let example = is_onnx.then(|| category_rows::example(&plan.file, session.declared())).flatten();
-    Ok(Opened {
+    Ok(OpenedVersion {
         plan,
         session,
         device,

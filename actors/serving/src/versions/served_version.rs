@@ -40,7 +40,7 @@ use super::instance_thread::ThreadStarter;
 use super::restore::OverflowRequest;
 use super::version_liveness::VersionLiveness;
 use crate::queue_policy::QueuePolicy;
-use crate::scheduling::for_service::ForService;
+use crate::scheduling::for_service::RemoteCallContext;
 use crate::scheduling::local::UsualSize;
 use crate::scheduling::queue::{
     Arrival, ArrivalKind, BatchLimits, COPY_CLASS, QueueDefaults, QueueRules, QueuedRequest, RequestQueue,
@@ -204,7 +204,7 @@ impl VersionPlan {
             self.kind == ModelKind::Trees || self.prefers_cpu && self.settings.device == DeviceKind::Any;
         let wanted = if is_for_cpu { DeviceKind::Cpu } else { self.settings.device };
         let chosen = devices::choose(devices, wanted).map_err(|error| error.to_string())?;
-        self.gpu_options.among(chosen).map_err(|error| error.to_string())
+        self.gpu_options.allowed_devices(chosen).map_err(|error| error.to_string())
     }
 
     pub(crate) fn queue_rules(&self, instances: usize, max_rows: usize) -> QueueRules {
@@ -395,7 +395,7 @@ impl ServedVersion {
             }
             match (&outcome, &checked) {
                 (Ok(_), Ok(arrival)) if !self.is_oversize(&arrival.request, self.max_batch) => {
-                    self.liveness.has_answered(&arrival.request, Instant::now());
+                    self.liveness.record_success(&arrival.request, Instant::now());
                 }
                 (Ok(_), _) => self.liveness.ages.succeed(Instant::now()),
                 (Err(ServeError { error, .. }), _) => {
@@ -435,18 +435,19 @@ impl ServedVersion {
         terms: QueuePolicy,
         kind: ArrivalKind,
     ) -> Result<Arrival, InferError> {
-        let for_service = ForService::new(self, &mut request, run);
+        let for_service = RemoteCallContext::new(self, &mut request, run);
         let unread =
             run.facts.body.as_ref().filter(|body| !body.unread.is_empty() && kind != ArrivalKind::Copy);
-        let checked = match (for_service.as_ref().and_then(|it| it.parts.stand_in(&request.id)), unread) {
-            (Some(stand_in), _) => stand_in,
-            // The service may take this body, so a rollout must see that its successor does not.
-            (None, Some(body)) => {
-                let fault = RunFault::Declined(DeclinedStatus::BadRequest);
-                return Err(InferError::Quoted(fault, Box::new(body.unread.clone().into())));
-            }
-            (None, None) => self.plan.input_rules.check(self.model(), &self.effective, request)?,
-        };
+        let checked =
+            match (for_service.as_ref().and_then(|it| it.parts.placeholder_request(&request.id)), unread) {
+                (Some(placeholder_request), _) => placeholder_request,
+                // The service may take this body, so a rollout must see that its successor does not.
+                (None, Some(body)) => {
+                    let fault = RunFault::Declined(DeclinedStatus::BadRequest);
+                    return Err(InferError::Quoted(fault, Box::new(body.unread.clone().into())));
+                }
+                (None, None) => self.plan.input_rules.check(self.model(), &self.effective, request)?,
+            };
         let request = Arc::new(checked);
         let check = run.arrived.elapsed();
         Ok(Arrival { request, check, terms, deadline: run.deadline, for_service, kind })
@@ -496,7 +497,7 @@ impl ServedVersion {
     async fn run(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
         let max_rows = self.rows_at_once(arrival);
         let mut answer = if self.is_oversize(&arrival.request, max_rows) {
-            Box::pin(self.answer_oversize(arrival, max_rows)).await
+            Box::pin(self.serve_oversize(arrival, max_rows)).await
         } else {
             self.serve_unsplit(arrival).await
         };
@@ -589,7 +590,7 @@ impl ServedVersion {
 struct InFlight<'a> {
     version: &'a ServedVersion,
     arrived: Instant,
-    stretch: AgeBucket,
+    age_bucket: AgeBucket,
     ended: bool,
 }
 
@@ -598,7 +599,7 @@ impl<'a> InFlight<'a> {
         version.in_flight.fetch_add(1, Relaxed);
         version.metrics.in_flight.inc();
         version.liveness.watch_signal.request();
-        Self { version, arrived, stretch: version.liveness.ages.enter(arrived), ended: false }
+        Self { version, arrived, age_bucket: version.liveness.ages.enter(arrived), ended: false }
     }
 
     fn has_ended(&mut self) {
@@ -610,7 +611,7 @@ impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.version.in_flight.fetch_sub(1, Relaxed);
         self.version.metrics.in_flight.dec();
-        self.version.liveness.ages.leave(self.stretch);
+        self.version.liveness.ages.leave(self.age_bucket);
         if !self.ended {
             self.version.statistics.failure(self.arrived.elapsed(), &InferError::Cancelled);
         }

@@ -33,7 +33,7 @@ impl ServedVersion {
     /// Refuses the request or answers it in parts, as the settings specify. Only the first part is subject to
     /// admission. If a part fails, the request fails. Then, or if the caller goes away, all parts leave the
     /// queue.
-    pub(crate) async fn answer_oversize(
+    pub(crate) async fn serve_oversize(
         &self,
         arrival: &Arrival,
         max_rows: usize,
@@ -74,12 +74,12 @@ impl ServedVersion {
             .buffered(PARTS_PER_INSTANCE * self.plan.instances())
             .try_collect()
             .await?;
-        let answer = self.put_together(answers, &part_rows)?;
+        let answer = self.merge_parts(answers, &part_rows)?;
         // Time after the last response counts towards the request.
         Ok(within(answer.answered_at.saturating_duration_since(started), answer))
     }
 
-    fn put_together(
+    fn merge_parts(
         &self,
         answers: Vec<TimedResponse>,
         part_rows: &[usize],

@@ -20,7 +20,7 @@ use starling_engine::gpu::tensorrt::RunRows;
 use starling_engine::tensor::input_rules::InputRules;
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, InferError};
-use starling_raft::cluster_node::Vital;
+use starling_raft::cluster_node::CriticalGuard;
 
 use super::host::LoadedVersion;
 use super::instance_thread::ThreadStarter;
@@ -45,7 +45,7 @@ pub(crate) struct SupervisorArguments {
     pub table: Arc<VersionTable>,
     /// Cores of the data plane.
     pub cores: usize,
-    pub vital: Option<Vital>,
+    pub vital: Option<CriticalGuard>,
 }
 
 pub(crate) enum SupervisorMessage {
@@ -88,7 +88,7 @@ pub(crate) struct SupervisorState {
     loading: HashMap<VersionKey, (ActorId, Vec<LoadReply>)>,
     /// Whether `GiveBackMemory` is already scheduled.
     memory_is_due: bool,
-    vital: Option<Vital>,
+    vital: Option<CriticalGuard>,
 }
 
 impl Actor for InferenceSupervisor {

@@ -18,7 +18,7 @@ use super::host::LoadedVersion;
 use super::instance::{InstanceActor, InstanceArguments, InstanceExit, InstanceLifecycle, InstanceMessage};
 use super::instance_failures::DeviceFailures;
 use super::local_instances::LocalInstances;
-use super::opening::{Opened, kind_of, open_for_local_instance, open_on_any};
+use super::opening::{OpenedVersion, kind_of, open_for_local_instance, open_on_any};
 use super::served_version::{ServedVersion, VersionPlan};
 use super::supervisor::SupervisorMessage;
 use crate::scheduling::local::{Mode, POLL_INTERVAL};
@@ -33,7 +33,7 @@ const BROKEN_DEVICE_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of threads that may hang in a run before no more are started.
 const ABANDONED_THREADS_MAX: usize = 4;
 /// Time between two checks of whether a draining version has answered all accepted requests.
-const DRAIN_LOOK_AGAIN: Duration = Duration::from_millis(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct VersionActor;
 
@@ -169,7 +169,7 @@ impl VersionState {
         } else {
             tokio::task::spawn_blocking(open).await
         };
-        let Opened { plan, session, device, max_batch, run_cost, local_instances, one_row, example } =
+        let OpenedVersion { plan, session, device, max_batch, run_cost, local_instances, one_row, example } =
             opened??;
         let mut devices = plan.devices()?;
         let instances = plan.instances_in_all();
@@ -254,7 +254,7 @@ impl VersionState {
         let last_answer = version.liveness.ages.last_success();
         failures.record(had_started, lifecycle.ended_by_itself(), Instant::now(), last_answer);
         let is_broken = failures.is_broken;
-        let fruitless_restarts = failures.fruitless_restarts;
+        let failed_starts = failures.failed_starts;
         if is_broken && !self.has_another_device(version, device) {
             let reason = format!(
                 "version {} of model '{}' cannot be kept running: {}",
@@ -273,7 +273,7 @@ impl VersionState {
         let delay = match ending {
             _ if is_broken => BROKEN_DEVICE_DELAY,
             InstanceExit::TimedOut => Duration::ZERO,
-            _ => restart_delay(fruitless_restarts),
+            _ => restart_delay(failed_starts),
         };
         tracing::warn!(
             model = version.model(),
@@ -353,7 +353,7 @@ impl VersionState {
         self.draining.get_or_insert_default().extend(reply);
         let Phase::Served(version) = &self.phase else {
             // The version was never loaded. The load has failed, and the actor is stopping.
-            self.answer_drained(myself);
+            self.notify_drained(myself);
             return;
         };
         version.metrics.close();
@@ -363,7 +363,7 @@ impl VersionState {
         // The instances have to stay, because requests that the local instances cannot run themselves still
         // come to the queue. So do the parts of a large request, one after the other.
         if version.in_flight() > 0 || version.local_instances.as_ref().is_some_and(LocalInstances::are_busy) {
-            myself.send_after(DRAIN_LOOK_AGAIN, || VersionMessage::Drain(None));
+            myself.send_after(DRAIN_POLL_INTERVAL, || VersionMessage::Drain(None));
             return;
         }
         version.queue.drain();
@@ -399,11 +399,11 @@ impl VersionState {
     fn finish_draining(&mut self, myself: &ActorRef<VersionMessage>) {
         let Phase::Served(version) = &self.phase else { return };
         if self.draining.is_some() && self.instances.is_empty() && version.queue.len() == 0 {
-            self.answer_drained(myself);
+            self.notify_drained(myself);
         }
     }
 
-    fn answer_drained(&mut self, myself: &ActorRef<VersionMessage>) {
+    fn notify_drained(&mut self, myself: &ActorRef<VersionMessage>) {
         for reply in self.draining.take().into_iter().flatten() {
             let _ = reply.send(());
         }
@@ -411,8 +411,8 @@ impl VersionState {
     }
 }
 
-fn restart_delay(fruitless_restarts: u32) -> Duration {
-    let factor = 1_u32.checked_shl(fruitless_restarts).unwrap_or(u32::MAX);
+fn restart_delay(failed_starts: u32) -> Duration {
+    let factor = 1_u32.checked_shl(failed_starts).unwrap_or(u32::MAX);
     RESTART_DELAY_MIN.saturating_mul(factor).min(RESTART_DELAY_MAX)
 }
 

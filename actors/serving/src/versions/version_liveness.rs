@@ -20,7 +20,7 @@ use crate::scheduling::watch_signal::WatchSignal;
 
 /// Time that a request may take in addition to waiting and running.
 const SLACK: Duration = Duration::from_secs(1);
-const PROBE_TERMS: QueuePolicy = QueuePolicy { class: 1, timeout: None };
+const PROBE_QUEUE_POLICY: QueuePolicy = QueuePolicy { class: 1, timeout: None };
 
 pub(crate) struct VersionLiveness {
     pub ages: InFlightAges,
@@ -30,15 +30,15 @@ pub(crate) struct VersionLiveness {
     is_in_doubt: AtomicBool,
     max_run_time: Duration,
     /// A synthetic request for probes; `None` if none can be created.
-    made_up: Option<Arc<CheckedRequest>>,
+    synthetic_request: Option<Arc<CheckedRequest>>,
     /// A sample that has worked, which is a better probe than a synthetic request.
     sample: OnceLock<Arc<CheckedRequest>>,
     /// A caller's request, if nothing else works as a probe.
-    borrowed: ArcSwapOption<CheckedRequest>,
+    caller_request: ArcSwapOption<CheckedRequest>,
     /// Until a probe has worked, the model may not accept the synthetic request.
     probe_has_worked: AtomicBool,
     /// Whether the model does not accept the synthetic request, or none could be created.
-    lacks_sample: AtomicBool,
+    needs_sample: AtomicBool,
     /// False for a model that must receive only real requests.
     sends_probes: bool,
     problem: ArcSwapOption<String>,
@@ -46,16 +46,16 @@ pub(crate) struct VersionLiveness {
 
 impl VersionLiveness {
     pub(crate) fn new(signature: &Signature, max_run_time: Duration) -> Self {
-        let made_up = synthetic(signature).map(Arc::new);
+        let synthetic_request = synthetic(signature).map(Arc::new);
         Self {
             ages: InFlightAges::new(Instant::now(), max_run_time / 8),
             watch_signal: WatchSignal::default(),
             is_in_doubt: AtomicBool::new(false),
             max_run_time,
-            lacks_sample: AtomicBool::new(made_up.is_none()),
-            made_up,
+            needs_sample: AtomicBool::new(synthetic_request.is_none()),
+            synthetic_request,
             sample: OnceLock::new(),
-            borrowed: ArcSwapOption::empty(),
+            caller_request: ArcSwapOption::empty(),
             probe_has_worked: AtomicBool::new(false),
             sends_probes: true,
             problem: ArcSwapOption::empty(),
@@ -70,29 +70,29 @@ impl VersionLiveness {
     pub(crate) fn probe_with(&self, sample: Arc<CheckedRequest>) {
         if self.sample.set(sample).is_ok() {
             self.probe_has_worked.store(true, Relaxed);
-            self.lacks_sample.store(false, Relaxed);
+            self.needs_sample.store(false, Relaxed);
         }
     }
 
     /// Records that a request that fits into one run was answered at this moment. If no synthetic request
     /// works, probes use this one from now on.
-    pub(crate) fn has_answered(&self, request: &Arc<CheckedRequest>, now: Instant) {
+    pub(crate) fn record_success(&self, request: &Arc<CheckedRequest>, now: Instant) {
         self.ages.succeed(now);
-        if self.lacks_sample.load(Relaxed) && self.sends_probes && is_small(request) {
-            self.borrowed.store(Some(Arc::clone(request)));
+        if self.needs_sample.load(Relaxed) && self.sends_probes && is_small(request) {
+            self.caller_request.store(Some(Arc::clone(request)));
             self.probe_has_worked.store(true, Relaxed);
-            self.lacks_sample.store(false, Relaxed);
+            self.needs_sample.store(false, Relaxed);
         }
     }
 
     /// Drops the caller's request that probes use, so that the next one replaces it. Returns whether there was one.
-    pub(crate) fn drop_borrowed(&self) -> bool {
-        if self.borrowed.load().is_none() {
+    pub(crate) fn drop_caller_request(&self) -> bool {
+        if self.caller_request.load().is_none() {
             return false;
         }
         self.probe_has_worked.store(false, Relaxed);
-        self.borrowed.store(None);
-        self.lacks_sample.store(true, Relaxed);
+        self.caller_request.store(None);
+        self.needs_sample.store(true, Relaxed);
         true
     }
 
@@ -118,17 +118,18 @@ impl VersionLiveness {
     /// else has worked.
     pub(crate) async fn probe(&self, queue: &RequestQueue) -> Result<(), String> {
         self.is_in_doubt.store(false, SeqCst);
-        let borrowed = self.borrowed.load_full();
+        let caller_request = self.caller_request.load_full();
         if !self.sends_probes {
             return Ok(());
         }
-        let Some(request) = self.sample.get().or(borrowed.as_ref()).or(self.made_up.as_ref()) else {
+        let Some(request) = self.sample.get().or(caller_request.as_ref()).or(self.synthetic_request.as_ref())
+        else {
             return Ok(());
         };
         let arrival = Arrival {
             request: Arc::clone(request),
             check: Duration::ZERO,
-            terms: PROBE_TERMS,
+            terms: PROBE_QUEUE_POLICY,
             deadline: None,
             for_service: None,
             kind: ArrivalKind::Probe,
@@ -146,7 +147,7 @@ impl VersionLiveness {
                 | InferError::RefusedByModel(_)
                 | InferError::Quoted(RunFault::WrongInput | RunFault::Refused, _),
             )) if !self.probe_has_worked.load(Relaxed) => {
-                self.lacks_sample.store(true, Relaxed);
+                self.needs_sample.store(true, Relaxed);
                 Ok(())
             }
             Ok(Err(error)) => {
@@ -213,7 +214,7 @@ mod tests {
         let liveness = VersionLiveness::new(&signature, Duration::from_secs(20));
         let queue = refusing();
         assert_eq!(liveness.probe(&queue).await, Ok(()), "what was made up may be wrong");
-        liveness.has_answered(&Arc::new(synthetic(&signature).unwrap()), Instant::now());
+        liveness.record_success(&Arc::new(synthetic(&signature).unwrap()), Instant::now());
         let refused = liveness.probe(&queue).await.unwrap_err();
         assert!(refused.contains("no such row"), "{refused}");
         queue.drain();

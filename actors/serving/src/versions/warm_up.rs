@@ -38,7 +38,7 @@ pub(crate) fn warm_up(session: &mut ModelSession, batching: bool, max_run_time: 
 
 fn in_passes(rows_max: usize, mut measure: impl FnMut(usize) -> Option<Duration>) -> RunTimes {
     let first = RunTimes::measure(rows_max, &mut measure);
-    (1..PASSES).fold(first, |best, _| best.at_best(RunTimes::measure(rows_max, &mut measure)))
+    (1..PASSES).fold(first, |best, _| best.merge_fastest(RunTimes::measure(rows_max, &mut measure)))
 }
 
 /// Warms a session that is like one already measured, with one row and with `rows`. Blocking, for

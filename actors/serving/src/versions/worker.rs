@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use starling_engine::InferError;
 use starling_engine::error::{Overload, RunFault};
 use starling_engine::input_lengths;
-use starling_engine::remote::CallTerms;
+use starling_engine::remote::CallMetadata;
 use starling_engine::run_error::RunError;
 use starling_engine::session::{ModelSession, RunOutput};
 use starling_engine::tensor::check::CheckedRequest;
@@ -98,7 +98,7 @@ impl BatchWorker<'_> {
     pub(crate) fn serve(&mut self, jobs: Vec<QueuedRequest>) -> BatchOutcome {
         let taken_at = Instant::now();
         let requests: Vec<Arc<CheckedRequest>> = jobs.iter().map(|job| Arc::clone(&job.request)).collect();
-        self.session.set_terms(|| terms_of(&jobs, taken_at, self.version.plan.max_run_time()));
+        self.session.set_call_metadata(|| terms_of(&jobs, taken_at, self.version.plan.max_run_time()));
         if let Err(jobs) = self.slot.begin(jobs) {
             return BatchOutcome::NotStarted(jobs);
         }
@@ -125,7 +125,7 @@ impl BatchWorker<'_> {
         } else {
             TimingScope::Nothing
         };
-        self.answer(jobs, groups);
+        self.send_responses(jobs, groups);
         BatchOutcome::Answered(measured)
     }
 
@@ -195,9 +195,9 @@ impl BatchWorker<'_> {
         if evident.is_some() || self.slot.is_closed() || self.session.loss().is_some() {
             return evident;
         }
-        let (difference, evened) = input_lengths::evened(specs, request)?;
+        let (difference, equalize_lengths) = input_lengths::equalize_lengths(specs, request)?;
         self.slot.begin_again();
-        self.run_together(&[Arc::new(evened)]).is_ok().then_some(difference)
+        self.run_together(&[Arc::new(equalize_lengths)]).is_ok().then_some(difference)
     }
 
     fn run_together(&mut self, requests: &[Arc<CheckedRequest>]) -> Result<RunOutput, RunError> {
@@ -217,18 +217,18 @@ impl BatchWorker<'_> {
         outcome.as_ref().is_ok_and(|ran| ran.columns.iter().all(|column| column.rows() == Some(rows)))
     }
 
-    fn answer(&self, jobs: Vec<QueuedRequest>, groups: Vec<Group>) {
+    fn send_responses(&self, jobs: Vec<QueuedRequest>, groups: Vec<Group>) {
         let mut jobs = jobs.into_iter();
         for group in groups {
             let jobs: Vec<QueuedRequest> = jobs.by_ref().take(group.jobs.len()).collect();
             match group.outcome {
-                Ok(ran) => self.answer_group(jobs, group.input_started, &ran),
+                Ok(ran) => self.respond_to_group(jobs, group.input_started, &ran),
                 Err(error) => self.refuse_group(jobs, &error),
             }
         }
     }
 
-    fn answer_group(&self, jobs: Vec<QueuedRequest>, input_started: Instant, ran: &RunOutput) {
+    fn respond_to_group(&self, jobs: Vec<QueuedRequest>, input_started: Instant, ran: &RunOutput) {
         let rows: usize = jobs.iter().map(|job| job.request.rows).sum();
         let responses = self.responses(&jobs, ran);
         let answered_at = Instant::now();
@@ -259,9 +259,9 @@ impl BatchWorker<'_> {
             {
                 metrics.queue_seconds.observe(phases.queue.as_secs_f64());
             }
-            let answer = TimedResponse {
+            let send_responses = TimedResponse {
                 notes: None,
-                reply: ran.relayed.as_ref().and_then(|answer| answer.reply.clone()),
+                reply: ran.relayed.as_ref().and_then(|send_responses| send_responses.reply.clone()),
                 response,
                 queue: phases.queue,
                 compute_input: phases.compute_input,
@@ -271,7 +271,7 @@ impl BatchWorker<'_> {
                 request_rows: job.request.rows,
                 answered_at,
             };
-            replies.add(job.home, job.reply, answer);
+            replies.add(job.home, job.reply, send_responses);
         }
         replies.send();
     }
@@ -329,13 +329,13 @@ impl BatchWorker<'_> {
 }
 
 /// A shared call continues as long as one of its callers waits, and belongs to no trace.
-fn terms_of(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallTerms {
+fn terms_of(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallMetadata {
     let deadlines: Option<Vec<Instant>> = jobs.iter().map(|job| job.limits.deadline).collect();
     let for_service = jobs.first().and_then(|job| job.for_service.as_deref());
     let trace = if jobs.len() == 1 { for_service.and_then(|it| it.trace.as_ref()) } else { None };
-    CallTerms {
+    CallMetadata {
         deadline: deadlines.and_then(|all| all.into_iter().max()),
-        run_ends: Some(taken + max_run_time.mul_f64(0.9)),
+        run_deadline: Some(taken + max_run_time.mul_f64(0.9)),
         traceparent: trace.map(ToString::to_string),
         parts: for_service.map(|it| Arc::clone(&it.parts)).unwrap_or_default(),
     }

@@ -44,14 +44,14 @@ impl<'a> Starling<'a> {
     pub fn start_build(bench: &'a Bench, binary: &Path, nodes: usize) -> Result<Self> {
         let site = TestPaths { binary: std::path::absolute(binary)?, ..bench.site.clone() };
         // These are the default election timeouts of a node.
-        let config = ClusterConfig::brisk();
+        let config = ClusterConfig::fast_elections();
         let cluster = bench.runtime.block_on(TestCluster::start(&site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
     }
 
     /// Starts a cluster with additional flags for each node.
     pub fn start_with(bench: &'a Bench, nodes: usize, flags: &[&OsStr]) -> Result<Self> {
-        let mut config = ClusterConfig::brisk();
+        let mut config = ClusterConfig::fast_elections();
         config.args.extend(flags.iter().map(|flag| flag.to_string_lossy().into_owned()));
         let cluster = bench.runtime.block_on(TestCluster::start(&bench.site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
@@ -60,7 +60,7 @@ impl<'a> Starling<'a> {
     /// Starts a cluster with additional environment variables for each node.
     pub fn start_in(bench: &'a Bench, nodes: usize, environment: &[(&str, &str)]) -> Result<Self> {
         let with = |config: ClusterConfig, (name, value): &(&str, &str)| config.env(name, *value);
-        let config = environment.iter().fold(ClusterConfig::brisk(), with);
+        let config = environment.iter().fold(ClusterConfig::fast_elections(), with);
         let cluster = bench.runtime.block_on(TestCluster::start(&bench.site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
     }

@@ -8,7 +8,7 @@ use super::numbers::{Extended, PartReader};
 use super::{CodecError, Decode, Encode, freeze, stored_without};
 use crate::handover::Handovers;
 use crate::models::OutputClasses;
-use crate::models::{NamedMatrix, Origin, Standing};
+use crate::models::{NamedMatrix, Origin, TrafficLossRecord};
 use crate::rollouts::commands::StepHeader;
 use crate::rollouts::learning::PRIMARY;
 use crate::rollouts::quality::{QualityVerdict, VerdictReason};
@@ -400,8 +400,10 @@ pub(super) fn add_parts(state: &mut State, reader: &mut PartReader<'_>) -> Resul
         }
     }
     if reader.version >= 19 {
-        for (model, ordinal, standing) in reader.next_of_state::<Vec<(ModelName, Ordinal, Standing)>>()? {
-            state.models.restore_standing(&model, ordinal, Some(standing));
+        for (model, ordinal, standing) in
+            reader.next_of_state::<Vec<(ModelName, Ordinal, TrafficLossRecord)>>()?
+        {
+            state.models.restore_traffic_loss(&model, ordinal, Some(standing));
         }
     }
     if reader.version >= 20 {
@@ -465,7 +467,7 @@ fn contracts(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)>
         .filter_map(|version| Some((&model.name, version.ordinal, version.contract.as_deref()?)))
 }
 
-fn standings(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, Standing)> {
+fn standings(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, TrafficLossRecord)> {
     model.versions.values().filter_map(|version| Some((&model.name, version.ordinal, version.standing?)))
 }
 

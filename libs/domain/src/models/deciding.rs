@@ -9,7 +9,7 @@ use super::super::{
 use super::classes::{CLASSES_BYTES_MAX, OutputClasses};
 use super::commands::{ModelCommand, ModelEvent};
 use super::origin::require_small_origin;
-use super::settings::{VersionSettings, require_sound_settings};
+use super::settings::{VersionSettings, require_valid_settings};
 use super::signature::{Signature, require_small_signature};
 use super::{CONTRACT_BYTES_MAX, MODELS_MAX, PACKAGES_BYTES_MAX, Phase, VERSIONS_PER_MODEL_MAX, Version};
 
@@ -190,7 +190,7 @@ fn decide_register(
         });
     }
     require_small_signature(signature, state.cluster.feature_level)?;
-    require_sound_settings(settings)?;
+    require_valid_settings(settings)?;
     Ok(vec![Event::Model(ModelEvent::VersionRegistered {
         model: model.clone(),
         ordinal,

@@ -34,8 +34,8 @@ pub use signature::{
     AXES_MAX, DataType, INPUTS_MAX, Signature, TENSOR_NAME_BYTES_MAX, TENSORS_MAX, TensorSpec,
     WIDE_MODELS_SINCE,
 };
-pub(crate) use standing::set_standing;
-pub use standing::{STANDINGS_SINCE, Standing, TrafficLoss};
+pub(crate) use standing::set_traffic_loss;
+pub use standing::{TRAFFIC_LOSS_SINCE, TrafficLoss, TrafficLossRecord};
 
 use super::changes::differences;
 use super::{ArtifactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
@@ -77,7 +77,7 @@ pub struct Version {
     pub shared_bytes: Option<u64>,
     /// How and when the version lost its traffic. `None` if it has traffic, never had any, or lost it below feature
     /// level 17.
-    pub standing: Option<Standing>,
+    pub standing: Option<TrafficLossRecord>,
     /// The packages that its push has installed, with one `name==version` on each line. `None` if the push
     /// installed nothing, or happened below [`PACKAGES_SINCE`].
     pub packages: Option<Arc<str>>,
@@ -230,11 +230,11 @@ impl Models {
         self.update_version(name, ordinal, |version| version.shared_bytes = Some(shared_bytes));
     }
 
-    pub(crate) fn restore_standing(
+    pub(crate) fn restore_traffic_loss(
         &mut self,
         name: &ModelName,
         ordinal: Ordinal,
-        standing: Option<Standing>,
+        standing: Option<TrafficLossRecord>,
     ) {
         self.update_version(name, ordinal, |version| version.standing = standing);
     }

@@ -122,7 +122,7 @@ pub enum Oversize {
 
 /// Checks only the settings that were added in feature level 2. Entries that an older binary has accepted
 /// must be accepted forever.
-pub(super) fn require_sound_settings(settings: &VersionSettings) -> Result<(), Rejection> {
+pub(super) fn require_valid_settings(settings: &VersionSettings) -> Result<(), Rejection> {
     let limit = |what: String, limit: u64| Err(Rejection::LimitReached { what, limit });
     let VersionSettings { priority_levels, default_priority_level, queue_timeout_micros, .. } = *settings;
     if priority_levels > PRIORITY_LEVELS_MAX {

@@ -7,7 +7,7 @@ use super::{Model, Version};
 use crate::codec::{Decode, Encode};
 use crate::{FeatureLevel, LogIndex, ModelName, Ordinal, State};
 
-pub const STANDINGS_SINCE: FeatureLevel = FeatureLevel::new(17);
+pub const TRAFFIC_LOSS_SINCE: FeatureLevel = FeatureLevel::new(17);
 
 /// Add new variants at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -22,7 +22,7 @@ pub enum TrafficLoss {
 
 /// How a version lost its traffic, and at which log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub struct Standing {
+pub struct TrafficLossRecord {
     pub loss: TrafficLoss,
     pub since: LogIndex,
 }
@@ -59,7 +59,7 @@ impl Model {
         let Some(own) = self.versions.get(&ordinal).and_then(|version| version.standing) else {
             return false;
         };
-        let follows = |other: Standing| {
+        let follows = |other: TrafficLossRecord| {
             other.since > own.since && [own.loss, TrafficLoss::Replaced].contains(&other.loss)
         };
         own.loss == TrafficLoss::Refused
@@ -68,15 +68,16 @@ impl Model {
 }
 
 /// `None` means that the version has traffic again.
-pub(crate) fn set_standing(
+pub(crate) fn set_traffic_loss(
     state: &mut State,
     model: &ModelName,
     ordinal: Ordinal,
-    standing: Option<Standing>,
+    standing: Option<TrafficLossRecord>,
 ) {
     let known = state.models.get(model.as_str()).and_then(|model| model.versions.get(&ordinal));
-    if state.cluster.feature_level >= STANDINGS_SINCE && known.is_some_and(|known| known.standing != standing)
+    if state.cluster.feature_level >= TRAFFIC_LOSS_SINCE
+        && known.is_some_and(|known| known.standing != standing)
     {
-        state.models.restore_standing(model, ordinal, standing);
+        state.models.restore_traffic_loss(model, ordinal, standing);
     }
 }

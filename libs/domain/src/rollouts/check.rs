@@ -243,7 +243,7 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
             in_range(&format!("{path}.publishEvery"), bandit.publish_every.0, INTERVAL_MIN.0, WAIT_MAX.0)?;
             check_missing(&format!("{path}.reward.missing"), &bandit.reward)?;
             if let Some(loss) = bandit.stop.and_then(|stop| stop.expected_loss) {
-                more_than_nothing(&format!("{path}.stop.expectedLoss"), loss)?;
+                require_positive(&format!("{path}.stop.expectedLoss"), loss)?;
             }
             if let Some(half_life) = bandit.half_life {
                 in_range(&format!("{path}.halfLife"), half_life.0, 1_000, WAIT_MAX.0)?;
@@ -422,7 +422,7 @@ fn check_gates(path: &str, spec: &RolloutSpec, gates: &[Gate]) -> Result<(), Pro
             in_range(&format!("{path}[{index}].notWorseThan"), margin, 1, i64::MAX.unsigned_abs())?;
             in_range(&format!("{path}[{index}].minLabels"), gate.min_samples, 20, QUALITY_LABELS_MAX)?;
         }
-        if let Some(what) = nothing_to_look_at(&gate.test, &spec.strategy) {
+        if let Some(what) = unavailable_measure(&gate.test, &spec.strategy) {
             let strategy = spec.strategy_name().to_owned();
             let what = what.to_owned();
             return Err((format!("{path}[{index}]"), SpecProblem::NothingToLookAt { strategy, what }));
@@ -432,7 +432,7 @@ fn check_gates(path: &str, spec: &RolloutSpec, gates: &[Gate]) -> Result<(), Pro
 }
 
 /// Name of the measure that the gate needs and the strategy never has; `None` if it has it.
-fn nothing_to_look_at(test: &GateTest, strategy: &Strategy) -> Option<&'static str> {
+fn unavailable_measure(test: &GateTest, strategy: &Strategy) -> Option<&'static str> {
     let copies = match strategy {
         Strategy::BlueGreen { validate, .. } => validate.is_some(),
         Strategy::Shadow { .. } => true,
@@ -520,13 +520,13 @@ fn check_guardrails(
         check_missing(&format!("{path}.missing"), &guardrail.reward)?;
         alpha(&format!("{path}.alpha"), guardrail.alpha)?;
         if let MaxDrop::By(drop) = guardrail.max_drop {
-            more_than_nothing(&format!("{path}.maxDrop"), drop)?;
+            require_positive(&format!("{path}.maxDrop"), drop)?;
         }
     }
     Ok(())
 }
 
-fn more_than_nothing(path: &str, found: Micro) -> Result<(), Problem> {
+fn require_positive(path: &str, found: Micro) -> Result<(), Problem> {
     if found.0 > 0 {
         return Ok(());
     }

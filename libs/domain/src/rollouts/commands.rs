@@ -11,7 +11,7 @@ use super::credits::Credits;
 use super::learning::{FeedbackDelta, PRIMARY, RewardSum};
 use super::quality::{QUALITY_GATES_SINCE, QualityVerdict, VERDICT_REASONS_SINCE};
 use super::spec::{Arm, RolloutSpec};
-use super::{Measure, RolloutOutcome, SECOND_FORM_SINCE, STEERING_SINCE, SUCCESSORS_SINCE, Weights};
+use super::{Measure, RolloutOutcome, SECOND_FORMAT_SINCE, SUCCESSORS_SINCE, USER_ACTIONS_SINCE, Weights};
 use crate::codec::{Decode, Encode};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub enum RolloutCommand {
         name: RolloutName,
         /// Revision that the user has seen.
         expected_revision: LogIndex,
-        act: Steering,
+        act: UserAction,
     },
     /// Sent by the controller to enter the next stage.
     Advance {
@@ -116,7 +116,7 @@ pub enum RolloutCommand {
 /// Actions that a user can take on an existing rollout. Each also has its own command, which requires no
 /// revision.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum Steering {
+pub enum UserAction {
     Pause,
     Resume,
     Promote { full: bool, winner: Option<VersionRef> },
@@ -124,7 +124,7 @@ pub enum Steering {
     Undo,
 }
 
-impl Steering {
+impl UserAction {
     /// The equivalent command without a revision check.
     pub fn command(self, name: RolloutName) -> RolloutCommand {
         match self {
@@ -162,13 +162,13 @@ impl RolloutCommand {
             | Self::Conclude { step, .. } => step.evidence.iter().all(Measure::fits_feature_level_4),
             Self::RecordFeedback(delta) if !delta.credits.is_empty() => return SUCCESSORS_SINCE,
             Self::RecordFeedback(delta) => delta.sums.iter().all(|sum| sum.metric == PRIMARY),
-            Self::Steer { .. } => return STEERING_SINCE,
+            Self::Steer { .. } => return USER_ACTIONS_SINCE,
             Self::RecordVerdict { verdict, .. } if verdict.reason.is_some() => return VERDICT_REASONS_SINCE,
             Self::RecordVerdict { .. } => return QUALITY_GATES_SINCE,
             Self::Quarantine { .. } => false,
             _ => true,
         };
-        if is_plain { FeatureLevel::new(4) } else { SECOND_FORM_SINCE }
+        if is_plain { FeatureLevel::new(4) } else { SECOND_FORMAT_SINCE }
     }
 }
 

@@ -113,7 +113,7 @@ impl FromIterator<u64> for RangeSet {
 }
 
 /// Whether a delta respects the limits for one log entry.
-pub(super) fn are_few_enough(credits: &[Credits]) -> bool {
+pub(super) fn are_within_limits(credits: &[Credits]) -> bool {
     let runs = |boot_credits: &BootCredits| boot_credits.rewarded.len() + boot_credits.retracted.len();
     let boots = credits.iter().flat_map(|credits| &credits.lives);
     boots.map(runs).sum::<usize>() <= CREDITS_PER_DELTA_MAX

@@ -9,14 +9,14 @@ use super::super::{
 };
 use super::check::{SpecProblem, checked, checked_arms, ready_version};
 use super::commands::{RolloutCommand, RolloutEvent, StepHeader};
-use super::credits::{CREDITS_PER_DELTA_MAX, are_few_enough};
+use super::credits::{CREDITS_PER_DELTA_MAX, are_within_limits};
 use super::learning::{DROPPED_MAX, FeedbackDelta, SUMS_PER_DELTA_MAX};
 use super::quarantine::quarantine;
 use super::spec::{Arm, Bandit, Millis, RolloutSpec, Strategy};
 use super::stages::weights_of;
 use super::{
     ACTIVE_MAX, BY_DECISION_SINCE, EVIDENCE_MAX, Measure, REASON_CHARACTERS_MAX, Rollout, RolloutOutcome,
-    RolloutPhase, SECOND_FORM_SINCE, STRATA_MAX, Weights,
+    RolloutPhase, SECOND_FORMAT_SINCE, STRATA_MAX, Weights,
 };
 
 pub(super) type DecideResult = Result<Vec<Event>, Rejection>;
@@ -36,7 +36,7 @@ pub(in super::super) fn decide(
         RolloutCommand::SetArms { name, arms } => set_arms(state, name, arms),
         RolloutCommand::DropLearning { name, from, to } => drop_learning(state, name, *from, *to),
         RolloutCommand::Steer { name, expected_revision, act } => {
-            require_as_seen(find(state, name)?, *expected_revision)?;
+            require_unchanged(find(state, name)?, *expected_revision)?;
             decide(state, context, &act.clone().command(name.clone()))
         }
         RolloutCommand::Advance { step, stage } => advance(state, step, *stage),
@@ -92,14 +92,14 @@ fn resume(state: &State, name: &RolloutName) -> DecideResult {
 }
 
 fn promote(state: &State, name: &RolloutName, full: bool, winner: Option<&VersionRef>) -> DecideResult {
-    const BY_A_PERSON: &str = "promoted by a person";
+    const MANUAL_PROMOTION_REASON: &str = "promoted by a person";
     let rollout = unfinished(state, name)?;
     if !rollout.spec.arms().is_empty() {
         let model = model_of(state, rollout)?;
         let winner = winner.ok_or_else(|| Rejection::WinnerNeeded(name.clone()))?;
         let winner = ready_version(model, winner)?;
         require_arm(rollout, winner)?;
-        return Ok(won(rollout, winner, BY_A_PERSON, &[]));
+        return Ok(finish_with_winner(rollout, winner, MANUAL_PROMOTION_REASON, &[]));
     }
     if winner.is_some() {
         return Err(Rejection::NotAnExperiment(name.clone()));
@@ -110,14 +110,14 @@ fn promote(state: &State, name: &RolloutName, full: bool, winner: Option<&Versio
     let stages = rollout.spec.stages();
     let last = stages.len().saturating_sub(1) as u32;
     if rollout.stage >= last {
-        return Ok(last_stage_over(state, rollout, BY_A_PERSON, &[]));
+        return Ok(last_stage_over(state, rollout, MANUAL_PROMOTION_REASON, &[]));
     }
     if let Some(candidate) = rollout.spec.candidate() {
         require_ready(model_of(state, rollout)?, *candidate)?;
     }
     let next = if full { last } else { rollout.stage + 1 };
     let weights = stages.into_iter().nth(next as usize).map(|stage| stage.weights).unwrap_or_default();
-    Ok(advanced(name, next, weights, BY_A_PERSON, &[]))
+    Ok(advanced(name, next, weights, MANUAL_PROMOTION_REASON, &[]))
 }
 
 /// Approves a stage that waits for a user and is not held. The stage ends once its gates pass, since an
@@ -155,7 +155,7 @@ fn undo(state: &State, context: &EntryContext, name: &RolloutName) -> DecideResu
     let model = &rollout.spec.model;
     require_no_owner(state, model)?;
     let route = state.routes.get(model.as_str()).ok_or_else(|| Rejection::NoRoute(model.clone()))?;
-    if !left_as_it_is(rollout, route) {
+    if !has_final_weights(rollout, route) {
         return Err(Rejection::RouteMoved { rollout: name.clone(), model: model.clone() });
     }
     let found = model_of(state, rollout)?;
@@ -167,7 +167,7 @@ fn undo(state: &State, context: &EntryContext, name: &RolloutName) -> DecideResu
 }
 
 /// Whether the route still has the weights that the rollout left.
-fn left_as_it_is(rollout: &Rollout, route: &Route) -> bool {
+fn has_final_weights(rollout: &Rollout, route: &Route) -> bool {
     route.weights == rollout.after
 }
 
@@ -289,7 +289,7 @@ fn conclude(state: &State, step: &StepHeader, winner: Option<Ordinal>) -> Decide
     require_running(rollout)?;
     let winner = winner.unwrap_or_else(|| rollout.stable());
     require_arm(rollout, winner)?;
-    Ok(won(rollout, winner, &step.why, &step.evidence))
+    Ok(finish_with_winner(rollout, winner, &step.why, &step.evidence))
 }
 
 fn record_feedback(state: &State, delta: &FeedbackDelta) -> DecideResult {
@@ -303,12 +303,14 @@ fn record_feedback(state: &State, delta: &FeedbackDelta) -> DecideResult {
         let what = "the number of sums of one delta of rewards".to_owned();
         return Err(Rejection::LimitReached { what, limit: SUMS_PER_DELTA_MAX as u64 });
     }
-    if !are_few_enough(&delta.credits) {
+    if !are_within_limits(&delta.credits) {
         let what = "the number of decisions of one delta of rewards".to_owned();
         return Err(Rejection::LimitReached { what, limit: CREDITS_PER_DELTA_MAX as u64 });
     }
     // A valid successor of a removed node is never refused here: see `succession`.
-    if let Some(credits) = delta.credits.iter().find(|credits| !state.answers_for(delta.node, credits.home)) {
+    if let Some(credits) =
+        delta.credits.iter().find(|credits| !state.is_responsible_for(delta.node, credits.home))
+    {
         return Err(Rejection::UnknownNode(credits.home));
     }
     Ok(event(RolloutEvent::FeedbackRecorded {
@@ -372,7 +374,7 @@ pub(super) fn rollout_of_step<'a>(state: &'a State, step: &StepHeader) -> Result
 
 /// Refuses the action of a user who has not seen the newest changes. A bandit's weight updates are frequent,
 /// and do not count as changes.
-fn require_as_seen(rollout: &Rollout, expected: LogIndex) -> Result<(), Rejection> {
+fn require_unchanged(rollout: &Rollout, expected: LogIndex) -> Result<(), Rejection> {
     let is_adapting =
         matches!((&rollout.spec.strategy, &rollout.phase), (Strategy::Bandit(_), RolloutPhase::Running));
     let found = rollout.revision;
@@ -486,12 +488,12 @@ fn retire_blue(state: &State, rollout: &Rollout) -> Option<Event> {
     let is_ready = |version: &Arc<Version>| version.phase == Phase::Ready;
     let version = state.models.get(model.as_str())?.versions.get(&blue).filter(|blue| is_ready(blue))?;
     let is_needed = state.routes.get(model.as_str())?.extras_name(blue);
-    (state.cluster.feature_level >= SECOND_FORM_SINCE && !is_needed)
+    (state.cluster.feature_level >= SECOND_FORMAT_SINCE && !is_needed)
         .then(|| Event::Model(ModelEvent::VersionRetired { model: model.clone(), ordinal: version.ordinal }))
 }
 
 /// Ends an experiment. The winning arm gets all traffic.
-fn won(rollout: &Rollout, winner: Ordinal, reason: &str, evidence: &[Measure]) -> Vec<Event> {
+fn finish_with_winner(rollout: &Rollout, winner: Ordinal, reason: &str, evidence: &[Measure]) -> Vec<Event> {
     let ending =
         if winner == rollout.stable() { RolloutOutcome::Completed } else { RolloutOutcome::Promoted };
     finished(&rollout.name, ending, all_traffic_to(winner), reason, evidence)

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::super::models::{Standing, TrafficLoss, set_standing};
+use super::super::models::{TrafficLoss, TrafficLossRecord, set_traffic_loss};
 use super::super::routes::{self, fence};
 use super::super::{EntryContext, Epoch, LogTime, ModelName, Ordinal, RolloutName, State};
 use super::bandit_slices::cut_if_moved;
@@ -82,8 +82,8 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             // The weights change last, because decisions from now on do not belong to the rollout.
             reweigh(state, context, name, weights);
             if let Some(model) = state.rollouts.get(name.as_str()).map(|rollout| rollout.spec.model.clone()) {
-                fence::stand_by_weights(state, &model);
-                note_ending(state, context, name, *ending);
+                fence::update_stable_version(state, &model);
+                record_traffic_losses(state, context, name, *ending);
                 super::forget_unneeded(state, &model);
             }
         }
@@ -136,7 +136,12 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
 }
 
 /// Records how the versions of a finished rollout have lost their traffic.
-fn note_ending(state: &mut State, context: &EntryContext, name: &RolloutName, ending: RolloutOutcome) {
+fn record_traffic_losses(
+    state: &mut State,
+    context: &EntryContext,
+    name: &RolloutName,
+    ending: RolloutOutcome,
+) {
     let Some(rollout) = state.rollouts.get(name.as_str()).cloned() else { return };
     routes::declared::weights_changed(state, &rollout.spec.model, ending == RolloutOutcome::Promoted);
     let has_lost = |version: &Ordinal| rollout.after.iter().all(|(named, _)| named != version);
@@ -150,7 +155,12 @@ fn note_ending(state: &mut State, context: &EntryContext, name: &RolloutName, en
             }
             RolloutOutcome::Aborted | RolloutOutcome::Undone => TrafficLoss::TakenBack,
         };
-        set_standing(state, &rollout.spec.model, version, Some(Standing { loss, since: context.log_index }));
+        set_traffic_loss(
+            state,
+            &rollout.spec.model,
+            version,
+            Some(TrafficLossRecord { loss, since: context.log_index }),
+        );
     }
 }
 
@@ -224,7 +234,7 @@ fn enter_stage(state: &mut State, context: &EntryContext, name: &RolloutName, we
     let Some(rollout) = state.rollouts.get(name.as_str()) else { return };
     let model = rollout.spec.model.clone();
     let has_arms = !rollout.spec.arms().is_empty();
-    if has_arms || !fence::holds_back(state, &model, weights) {
+    if has_arms || !fence::must_prepare_weights(state, &model, weights) {
         return reweigh(state, context, name, weights);
     }
     let current_weights =

@@ -99,7 +99,7 @@ impl RewardTotals {
         }
     }
 
-    fn is_nothing(self) -> bool {
+    fn is_zero(self) -> bool {
         self == Self::default()
     }
 }
@@ -264,13 +264,13 @@ impl Learning {
 
     fn add_as_is(&mut self, cell: RewardCell, totals: RewardTotals) {
         let Some(sum) = self.cells.get_mut(&cell) else {
-            if !totals.is_nothing() {
+            if !totals.is_zero() {
                 self.cells.insert(cell, RewardTotals::default().plus(totals));
             }
             return;
         };
         *sum = sum.plus(totals);
-        if sum.is_nothing() {
+        if sum.is_zero() {
             self.cells.remove(&cell);
         }
     }

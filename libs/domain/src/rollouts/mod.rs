@@ -79,7 +79,7 @@ pub const STRATA_MAX: usize = 256;
 pub const EVIDENCE_MAX: usize = 64;
 /// Feature level from which plans and steps have their second format, a single arm can be quarantined, and
 /// blue is retired.
-pub const SECOND_FORM_SINCE: FeatureLevel = FeatureLevel::new(5);
+pub const SECOND_FORMAT_SINCE: FeatureLevel = FeatureLevel::new(5);
 /// Feature level from which deltas of rewards name their decisions, so that another node can take over from a
 /// removed one.
 pub const SUCCESSORS_SINCE: FeatureLevel = FeatureLevel::new(6);
@@ -88,7 +88,7 @@ pub const SUCCESSORS_SINCE: FeatureLevel = FeatureLevel::new(6);
 /// dropped.
 pub const BY_DECISION_SINCE: FeatureLevel = FeatureLevel::new(7);
 /// Feature level from which a user's action can be conditional on the rollout's revision.
-pub const STEERING_SINCE: FeatureLevel = FeatureLevel::new(9);
+pub const USER_ACTIONS_SINCE: FeatureLevel = FeatureLevel::new(9);
 pub const REASON_CHARACTERS_MAX: usize = 1_000;
 
 /// Weights of versions, sorted by ordinal and without zeroes. They sum to 100%.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::super::routes::rules::Condition;
 use super::super::routes::shadows::{Comparison, IGNORED_OUTPUTS_SINCE};
 use super::super::{ArmName, FeatureLevel, MetricName, ModelName, Ordinal, PartsPerMillion};
-use super::SECOND_FORM_SINCE;
+use super::SECOND_FORMAT_SINCE;
 use super::quality::GateMetric;
 use crate::codec::{Decode, Encode};
 
@@ -549,7 +549,7 @@ impl<V> RolloutSpec<V> {
         if !self.description.is_empty() {
             return DESCRIPTION_SINCE;
         }
-        if self.fits_feature_level_4() { FeatureLevel::new(4) } else { SECOND_FORM_SINCE }
+        if self.fits_feature_level_4() { FeatureLevel::new(4) } else { SECOND_FORMAT_SINCE }
     }
 
     /// Whether all fields that feature level 5 added have their defaults.

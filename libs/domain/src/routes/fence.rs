@@ -222,7 +222,7 @@ pub(super) fn decide_weights(
     if fence.prepared.as_ref().is_some_and(|prepared| prepared.weights == weights) {
         return vec![];
     }
-    let event = if goes_back(route, fence, &weights) {
+    let event = if is_rollback(route, fence, &weights) {
         RouteEvent::RouteSet { model: model.clone(), weights }
     } else {
         RouteEvent::Fence(FenceEvent::RoutePrepared { model: model.clone(), weights })
@@ -230,7 +230,7 @@ pub(super) fn decide_weights(
     vec![Event::Route(event)]
 }
 
-fn goes_back(route: &Route, fence: &Fence, weights: &Weights) -> bool {
+fn is_rollback(route: &Route, fence: &Fence, weights: &Weights) -> bool {
     *weights == route.weights || *weights == [(fence.stable, PartsPerMillion::ALL)]
 }
 
@@ -293,12 +293,12 @@ pub(in super::super) fn prepare(
 }
 
 /// Whether new weights for a rollout's stage must be prepared first.
-pub(in super::super) fn holds_back(state: &State, model: &ModelName, weights: &Weights) -> bool {
+pub(in super::super) fn must_prepare_weights(state: &State, model: &ModelName, weights: &Weights) -> bool {
     state.routes.get(model.as_str()).is_some_and(|route| route.fence.is_some() && route.weights != *weights)
 }
 
 /// Called when a rollout is over. The version that got the route becomes the stable one.
-pub(in super::super) fn stand_by_weights(state: &mut State, model: &ModelName) {
+pub(in super::super) fn update_stable_version(state: &mut State, model: &ModelName) {
     if fence_of(state, model).is_none() {
         return;
     }

@@ -13,7 +13,7 @@ use imbl::OrdMap;
 use serde::Serialize;
 
 use super::changes::differences;
-use super::models::{Standing, TrafficLoss, set_standing};
+use super::models::{TrafficLoss, TrafficLossRecord, set_traffic_loss};
 use super::ownership::OwnershipTable;
 use super::rollouts;
 use super::{
@@ -349,10 +349,10 @@ pub(super) fn set_weights(
         Some(route) if state.rollouts.owner_of(model).is_none() => route.weights.clone(),
         _ => Vec::new(),
     };
-    let taken_back = Standing { loss: TrafficLoss::TakenBack, since: LogIndex::new(epoch.get()) };
+    let taken_back = TrafficLossRecord { loss: TrafficLoss::TakenBack, since: LogIndex::new(epoch.get()) };
     for (ordinal, _) in before.iter().chain(weights) {
         let has_lost = weights.iter().all(|(named, _)| named != ordinal);
-        set_standing(state, model, *ordinal, has_lost.then_some(taken_back));
+        set_traffic_loss(state, model, *ordinal, has_lost.then_some(taken_back));
     }
     let weights = weights.to_vec();
     let route = match state.routes.get(model.as_str()) {

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use starling_domain::bucket::{BUCKETS, Bucket};
-use starling_domain::decision::{Decision, Drawn};
+use starling_domain::decision::{Decision, VersionAssignment};
 use starling_domain::{Epoch, LogTime, NodeId, Ordinal};
 
 const ALPHABET: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -65,9 +65,9 @@ fn known_decisions_have_known_ids() {
 /// Format 2, which must never change.
 #[test]
 fn ids_of_decisions_that_say_whom_they_drew_are_known_too() {
-    let drawn = Drawn::new(Ordinal::new(2), LogTime::from_micros(86_400_123_456));
+    let drawn = VersionAssignment::new(Ordinal::new(2), LogTime::from_micros(86_400_123_456));
     assert_eq!(drawn.at(), LogTime::from_micros(86_400_123_000));
-    let last = Drawn { version: Ordinal::new(u64::MAX), at_millis: u64::MAX };
+    let last = VersionAssignment { version: Ordinal::new(u64::MAX), at_millis: u64::MAX };
     let decisions =
         [(ordinary(), drawn), (largest(), last)].map(|(of, drawn)| Decision { drawn: Some(drawn), ..of });
     let ids = [
@@ -117,7 +117,8 @@ fn any_decision() -> impl Strategy<Value = Decision> {
             rule,
             enrolment,
             arm,
-            drawn: drawn.map(|(version, at_millis)| Drawn { version: Ordinal::new(version), at_millis }),
+            drawn: drawn
+                .map(|(version, at_millis)| VersionAssignment { version: Ordinal::new(version), at_millis }),
         })
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use starling_domain::members::{LABELS_MAX, MEMBERS_MAX, REMOVED_MAX, WORD_BYTES_MAX};
+use starling_domain::members::{LABELS_MAX, MEMBERS_MAX, REMOVED_MAX, TEXT_BYTES_MAX};
 use starling_domain::{
     Addresses, Command, Event, FeatureLevel, MemberCommand, MemberEvent, NodeId, Rejection,
 };
@@ -150,10 +150,10 @@ fn words_and_labels_of_a_node_are_limited() {
             other => panic!("{other}"),
         }
     };
-    let long = "x".repeat(WORD_BYTES_MAX + 1);
+    let long = "x".repeat(TEXT_BYTES_MAX + 1);
     let long_address = Addresses { metrics: long.clone(), ..addresses(1) };
-    assert_eq!(join_with(long_address, labels("a")), WORD_BYTES_MAX);
-    assert_eq!(join_with(addresses(1), labels(&long)), WORD_BYTES_MAX);
+    assert_eq!(join_with(long_address, labels("a")), TEXT_BYTES_MAX);
+    assert_eq!(join_with(addresses(1), labels(&long)), TEXT_BYTES_MAX);
     let many = (0..=LABELS_MAX).map(|n| (n.to_string(), String::new())).collect();
     assert_eq!(join_with(addresses(1), many), LABELS_MAX);
 }

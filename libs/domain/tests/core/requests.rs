@@ -54,8 +54,8 @@ fn never_more_than_a_hundred_thousand_answers_are_remembered() {
         let _ = log.apply_as(request_id(number), raise(1));
     }
     assert_eq!(log.state.requests.iter().count(), REMEMBERED_MAX);
-    assert!(log.state.requests.answer_to(request_id(2)).is_none());
-    assert!(log.state.requests.answer_to(request_id(3)).is_some());
+    assert!(log.state.requests.response_to(request_id(2)).is_none());
+    assert!(log.state.requests.response_to(request_id(3)).is_some());
 }
 
 #[test]

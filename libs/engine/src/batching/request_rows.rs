@@ -124,7 +124,7 @@ pub fn repeat_single_rows(
         let InferInputTensor { datatype, shape, parameters, contents, .. } = &mut request.inputs[index];
         let Some(column) = Column::new(datatype, shape, raw, parameters, 1) else { continue };
         let raw = column.take(&vec![0; rows], shape, parameters);
-        put_back(raw, datatype, request.raw_input_contents.get_mut(index), contents);
+        replace_contents(raw, datatype, request.raw_input_contents.get_mut(index), contents);
     }
     Ok(())
 }
@@ -150,12 +150,12 @@ pub fn keep_rows(
             }
             None => continue,
         };
-        put_back(raw, datatype, response.raw_output_contents.get_mut(index), contents);
+        replace_contents(raw, datatype, response.raw_output_contents.get_mut(index), contents);
     }
 }
 
 /// Stores new contents in a tensor, in the representation that it had: raw or typed.
-fn put_back(
+fn replace_contents(
     raw: Bytes,
     datatype: &str,
     as_raw: Option<&mut Bytes>,

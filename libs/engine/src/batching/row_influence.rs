@@ -15,7 +15,7 @@ const ROUNDING_MAX: f64 = 1e-5;
 const HALF_ROUNDING_MAX: f64 = 2e-2;
 /// Largest difference that counts as a loss of precision. Dynamic quantisation causes such a loss, because it
 /// takes its scale from the whole batch. Beyond this limit, rows change each other's predictions.
-const SLIGHT_MAX: f64 = 0.1;
+const PRECISION_LOSS_MAX: f64 = 0.1;
 
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) enum RowInfluence {
@@ -60,7 +60,7 @@ impl RowInfluence {
             let data_type = with_itself.data_type;
             match largest_difference(data_type, &one, &other) {
                 Some(0.0) => Self::Absent,
-                Some(difference) => Self::from_part(
+                Some(difference) => Self::from_fraction(
                     data_type,
                     difference / largest_number(data_type, &one).unwrap_or_default(),
                 ),
@@ -71,10 +71,10 @@ impl RowInfluence {
     }
 
     /// Influence that changes numbers by this fraction of the largest one.
-    fn from_part(data_type: DataType, fraction: f64) -> Self {
+    fn from_fraction(data_type: DataType, fraction: f64) -> Self {
         match fraction {
             fraction if fraction <= rounding_max(data_type) => Self::Absent,
-            fraction if fraction <= SLIGHT_MAX => Self::Slight(fraction),
+            fraction if fraction <= PRECISION_LOSS_MAX => Self::Slight(fraction),
             _ => Self::Gross,
         }
     }
@@ -94,7 +94,7 @@ impl RowInfluence {
     /// Whether requests may be batched, and a notice for the user who pushes the version. Settings that only
     /// make sense with batching declare that rows may run together. They are trusted unless a trial shows
     /// different predictions.
-    pub(crate) fn lets_requests_share_runs(self, settings: &VersionSettings) -> (bool, Option<String>) {
+    pub(crate) fn batching_verdict(self, settings: &VersionSettings) -> (bool, Option<String>) {
         if settings.batching_disabled {
             return (self == Self::Absent, None);
         }
@@ -147,7 +147,9 @@ fn on_output(
     // Runs with the same number of rows use the same kernels in the same way, so their results must be equal.
     match (difference_to(&row_bytes(with_itself)), difference_to(&alone.raw)) {
         (Some(0.0), Some(part)) if part <= rounding_max => RowInfluence::Absent,
-        (Some(one), Some(other)) if one.max(other) <= SLIGHT_MAX => RowInfluence::Slight(one.max(other)),
+        (Some(one), Some(other)) if one.max(other) <= PRECISION_LOSS_MAX => {
+            RowInfluence::Slight(one.max(other))
+        }
         _ => RowInfluence::Gross,
     }
 }
@@ -307,7 +309,7 @@ mod tests {
             (slight, declared, true, Some("asks for it, but rows that run together change")),
             (RowInfluence::Gross, declared, false, Some("whatever max_batch says")),
         ] {
-            let (decided, notice) = influence.lets_requests_share_runs(&settings);
+            let (decided, notice) = influence.batching_verdict(&settings);
             assert_eq!(decided, shared, "{influence:?} {settings:?}");
             assert_eq!(notice.is_some(), message.is_some(), "{influence:?} {settings:?}: {notice:?}");
             assert!(notice.unwrap_or_default().contains(message.unwrap_or_default()), "{influence:?}");

@@ -19,23 +19,23 @@ const ROWS_TRIED: usize = 16;
 /// Result of comparing rows that run together with rows that run alone; `Nothing` before the first
 /// comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Finding {
+enum BatchingTrialResult {
     Nothing,
     SameAnswers,
     OtherAnswers,
 }
 
 /// The finding for one model. While a trial is under way, other threads wait for its result.
-pub(crate) struct RowBatching(Mutex<Finding>);
+pub(crate) struct RowBatching(Mutex<BatchingTrialResult>);
 
 impl RowBatching {
     pub(crate) fn untried() -> Self {
-        Self(Mutex::new(Finding::Nothing))
+        Self(Mutex::new(BatchingTrialResult::Nothing))
     }
 
     /// Returns false once a row's prediction in a batch has differed from its prediction alone.
-    pub(crate) fn are_allowed(&self) -> bool {
-        *self.0.lock() != Finding::OtherAnswers
+    pub(crate) fn allows_batching(&self) -> bool {
+        *self.0.lock() != BatchingTrialResult::OtherAnswers
     }
 
     /// Predicts the rows of a request by calling `run`. An `InvalidArgument` asks for fewer rows; a single
@@ -51,19 +51,19 @@ impl RowBatching {
         let known = *finding;
         let fewer = || InferError::InvalidArgument("these rows must run one by one".to_owned());
         match known {
-            Finding::SameAnswers => {
+            BatchingTrialResult::SameAnswers => {
                 drop(finding);
                 run(request)
             }
-            Finding::OtherAnswers => Err(fewer()),
-            Finding::Nothing => {
+            BatchingTrialResult::OtherAnswers => Err(fewer()),
+            BatchingTrialResult::Nothing => {
                 // A single row may have caused the error, which says nothing about the others.
                 let together = run(request).map_err(|_| fewer())?;
-                if rows.get_the_same_alone(&together, run) {
-                    *finding = Finding::SameAnswers;
+                if rows.match_single_runs(&together, run) {
+                    *finding = BatchingTrialResult::SameAnswers;
                     return Ok(together);
                 }
-                *finding = Finding::OtherAnswers;
+                *finding = BatchingTrialResult::OtherAnswers;
                 Err(fewer())
             }
         }
@@ -95,7 +95,7 @@ impl Rows {
         inputs.iter().all(|input| input.rows() == Some(count)).then_some(Self { count, inputs })
     }
 
-    fn get_the_same_alone(
+    fn match_single_runs(
         &self,
         together: &[OutputColumn],
         run: impl Fn(&Arc<CheckedRequest>) -> Result<Vec<OutputColumn>, InferError>,
@@ -188,7 +188,7 @@ mod tests {
             Ok(vec![column(&answers)])
         };
         let answered = together.answer(&[spec], &request(values), run).ok();
-        (answered.map(|columns| fp32_values(&columns[0].raw)), together.are_allowed())
+        (answered.map(|columns| fp32_values(&columns[0].raw)), together.allows_batching())
     }
 
     #[test]

@@ -50,7 +50,7 @@ const WEB_PAGE: &str = "a web page, perhaps one that asks for a login; download 
      (on Hugging Face its address has /resolve/ instead of /blob/)";
 
 /// Formats that begin with a magic number. The protobuf of a model cannot begin with any of them.
-const BEGINNINGS: &[(&[u8], &str)] = &[
+const MAGIC_NUMBERS: &[(&[u8], &str)] = &[
     (LFS_POINTER, "a pointer of Git LFS to the file; fetch that with `git lfs pull`"),
     (b"\x89HDF\r\n\x1a\n", KERAS),
     (b"\x1f\x8b", "compressed by gzip; unpack it first"),
@@ -64,7 +64,7 @@ const BEGINNINGS: &[(&[u8], &str)] = &[
     (b"\x78\xda", PICKLE),
 ];
 /// Formats whose magic number is at offset 4.
-const BEGINNINGS_AT_4: &[(&[u8], &str)] = &[
+const MAGIC_NUMBERS_AT_4: &[(&[u8], &str)] = &[
     (b"TFL3", "a TensorFlow Lite model; make ONNX of it with `python -m tf2onnx.convert --tflite FILE`"),
     (b"ORTM", "in ONNX Runtime's own format; push the .onnx file from which it was made"),
 ];
@@ -83,9 +83,9 @@ pub fn recognise(file: &Path, head: &[u8]) -> Option<String> {
     if head.len() > 1 && head.iter().all(|byte| *byte == 0) {
         return known("full of zeros, as after an interrupted download; download it again");
     }
-    let mut beginnings = BEGINNINGS.iter().filter(|(word, _)| head.starts_with(word));
+    let mut beginnings = MAGIC_NUMBERS.iter().filter(|(word, _)| head.starts_with(word));
     let after_4 = |(word, _): &&(&[u8], _)| head.get(4..).is_some_and(|rest| rest.starts_with(word));
-    if let Some((_, what)) = beginnings.next().or_else(|| BEGINNINGS_AT_4.iter().find(after_4)) {
+    if let Some((_, what)) = beginnings.next().or_else(|| MAGIC_NUMBERS_AT_4.iter().find(after_4)) {
         return known(what);
     }
     match head {
@@ -115,7 +115,7 @@ pub(super) fn is_pytorch(pickle: &[u8]) -> bool {
 
 /// Whether this is the head of an ordinary pickle with a tensor, which PyTorch stores with its magic number.
 pub(super) fn is_pickle_with_tensor(head: &[u8]) -> bool {
-    matches!(head, [0x80, 2..=5, ..]) && !is_pytorch(head) && holds(head, PYTORCH_MAGIC)
+    matches!(head, [0x80, 2..=5, ..]) && !is_pytorch(head) && contains_bytes(head, PYTORCH_MAGIC)
 }
 
 fn zip_archive(names: &[String]) -> &'static str {
@@ -172,7 +172,7 @@ fn text(head: &[u8]) -> Option<String> {
     Some(format!("a text that begins with '{first_line}'; push the .onnx file, or the folder of a model.py"))
 }
 
-fn holds(head: &[u8], word: &[u8]) -> bool {
+fn contains_bytes(head: &[u8], word: &[u8]) -> bool {
     head.windows(word.len()).any(|window| window == word)
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use starling_domain::Signature;
 use starling_trees::TreeError;
 
-use super::python_form::PythonForm;
+use super::python_form::PythonModelFormat;
 use super::{BundleError, ChainPart, chain_parts, files_in, files_with_extension, is_bundle, text_files};
 use crate::native::{self, compiled_file::is_compiled_file};
 use crate::remote::REMOTE_FILE;
@@ -49,8 +49,10 @@ impl ModelKind {
             return Ok(Self::Chain { needs_python: parts.iter().any(ChainPart::is_pickles) });
         }
         // Text model folders may also contain pickles with the training settings.
-        Ok(match PythonForm::new(path)? {
-            Some(PythonForm::Code | PythonForm::MlFlow | PythonForm::Steps(_)) => Self::Python,
+        Ok(match PythonModelFormat::new(path)? {
+            Some(PythonModelFormat::Code | PythonModelFormat::MlFlow | PythonModelFormat::Steps(_)) => {
+                Self::Python
+            }
             _ if text_files::is_text_model(path) => Self::Text,
             Some(_) => Self::Python,
             None if compiled_file_at(path)?.is_some() => Self::Trees,

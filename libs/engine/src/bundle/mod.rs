@@ -41,14 +41,14 @@ pub use ignore_file::IGNORE_FILE;
 pub(crate) use ignore_file::IgnoreRules;
 pub use kind::ModelKind;
 pub(crate) use kind::compiled_file_at;
-pub use left_out::LeftOut;
+pub use left_out::ExcludedFolder;
 pub use nested::{NestedFile, nested_files};
 pub use pack::Contents;
 pub(crate) use python_files::{FolderKind, python_files};
-pub(crate) use python_form::{Library, PythonForm};
+pub(crate) use python_form::{Library, PythonModelFormat};
 pub use python_form::{has_saved_model, unused_code};
 pub(crate) use safetensors::SafeTensors;
-pub use steps::{STEPS_OPTION, is_word_step, split_step, step_kind};
+pub use steps::{STEPS_OPTION, is_keyword_step, split_step, step_kind};
 pub(crate) use text_files::{
     ADAPTER_CONFIG, ADDED_TOKENS, CONFIG, MODULES, OPTIONS, PIPELINE_CONFIG, SETFIT_FILES, SPECIAL_TOKENS,
     TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, TextFiles, VOCABULARY, WEIGHTS,
@@ -215,7 +215,7 @@ fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
             let ignored = [MODEL, CODE].into_iter().find(|name| folder.join(name).is_file());
             let ignored =
                 ignored.map(|name| format!("; the model needs {name}, and {IGNORE_FILE} leaves it out"));
-            match ignored.unwrap_or_else(|| what_is_there(folder)) {
+            match ignored.unwrap_or_else(|| folder_contents_hint(folder)) {
                 there if there.is_empty() => {
                     Err(BundleError::NothingAtTop(network_advice(folder).unwrap_or_default()))
                 }
@@ -230,7 +230,7 @@ fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
 }
 
 /// A hint about the contents of a folder that has no model. Empty if nothing is recognised.
-fn what_is_there(folder: &Path) -> String {
+fn folder_contents_hint(folder: &Path) -> String {
     if folder.join("saved_model.pb").is_file() {
         return format!("; it is {SAVED_MODEL}");
     }
@@ -314,7 +314,7 @@ fn check_external_data(model: &Path, folder: Option<&Path>) -> Result<Vec<PathBu
                     .to_owned(),
             ));
         };
-        let found = lies_with(model, folder, &path).map_err(refuse)?;
+        let found = find_inside_folder(model, folder, &path).map_err(refuse)?;
         check_complete(&found, bytes_min).map_err(refuse)?;
         files.push(path);
     }
@@ -325,7 +325,7 @@ fn check_external_data(model: &Path, folder: Option<&Path>) -> Result<Vec<PathBu
 
 /// Finds a file inside the folder. If the file is a link, its target may also be next to the target of the
 /// model's own link, because the cache of Hugging Face keeps both in one folder under other names.
-fn lies_with(model: &Path, folder: &Path, path: &Path) -> Result<PathBuf, String> {
+fn find_inside_folder(model: &Path, folder: &Path, path: &Path) -> Result<PathBuf, String> {
     let missing = |_| format!("which is not in the folder of the model: '{}' is missing", path.display());
     let found = folder.join(path).canonicalize().map_err(missing)?;
     let folder = folder.canonicalize().map_err(missing)?;

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::python_form::{PythonForm, holds_tensors, library_of_any, saved_files};
+use super::python_form::{PythonModelFormat, holds_tensors, library_of_any, saved_files};
 use super::{BundleError, FolderKind, IgnoreRules, ModelFiles, ModelKind, python_files};
 
 /// A file in a subfolder that may be the model.
@@ -14,7 +14,7 @@ pub struct NestedFile {
     pub name: String,
     pub size_bytes: u64,
     /// Whether `MLmodel` is next to it, which may specify that it is called differently from a plain pickle.
-    pub is_of_mlflow: bool,
+    pub is_mlflow_model: bool,
 }
 
 /// Returns the candidate files, or none if `path` is not a folder or has a model at its top level. Hidden folders
@@ -34,7 +34,7 @@ pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
             found.push(NestedFile {
                 name,
                 size_bytes,
-                is_of_mlflow: file.with_file_name("MLmodel").is_file(),
+                is_mlflow_model: file.with_file_name("MLmodel").is_file(),
             });
         }
     }
@@ -48,6 +48,6 @@ pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
 /// Whether the only candidates at the top are pickles with tensors, over which a model in a subfolder has priority.
 fn has_only_tensors(folder: &Path) -> bool {
     let saved = saved_files(folder).unwrap_or_default();
-    matches!(saved.first(), Some(PythonForm::File(_, file)) if holds_tensors(file))
-        && matches!(PythonForm::new(folder), Ok(Some(PythonForm::File(..))) | Err(_))
+    matches!(saved.first(), Some(PythonModelFormat::File(_, file)) if holds_tensors(file))
+        && matches!(PythonModelFormat::new(folder), Ok(Some(PythonModelFormat::File(..))) | Err(_))
 }

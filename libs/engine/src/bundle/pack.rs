@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use super::python_form::is_compressed_pickle;
 use super::text_files::has_text_config;
 use super::{
-    BundleError, CODE, FolderKind, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, IGNORE_FILE, IgnoreRules, LeftOut,
-    MODEL, ModelFiles, ModelKind, PythonForm, TextFiles, golden_in, golden_samples, python_files,
+    BundleError, CODE, ExcludedFolder, FolderKind, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, IGNORE_FILE,
+    IgnoreRules, MODEL, ModelFiles, ModelKind, PythonModelFormat, TextFiles, golden_in, golden_samples,
+    python_files,
 };
 use crate::named_columns::naming;
 use crate::output_map::OutputMap;
@@ -22,7 +23,7 @@ pub struct Contents {
     model: PathBuf,
     /// Files by their names in the bundle.
     members: BTreeMap<String, PathBuf>,
-    left_out: BTreeMap<String, LeftOut>,
+    left_out: BTreeMap<String, ExcludedFolder>,
     is_saved_by_python: bool,
 }
 
@@ -116,7 +117,7 @@ impl Contents {
             return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
         }
         let is_saved_by_python =
-            kind.needs_python() && !matches!(PythonForm::new(path), Ok(Some(PythonForm::Code)));
+            kind.needs_python() && !matches!(PythonModelFormat::new(path), Ok(Some(PythonModelFormat::Code)));
         Ok(Self { model, members, left_out, is_saved_by_python })
     }
 
@@ -136,7 +137,7 @@ impl Contents {
     }
 
     /// The folders of a project that are not packed, although `.starlingignore` does not name them.
-    pub fn left_out(&self) -> &BTreeMap<String, LeftOut> {
+    pub fn left_out(&self) -> &BTreeMap<String, ExcludedFolder> {
         &self.left_out
     }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{BundleError, IGNORE_FILE, IgnoreRules, LeftOut, MEMBERS_MAX};
+use super::{BundleError, ExcludedFolder, IGNORE_FILE, IgnoreRules, MEMBERS_MAX};
 
-const OF_TOOLS: [&str; 3] = ["__pycache__", ".git", ".venv"];
+const TOOL_FOLDERS: [&str; 3] = ["__pycache__", ".git", ".venv"];
 
 #[derive(Clone, Copy)]
 pub(crate) enum FolderKind<'a> {
@@ -21,7 +21,7 @@ pub(crate) struct Listing {
     /// The files by their names in the folder, such as `weights/a.bin`.
     pub files: BTreeMap<String, PathBuf>,
     /// Folders by their names, which end in a slash. Those that `.starlingignore` names are not among them.
-    pub left_out: BTreeMap<String, LeftOut>,
+    pub left_out: BTreeMap<String, ExcludedFolder>,
 }
 
 /// Lists the files of a folder and its subfolders. A link to a file counts as the file. Blocking.
@@ -29,12 +29,13 @@ pub(crate) struct Listing {
 /// # Errors
 /// There are too many files, or something that is neither a file nor a folder.
 pub(crate) fn python_files(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
-    let excluded_kind = if matches!(kind, FolderKind::Project(_)) { LeftOut::new(folder) } else { None };
-    let move_out = |what: LeftOut| {
+    let excluded_kind =
+        if matches!(kind, FolderKind::Project(_)) { ExcludedFolder::new(folder) } else { None };
+    let move_out = |what: ExcludedFolder| {
         BundleError::NoModel(format!("the folder is {what}; move the model into a folder of its own"))
     };
     match (excluded_kind, list(folder, kind)) {
-        (Some(what @ LeftOut::DataDirectory), _)
+        (Some(what @ ExcludedFolder::DataDirectory), _)
         | (Some(what), Err(BundleError::Member { .. } | BundleError::TooMany { .. })) => Err(move_out(what)),
         (_, listing) => listing,
     }
@@ -58,12 +59,12 @@ fn list(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
                 if ignored.leaves_out(Path::new(&name), is_folder) {
                     continue;
                 }
-                if let Some(what) = is_folder.then(|| LeftOut::new(&entry.path())).flatten() {
+                if let Some(what) = is_folder.then(|| ExcludedFolder::new(&entry.path())).flatten() {
                     listing.left_out.insert(format!("{name}/"), what);
                     continue;
                 }
             }
-            if OF_TOOLS.contains(&own_name.as_str()) {
+            if TOOL_FOLDERS.contains(&own_name.as_str()) {
                 continue;
             }
             if entry.file_type().map_err(cannot_read)?.is_dir() {

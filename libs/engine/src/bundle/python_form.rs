@@ -16,7 +16,7 @@ const CODE_BYTES_MAX: u64 = 1 << 20;
 const COMPRESSIONS: [&str; 5] = ["gz", "bz2", "xz", "lzma", "lz4"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PythonForm {
+pub(crate) enum PythonModelFormat {
     /// A folder with `model.py`.
     Code,
     /// A folder with `MLmodel`, perhaps with the code that was logged.
@@ -48,7 +48,7 @@ impl Library {
     }
 }
 
-impl PythonForm {
+impl PythonModelFormat {
     /// Returns `None` if the file or folder is not a Python model. Blocking.
     pub(crate) fn new(path: &Path) -> Result<Option<Self>, BundleError> {
         if !path.is_dir() {
@@ -81,7 +81,10 @@ impl PythonForm {
 
 /// Whether the model of a folder is one saved file, or several as steps. Blocking.
 pub fn has_saved_model(folder: &Path) -> bool {
-    matches!(PythonForm::new(folder), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))))
+    matches!(
+        PythonModelFormat::new(folder),
+        Ok(Some(PythonModelFormat::File(..) | PythonModelFormat::Steps(_)))
+    )
 }
 
 /// Returns a warning if the folder has a `model.py` that looks like a model but is not used. Blocking.
@@ -97,28 +100,28 @@ pub fn unused_code(folder: &Path) -> Option<&'static str> {
 }
 
 /// Finds the model in a folder that has one file of a library, perhaps with a sample and requirements.
-fn only_file(folder: &Path) -> Result<Option<PythonForm>, BundleError> {
+fn only_file(folder: &Path) -> Result<Option<PythonModelFormat>, BundleError> {
     let mut found = saved_files(folder)?;
-    if found.len() > 1 { Err(steps::order_is_needed(&found)) } else { Ok(found.pop()) }
+    if found.len() > 1 { Err(steps::missing_steps_error(&found)) } else { Ok(found.pop()) }
 }
 
 /// The files of a folder that may be its model.
-pub(super) fn saved_files(folder: &Path) -> Result<Vec<PythonForm>, BundleError> {
+pub(super) fn saved_files(folder: &Path) -> Result<Vec<PythonModelFormat>, BundleError> {
     let mut found = Vec::new();
     let (with_tensors, others): (Vec<_>, Vec<_>) =
         files_in(folder)?.into_iter().partition(|file| holds_tensors(file));
     for path in others {
-        found.extend(library_of(&path)?.map(|library| PythonForm::File(library, path)));
+        found.extend(library_of(&path)?.map(|library| PythonModelFormat::File(library, path)));
     }
     if found.is_empty() {
         found = compressed_pickles(folder)?;
     }
     if found.is_empty() {
         let files = files_in(folder)?.into_iter().filter(|file| is_skops(file));
-        found = files.map(|file| PythonForm::File(Library::Joblib, file)).collect();
+        found = files.map(|file| PythonModelFormat::File(Library::Joblib, file)).collect();
     }
     if found.is_empty() && !with_tensors.is_empty() && !has_model_without_python(folder)? {
-        found = with_tensors.into_iter().map(|file| PythonForm::File(Library::Joblib, file)).collect();
+        found = with_tensors.into_iter().map(|file| PythonModelFormat::File(Library::Joblib, file)).collect();
     }
     Ok(found)
 }
@@ -133,13 +136,13 @@ fn has_model_without_python(folder: &Path) -> Result<bool, BundleError> {
     Ok(is_text_model(folder) || folder.join(REMOTE_FILE).is_file() || compiled_file_at(folder)?.is_some())
 }
 
-fn compressed_pickles(folder: &Path) -> Result<Vec<PythonForm>, BundleError> {
+fn compressed_pickles(folder: &Path) -> Result<Vec<PythonModelFormat>, BundleError> {
     let mut files = Vec::new();
     for compression in COMPRESSIONS {
         files.extend(files_with_extension(folder, compression)?);
     }
     files.retain(|file| is_compressed_pickle(file));
-    Ok(files.into_iter().map(|file| PythonForm::File(Library::Joblib, file)).collect())
+    Ok(files.into_iter().map(|file| PythonModelFormat::File(Library::Joblib, file)).collect())
 }
 
 /// Whether the file has a name such as `model.joblib.gz`, by which joblib chooses a compression. Its first bytes
@@ -248,7 +251,7 @@ mod tests {
     #[test]
     fn code_that_mlflow_has_logged_is_loaded_by_mlflow() {
         let folder = folder_with(&[("MLmodel", OF_MLFLOW), ("model.py", "set_model(Churn())\n")]);
-        assert_eq!(PythonForm::new(folder.path()).unwrap(), Some(PythonForm::MlFlow));
+        assert_eq!(PythonModelFormat::new(folder.path()).unwrap(), Some(PythonModelFormat::MlFlow));
     }
 
     #[test]

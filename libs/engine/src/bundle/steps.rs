@@ -6,14 +6,14 @@ use std::path::{Component, Path};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::python_form::{PythonForm, library_of_any, saved_files};
+use super::python_form::{PythonModelFormat, library_of_any, saved_files};
 use super::text_files::has_text_config;
 use super::{BundleError, ChainPart, IgnoreRules, Library, ModelKind, OPTIONS_FILE};
 use crate::native::compiled_file::is_compiled_file;
 
 pub const STEPS_OPTION: &str = "steps";
 /// Steps without a file, which specify the matrix format that the next step was trained on.
-const FORM_STEPS: [&str; 2] = ["dense", "sparse"];
+const MATRIX_FORMAT_STEPS: [&str; 2] = ["dense", "sparse"];
 /// Begins the step that turns a score into a label.
 const THRESHOLD: &str = "threshold=";
 const STEPS_MAX: usize = 64;
@@ -61,8 +61,8 @@ pub fn step_kind(path: &Path) -> Result<Option<ModelKind>, BundleError> {
 }
 
 /// Whether the step needs no file.
-pub fn is_word_step(step: &str) -> bool {
-    FORM_STEPS.contains(&step) || step.starts_with(THRESHOLD)
+pub fn is_keyword_step(step: &str) -> bool {
+    MATRIX_FORMAT_STEPS.contains(&step) || step.starts_with(THRESHOLD)
 }
 
 /// Splits `FILE#KEY` or `FILE@COLUMNS` before the separator. The name of a file may have both characters too, so
@@ -101,7 +101,7 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, 
     let is_subfolder = |name: &str| {
         is_inside(name)
             && Path::new(name).file_name().is_some()
-            && !is_word_step(name)
+            && !is_keyword_step(name)
             && folder.join(name).is_dir()
             && !ignored.leaves_out(Path::new(name), true)
     };
@@ -115,7 +115,7 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, 
                 }
             }
         }
-        None if is_word_step(step) => {
+        None if is_keyword_step(step) => {
             let word = Step { file: String::new(), key: Some(step.to_owned()), columns: None, library: None };
             return Ok(ListedStep::Saved(step.to_owned(), word));
         }
@@ -139,9 +139,9 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, 
     Ok(ListedStep::Saved(step.to_owned(), Step { file, key: after('#'), columns: after('@'), library }))
 }
 
-fn names_of(found: &[PythonForm], is_wanted: impl Fn(Library) -> bool) -> Vec<String> {
-    let name = |form: &PythonForm| match form {
-        PythonForm::File(library, file) if is_wanted(*library) => {
+fn names_of(found: &[PythonModelFormat], is_wanted: impl Fn(Library) -> bool) -> Vec<String> {
+    let name = |form: &PythonModelFormat| match form {
+        PythonModelFormat::File(library, file) if is_wanted(*library) => {
             Some((*library != Library::Joblib, file.file_name()?.to_string_lossy().into_owned()))
         }
         _ => None,
@@ -153,7 +153,7 @@ fn names_of(found: &[PythonForm], is_wanted: impl Fn(Library) -> bool) -> Vec<St
 }
 
 /// The refusal of a folder that has several saved models and no `steps`.
-pub(super) fn order_is_needed(found: &[PythonForm]) -> BundleError {
+pub(super) fn missing_steps_error(found: &[PythonModelFormat]) -> BundleError {
     let count = found.len();
     let names = names_of(found, |_| true);
     let has_pickle = !names_of(found, |library| library == Library::Joblib).is_empty();
@@ -187,8 +187,8 @@ mod tests {
         }
         let options = steps.map_or_else(|| json!({}), |steps| json!({ "steps": steps }));
         std::fs::write(folder.join(OPTIONS_FILE), options.to_string()).unwrap();
-        match PythonForm::new(&folder) {
-            Ok(Some(PythonForm::Steps(steps))) => Ok(json!(steps)),
+        match PythonModelFormat::new(&folder) {
+            Ok(Some(PythonModelFormat::Steps(steps))) => Ok(json!(steps)),
             other => Err(other.unwrap_err().to_string()),
         }
     }

@@ -157,8 +157,8 @@ fn a_file_of_a_library_keeps_its_name_beside_samples() {
     let target = tempfile::tempdir().unwrap();
     unpack(bundle.path(), target.path()).unwrap();
     assert!(target.path().join("golden/one.json").is_file());
-    let expected = PythonForm::File(Library::XgBoost, target.path().join("fraud.ubj"));
-    assert_eq!(PythonForm::new(target.path()).unwrap(), Some(expected));
+    let expected = PythonModelFormat::File(Library::XgBoost, target.path().join("fraud.ubj"));
+    assert_eq!(PythonModelFormat::new(target.path()).unwrap(), Some(expected));
 }
 
 #[test]
@@ -509,8 +509,10 @@ fn a_folder_with_a_network_gets_advice_and_is_still_searched() {
 fn a_pickle_with_a_tensor_is_the_model_only_if_there_is_no_other() {
     let at_top = |other: (&str, &[u8])| {
         let folder = project_with(&[("net.pkl", PICKLE_WITH_TENSOR), other]);
-        match PythonForm::new(folder.path()).unwrap() {
-            Some(PythonForm::File(_, file)) => file.file_name().unwrap().to_string_lossy().into_owned(),
+        match PythonModelFormat::new(folder.path()).unwrap() {
+            Some(PythonModelFormat::File(_, file)) => {
+                file.file_name().unwrap().to_string_lossy().into_owned()
+            }
             _ => String::new(),
         }
     };

@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 use starling_tensors::python_json;
 
 use super::{
-    BundleError, IgnoreRules, MODEL, ModelFiles, SafeTensors, check_complete, inner_path, lies_with,
+    BundleError, IgnoreRules, MODEL, ModelFiles, SafeTensors, check_complete, find_inside_folder, inner_path,
 };
 use crate::text::EXPORT_ADVICE;
 use crate::text_file;
@@ -92,7 +92,7 @@ impl TextFiles {
             let refuse =
                 |reason: String| BundleError::NoModel(format!("the folder has the file '{name}', {reason}"));
             let inner = path.strip_prefix(&folder).unwrap_or(path);
-            let file = lies_with(&encoder.join(CONFIG), &folder, inner).map_err(refuse)?;
+            let file = find_inside_folder(&encoder.join(CONFIG), &folder, inner).map_err(refuse)?;
             check_complete(&file, 0).map_err(refuse)?;
         }
         if graph.is_none() && !paths.contains_key(WEIGHTS) && !paths.contains_key(SHARD_INDEX) {
@@ -137,7 +137,7 @@ pub(super) fn is_text_model(path: &Path) -> bool {
     let Some(config) = json_if_valid::<Config>(&encoder.join(CONFIG)) else { return false };
     let ignored = IgnoreRules::new(&folder).unwrap_or_default();
     let has = |names: &[&str]| names.iter().any(|name| ignored.keeps(&folder, &encoder.join(name)));
-    let found = Found {
+    let found = CompanionFiles {
         graph: graph.is_some(),
         tokenizer: has(&[TOKENIZER, VOCABULARY]),
         weights: has(&[WEIGHTS, SHARD_INDEX]) || has(&OTHER_WEIGHTS),
@@ -243,7 +243,7 @@ fn shard_names(index: &Path) -> Result<BTreeSet<String>, String> {
 
 /// Files next to `config.json` that decide how a folder is served.
 #[derive(Debug, Clone, Copy)]
-struct Found {
+struct CompanionFiles {
     graph: bool,
     tokenizer: bool,
     weights: bool,
@@ -259,7 +259,7 @@ struct Config {
 
 impl Config {
     /// A graph without a tokenizer takes tokens, as its callers expect.
-    fn reads_texts(&self, found: Found) -> bool {
+    fn reads_texts(&self, found: CompanionFiles) -> bool {
         let architecture = self.architectures.as_ref().and_then(|all| all.first());
         let is_one =
             |kinds: &[&str]| architecture.is_some_and(|name| kinds.iter().any(|kind| name.ends_with(kind)));
@@ -309,30 +309,30 @@ mod tests {
 
     #[test]
     fn the_configuration_and_what_lies_beside_it_tell_models_for_texts_from_others() {
-        let none = Found { graph: false, tokenizer: false, weights: false, modules: false };
-        let weights = Found { weights: true, ..none };
-        let graph = Found { graph: true, tokenizer: true, ..none };
+        let none = CompanionFiles { graph: false, tokenizer: false, weights: false, modules: false };
+        let weights = CompanionFiles { weights: true, ..none };
+        let graph = CompanionFiles { graph: true, tokenizer: true, ..none };
         let bert = r#"{"architectures": ["BertModel"], "vocab_size": 9}"#;
         let words = r#"{"architectures": ["MPNetForMaskedLM"], "vocab_size": 9}"#;
         let cases = [
             (bert, weights, true),
             (bert, graph, true),
             (words, weights, true),
-            (words, Found { modules: true, ..graph }, true),
+            (words, CompanionFiles { modules: true, ..graph }, true),
             (r#"{"architectures": ["BertForSequenceClassification"], "vocab_size": 9}"#, graph, true),
             (r#"{"architectures": null, "vocab_size": 9}"#, weights, true),
             (
                 r#"{"architectures": ["Qwen3ForCausalLM"], "vocab_size": 9}"#,
-                Found { modules: true, ..graph },
+                CompanionFiles { modules: true, ..graph },
                 true,
             ),
             // The callers of these graphs send tokens.
-            (bert, Found { graph: true, ..weights }, false),
+            (bert, CompanionFiles { graph: true, ..weights }, false),
             (words, graph, false),
             (r#"{"architectures": ["BertForTokenClassification"], "vocab_size": 9}"#, graph, false),
             (r#"{"architectures": ["GPT2LMHeadModel"], "vocab_size": 9}"#, graph, false),
             (r#"{"architectures": ["ViTModel"]}"#, graph, false),
-            (bert, Found { tokenizer: true, ..none }, false),
+            (bert, CompanionFiles { tokenizer: true, ..none }, false),
             ("{}", graph, false),
         ];
         for (config, found, expected) in cases {

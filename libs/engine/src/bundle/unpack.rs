@@ -35,11 +35,11 @@ pub fn unpack(bundle: &Path, folder: &Path) -> Result<(), BundleError> {
     check_extensions(bundle)?;
     let opened = File::open(bundle).map_err(|error| BundleError::io(bundle, error))?;
     let mut archive = tar::Archive::new(io::BufReader::new(opened));
-    for (index, member) in archive.entries().map_err(damaged)?.enumerate() {
+    for (index, member) in archive.entries().map_err(corrupt_bundle)?.enumerate() {
         if index >= MEMBERS_MAX {
             return Err(BundleError::TooMany { what: "files in the bundle", limit: MEMBERS_MAX });
         }
-        let mut member = member.map_err(damaged)?;
+        let mut member = member.map_err(corrupt_bundle)?;
         let name = String::from_utf8_lossy(&member.path_bytes()).into_owned();
         let refuse = |reason: String| BundleError::Member { name: name.clone(), reason };
         let kind = member.header().entry_type();
@@ -60,7 +60,7 @@ pub fn unpack(bundle: &Path, folder: &Path) -> Result<(), BundleError> {
             _ => BundleError::io(&destination, error),
         })?;
         let announced = member.size();
-        let written = io::copy(&mut member, &mut file).map_err(damaged)?;
+        let written = io::copy(&mut member, &mut file).map_err(corrupt_bundle)?;
         if written != announced {
             return Err(refuse(format!("{written} of its {announced} bytes are there")));
         }
@@ -73,8 +73,8 @@ pub fn unpack(bundle: &Path, folder: &Path) -> Result<(), BundleError> {
 pub fn is_unpacked_in(bundle: &Path, folder: &Path) -> Result<bool, BundleError> {
     let opened = File::open(bundle).map_err(|error| BundleError::io(bundle, error))?;
     let mut archive = tar::Archive::new(io::BufReader::new(opened));
-    for member in archive.entries().map_err(damaged)? {
-        let member = member.map_err(damaged)?;
+    for member in archive.entries().map_err(corrupt_bundle)? {
+        let member = member.map_err(corrupt_bundle)?;
         if member.header().entry_type() != EntryType::Regular {
             continue;
         }
@@ -111,8 +111,8 @@ fn has_same_bytes(one: impl Read, other: impl Read) -> io::Result<bool> {
 fn check_extensions(bundle: &Path) -> Result<(), BundleError> {
     let opened = File::open(bundle).map_err(|error| BundleError::io(bundle, error))?;
     let mut archive = tar::Archive::new(opened);
-    for member in archive.entries_with_seek().map_err(damaged)?.raw(true) {
-        let member = member.map_err(damaged)?;
+    for member in archive.entries_with_seek().map_err(corrupt_bundle)?.raw(true) {
+        let member = member.map_err(corrupt_bundle)?;
         let kind = member.header().entry_type();
         let extends = kind.is_gnu_longname()
             || kind.is_gnu_longlink()
@@ -126,7 +126,7 @@ fn check_extensions(bundle: &Path) -> Result<(), BundleError> {
     Ok(())
 }
 
-fn damaged(error: io::Error) -> BundleError {
+fn corrupt_bundle(error: io::Error) -> BundleError {
     BundleError::NoModel(format!("the bundle is corrupt: {error}"))
 }
 

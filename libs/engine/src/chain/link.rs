@@ -27,7 +27,10 @@ pub(super) enum LinkError {
 pub(super) struct Link(Vec<(usize, usize)>);
 
 /// The indexes of the outputs that the next part may read.
-pub(super) fn offered(outputs: &[TensorSpec], selected: Option<&str>) -> Result<Vec<usize>, LinkError> {
+pub(super) fn readable_outputs(
+    outputs: &[TensorSpec],
+    selected: Option<&str>,
+) -> Result<Vec<usize>, LinkError> {
     let Some(name) = selected else { return Ok((0..outputs.len()).collect()) };
     let index = outputs.iter().position(|output| output.name == name);
     Ok(vec![index.ok_or_else(|| LinkError::NoSuchOutput(name.to_owned()))?])
@@ -39,14 +42,15 @@ impl Link {
         selected: Option<&str>,
         inputs: &[TensorSpec],
     ) -> Result<Self, LinkError> {
-        let offered = offered(outputs, selected)?;
+        let readable_outputs = readable_outputs(outputs, selected)?;
         let required = Vec::from_iter(inputs.iter().enumerate().filter(|(_, input)| !input.optional));
         if required.is_empty() {
             return Err(LinkError::Refused("it has no required input".to_owned()));
         }
-        let is_single = offered.len() == 1 && required.len() == 1;
+        let is_single = readable_outputs.len() == 1 && required.len() == 1;
         let bind = |(index, input): (usize, &TensorSpec)| {
-            let source = offered.iter().find(|source| is_single || outputs[**source].name == input.name);
+            let source =
+                readable_outputs.iter().find(|source| is_single || outputs[**source].name == input.name);
             let source = *source.ok_or_else(|| LinkError::Unbound(input.name.clone()))?;
             check_declared(&outputs[source], input)?;
             Ok((index, source))

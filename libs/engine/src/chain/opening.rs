@@ -26,7 +26,7 @@ use crate::time_limit::with_time_limit;
 use crate::{EngineContext, LoadError};
 
 const CHAINS_SINCE: FeatureLevel = FeatureLevel::new(19);
-const MADE_UP_ROWS: usize = 2;
+const SYNTHETIC_ROWS: usize = 2;
 const TRIAL_TIME_MAX: Duration = Duration::from_mins(2);
 
 impl ChainSession {
@@ -63,7 +63,7 @@ impl ChainSession {
         let count = parts.len();
         for (index, part) in parts.into_iter().enumerate() {
             let is_last = index + 1 == count;
-            let runtime = with_registered_ends(runtime, index == 0, is_last);
+            let runtime = with_registered_io(runtime, index == 0, is_last);
             let runtime = if part.is_pickles() {
                 let sample = (index > 0).then(|| pickles::sample(&mut chain, &part, is_last)).transpose()?;
                 runtime.for_pickles(PicklesInChain { sample, is_last })
@@ -113,7 +113,7 @@ impl ChainSession {
     pub(super) fn try_rows(&mut self, rows: Option<CheckedRequest>) -> Result<RunOutput, RunError> {
         match rows {
             Some(rows) => self.fill(&[Arc::new(rows)]),
-            None => self.fill_with_samples(0..MADE_UP_ROWS),
+            None => self.fill_with_samples(0..SYNTHETIC_ROWS),
         }
         with_time_limit(TRIAL_TIME_MAX, |stop| self.run(stop))
             .unwrap_or_else(|| Err(RunError::Failed("no run can be started".into())))
@@ -151,7 +151,7 @@ fn check_new(
 }
 
 /// A stored version has registered only the inputs of its first part, and the outputs of its last.
-fn with_registered_ends(runtime: &EngineContext, is_first: bool, is_last: bool) -> EngineContext {
+fn with_registered_io(runtime: &EngineContext, is_first: bool, is_last: bool) -> EngineContext {
     let Some(mut signature) = runtime.registered().cloned() else { return runtime.clone() };
     if !is_first {
         signature.inputs.clear();

@@ -51,7 +51,8 @@ pub(super) fn sample(
         refused => LoadError::Code(refused.into_reason().map(with_advice)),
     })?;
     let to_matrix = || {
-        let [index] = link::offered(&earlier.declared.outputs, earlier.last().part.output.as_deref())?[..]
+        let [index] =
+            link::readable_outputs(&earlier.declared.outputs, earlier.last().part.output.as_deref())?[..]
         else {
             return Err(LinkError::NoMatrix);
         };

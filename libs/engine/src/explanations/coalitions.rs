@@ -7,7 +7,7 @@
 use super::shares::ShapleyWeights;
 
 /// With more inputs, permutations are sampled.
-const ALL_TRIED_MAX: usize = 10;
+const EXACT_INPUTS_MAX: usize = 10;
 /// Maximum number of pairs of permutations that are sampled. The error that remains hardly matters.
 const PAIRS_MAX: usize = 20;
 /// Minimum number of pairs for estimating the error.
@@ -33,7 +33,7 @@ pub(super) struct ShapValues {
 
 /// The permutations that are sampled if there are many inputs.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Draws {
+pub(super) struct PermutationSampling {
     pub pairs: usize,
     pub seed: u64,
 }
@@ -50,13 +50,13 @@ pub(super) fn pairs_for(inputs: usize, background_rows: usize) -> Option<usize> 
 pub(super) fn share_out<E>(
     factors: &[usize],
     count: usize,
-    draws: Draws,
+    draws: PermutationSampling,
     worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
-    if factors.len() <= ALL_TRIED_MAX {
+    if factors.len() <= EXACT_INPUTS_MAX {
         try_all(factors, count, worth)
     } else {
-        draw_orders(factors, count, draws, worth)
+        sample_permutations(factors, count, draws, worth)
     }
 }
 
@@ -85,10 +85,10 @@ fn try_all<E>(
     Ok(ShapValues { base: worths.first().copied().unwrap_or_default(), values, error: None })
 }
 
-fn draw_orders<E>(
+fn sample_permutations<E>(
     factors: &[usize],
     count: usize,
-    draws: Draws,
+    draws: PermutationSampling,
     mut worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
     let inputs = factors.len();
@@ -103,7 +103,7 @@ fn draw_orders<E>(
         random.shuffle(&mut order);
         let opposite: Vec<usize> = order.iter().rev().copied().collect();
         let orders = [order.as_slice(), opposite.as_slice()];
-        let coalitions: Vec<Coalition> = orders.into_iter().flat_map(growing).collect();
+        let coalitions: Vec<Coalition> = orders.into_iter().flat_map(prefix_coalitions).collect();
         let worths = worth(&coalitions)?;
         let mut pair_values = vec![0.0; count];
         for (order, worths) in orders.into_iter().zip(worths.chunks(inputs - 1)) {
@@ -126,7 +126,7 @@ fn draw_orders<E>(
 }
 
 /// The coalitions in which the inputs join in this order, without the empty and the full one.
-fn growing(order: &[usize]) -> Vec<Coalition> {
+fn prefix_coalitions(order: &[usize]) -> Vec<Coalition> {
     let mut coalition = vec![false; order.len()];
     let joined = order.iter().take(order.len() - 1).map(|input| {
         coalition[*input] = true;
@@ -180,7 +180,7 @@ mod tests {
             Ok(coalitions.iter().map(worth).collect())
         };
         let count = factors.iter().max().unwrap() + 1;
-        share_out(factors, count, Draws { pairs: 10, seed }, worths).unwrap()
+        share_out(factors, count, PermutationSampling { pairs: 10, seed }, worths).unwrap()
     }
 
     fn each_its_own(inputs: usize) -> Vec<usize> {

@@ -11,7 +11,11 @@ use crate::tensor::input_rules::InputRules;
 
 /// Fits a request with raw contents to a model that may take no missing values. Such a model gets empty strings
 /// for missing ones, and rows that lack an integer or a boolean are left out: another version has answered them.
-pub fn fit_gaps(mut rows: ModelInferRequest, signature: &Signature, rules: &InputRules) -> ModelInferRequest {
+pub fn adapt_missing_values(
+    mut rows: ModelInferRequest,
+    signature: &Signature,
+    rules: &InputRules,
+) -> ModelInferRequest {
     if rules.is_table {
         return rows;
     }
@@ -86,9 +90,9 @@ mod tests {
             request("FP64", [1.0, f64::NAN, 3.0].map(f64::to_le_bytes).concat(), &["a", "b", ""]);
         logged.inputs[1].parameters.extend([missing_parameter(&[2])]);
         let table = InputRules { is_table: true, ..InputRules::default() };
-        assert_eq!(fit_gaps(logged.clone(), &signature, &table), logged);
+        assert_eq!(adapt_missing_values(logged.clone(), &signature, &table), logged);
         assert_eq!(
-            fit_gaps(logged, &signature, &InputRules::default()),
+            adapt_missing_values(logged, &signature, &InputRules::default()),
             request("INT8", vec![1, 3], &["a", ""])
         );
     }

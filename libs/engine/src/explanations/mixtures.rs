@@ -10,7 +10,7 @@ use starling_tensors::elements::{Elements, float};
 
 use super::ExplainerError;
 use super::batch_size::GrowingBatch;
-use super::coalitions::{self, Coalition, Draws, Random, ShapValues};
+use super::coalitions::{self, Coalition, PermutationSampling, Random, ShapValues};
 use super::columns::Columns;
 use super::table::InputRows;
 use crate::InferError;
@@ -85,7 +85,7 @@ impl Mixtures<'_, '_> {
         alone: &OutputValues,
         element: usize,
         columns: &Columns,
-        draws: Draws,
+        draws: PermutationSampling,
     ) -> Result<ShapValues, InferError> {
         let explained_row = self.rows.rows - 1;
         // Each factor is one player, with all its columns. It is left out if the row equals the whole

@@ -27,9 +27,9 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use batch_size::GrowingBatch;
-use coalitions::Draws;
+use coalitions::PermutationSampling;
 use columns::Columns;
-pub use logged_rows::fit_gaps;
+pub use logged_rows::adapt_missing_values;
 use mixtures::Mixtures;
 pub use mixtures::ModelRunner;
 use parking_lot::Mutex;
@@ -327,7 +327,7 @@ impl Explainer {
         let (target, scale, shap_values) = match &self.trees {
             Some(trees) => {
                 let own = trees.numbers(&rows, |_| self.background.rows);
-                let values = trees.answer(&own);
+                let values = trees.predict_numbers(&own);
                 if values.len() > 1 && self.classes.get().is_none() {
                     let _ = self.classes.set(mixtures.predict_row()?.classes);
                 }
@@ -340,8 +340,12 @@ impl Explainer {
                     .map_err(|error| InferError::InvalidArgument(error.to_string()))?;
                 let alone = mixtures.predict_row()?;
                 let target = self.target(&alone.values, &alone.classes)?;
-                let shap_values =
-                    mixtures.share_out(&alone, target.element, &self.columns, Draws { pairs, seed })?;
+                let shap_values = mixtures.share_out(
+                    &alone,
+                    target.element,
+                    &self.columns,
+                    PermutationSampling { pairs, seed },
+                )?;
                 if let Some((mut known, found)) = known_size().zip(mixtures.batch_size) {
                     *known = found;
                 }

@@ -36,7 +36,8 @@ impl Background {
         rules: &InputRules,
         rows: ModelInferRequest,
     ) -> Result<Self, ExplainerError> {
-        let ModelInferRequest { inputs, raw_input_contents, .. } = super::fit_gaps(rows, signature, rules);
+        let ModelInferRequest { inputs, raw_input_contents, .. } =
+            super::adapt_missing_values(rows, signature, rules);
         let mut given = signature.clone();
         let mut table = Vec::new();
         // The key of a record has a value also where a row leaves it out.

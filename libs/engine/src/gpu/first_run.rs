@@ -24,7 +24,7 @@ impl ModelSession {
             return Ok(());
         }
         let Some(Err(error @ RunError::Failed(_))) = run_one_row(self, limit) else { return Ok(()) };
-        let on_cpu = Self::open(&runtime.like(self), path, &SessionOptions::INSPECTION);
+        let on_cpu = Self::open(&runtime.for_same_model(self), path, &SessionOptions::INSPECTION);
         if on_cpu.is_ok_and(|mut session| run_one_row(&mut session, limit) == Some(Ok(()))) {
             return Err(format!("the GPU cannot run a row that the CPU runs: {error}").into());
         }

@@ -51,7 +51,7 @@ impl GpuContext {
     /// Checks after a failed run whether the context is lost. The run's error may contain text from a request, so
     /// only the error of a separate probe model is trusted. Blocking.
     pub(crate) fn check_after(&self, error: &RunError) {
-        if !matches!(error, RunError::Failed(_)) || error.lacks_memory() || loss().is_some() {
+        if !matches!(error, RunError::Failed(_)) || error.is_out_of_memory() || loss().is_some() {
             return;
         }
         let Some(_only_probe) = PROBING.try_lock() else { return };

@@ -111,7 +111,7 @@ impl GpuOptions {
     }
 
     /// Returns the devices that the version may use, or the reason against the first if there are none.
-    pub fn among(&self, mut devices: Vec<Device>) -> Result<Vec<Device>, LoadError> {
+    pub fn allowed_devices(&self, mut devices: Vec<Device>) -> Result<Vec<Device>, LoadError> {
         let first_device_check = devices.first().map_or(Ok(()), |first| self.allows(*first));
         devices.retain(|device| self.allows(*device).is_ok());
         if devices.is_empty() { first_device_check.map(|()| devices) } else { Ok(devices) }

@@ -16,7 +16,7 @@ use starling_trees::{Link, Scorer, TreeError, unsupported};
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
 use super::{CategoryCodes, TREE_ENGINE_SINCE};
-use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonForm};
+use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonModelFormat};
 use crate::onnx::output_kind::OutputKind;
 use crate::tensor::input_rules::InputRules;
 
@@ -25,7 +25,8 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Feature level from which every node honours the number `missing` of an XGBoost file.
 const MISSING_SINCE: FeatureLevel = FeatureLevel::new(17);
 const UNPAIRED: &str = "it does not specify which features its pandas categories belong to";
-const STATE_THEM: &str = "state the categories in the order of their codes, with --categories NAME=A,B,C";
+const CATEGORIES_ADVICE: &str =
+    "state the categories in the order of their codes, with --categories NAME=A,B,C";
 /// Maximum number of features that a warning names.
 const LISTED_MAX: usize = 20;
 
@@ -41,9 +42,9 @@ pub(crate) fn read_booster(path: &Path) -> Option<Booster> {
 
 impl BoosterFile {
     pub(super) fn at(path: &Path) -> Option<Self> {
-        match PythonForm::new(path).ok()?? {
-            PythonForm::File(Library::XgBoost, file) => Some(Self { file, is_xgboost: true }),
-            PythonForm::File(Library::LightGbm, file) => Some(Self { file, is_xgboost: false }),
+        match PythonModelFormat::new(path).ok()?? {
+            PythonModelFormat::File(Library::XgBoost, file) => Some(Self { file, is_xgboost: true }),
+            PythonModelFormat::File(Library::LightGbm, file) => Some(Self { file, is_xgboost: false }),
             _ => None,
         }
     }
@@ -73,15 +74,15 @@ impl BoosterFile {
     }
 
     /// Refuses a new version whose predictions may be wrong. A stored version keeps loading, and gets warnings.
-    fn settle_doubts(
+    fn check_ambiguities(
         &self,
         booster: &mut Booster,
         registered: Option<&Signature>,
     ) -> Result<Vec<String>, TreeError> {
         let mut doubts: Vec<TreeError> = Vec::new();
-        doubts.extend(booster.objection.take().map(|objection| self.explained(objection)));
+        doubts.extend(booster.mismatch_reason.take().map(|mismatch_reason| self.explained(mismatch_reason)));
         if !booster.unpaired_categories.is_empty() {
-            let unpaired = unsupported(format!("{UNPAIRED}; {STATE_THEM}"));
+            let unpaired = unsupported(format!("{UNPAIRED}; {CATEGORIES_ADVICE}"));
             if booster.categories.is_empty() {
                 return Err(unpaired);
             }
@@ -111,7 +112,7 @@ impl BoosterFile {
             let listed: Vec<String> = listed.take(LISTED_MAX).map(|name| format!("'{name}'")).collect();
             warnings.push(format!(
                 "the file does not store the categories of {}, so requests must send their codes (0, 1, 2 and so \
-                 on); to send the values, {STATE_THEM}",
+                 on); to send the values, {CATEGORIES_ADVICE}",
                 listed.join(", ")
             ));
         }
@@ -148,7 +149,7 @@ impl BoosterFile {
         registered: Option<&Signature>,
     ) -> Result<TreeModel, TreeError> {
         let mut booster = self.read(path)?;
-        let warnings = self.settle_doubts(&mut booster, registered)?;
+        let warnings = self.check_ambiguities(&mut booster, registered)?;
         self.check_is_alone(path)?;
         let inputs = inputs(&booster)?;
         let mut outputs = outputs(&booster, if self.is_xgboost { DataType::Fp32 } else { DataType::Fp64 })?;

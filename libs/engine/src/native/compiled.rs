@@ -13,14 +13,14 @@ use starling_reason::Reason;
 use starling_trees::plan::{FaultStatus, Plan, PlanFile};
 
 use super::compiled_file::{self, Check};
-use super::model::raised;
+use super::model::python_exception;
 use super::near_scores::NearScores;
 use super::plan_cache::PlanCache;
 use super::test_rows::{self, TestRows};
 use super::{TOLERANCE, TreeSession, agree, check_is_wanted, is_required, plan_scoring, typical_row};
 use crate::EngineContext;
-use crate::bundle::PythonForm;
-use crate::python::{Export, ExportOrder, OpenError, PythonSession, Starting, Tracing};
+use crate::bundle::PythonModelFormat;
+use crate::python::{Export, ExportInstructions, OpenError, PythonSession, StartingProcess, Tracing};
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::session::RunOutput;
@@ -34,23 +34,27 @@ const OWN_CODE_CHECK_TIME_MAX: Duration = Duration::from_secs(100);
 /// After its essential rows, the check of custom code continues with further ones for this long.
 const FURTHER_ROWS_TIME: Duration = Duration::from_secs(10);
 /// At most one in this many test rows may differ because of rounding; see [`NearScores`].
-const ROWS_PER_EXCUSE: usize = 100;
+const ROWS_PER_ROUNDING_MISMATCH: usize = 100;
 /// Maximum number of optional inputs whose absence is tried.
 const ABSENT_INPUTS_MAX: usize = 32;
 
 /// The engine that a Python model gets.
-pub(crate) enum Opened {
+pub(crate) enum OpenedEngine {
     Native(TreeSession),
     /// Holds the reason why the model was not compiled; `None` for a model that is code.
     Python(Box<PythonSession>, Option<String>),
 }
 
 /// Blocking, for some seconds and more.
-pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOptions) -> Result<Opened, Reason> {
+pub(crate) fn open(
+    runtime: &EngineContext,
+    path: &Path,
+    options: &SessionOptions,
+) -> Result<OpenedEngine, Reason> {
     let in_python = |reason: Option<String>| {
-        Ok(Opened::Python(Box::new(PythonSession::open(runtime, path, options)?), reason))
+        Ok(OpenedEngine::Python(Box::new(PythonSession::open(runtime, path, options)?), reason))
     };
-    let is_code = matches!(PythonForm::new(path), Ok(Some(PythonForm::Code)));
+    let is_code = matches!(PythonModelFormat::new(path), Ok(Some(PythonModelFormat::Code)));
     if let Err(reason) = check_is_wanted(path, runtime.has_tree_engine) {
         return in_python((!is_code).then(|| reason.to_string()));
     }
@@ -60,8 +64,8 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
     if is_code && tracing.is_none() {
         return in_python(None);
     }
-    let order = ExportOrder { exports_plan: traces || !is_code, tracing };
-    let starting = Starting::begin(runtime, path, options, order).map_err(OpenError::into_reason)?;
+    let order = ExportInstructions { exports_plan: traces || !is_code, tracing };
+    let starting = StartingProcess::begin(runtime, path, options, order).map_err(OpenError::into_reason)?;
     let fingerprint = starting.fingerprint.clone();
     let registered = runtime.registered().map(Signature::native);
     let folder = runtime.python().and_then(|settings| settings.plans.as_deref());
@@ -76,7 +80,7 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
     // Custom code may read files and variables when it is imported, so its entry only saves the check of an equal
     // plan.
     if let Some(session) = cached.as_ref().filter(|session| !session.has_own_code()) {
-        return Ok(Opened::Native(session.clone()));
+        return Ok(OpenedEngine::Native(session.clone()));
     }
     let (python, exported) = match starting.load() {
         Err(OpenError::Died(_)) => {
@@ -85,12 +89,12 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
         loaded => loaded.map_err(OpenError::into_reason)?,
     };
     let mut python = Box::new(python);
-    let Some(exported) = exported else { return Ok(Opened::Python(python, None)) };
+    let Some(exported) = exported else { return Ok(OpenedEngine::Python(python, None)) };
     if let Some(session) = cached
         && exported.as_ref().is_ok_and(|export| session.plan_file() == Some(&export.plan[..]))
         && session.declared() == &python.description.declared
     {
-        return Ok(Opened::Native(session));
+        return Ok(OpenedEngine::Native(session));
     }
     let time_max = if traces { OWN_CODE_CHECK_TIME_MAX } else { CHECK_TIME_MAX };
     let compiled = exported.and_then(|export| {
@@ -102,9 +106,9 @@ pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOption
             if let Some((cache, file)) = cache.zip(session.compiled_file()) {
                 cache.write(file);
             }
-            Ok(Opened::Native(session.with_threads(options.threads)))
+            Ok(OpenedEngine::Native(session.with_threads(options.threads)))
         }
-        Err(reason) if python.loss().is_none() => Ok(Opened::Python(python, Some(reason))),
+        Err(reason) if python.loss().is_none() => Ok(OpenedEngine::Python(python, Some(reason))),
         Err(_) => {
             in_python(Some(format!("its process ended on the test rows, or took more than {time_max:?}")))
         }
@@ -187,7 +191,7 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         has_time
     });
     let mut near_scores = None;
-    let mut excused_rows = 0;
+    let mut rounding_mismatches = 0;
     let mut compared_rows = 0;
     for (index, request) in accepted.into_iter().chain(refused).chain(further).enumerate() {
         let request = Arc::new(CheckedRequest { wanted: wanted.clone(), ..request });
@@ -207,14 +211,14 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
                 && let Ok(expected) = expected
             {
                 let near = near_scores.get_or_insert_with(|| NearScores::new(&session, &file));
-                near.as_mut().and_then(|near| near.excused_rows(&request, &expected, stop))
+                near.as_mut().and_then(|near| near.rounding_mismatches(&request, &expected, stop))
             } else {
                 None
             };
-            excused_rows += excused.ok_or_else(|| format!("{} {difference}", read.library))?;
+            rounding_mismatches += excused.ok_or_else(|| format!("{} {difference}", read.library))?;
         }
     }
-    if excused_rows * ROWS_PER_EXCUSE > compared_rows {
+    if rounding_mismatches * ROWS_PER_ROUNDING_MISMATCH > compared_rows {
         return Err("the last digits of a score decide its result for too many test rows".to_owned());
     }
     if skipped_rows == 0 {
@@ -226,13 +230,13 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
 /// Whether the plan has refused a row that it cannot compute as Python does.
 fn is_limit(plan: &Plan, error: &RunError) -> bool {
     let mut faults = plan.own_code.iter().flat_map(|code| &code.faults);
-    faults.any(|fault| fault.status == FaultStatus::Limit && raised(fault) == *error)
+    faults.any(|fault| fault.status == FaultStatus::Limit && python_exception(fault) == *error)
 }
 
-type Answer = Result<RunOutput, RunError>;
+type RunResult = Result<RunOutput, RunError>;
 
 /// Describes how the library's result differs from the plan's.
-fn difference(session: &TreeSession, found: &Answer, expected: &Answer) -> Option<String> {
+fn difference(session: &TreeSession, found: &RunResult, expected: &RunResult) -> Option<String> {
     match (found, expected) {
         (Ok(found), Ok(expected)) => {
             let names = session.declared().outputs.iter().map(|spec| &spec.name);

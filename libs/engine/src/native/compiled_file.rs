@@ -188,7 +188,7 @@ pub(super) mod tests {
         )
     }
 
-    pub(crate) fn sound_file() -> Bytes {
+    pub(crate) fn valid_file() -> Bytes {
         file_with(&description(), 1)
     }
 
@@ -201,7 +201,7 @@ pub(super) mod tests {
     #[test]
     fn a_file_answers_as_its_plan_and_any_changed_or_missing_byte_is_noticed() {
         crate::testing::runtime();
-        let file = sound_file();
+        let file = valid_file();
         assert_eq!(answer(read(file.clone()).unwrap()).unwrap(), 7_f64.to_le_bytes().repeat(2));
         for at in 0..file.len() {
             let mut changed = file.to_vec();

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use starling_trees::plan::{Plan, RefusalSite, Sides, Value};
+use starling_trees::plan::{BranchCoverage, Plan, RefusalSite, Value};
 
 use super::test_rows::{Choices, Row};
 
@@ -17,17 +17,17 @@ const CELLS_MAX: usize = 1 << 25;
 /// Maximum number of rows of a search. There is one for each half of the test rows.
 const SEARCH_ROWS_MAX: usize = 32_768;
 /// A search may end after this many rows without a new outcome of a comparison.
-const FRUITLESS_ROWS: usize = 4_096;
-const OWN_CODE_FRUITLESS_ROWS: usize = 512;
+const NO_PROGRESS_ROWS: usize = 4_096;
+const OWN_CODE_NO_PROGRESS_ROWS: usize = 512;
 const SELECTED_ROWS_MAX: usize = 2_048;
 const REFUSALS_MAX: usize = 256;
 /// Number of different rows in which a value is tried before it counts as refused.
 const ATTEMPTS: usize = 4;
 /// One in so many rows is made from a row of the sample.
 const SAMPLE_EVERY: usize = 4;
-const ALONE_ROWS_MAX: usize = 128;
+const SINGLE_ROWS_MAX: usize = 128;
 /// So many of the rows that run alone are taken from each table.
-const ALONE_DRAWN_ROWS: usize = 8;
+const SINGLE_ROWS_PER_TABLE: usize = 8;
 
 pub(super) struct Coverage<'a> {
     plan: &'a Plan,
@@ -41,7 +41,7 @@ pub(super) struct Coverage<'a> {
     pub refused: Vec<Row<'a>>,
     /// The columns of the conditions of which no search has found both sides.
     pub one_sided: Vec<usize>,
-    /// Candidates for [`Self::alone`].
+    /// Candidates for [`Self::single_request_rows`].
     notable: Vec<Row<'a>>,
 }
 
@@ -55,7 +55,7 @@ impl<'a> Coverage<'a> {
             cells: 0,
             sites: HashSet::new(),
             refused: Vec::new(),
-            one_sided: Sides::new(plan).one_sided(),
+            one_sided: BranchCoverage::new(plan).one_sided(),
             notable: Vec::new(),
         };
         let accepted = sample.iter().zip(coverage.accepts(sample)).filter(|(_, is_accepted)| *is_accepted);
@@ -125,7 +125,7 @@ impl<'a> Coverage<'a> {
                 if is_accepted { table.push(row) } else { numbers.push(number) }
             }
         }
-        self.notable.extend(table.iter().rev().take(ALONE_DRAWN_ROWS).cloned());
+        self.notable.extend(table.iter().rev().take(SINGLE_ROWS_PER_TABLE).cloned());
         table
     }
 
@@ -139,7 +139,7 @@ impl<'a> Coverage<'a> {
         for (column, choices) in columns.iter().enumerate() {
             limits.extend(choices.limits.iter().map(|limit| (column, *limit)));
         }
-        let mut sides = Sides::new(self.plan);
+        let mut sides = BranchCoverage::new(self.plan);
         let cells_max = self.cells + CELLS_MAX;
         let mut tried_limits = 0;
         let mut last_progress = 0;
@@ -165,13 +165,13 @@ impl<'a> Coverage<'a> {
             let is_complete = match &self.plan.own_code {
                 // Custom code has many guards with a branch that no accepted row can take.
                 Some(code) => {
-                    first - last_progress == OWN_CODE_FRUITLESS_ROWS
+                    first - last_progress == OWN_CODE_NO_PROGRESS_ROWS
                         && sides
                             .one_sided()
                             .iter()
                             .all(|column| code.branches.iter().all(|(it, _)| it != column))
                 }
-                None => first - last_progress == FRUITLESS_ROWS && sides.one_sided().is_empty(),
+                None => first - last_progress == NO_PROGRESS_ROWS && sides.one_sided().is_empty(),
             };
             if is_complete || sides.selected.len() >= SELECTED_ROWS_MAX || self.cells > cells_max {
                 break;
@@ -179,12 +179,12 @@ impl<'a> Coverage<'a> {
         }
         let one_sided = sides.one_sided();
         self.one_sided.retain(|column| one_sided.binary_search(column).is_ok());
-        self.notable.extend(sides.selected.choose_multiple(&mut self.random, ALONE_DRAWN_ROWS).cloned());
+        self.notable.extend(sides.selected.choose_multiple(&mut self.random, SINGLE_ROWS_PER_TABLE).cloned());
         sides.selected
     }
 
     /// Rows for requests of their own, because pandas infers the types of columns from the rows that it has.
-    pub(super) fn alone(&self, columns: &[Choices<'a>]) -> Vec<Row<'a>> {
+    pub(super) fn single_request_rows(&self, columns: &[Choices<'a>]) -> Vec<Row<'a>> {
         let with_gap =
             |(column, choices): (usize, &Choices<'a>)| Some(with_cell(&self.sample[0], column, choices.gap?));
         columns
@@ -192,7 +192,7 @@ impl<'a> Coverage<'a> {
             .enumerate()
             .filter_map(with_gap)
             .chain(self.notable.iter().cloned())
-            .take(ALONE_ROWS_MAX)
+            .take(SINGLE_ROWS_MAX)
             .collect()
     }
 

@@ -138,7 +138,7 @@ pub(super) fn open_booster(
 
 /// Refuses a push of a booster file that Python has inspected, if nodes would then run it natively. They would treat
 /// a problem as that of a version from an earlier release, and only warn. Blocking.
-pub(super) fn check_load_is_sound(path: &Path, signature: &Signature) -> Result<(), String> {
+pub(super) fn check_native_load(path: &Path, signature: &Signature) -> Result<(), String> {
     match open_booster(path, None, true) {
         Some(Err(doubt)) if matches!(open_booster(path, Some(signature), true), Some(Ok(_))) => Err(format!(
             "the native engine may predict wrongly, because {doubt}; or push it with --engine python"

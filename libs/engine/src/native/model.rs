@@ -210,7 +210,7 @@ impl TreeScoring {
             })
         };
         let Some(missing) = self.missing else { return score(columns) };
-        let copies: Vec<_> = columns.iter().map(|column| column.with_gaps(missing, rows)).collect();
+        let copies: Vec<_> = columns.iter().map(|column| column.with_missing_as_nan(missing, rows)).collect();
         score(&copies.iter().map(|values| FeatureBytes::Single { values, stride: 1 }).collect::<Vec<_>>())
     }
 
@@ -298,7 +298,7 @@ pub(super) fn refusal(input: &str, kind: RefusalKind) -> RunError {
 }
 
 /// The error that Python reports for an exception of the model's own code.
-pub(super) fn raised(fault: &Fault) -> RunError {
+pub(super) fn python_exception(fault: &Fault) -> RunError {
     let reason = Reason::quoting(bounded(fault.description.clone()), bounded(fault.message.clone()));
     match fault.status {
         FaultStatus::Invalid | FaultStatus::Limit => RunError::Invalid(reason),

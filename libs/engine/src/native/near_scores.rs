@@ -29,7 +29,7 @@ impl NearScores {
     }
 
     /// Counts the rows that differ from Python's. `None` if shifting the scores does not explain some difference.
-    pub(super) fn excused_rows(
+    pub(super) fn rounding_mismatches(
         &mut self,
         request: &Arc<CheckedRequest>,
         expected: &RunOutput,

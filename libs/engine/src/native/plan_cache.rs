@@ -98,12 +98,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::native::compiled_file::tests::sound_file;
+    use crate::native::compiled_file::tests::valid_file;
 
     #[test]
     fn a_stored_version_takes_the_entry_of_its_push_and_not_the_other_way_round() {
         let folder = tempfile::tempdir().unwrap();
-        let own = compiled_file::read(sound_file()).unwrap().declared;
+        let own = compiled_file::read(valid_file()).unwrap().declared;
         let other = Signature { outputs: own.inputs.clone(), ..own.clone() };
         // With the option `outputs`, the engine gets a signature that has only inputs.
         let mapped = Signature { outputs: Vec::new(), ..own.clone() };
@@ -113,8 +113,8 @@ mod tests {
             registered,
             lowest_level: FeatureLevel::new(17),
         };
-        cache(b"a", None).write(&sound_file());
-        cache(b"b", Some(&own)).write(&sound_file());
+        cache(b"a", None).write(&valid_file());
+        cache(b"b", Some(&own)).write(&valid_file());
         assert!(cache(b"a", Some(&own)).read().is_some() && cache(b"b", Some(&own)).read().is_some());
         assert!(cache(b"a", Some(&mapped)).read().is_some());
         assert!(cache(b"a", Some(&other)).read().is_none() && cache(b"b", None).read().is_none());

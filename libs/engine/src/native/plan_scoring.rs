@@ -10,7 +10,7 @@ use starling_tensors::missing::MISSING_TEXT;
 use starling_tensors::{bytes_elements, element_count, elements};
 use starling_trees::plan::{Column, Output, Plan, Refusal, RefusalKind};
 
-use super::model::{Input, RunThreads, encode, float_column, raised, refusal, width};
+use super::model::{Input, RunThreads, encode, float_column, python_exception, refusal, width};
 use crate::run_error::RunError;
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
@@ -124,7 +124,7 @@ impl PlanScoring {
             if let RefusalKind::Raised(index) = kind
                 && let Some(code) = &self.plan.own_code
             {
-                return raised(&code.faults[usize::from(index)]);
+                return python_exception(&code.faults[usize::from(index)]);
             }
             let mut names =
                 signature.inputs.iter().flat_map(|spec| std::iter::repeat_n(&*spec.name, width(spec)));

@@ -99,7 +99,9 @@ pub(super) fn draw(
                 .covering
                 .extend(coverage.search(&columns).chunks(REQUEST_ROWS).map(|rows| request(inputs, rows)));
             if half == 1 {
-                drawn.covering.extend(coverage.alone(&columns).chunks(1).map(|row| request(inputs, row)));
+                drawn
+                    .covering
+                    .extend(coverage.single_request_rows(&columns).chunks(1).map(|row| request(inputs, row)));
                 drawn.refused.extend(coverage.refused.chunks(1).map(|row| request(inputs, row)));
             }
             table

@@ -76,7 +76,9 @@ fn categories<'a>(graph: &'a GraphProto, signature: &'a Signature) -> HashMap<Co
         if let (Some(columns), Some(known), "OneHotEncoder") = (encoded, known, node.op_type.as_str()) {
             categories.extend(columns.iter().map(|column| (*column, known)));
         }
-        if let (Some(output), Some(columns)) = (node.output.first(), passed_on(node, &values, &constants)) {
+        if let (Some(output), Some(columns)) =
+            (node.output.first(), forwarded_columns(node, &values, &constants))
+        {
             values.insert(output, columns);
         }
     }
@@ -84,7 +86,7 @@ fn categories<'a>(graph: &'a GraphProto, signature: &'a Signature) -> HashMap<Co
 }
 
 /// The columns in the output of an operator that only selects, joins or converts columns.
-fn passed_on(
+fn forwarded_columns(
     node: &NodeProto,
     values: &HashMap<&str, Vec<Column>>,
     constants: &HashMap<&str, &TensorProto>,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs};
 
 const LIBRARY: &str = "libonnxruntime.so";
-const PYTHON_ANSWER_MAX: Duration = Duration::from_secs(5);
+const PYTHON_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Prints the folder of the installed package, or an empty line.
 const PYTHON_QUERY: &str = "import importlib.util as u, os; s = u.find_spec('onnxruntime'); print(os.path.dirname(s.origin) if s and s.origin else '')";
 
@@ -121,7 +121,7 @@ fn query_python() -> Option<PathBuf> {
         .stderr(Stdio::null())
         .spawn()
         .ok()?;
-    let give_up_at = Instant::now() + PYTHON_ANSWER_MAX;
+    let give_up_at = Instant::now() + PYTHON_QUERY_TIMEOUT;
     while python.try_wait().ok()?.is_none() {
         if Instant::now() > give_up_at {
             let _ = python.kill();

@@ -64,7 +64,7 @@ impl OnnxSession {
         .map_err(|error| without_path(&error.to_string(), path))?;
         let session = options.open(runtime, &files.model);
         let session = session.map_err(|reason| without_path(&reason, path))?;
-        Self::around(session, options.may_be_shared(runtime))
+        Self::from_open_session(session, options.may_be_shared(runtime))
     }
 
     /// Like [`Self::open`], and has TensorRT build the engine or read it from disk.
@@ -86,7 +86,7 @@ impl OnnxSession {
     }
 
     /// Takes a session that is open already.
-    pub(crate) fn around(session: Session, may_be_shared: bool) -> Result<Self, String> {
+    pub(crate) fn from_open_session(session: Session, may_be_shared: bool) -> Result<Self, String> {
         let outputs = output_kinds(session.outputs())?;
         let declared = signature::declared(&session, &outputs)?;
         Ok(Self {

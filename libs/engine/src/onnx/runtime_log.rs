@@ -75,7 +75,7 @@ impl RuntimeLog {
 
     fn record(&self, location: &str, text: &str) -> LogDecision {
         let mut warned = self.warned.lock();
-        if warned.len() >= WARNINGS_MAX || !warned.insert(gist(location, text)) {
+        if warned.len() >= WARNINGS_MAX || !warned.insert(warning_fingerprint(location, text)) {
             return LogDecision::Old;
         }
         if warned.len() == WARNINGS_MAX { LogDecision::Last } else { LogDecision::New }
@@ -83,7 +83,7 @@ impl RuntimeLog {
 }
 
 /// Hashes a warning without its digits, because warnings name the shapes of the request.
-fn gist(location: &str, text: &str) -> u64 {
+fn warning_fingerprint(location: &str, text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     location.hash(&mut hasher);
     text.bytes().filter(|byte| !byte.is_ascii_digit()).for_each(|byte| byte.hash(&mut hasher));

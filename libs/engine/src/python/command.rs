@@ -8,12 +8,12 @@ use std::process::Command;
 use super::run_folder::{RUNNER, RunFolder};
 use super::settings::PythonSettings;
 use super::variables::Variables;
-use crate::bundle::{Library, PythonForm};
+use crate::bundle::{Library, PythonModelFormat};
 use crate::session_options::SessionOptions;
 
 /// Instructions for exporting the loaded model to the native engine.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct ExportOrder {
+pub(crate) struct ExportInstructions {
     pub exports_plan: bool,
     /// Whether to trace the user's own code in order to compile it; `None` for no tracing.
     pub tracing: Option<Tracing>,
@@ -30,20 +30,20 @@ pub(crate) enum Tracing {
 /// The process works in `folder`, and gets its instructions in JSON as its argument.
 pub(super) fn command(
     settings: &PythonSettings,
-    form: &PythonForm,
+    form: &PythonModelFormat,
     folder: &RunFolder,
     options: &SessionOptions,
-    order: ExportOrder,
+    order: ExportInstructions,
 ) -> Command {
     let node_variables: BTreeMap<_, _> =
         env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect();
     let Variables { all, of_installers } =
         Variables::choose(node_variables, settings, options.threads, options.device);
     let (kind, file) = match form {
-        PythonForm::Code => ("code", None),
-        PythonForm::MlFlow => ("mlflow", None),
-        PythonForm::File(library, file) => (library.name(), Some(file)),
-        PythonForm::Steps(_) => (Library::Joblib.name(), None),
+        PythonModelFormat::Code => ("code", None),
+        PythonModelFormat::MlFlow => ("mlflow", None),
+        PythonModelFormat::File(library, file) => (library.name(), Some(file)),
+        PythonModelFormat::Steps(_) => (Library::Joblib.name(), None),
     };
     let text =
         |path: &PathBuf| absolute(path).unwrap_or_else(|_| path.clone()).to_string_lossy().into_owned();
@@ -52,7 +52,7 @@ pub(super) fn command(
         "compile": order.exports_plan,
         "tracing": order.tracing,
         "file": file.map(text),
-        "steps": if let PythonForm::Steps(steps) = form { &steps[..] } else { &[] },
+        "steps": if let PythonModelFormat::Steps(steps) = form { &steps[..] } else { &[] },
         "environments": settings.environments.as_ref().map(text),
         "kept_free_bytes": settings.kept_free_bytes,
         "byte_code": settings.byte_code.as_ref().map(text),

@@ -17,12 +17,12 @@ mod starting;
 mod variables;
 mod wire;
 
-pub(super) use command::{ExportOrder, Tracing};
+pub(super) use command::{ExportInstructions, Tracing};
 pub(super) use description::Description;
 pub use description::EQUALS_TRAINING;
 pub(super) use model_process::ModelProcess;
 pub(super) use python_session::PythonSession;
-pub(super) use starting::{Export, OpenError, PLAN_BYTES_MAX, Starting};
+pub(super) use starting::{Export, OpenError, PLAN_BYTES_MAX, StartingProcess};
 
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@ use tracing::dispatcher;
 use tracing::subscriber::NoSubscriber;
 
 use crate::VersionKey;
-use crate::log_pace::Pace;
+use crate::log_pace::LogRateLimiter;
 
 /// Longer lines are truncated.
 const LINE_BYTES_MAX: u64 = 8 << 10;
@@ -43,14 +43,14 @@ impl ModelLog {
         thread::Builder::new().name("python log".to_owned()).spawn(move || {
             let _open = open;
             let mut output = BufReader::new(output);
-            let mut pace = Pace::new(Instant::now(), LINES_PER_SECOND_MAX);
+            let mut rate_limiter = LogRateLimiter::new(Instant::now(), LINES_PER_SECOND_MAX);
             while let Ok(Some(line)) = next_line(&mut output) {
                 let line = line.trim_end().replace(&folder, "");
                 if line.is_empty() {
                     continue;
                 }
-                if pace.admits(Instant::now()) {
-                    if let Some(left_out) = pace.left_out() {
+                if rate_limiter.admits(Instant::now()) {
+                    if let Some(left_out) = rate_limiter.left_out() {
                         log_line(about.as_ref(), &format!("{left_out} lines of one second were left out"));
                     }
                     log_line(about.as_ref(), &line);
@@ -87,23 +87,23 @@ fn summary(lines: &VecDeque<String>) -> String {
 /// Logs each exception of `predict` as one record.
 pub struct ExceptionLog {
     about: Option<VersionKey>,
-    pace: Pace,
+    rate_limiter: LogRateLimiter,
 }
 
 impl ExceptionLog {
     pub fn new(about: Option<VersionKey>) -> Self {
-        Self { about, pace: Pace::new(Instant::now(), EXCEPTIONS_PER_SECOND_MAX) }
+        Self { about, rate_limiter: LogRateLimiter::new(Instant::now(), EXCEPTIONS_PER_SECOND_MAX) }
     }
 
     /// Whether a node runs the model. It logs the exceptions of requests itself, because it knows their ids.
-    pub(super) fn is_of_node(&self) -> bool {
+    pub(super) fn runs_on_node(&self) -> bool {
         self.about.is_some()
     }
 
     /// Without a log, an exception that only refuses a row is left out, because the command reports that row.
     /// `request_id` is the protocol's field `id`, and `header_id` the id in the header `x-request-id`. Both may be empty.
     pub fn add(&mut self, traceback: &str, request_id: &str, header_id: &str, refuses_row: bool) {
-        if has_no_log() && refuses_row || !self.pace.admits(Instant::now()) {
+        if has_no_log() && refuses_row || !self.rate_limiter.admits(Instant::now()) {
             return;
         }
         if has_no_log() {
@@ -116,7 +116,7 @@ impl ExceptionLog {
         let x_request_id = Some(header_id).filter(|id| !id.is_empty());
         // Indented lines cannot pass for records of their own.
         let traceback = traceback.trim_end().replace('\r', "").replace('\n', "\n  ");
-        let left_out = self.pace.left_out();
+        let left_out = self.rate_limiter.left_out();
         tracing::warn!(
             model,
             version,

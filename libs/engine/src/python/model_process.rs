@@ -23,12 +23,12 @@ use crate::VersionKey;
 use crate::process_groups::{Membership, ProcessGroups, group_bytes};
 
 /// Longest time that a killed process takes to end, unless the system itself hangs.
-const ENDING_TIME_MAX: Duration = Duration::from_secs(5);
+const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The process and its children are killed when this is dropped, and also when the node ends or crashes.
 pub(crate) struct ModelProcess {
     group: Pid,
-    fate: Arc<ProcessExit>,
+    process_exit: Arc<ProcessExit>,
     /// The kernel kills the group when no process holds this end of the pipe any more.
     _lifeline: PipeWriter,
     _membership: Membership,
@@ -64,16 +64,21 @@ impl ModelProcess {
         let (socket, its_socket) = UnixStream::pair()?;
         let (its_lifeline, lifeline) = io::pipe()?;
         let (output, its_output) = io::pipe()?;
-        let log = ModelLog::follow(output, folder.before_names(), about)?;
+        let log = ModelLog::follow(output, folder.model_path_prefix(), about)?;
         send_files(&socket, &[memory, its_lifeline.as_fd()])?;
         let child = spawn(command, its_socket, its_output)?;
         let group = Pid::from_child(&child);
-        let fate = Arc::new(ProcessExit { state: Mutex::default(), ended: Condvar::new() });
+        let process_exit = Arc::new(ProcessExit { state: Mutex::default(), ended: Condvar::new() });
         let membership = groups.add(group.as_raw_pid());
-        let process = Self { group, fate: Arc::clone(&fate), _lifeline: lifeline, _membership: membership };
+        let process = Self {
+            group,
+            process_exit: Arc::clone(&process_exit),
+            _lifeline: lifeline,
+            _membership: membership,
+        };
         let watched = socket.try_clone()?;
         thread::Builder::new().name("python watch".to_owned()).spawn(move || {
-            fate.watch(child, &log, folder);
+            process_exit.watch(child, &log, folder);
             // A child that has left the group may hold the other end. A run would wait for its response
             // forever.
             let _ = watched.shutdown(Shutdown::Both);
@@ -83,7 +88,7 @@ impl ModelProcess {
 
     /// Kills the process and its children.
     pub(crate) fn kill(&self) {
-        let mut state = self.fate.state.lock();
+        let mut state = self.process_exit.state.lock();
         if !state.is_reaped {
             state.is_killed_here = true;
             let _ = kill_process_group(self.group, Signal::KILL);
@@ -93,8 +98,8 @@ impl ModelProcess {
     /// Kills the process, if it still lives, and returns the reason for its end.
     pub(super) fn end(&self) -> String {
         self.kill();
-        let mut state = self.fate.state.lock();
-        self.fate.ended.wait_while_for(&mut state, |state| state.ending.is_none(), ENDING_TIME_MAX);
+        let mut state = self.process_exit.state.lock();
+        self.process_exit.ended.wait_while_for(&mut state, |state| state.ending.is_none(), EXIT_TIME_MAX);
         state.ending.clone().unwrap_or_else(|| "its process was killed, and does not end".to_owned())
     }
 
@@ -102,7 +107,7 @@ impl ModelProcess {
     /// pushes the model.
     pub(super) fn end_loading(&self) -> Reason {
         let ending = self.end();
-        match self.fate.state.lock().last_output.as_str() {
+        match self.process_exit.state.lock().last_output.as_str() {
             "" => ending.into(),
             output => Reason::quoting(&ending, format!("{ending}: {output}")),
         }
@@ -116,7 +121,7 @@ impl ModelProcess {
 
     /// Reason why the process has ended; `None` while it lives.
     pub(super) fn ending(&self) -> Option<String> {
-        self.fate.state.lock().ending.clone()
+        self.process_exit.state.lock().ending.clone()
     }
 
     /// Memory of the process and its children; 0 if it has ended. Reads a file of every process of the machine.
@@ -126,7 +131,7 @@ impl ModelProcess {
 
     /// Calls `callback` with the reason if the process ends before this is dropped.
     pub(super) fn when_lost(&self, callback: impl FnOnce(String) + Send + 'static) {
-        let mut state = self.fate.state.lock();
+        let mut state = self.process_exit.state.lock();
         match state.ending.clone() {
             Some(reason) => {
                 drop(state);
@@ -139,7 +144,7 @@ impl ModelProcess {
 
 impl Drop for ModelProcess {
     fn drop(&mut self) {
-        self.fate.state.lock().when_lost = None;
+        self.process_exit.state.lock().when_lost = None;
         self.end();
     }
 }

@@ -12,11 +12,11 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_reason::Reason;
 use starling_tensors::{bytes_elements, element_count};
 
-use super::command::ExportOrder;
+use super::command::ExportInstructions;
 use super::model_log::ExceptionLog;
 use super::shared_memory::SharedMemory;
 use super::wire::{self, Reply, RunExtras, TensorLocation};
-use super::{Description, ModelProcess, OpenError, Starting};
+use super::{Description, ModelProcess, OpenError, StartingProcess};
 use crate::input_lengths::uneven_columns;
 use crate::onnx::output_kind::OutputKind;
 use crate::run_error::RunError;
@@ -30,7 +30,7 @@ use crate::tensor::scores;
 use crate::{EngineContext, message_tensors};
 
 /// An error with one of these words may have destroyed the CUDA context, after which every call of CUDA fails.
-const CUDA_WORDS: [&str; 4] = ["CUDA", "cudaError", "CUBLAS", "cuDNN"];
+const CUDA_ERROR_KEYWORDS: [&str; 4] = ["CUDA", "cudaError", "CUBLAS", "cuDNN"];
 const CONTEXT_LOST: &str = "its process has lost its CUDA context, and fails on its own sample";
 
 /// One model. Call `fill` first, then `run`.
@@ -73,13 +73,18 @@ impl PythonSession {
         path: &Path,
         options: &SessionOptions,
     ) -> Result<Self, Reason> {
-        let loaded = Starting::begin(runtime, path, options, ExportOrder::default()).and_then(Starting::load);
+        let loaded = StartingProcess::begin(runtime, path, options, ExportInstructions::default())
+            .and_then(StartingProcess::load);
         loaded.map(|(session, _)| session).map_err(OpenError::into_reason)
     }
 
     /// `sample` is the frame with the rows of the sample.
-    pub(super) fn new(started: Starting, description: Description, sample: &[u8]) -> Result<Self, String> {
-        let Starting { process, socket, memory, exceptions, sees_gpu, .. } = started;
+    pub(super) fn new(
+        started: StartingProcess,
+        description: Description,
+        sample: &[u8],
+    ) -> Result<Self, String> {
+        let StartingProcess { process, socket, memory, exceptions, sees_gpu, .. } = started;
         let Signature { inputs, outputs, .. } = &description.declared;
         let (sample, _) = columns(&memory, &Vec::from_iter(inputs), sample)?;
         if !inputs.iter().zip(&sample).all(|(spec, column)| spec.optional || column.rows() > Some(0)) {
@@ -235,7 +240,7 @@ impl PythonSession {
         }
         let mut traceback = None;
         self.call(stop, &mut traceback).map_err(|error| {
-            let names_cuda = |text: &str| CUDA_WORDS.iter().any(|word| text.contains(word));
+            let names_cuda = |text: &str| CUDA_ERROR_KEYWORDS.iter().any(|word| text.contains(word));
             let is_suspect = self.sees_gpu
                 && (names_cuda(&error.to_string()) || traceback.as_deref().is_some_and(names_cuda));
             let error = self.with_traceback(error, traceback);
@@ -298,7 +303,7 @@ impl PythonSession {
     /// requests run again one by one.
     fn with_traceback(&mut self, error: RunError, traceback: Option<String>) -> RunError {
         let Some((traceback, id)) = traceback.zip(self.only_request.as_deref()) else { return error };
-        if self.exceptions.is_of_node() {
+        if self.exceptions.runs_on_node() {
             return error.with_traceback(&traceback);
         }
         self.exceptions.add(&traceback, id, "", matches!(error, RunError::Invalid(_)));
@@ -312,7 +317,7 @@ fn columns(
     specs: &[&TensorSpec],
     contents: &[u8],
 ) -> Result<(Vec<OutputColumn>, Vec<TensorLocation>), String> {
-    let tensors = wire::placed(contents).filter(|tensors| tensors.len() == specs.len());
+    let tensors = wire::read_tensor_locations(contents).filter(|tensors| tensors.len() == specs.len());
     let tensors = tensors.ok_or_else(|| "the response of its process is corrupt".to_owned())?;
     let read = |(spec, tensor): (&TensorSpec, &TensorLocation)| {
         let damaged =

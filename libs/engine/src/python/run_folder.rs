@@ -124,7 +124,7 @@ impl RunFolder {
     }
 
     /// Path before the names of the model's files, as Python shows them.
-    pub(super) fn before_names(&self) -> String {
+    pub(super) fn model_path_prefix(&self) -> String {
         let folder = self.model();
         format!("{}/", folder.canonicalize().unwrap_or(folder).display())
     }

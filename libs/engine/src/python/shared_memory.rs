@@ -21,14 +21,14 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) struct SharedMemory {
     requests: BufWriter<File>,
-    answers: File,
+    responses: File,
 }
 
 impl SharedMemory {
     pub(super) fn new() -> io::Result<Self> {
         let memory = File::from(memfd_create("starling-model", MemfdFlags::CLOEXEC)?);
         memory.set_len(2 * HALF_BYTES)?;
-        Ok(Self { answers: memory.try_clone()?, requests: BufWriter::with_capacity(BUFFER_BYTES, memory) })
+        Ok(Self { responses: memory.try_clone()?, requests: BufWriter::with_capacity(BUFFER_BYTES, memory) })
     }
 
     /// Writes the inputs of a run side by side. Each has the chunks of its contents, and their common shape.
@@ -58,16 +58,16 @@ impl SharedMemory {
             return Err(io::Error::other("it is larger than the memory"));
         }
         let mut contents = vec![0; tensor.bytes as usize];
-        self.answers.read_exact_at(&mut contents, tensor.offset)?;
+        self.responses.read_exact_at(&mut contents, tensor.offset)?;
         Ok(contents.into())
     }
 
     /// Releases the memory of a large run. Must not be called during a run.
-    pub(super) fn shrink(&self, requests: &[TensorLocation], answers: &[TensorLocation]) -> io::Result<()> {
-        for (half, tensors) in [(0, requests), (HALF_BYTES, answers)] {
+    pub(super) fn shrink(&self, requests: &[TensorLocation], responses: &[TensorLocation]) -> io::Result<()> {
+        for (half, tensors) in [(0, requests), (HALF_BYTES, responses)] {
             if tensors.iter().any(|tensor| tensor.offset + tensor.bytes > half + KEPT_BYTES_MAX) {
                 let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                fallocate(&self.answers, hole, half + KEPT_BYTES_MAX, HALF_BYTES - KEPT_BYTES_MAX)?;
+                fallocate(&self.responses, hole, half + KEPT_BYTES_MAX, HALF_BYTES - KEPT_BYTES_MAX)?;
             }
         }
         Ok(())
@@ -76,7 +76,7 @@ impl SharedMemory {
 
 impl AsFd for SharedMemory {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.answers.as_fd()
+        self.responses.as_fd()
     }
 }
 
@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(placed[1], TensorLocation { offset: end, bytes: 2, shape: vec![2] });
         assert_eq!(memory.read(&placed[1]).unwrap(), "ab");
         assert_eq!(memory.read(&placed[0]).unwrap()[2..], chunk);
-        let in_memory = || memory.answers.metadata().unwrap().blocks() * 512;
+        let in_memory = || memory.responses.metadata().unwrap().blocks() * 512;
         assert!(in_memory() > 20 << 20);
         // Containers have little of /dev/shm.
         let target = fs::read_link(format!("/proc/self/fd/{}", memory.as_fd().as_raw_fd())).unwrap();

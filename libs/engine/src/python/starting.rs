@@ -12,7 +12,7 @@ use bytes::Bytes;
 use starling_domain::Signature;
 use starling_reason::Reason;
 
-use super::command::{ExportOrder, command};
+use super::command::{ExportInstructions, command};
 use super::description::{DescribedPlan, Description};
 use super::model_log::ExceptionLog;
 use super::run_folder::RunFolder;
@@ -20,7 +20,7 @@ use super::shared_memory::SharedMemory;
 use super::wire::{self, Reply, RunExtras};
 use super::{ModelProcess, PythonSession, sample_file};
 use crate::EngineContext;
-use crate::bundle::PythonForm;
+use crate::bundle::PythonModelFormat;
 use crate::session_options::SessionOptions;
 
 /// Longest wait for each message of a loading model, which may include the installation of its packages.
@@ -50,7 +50,7 @@ impl<T: Into<Reason>> From<T> for OpenError {
 }
 
 /// The export of a model, or the reason why there is none.
-pub(crate) type Exported = Result<Export, String>;
+pub(crate) type ExportResult = Result<Export, String>;
 
 pub(crate) struct Export {
     pub plan: Bytes,
@@ -59,7 +59,7 @@ pub(crate) struct Export {
 }
 
 /// A process that has not loaded its model yet. Dropping it ends the process.
-pub(crate) struct Starting {
+pub(crate) struct StartingProcess {
     pub(super) process: Arc<ModelProcess>,
     pub(super) socket: BufReader<UnixStream>,
     pub(super) memory: SharedMemory,
@@ -72,18 +72,18 @@ pub(crate) struct Starting {
     pub fingerprint: Option<Vec<u8>>,
 }
 
-impl Starting {
+impl StartingProcess {
     /// Starts the process for a model's file or folder. Blocking.
     pub(crate) fn begin(
         runtime: &EngineContext,
         path: &Path,
         options: &SessionOptions,
-        order: ExportOrder,
+        order: ExportInstructions,
     ) -> Result<Self, OpenError> {
         let Some(settings) = runtime.python() else {
             return Err("it is a Python model, and this node has no Python interpreter configured (config key `python`)".into());
         };
-        let form = PythonForm::new(path).map_err(|error| error.to_string())?;
+        let form = PythonModelFormat::new(path).map_err(|error| error.to_string())?;
         let form = form.ok_or_else(|| "it is no longer a Python model".to_owned())?;
         let folder = RunFolder::make(path, runtime.has_external_data(), runtime.registered().is_some())?;
         let registered = runtime.registered().map(Signature::native);
@@ -94,7 +94,7 @@ impl Starting {
             settings,
             runtime.in_chain.as_deref(),
         )?;
-        if form != PythonForm::Code {
+        if form != PythonModelFormat::Code {
             sample_file::convert(&folder)?;
         }
         let command = command(settings, &form, &folder, options, order);
@@ -130,7 +130,7 @@ impl Starting {
 
     /// Waits until the model is loaded. Returns its plan too, if an export was tried. Blocking, for some seconds and
     /// more.
-    pub(crate) fn load(mut self) -> Result<(PythonSession, Option<Exported>), OpenError> {
+    pub(crate) fn load(mut self) -> Result<(PythonSession, Option<ExportResult>), OpenError> {
         if self.fingerprint.is_some() {
             // If the process has ended, the next read reports the reason.
             let _ = self.socket.get_mut().write_all(&wire::run_frame(&[], &RunExtras::default()));

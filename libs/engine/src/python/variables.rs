@@ -7,9 +7,9 @@ use super::settings::PythonSettings;
 use crate::devices::Device;
 
 /// Variables of the node without which programs and libraries are not found.
-const OF_EVERY_PROGRAM: [&str; 6] = ["CUDA_DEVICE_ORDER", "HOME", "LANG", "LD_LIBRARY_PATH", "PATH", "TZ"];
+const BASE_VARIABLES: [&str; 6] = ["CUDA_DEVICE_ORDER", "HOME", "LANG", "LD_LIBRARY_PATH", "PATH", "TZ"];
 /// Variables by which installers reach their packages, besides those that begin with `PIP_` and `UV_`.
-const OF_INSTALLERS: [&str; 12] = [
+const INSTALLER_VARIABLES: [&str; 12] = [
     "ALL_PROXY",
     "HTTPS_PROXY",
     "HTTP_PROXY",
@@ -24,7 +24,7 @@ const OF_INSTALLERS: [&str; 12] = [
     "no_proxy",
 ];
 /// Libraries read their number of threads here, once, when they are imported.
-const OF_THREADS: [&str; 6] = [
+const THREAD_VARIABLES: [&str; 6] = [
     "LOKY_MAX_CPU_COUNT",
     "MKL_NUM_THREADS",
     "NUMEXPR_NUM_THREADS",
@@ -60,12 +60,12 @@ impl Variables {
     ) -> Self {
         let gpu = visible_gpu(device, of_node.get(GPUS).and_then(|gpus| gpus.to_str()));
         let is_for_model =
-            |name: &String| OF_EVERY_PROGRAM.contains(&name.as_str()) || settings.variables.contains(name);
+            |name: &String| BASE_VARIABLES.contains(&name.as_str()) || settings.variables.contains(name);
         let is_for_installers = |name: &String| {
             settings.environments.is_some()
                 && (name.starts_with("PIP_")
                     || name.starts_with("UV_")
-                    || OF_INSTALLERS.contains(&name.as_str()))
+                    || INSTALLER_VARIABLES.contains(&name.as_str()))
         };
         let (mut all, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
             of_node.into_iter().partition(|(name, _)| is_for_model(name));
@@ -73,7 +73,7 @@ impl Variables {
             others.into_iter().filter(|(name, _)| is_for_installers(name)).collect();
         let names = installer_variables.keys().cloned().collect();
         all.extend(installer_variables);
-        all.extend(OF_THREADS.map(|name| (name.to_owned(), threads.to_string().into())));
+        all.extend(THREAD_VARIABLES.map(|name| (name.to_owned(), threads.to_string().into())));
         all.insert(GPUS.to_owned(), gpu.into());
         // The node's own value is in `all` only if the settings name the variable.
         for (name, value) in TELEMETRY_OFF {

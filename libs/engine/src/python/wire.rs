@@ -13,7 +13,7 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::input_rules::parameters_json;
 
 const RUN: u32 = 1;
-const ANSWER: u32 = 2;
+const RESPONSE: u32 = 2;
 const REFUSED: u32 = 3;
 const WRONG_INPUT: u32 = 5;
 const DECLINED_400: u32 = 6;
@@ -106,7 +106,7 @@ pub(super) fn read_reply(socket: &mut impl Read) -> io::Result<Reply> {
     let mut contents = vec![0; bytes as usize];
     socket.read_exact(&mut contents)?;
     Ok(match kind {
-        ANSWER => Reply::Answer(contents),
+        RESPONSE => Reply::Answer(contents),
         REFUSED => Reply::Error(RunError::Invalid(reason(&contents))),
         WRONG_INPUT => Reply::Error(RunError::WrongInput(reason(&contents))),
         DECLINED_400 => Reply::Error(RunError::Declined(DeclinedStatus::BadRequest, reason(&contents))),
@@ -133,7 +133,7 @@ fn read_u32(socket: &mut impl Read) -> io::Result<u32> {
 }
 
 /// Reads the contents of a response. Returns `None` if they are corrupt.
-pub(super) fn placed(mut contents: &[u8]) -> Option<Vec<TensorLocation>> {
+pub(super) fn read_tensor_locations(mut contents: &[u8]) -> Option<Vec<TensorLocation>> {
     let mut tensors = Vec::new();
     while !contents.is_empty() {
         let offset = u64::from_le_bytes(take(&mut contents)?);
@@ -164,9 +164,9 @@ mod tests {
         ];
         let frame = run_frame(&tensors, &RunExtras::default());
         assert_eq!(frame[..8], [56, 0, 0, 0, 1, 0, 0, 0]);
-        assert_eq!(placed(&frame[8..]).unwrap(), tensors);
-        assert_eq!(placed(&frame[8..30]), None);
-        assert_eq!(placed(&[0xff; 20]), None, "more axes than bytes");
+        assert_eq!(read_tensor_locations(&frame[8..]).unwrap(), tensors);
+        assert_eq!(read_tensor_locations(&frame[8..30]), None);
+        assert_eq!(read_tensor_locations(&[0xff; 20]), None, "more axes than bytes");
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub struct CallerParts {
     /// The original body, if the service receives it instead of the tensors.
     pub body: Option<RawBody>,
     /// Whether that body lacks a required input, or has one that does not fit.
-    pub lacks_inputs: bool,
+    pub has_invalid_inputs: bool,
     /// The query string, without Starling's own keys.
     pub query: String,
     pub parameters: ParameterMap,
@@ -33,7 +33,7 @@ pub struct CallerParts {
 
 impl CallerParts {
     /// Returns a placeholder request without tensors for the queue, if the original body is forwarded.
-    pub fn stand_in(&self, id: &str) -> Option<CheckedRequest> {
+    pub fn placeholder_request(&self, id: &str) -> Option<CheckedRequest> {
         let rows = self.body.as_ref()?.rows.unwrap_or(1).max(1) as usize;
         let id = id.to_owned();
         Some(CheckedRequest { id, inputs: Vec::new(), rows, concatenable: false, raw: true, wanted: None })

@@ -50,7 +50,10 @@ impl DeclaredInputs {
 
     /// Applies the declarations to the inputs inferred from the sample. Inputs that the sample does not have come
     /// last.
-    pub(super) fn over(&self, mut inputs: Vec<TensorSpec>) -> Result<Vec<TensorSpec>, LoadError> {
+    pub(super) fn override_inferred(
+        &self,
+        mut inputs: Vec<TensorSpec>,
+    ) -> Result<Vec<TensorSpec>, LoadError> {
         for (name, DeclaredInput { data_type, shape, optional }) in &self.0 {
             let invalid = |problem: &str| format!("inputs.{name}: {problem}");
             let index = inputs.iter().position(|input| input.name == *name);

@@ -69,7 +69,7 @@ pub trait RemoteServices: Send + Sync {
 
 pub trait RemoteService: Send + Sync {
     /// A call is never repeated. Blocking.
-    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError>;
+    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteResponse, RunError>;
 
     /// The parts of a request that the service's format can carry.
     fn parts_of(&self, _request: &ModelInferRequest, _body: Option<&RawBody>) -> CallerParts {
@@ -103,7 +103,7 @@ pub struct RemoteMetadata {
     /// A warning for the user who pushes the version.
     pub notice: Option<String>,
     /// Whether the server's configuration says that the first axis is not a batch axis.
-    pub lacks_batches: bool,
+    pub has_no_batch_axis: bool,
     /// Whether the service takes nothing but its callers' bodies.
     pub takes_only_bodies: bool,
     /// The envelope of the service's model.
@@ -111,7 +111,7 @@ pub struct RemoteMetadata {
 }
 
 #[derive(Debug, Default)]
-pub struct RemoteAnswer {
+pub struct RemoteResponse {
     /// The outputs by name. With a reply, those that could not be derived are left out.
     pub outputs: Vec<(String, OutputColumn)>,
     /// Set if a body was passed on.
@@ -124,7 +124,7 @@ pub struct RemoteAnswer {
     pub exchange: Option<Box<contract::Exchange>>,
 }
 
-impl From<Vec<(String, OutputColumn)>> for RemoteAnswer {
+impl From<Vec<(String, OutputColumn)>> for RemoteResponse {
     fn from(outputs: Vec<(String, OutputColumn)>) -> Self {
         Self { outputs, ..Self::default() }
     }
@@ -136,7 +136,7 @@ pub struct RemoteCall<'a> {
     pub expected: &'a [TensorSpec],
     /// The outputs or paths that are asked for; empty for those that the service gives by default.
     pub outputs: &'a [String],
-    pub terms: &'a CallTerms,
+    pub terms: &'a CallMetadata,
     pub stop: &'a RunStop,
 }
 
@@ -159,11 +159,11 @@ impl RemoteInput {
 
 /// Request metadata that the service gets in addition to the rows.
 #[derive(Debug, Clone, Default)]
-pub struct CallTerms {
+pub struct CallMetadata {
     /// The caller's deadline.
     pub deadline: Option<Instant>,
     /// The call must end by then, or the node considers its instance stuck.
-    pub run_ends: Option<Instant>,
+    pub run_deadline: Option<Instant>,
     pub traceparent: Option<String>,
     pub parts: Arc<CallerParts>,
 }

@@ -12,7 +12,8 @@ use super::declared_inputs::DeclaredInputs;
 use super::sample::{Sample, SampleBody};
 use super::session::inputs_of;
 use super::{
-    CallTerms, CallerParts, ONLY_INPUT, RAW_BODIES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata,
+    CallMetadata, CallerParts, ONLY_INPUT, RAW_BODIES_SINCE, RemoteCall, RemoteInput, RemoteLink,
+    RemoteMetadata,
 };
 use crate::LoadError;
 use crate::output_map::OutputMap;
@@ -24,7 +25,7 @@ use crate::tensor::columns_out::OutputColumn;
 /// Maximum number of fields that a warning names.
 const NAMED_MAX: usize = 20;
 
-pub(super) struct Described {
+pub(super) struct ServiceDescription {
     pub own: RemoteMetadata,
     pub sample: Option<Sample>,
     pub warnings: Vec<String>,
@@ -32,12 +33,12 @@ pub(super) struct Described {
 }
 
 /// `level` is the lowest feature level of all nodes. Blocking.
-pub(super) fn described(
+pub(super) fn describe_service(
     link: &RemoteLink,
     folder: &Path,
     map: Option<&OutputMap>,
     level: FeatureLevel,
-) -> Result<Described, LoadError> {
+) -> Result<ServiceDescription, LoadError> {
     let service = link.service().map_err(String::from)?;
     let mut metadata = service.metadata()?;
     let mut warnings = Vec::from_iter(metadata.notice.take());
@@ -55,7 +56,7 @@ pub(super) fn described(
     let (sample, inputs, parts) = if metadata.takes_only_bodies {
         let SampleBody { mut body, inputs, mut left_out, vector_length } =
             SampleBody::read(folder, metadata.envelope.as_ref())?;
-        metadata.inputs = declared.over(inputs)?;
+        metadata.inputs = declared.override_inferred(inputs)?;
         if level >= CONTRACTS_SINCE {
             match (vector_length, declared.shape(ONLY_INPUT)) {
                 (Some(_), Some([_])) => body.rows = None,
@@ -79,7 +80,7 @@ pub(super) fn described(
             input.data_type = DataType::Fp64;
         }
         if !declared.is_empty() {
-            metadata.inputs = declared.over(sample.inputs.clone())?;
+            metadata.inputs = declared.override_inferred(sample.inputs.clone())?;
         }
         if !metadata.inputs.is_empty() {
             sample = sample.for_inputs(&metadata.inputs)?;
@@ -96,7 +97,7 @@ pub(super) fn described(
         let advice = "the service does not declare its inputs and outputs; give example rows that it accepts, by `sample` or --sample";
         return Err(advice.to_owned().into());
     } else {
-        return Ok(Described { own: metadata, sample: None, warnings, exchange: None });
+        return Ok(ServiceDescription { own: metadata, sample: None, warnings, exchange: None });
     };
     let is_declared = |name: &str| metadata.outputs.iter().any(|spec| spec.name == name);
     let sources = map.iter().flat_map(|map| &map.0).map(|it| OutputRef::parse(&it.from, is_declared).output);
@@ -107,7 +108,7 @@ pub(super) fn described(
         may_be_vector: undecided_length.is_some(),
         ..parts
     };
-    let terms = CallTerms { parts: Arc::new(parts), ..CallTerms::default() };
+    let terms = CallMetadata { parts: Arc::new(parts), ..CallMetadata::default() };
     let call = |inputs: Vec<RemoteInput>| {
         let expected = &metadata.outputs;
         let outputs = &sources;
@@ -135,7 +136,7 @@ pub(super) fn described(
         return Err(format!("the service's response to the sample has no fields{reason}").into());
     }
     warnings.extend(answer.notices.into_iter().take(NAMED_MAX));
-    Ok(Described { own: metadata, sample, warnings, exchange: answer.exchange })
+    Ok(ServiceDescription { own: metadata, sample, warnings, exchange: answer.exchange })
 }
 
 /// One row does not show whether a number is always an integer. FP64 is not a safe guess either, because it rounds

@@ -12,9 +12,11 @@ use starling_domain::models::{CONTRACT_BYTES_MAX, DataType, TensorSpec};
 use starling_reason::Reason;
 
 use super::contract::Contract;
-use super::push::{Described, described, distinct};
+use super::push::{ServiceDescription, describe_service, distinct};
 use super::sample::Sample;
-use super::{CallTerms, REMOTES_SINCE, RemoteAnswer, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
+use super::{
+    CallMetadata, REMOTES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata, RemoteResponse,
+};
 use crate::input_lengths::uneven_columns;
 use crate::onnx::output_kind::OutputKind;
 use crate::output_classes::{self, OwnOutput};
@@ -33,7 +35,7 @@ pub(crate) struct RemoteSession {
     version: Arc<RemoteVersion>,
     /// The requests of the next run. Empty after `fill_with_samples`, because the service gets no synthetic rows.
     requests: Vec<Arc<CheckedRequest>>,
-    pub terms: CallTerms,
+    pub terms: CallMetadata,
 }
 
 struct RemoteVersion {
@@ -88,14 +90,14 @@ impl RemoteSession {
                 (registered.clone(), sample, Vec::new(), map, own)
             }
             None => {
-                let Described { own, sample, mut warnings, exchange } =
-                    described(&link, path, map.as_ref(), runtime.lowest_level)?;
-                let RemoteMetadata { inputs, mut outputs, lacks_batches, .. } = own;
+                let ServiceDescription { own, sample, mut warnings, exchange } =
+                    describe_service(&link, path, map.as_ref(), runtime.lowest_level)?;
+                let RemoteMetadata { inputs, mut outputs, has_no_batch_axis, .. } = own;
                 let (map, own) = resolved(map, &outputs, path)?;
                 if let Some(map) = &map {
                     outputs = map.specs(&outputs)?.1;
                 }
-                let batchable = !lacks_batches
+                let batchable = !has_no_batch_axis
                     && inputs.iter().chain(&outputs).all(|spec| spec.shape.first() == Some(&-1));
                 let signature = Signature { inputs, outputs, batchable, matrix: None };
                 if let Some(mut exchange) = exchange {
@@ -140,7 +142,7 @@ impl RemoteSession {
             warnings,
             contract,
         });
-        Ok(Self { version, requests: Vec::new(), terms: CallTerms::default() })
+        Ok(Self { version, requests: Vec::new(), terms: CallMetadata::default() })
     }
 
     pub(crate) fn classes(&self) -> &[OutputClasses] {
@@ -220,7 +222,7 @@ impl RemoteSession {
             service.infer(&RemoteCall { inputs: &inputs, expected, outputs, terms: &terms, stop })?;
         let service_outputs = std::mem::take(&mut answer.outputs);
         let mut reply = answer.reply.take();
-        let (mut columns, problems) = self.version.fitted(&service_outputs, rows);
+        let (mut columns, problems) = self.version.derivable_outputs(&service_outputs, rows);
         let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|cause| !cause.is_empty());
         let problem = underived.or_else(|| problems.first().map(|(_, problem)| problem.clone()));
         let invalid = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
@@ -261,21 +263,21 @@ impl RemoteSession {
                 ended: Instant::now(),
             });
         }
-        let relayed = Some(Box::new(RemoteAnswer { outputs: columns, reply, ..RemoteAnswer::default() }));
+        let relayed = Some(Box::new(RemoteResponse { outputs: columns, reply, ..RemoteResponse::default() }));
         Ok(RunOutput { columns: Vec::new(), extras: Vec::new(), relayed, started, ended: Instant::now() })
     }
 }
 
-type Named<T> = Vec<(String, T)>;
+type NamedList<T> = Vec<(String, T)>;
 
 impl RemoteVersion {
     /// Returns the declared outputs that can be derived from the service's outputs, and the problem with each
     /// of the others.
-    fn fitted(
+    fn derivable_outputs(
         &self,
         own: &[(String, OutputColumn)],
         rows: Option<i64>,
-    ) -> (Named<OutputColumn>, Named<String>) {
+    ) -> (NamedList<OutputColumn>, NamedList<String>) {
         let column = |mapped: &MappedOutput, spec: &TensorSpec| {
             let found = own.iter().find(|(name, _)| *name == mapped.from);
             let column = mapped.apply(&found.ok_or_else(|| format!("it lacks '{}'", mapped.from))?.1)?;

@@ -73,7 +73,7 @@ fn models_that_declare_one_answer_for_any_number_of_rows_are_known() {
         [("mean_over_rows", true), ("identity_fp32", false), ("running_sum", false), ("default_input", false)]
     {
         let session = ModelSession::open(&runtime(), &model_file(name), &SessionOptions::INSPECTION).unwrap();
-        assert_eq!(declares_one_answer(&session), expected, "{name}");
+        assert_eq!(declares_one_output_row(&session), expected, "{name}");
     }
 }
 

@@ -45,11 +45,11 @@ pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -
             ));
         }
     }
-    let lacking = lacking(substitutes, request);
-    if rows.saturating_mul(lacking.len()) > ADDED_MAX {
+    let needed_substitutes = needed_substitutes(substitutes, request);
+    if rows.saturating_mul(needed_substitutes.len()) > ADDED_MAX {
         return refuse(format!("the rows leave out more than {ADDED_MAX} values; send fewer rows"));
     }
-    for (name, substitute) in lacking {
+    for (name, substitute) in needed_substitutes {
         let (data_type, element) = match substitute {
             Substitute::Zero => (DataType::Fp64, 0_f64.to_le_bytes().to_vec()),
             Substitute::MissingNumber => (DataType::Fp64, f64::NAN.to_le_bytes().to_vec()),
@@ -68,7 +68,7 @@ pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -
     Ok(())
 }
 
-fn lacking<'a>(
+fn needed_substitutes<'a>(
     substitutes: &'a Substitutes,
     request: &ModelInferRequest,
 ) -> Vec<(&'a String, &'a Substitute)> {
@@ -115,12 +115,12 @@ pub fn note(substitutes: &Substitutes, request: &ModelInferRequest) -> String {
     }
     let marked = request.inputs.iter().filter(|input| input.parameters.contains_key(ABSENT_PARAMETER));
     let marked = marked.filter_map(|input| substitutes.get_key_value(&input.name));
-    let needed = BTreeMap::from_iter(marked.chain(lacking(substitutes, request)));
+    let needed = BTreeMap::from_iter(marked.chain(needed_substitutes(substitutes, request)));
     if needed.is_empty() { String::new() } else { serde_json::to_string(&needed).unwrap_or_default() }
 }
 
 /// The request as the version that wrote the [`note`] has read it, so that a replay gets the same values.
-pub fn as_noted<'a>(note: &str, request: &'a ModelInferRequest) -> Cow<'a, ModelInferRequest> {
+pub fn with_logged_substitutes<'a>(note: &str, request: &'a ModelInferRequest) -> Cow<'a, ModelInferRequest> {
     let filled = (!note.is_empty()).then(|| {
         let mut filled = request.clone();
         fill(&serde_json::from_str(note).ok()?, &mut filled).ok().map(|()| filled)
@@ -156,7 +156,7 @@ mod tests {
             [[f64::NAN, 0.0].map(f64::to_le_bytes).concat(), b"\0\0\0\0\x01\0\0\0?".to_vec(), vec![0; 16]];
         assert_eq!(filled.raw_input_contents, expected);
         assert_eq!(filled.inputs[1].parameters, [missing_parameter(&[0])].into());
-        assert_eq!(*as_noted(&note(&substitutes, &with_gaps()), &with_gaps()), filled);
+        assert_eq!(*with_logged_substitutes(&note(&substitutes, &with_gaps()), &with_gaps()), filled);
         assert_eq!(note(&substitutes, &filled), "");
     }
 

@@ -30,7 +30,7 @@ struct Kind {
     /// The encoder distinguishes the first text of a pair from the second.
     has_token_types: bool,
     /// Attention also depends on the distance between two tokens.
-    knows_distances: bool,
+    has_relative_bias: bool,
     /// Layer before the last of a classifier, the function after it, and the last layer.
     classifier: [&'static str; 3],
 }
@@ -47,7 +47,7 @@ const BERT: Kind = Kind {
     down: "output.dense",
     norm: "output.LayerNorm",
     has_token_types: true,
-    knows_distances: false,
+    has_relative_bias: false,
     classifier: ["pooler.dense", "tanh", "classifier"],
 };
 
@@ -65,7 +65,7 @@ const MPNET: Kind = Kind {
     attended: "attention.attn.o",
     attended_norm: "attention.LayerNorm",
     has_token_types: false,
-    knows_distances: true,
+    has_relative_bias: true,
     ..ROBERTA
 };
 
@@ -81,7 +81,7 @@ const DISTILBERT: Kind = Kind {
     down: "ffn.lin2",
     norm: "output_layer_norm",
     has_token_types: false,
-    knows_distances: false,
+    has_relative_bias: false,
     classifier: ["pre_classifier", "relu", "classifier"],
 };
 
@@ -120,7 +120,7 @@ pub(super) fn write(folder: &ModelFolder<'_>) -> Result<WrittenGraph, String> {
         &tokens,
         tokens_max,
         [sizes.heads, sizes.width],
-        kind.knows_distances,
+        kind.has_relative_bias,
     )?;
     for layer in 0..sizes.layers {
         let name = |part: &str| format!("{}{layer}.{part}", kind.layers);

@@ -113,8 +113,8 @@ mod tests {
 
     #[test]
     fn shorter_texts_are_filled_up_and_masked() {
-        let long = TokenizedText { ids: vec![101, 7, 102], types: vec![0, 0, 1], was_cut: false };
-        let short = TokenizedText { ids: vec![101, 102], types: vec![0, 1], was_cut: false };
+        let long = TokenizedText { ids: vec![101, 7, 102], types: vec![0, 0, 1], was_truncated: false };
+        let short = TokenizedText { ids: vec![101, 102], types: vec![0, 1], was_truncated: false };
         let request = request(&[Feed::Tokens, Feed::Mask, Feed::Types], &[&long, &short], 1);
         let numbers = |index: usize| match &request.inputs[index].data {
             InputData::Raw(raw) => int64_values(raw),

@@ -56,7 +56,7 @@ struct TextModel {
     /// Why the predictions can differ from those of an earlier release of Starling (commit 4f25d02).
     correction: Option<&'static str>,
     /// The padding token.
-    filling: i64,
+    padding_token: i64,
     /// False if the texts of one run would change each other's predictions.
     shares_runs: bool,
     declared: Signature,
@@ -109,7 +109,7 @@ impl TextSession {
                 (session.map_err(without_path)?, false)
             }
         };
-        let graph = OnnxSession::around(session, options.may_be_shared(runtime))?;
+        let graph = OnnxSession::from_open_session(session, options.may_be_shared(runtime))?;
         let mut model = TextModel::open(runtime, &folder, graph.declared())?;
         model.shares_runs &= !quantises;
         model.texts_cut = runtime.texts_cut.clone();
@@ -164,7 +164,7 @@ impl TextSession {
     /// length run together. Blocking.
     pub(crate) fn run(&mut self, stop: &RunStop, limits: DeviceLimits) -> Result<RunOutput, RunError> {
         match self.run_within(stop, limits) {
-            Err(error) if error.lacks_memory() && limits != DeviceLimits::CPU => {
+            Err(error) if error.is_out_of_memory() && limits != DeviceLimits::CPU => {
                 self.run_within(stop, DeviceLimits::CPU)
             }
             result => result,
@@ -185,7 +185,7 @@ impl TextSession {
             let lengths: Vec<usize> = texts.iter().map(|text| text.ids.len()).collect();
             for indexes in runs::plan(&lengths, &limits) {
                 let together: Vec<&TokenizedText> = indexes.iter().map(|index| &texts[*index]).collect();
-                graph.fill(&[Arc::new(feeds::request(&model.feeds, &together, model.filling))]);
+                graph.fill(&[Arc::new(feeds::request(&model.feeds, &together, model.padding_token))]);
                 let ran = graph.run(stop)?;
                 let numbers =
                     model.numbers(&ran, indexes.len()).map_err(|cause| RunError::Failed(cause.into()))?;
@@ -198,9 +198,9 @@ impl TextSession {
                 let short = TokenizedText {
                     ids: long.ids[..FREEING_RUN_TOKENS].to_vec(),
                     types: Vec::new(),
-                    was_cut: true,
+                    was_truncated: true,
                 };
-                graph.fill(&[Arc::new(feeds::request(&model.feeds, &[&short], model.filling))]);
+                graph.fill(&[Arc::new(feeds::request(&model.feeds, &[&short], model.padding_token))]);
                 // The outputs are complete, so a failure costs only the memory.
                 drop(graph.run_and_free_memory(stop));
             }
@@ -278,7 +278,7 @@ impl TextModel {
             feeds,
             vocabulary: if folder.files.graph.is_none() { config.vocab_size } else { None },
             correction: corrections.into_iter().find_map(|(applies, reason)| applies.then_some(reason)),
-            filling: config.pad_token_id.unwrap_or_default().max(0),
+            padding_token: config.pad_token_id.unwrap_or_default().max(0),
             kinds: vec![OutputKind::Tensor; declared.outputs.len()],
             declared,
             texts_cut: None,
@@ -354,7 +354,7 @@ impl TextModel {
             return Err("this model cannot process a text without any words".to_owned());
         }
         if let Some(counter) = self.texts_cut.as_ref()
-            && tokens.was_cut
+            && tokens.was_truncated
         {
             counter.inc();
         }

@@ -53,7 +53,7 @@ pub(super) struct TokenizedText {
     /// 0 for the tokens of the first text, and 1 for those of the second. Empty if all are 0.
     pub types: Vec<u32>,
     /// The text has more tokens than the model reads.
-    pub was_cut: bool,
+    pub was_truncated: bool,
 }
 
 /// Fields of `sentence_bert_config.json`.
@@ -149,14 +149,14 @@ impl TextTokenizer {
         // Removes the overflow from truncation. Otherwise `post_process` would join each chunk of one text
         // with each chunk of the other.
         let cut_off = |text: &mut Encoding| !text.take_overflowing().is_empty();
-        let was_cut = cut_off(&mut first) | second.as_mut().is_some_and(cut_off) | !is_complete;
+        let was_truncated = cut_off(&mut first) | second.as_mut().is_some_and(cut_off) | !is_complete;
         // Tokenizing a pair in one call does this, and some post-processors rely on it.
         if let Some(second) = &mut second {
             second.set_type_ids(vec![1; second.len()]);
         }
         let joined = self.tokenizer.post_process(first, second, true)?;
         let types = if self.has_token_types { joined.get_type_ids().to_vec() } else { Vec::new() };
-        Ok(TokenizedText { ids: joined.get_ids().to_vec(), types, was_cut })
+        Ok(TokenizedText { ids: joined.get_ids().to_vec(), types, was_truncated })
     }
 
     /// Tokenizes enough of a text to know the `needed` tokens at the end that is kept. Also returns whether that was
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn a_list_of_words_reads_texts_as_bert_does() {
         let reader = reader(8);
-        for (text, ids, was_cut) in [
+        for (text, ids, was_truncated) in [
             ("Late parcels?", &[2, 5, 6, 7, 8, 3][..], false),
             ("  ", &[2, 3], false),
             ("un CAFÉ", &[2, 1, 9, 3], false),
@@ -232,7 +232,7 @@ mod tests {
             ("late late late late late late late", &[2, 5, 5, 5, 5, 5, 5, 3], true),
         ] {
             let tokens = reader.tokenize(text, None).unwrap();
-            assert_eq!((&tokens.ids[..], tokens.was_cut), (ids, was_cut), "{text}");
+            assert_eq!((&tokens.ids[..], tokens.was_truncated), (ids, was_truncated), "{text}");
             assert_eq!(tokens.types, vec![0; ids.len()], "{text}");
         }
     }
@@ -242,7 +242,7 @@ mod tests {
         let tokens = reader(8).tokenize("late?", Some("parcels parcels parcels")).unwrap();
         assert_eq!(tokens.ids, [2, 5, 8, 3, 6, 7, 6, 3]);
         assert_eq!(tokens.types, [0, 0, 0, 0, 1, 1, 1, 1]);
-        assert!(tokens.was_cut);
+        assert!(tokens.was_truncated);
     }
 
     #[test]
@@ -250,12 +250,12 @@ mod tests {
         let reader = reader(8);
         let repeated = "late ".repeat(2_000_000);
         let tokens = reader.tokenize(&repeated, Some("?")).unwrap();
-        assert_eq!((&tokens.ids[..], tokens.was_cut), (&[2, 5, 5, 5, 5, 3, 8, 3][..], true));
+        assert_eq!((&tokens.ids[..], tokens.was_truncated), (&[2, 5, 5, 5, 5, 3, 8, 3][..], true));
         // The word is unknown, so that more is read until something follows it.
         let tokens = reader.tokenize(&format!("{} late", "x".repeat(1_000)), None).unwrap();
-        assert_eq!((&tokens.ids[..], tokens.was_cut), (&[2, 1, 5, 3][..], false));
+        assert_eq!((&tokens.ids[..], tokens.was_truncated), (&[2, 1, 5, 3][..], false));
         let tokens = reader.tokenize(&"x".repeat(10_000_000), None).unwrap();
-        assert_eq!((&tokens.ids[..], tokens.was_cut), (&[2, 1, 3][..], true));
+        assert_eq!((&tokens.ids[..], tokens.was_truncated), (&[2, 1, 3][..], true));
     }
 
     #[test]

@@ -21,9 +21,9 @@ pub(crate) use self::types::{always_converts, fits, is_same, plain};
 
 /// The type cannot hold a valid value of the column.
 #[derive(Debug)]
-pub(crate) struct Lossy;
+pub(crate) struct LossyConversion;
 
-impl From<ArrowError> for Lossy {
+impl From<ArrowError> for LossyConversion {
     fn from(_: ArrowError) -> Self {
         Self
     }
@@ -37,7 +37,7 @@ pub(crate) struct Converted {
 }
 
 /// `to` must be [`plain`]. A time without a zone counts as UTC.
-pub(crate) fn convert(values: &ArrayRef, to: &DataType) -> Result<Converted, Lossy> {
+pub(crate) fn convert(values: &ArrayRef, to: &DataType) -> Result<Converted, LossyConversion> {
     if values.logical_null_count() == values.len() {
         return Ok(Converted { values: new_null_array(to, values.len()), invalid: Vec::new() });
     }
@@ -60,22 +60,22 @@ pub(crate) fn convert(values: &ArrayRef, to: &DataType) -> Result<Converted, Los
         (from, DataType::Utf8) if !from.is_nested() => {
             let strings = cast(values, to)?;
             if strings.null_count() > values.null_count() {
-                return Err(Lossy);
+                return Err(LossyConversion);
             }
             strings
         }
         (from, _) if is_number(from) && is_number(to) || from.is_temporal() && to.is_temporal() => {
             cast_exactly(values, to)?
         }
-        _ => return Err(Lossy),
+        _ => return Err(LossyConversion),
     };
     Ok(Converted { values, invalid: Vec::new() })
 }
 
 /// Like [`convert`], but refuses an invalid text too.
-pub(crate) fn convert_all(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, Lossy> {
+pub(crate) fn convert_all(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, LossyConversion> {
     let Converted { values, invalid } = convert(values, to)?;
-    if invalid.is_empty() { Ok(values) } else { Err(Lossy) }
+    if invalid.is_empty() { Ok(values) } else { Err(LossyConversion) }
 }
 
 /// Returns only the items that `offsets` covers, because a sliced list array still has those of the other rows.
@@ -85,12 +85,12 @@ fn used_items(offsets: &OffsetBuffer<i32>, items: &dyn Array) -> (OffsetBuffer<i
 }
 
 /// Fields are found by name, and a missing one is null.
-fn convert_structs(structs: &StructArray, fields: &Fields) -> Result<ArrayRef, Lossy> {
+fn convert_structs(structs: &StructArray, fields: &Fields) -> Result<ArrayRef, LossyConversion> {
     let mut own = structs.fields().iter().zip(structs.columns());
     if own.any(|(field, values)| {
         fields.find(field.name()).is_none() && values.logical_null_count() < values.len()
     }) {
-        return Err(Lossy);
+        return Err(LossyConversion);
     }
     let columns = fields.iter().map(|field| match structs.column_by_name(field.name()) {
         Some(values) => convert_all(values, field.data_type()),
@@ -100,8 +100,8 @@ fn convert_structs(structs: &StructArray, fields: &Fields) -> Result<ArrayRef, L
     Ok(Arc::new(StructArray::try_new(fields.clone(), columns, structs.nulls().cloned())?))
 }
 
-fn convert_maps(maps: &MapArray, entry: &FieldRef, is_sorted: bool) -> Result<ArrayRef, Lossy> {
-    let DataType::Struct(fields) = entry.data_type() else { return Err(Lossy) };
+fn convert_maps(maps: &MapArray, entry: &FieldRef, is_sorted: bool) -> Result<ArrayRef, LossyConversion> {
+    let DataType::Struct(fields) = entry.data_type() else { return Err(LossyConversion) };
     let (offsets, entries) = used_items(maps.offsets(), maps.entries());
     let columns = entries.as_struct().columns().iter().zip(fields);
     let columns =
@@ -111,7 +111,7 @@ fn convert_maps(maps: &MapArray, entry: &FieldRef, is_sorted: bool) -> Result<Ar
 }
 
 /// Casts, casts back and compares.
-fn cast_exactly(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, Lossy> {
+fn cast_exactly(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, LossyConversion> {
     let from = values.data_type();
     let converted = cast_scalars(values, to)?;
     if always_converts(from, to) {
@@ -129,10 +129,10 @@ fn cast_exactly(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, Lossy> {
     } else {
         distinct(values, &restored)?.true_count() == 0
     };
-    if is_equal { Ok(converted) } else { Err(Lossy) }
+    if is_equal { Ok(converted) } else { Err(LossyConversion) }
 }
 
-fn cast_scalars(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, Lossy> {
+fn cast_scalars(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, LossyConversion> {
     let from = values.data_type();
     if from.is_floating() && to.is_decimal() || from.is_decimal() && to.is_floating() {
         // Arithmetic would turn 19.99 into 19.989999999999997952.
@@ -143,7 +143,7 @@ fn cast_scalars(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, Lossy> {
 }
 
 /// Keeps the count since 1970. Arrow would read a time without a zone as a local time.
-fn change_zone(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, Lossy> {
+fn change_zone(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, LossyConversion> {
     if values.data_type() == to {
         return Ok(Arc::clone(values));
     }

@@ -10,11 +10,11 @@ use datafusion::arrow::compute::cast;
 use datafusion::arrow::compute::kernels::cast_utils::{string_to_datetime, string_to_time_nanoseconds};
 use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, TimeUnit};
 
-use super::{Converted, Lossy, cast_exactly};
+use super::{Converted, LossyConversion, cast_exactly};
 use crate::typing::{boolean, has_leading_zeros, is_missing, is_missing_number, number, shortened};
 
 /// `None` if the text cannot be parsed as the wanted kind.
-type Parsed<T> = Result<Option<T>, Lossy>;
+type Parsed<T> = Result<Option<T>, LossyConversion>;
 
 struct Parser<'a> {
     cells: &'a StringArray,
@@ -26,7 +26,7 @@ impl Parser<'_> {
         &mut self,
         kind: &str,
         parse: impl Fn(&str) -> Parsed<T>,
-    ) -> Result<A, Lossy> {
+    ) -> Result<A, LossyConversion> {
         let mut values = Vec::with_capacity(self.cells.len());
         for (row, cell) in self.cells.iter().enumerate() {
             let text = cell.map(str::trim).filter(|text| !is_missing(text));
@@ -39,20 +39,20 @@ impl Parser<'_> {
         Ok(values.into_iter().collect())
     }
 
-    fn decimals(&mut self, scale: i8) -> Result<ArrayRef, Lossy> {
+    fn decimals(&mut self, scale: i8) -> Result<ArrayRef, LossyConversion> {
         let values: Decimal128Array = self.read("a number", |text| decimal(text, scale))?;
         values.validate_decimal_precision(DECIMAL128_MAX_PRECISION)?;
         Ok(Arc::new(values.with_precision_and_scale(DECIMAL128_MAX_PRECISION, scale)?))
     }
 
-    fn timestamps(&mut self, unit: TimeUnit) -> Result<ArrayRef, Lossy> {
+    fn timestamps(&mut self, unit: TimeUnit) -> Result<ArrayRef, LossyConversion> {
         let counts: Int64Array =
             self.read("a date or time such as 2026-12-26T03:00:00Z", |text| timestamp(text, unit))?;
         Ok(cast(&counts, &DataType::Timestamp(unit, None))?)
     }
 }
 
-pub(super) fn parse(cells: &StringArray, to: &DataType) -> Result<Converted, Lossy> {
+pub(super) fn parse(cells: &StringArray, to: &DataType) -> Result<Converted, LossyConversion> {
     use DataType::{Decimal32, Decimal64, Decimal128, Decimal256};
     let mut parser = Parser { cells, invalid: Vec::new() };
     let widest: ArrayRef = match to {
@@ -71,13 +71,13 @@ pub(super) fn parse(cells: &StringArray, to: &DataType) -> Result<Converted, Los
             })?)
         }
         _ if cells.iter().flatten().all(is_missing) => new_null_array(to, cells.len()),
-        _ => return Err(Lossy),
+        _ => return Err(LossyConversion),
     };
     Ok(Converted { values: cast_exactly(&widest, to)?, invalid: parser.invalid })
 }
 
 /// Removes the leading zeros of integers, as in the partition `month=03`.
-pub(crate) fn without_padding(values: &ArrayRef) -> Result<ArrayRef, Lossy> {
+pub(crate) fn without_padding(values: &ArrayRef) -> Result<ArrayRef, LossyConversion> {
     let strings = cast(values, &DataType::Utf8)?;
     let unpadded = |text: &str| text.parse::<i64>().map_or_else(|_| text.to_owned(), |it| it.to_string());
     Ok(Arc::new(strings.as_string::<i32>().iter().map(|text| text.map(unpadded)).collect::<StringArray>()))
@@ -88,7 +88,7 @@ fn flag(text: &str) -> Parsed<bool> {
         None => Ok(boolean(text)),
         Some(0) => Ok(Some(false)),
         Some(1) => Ok(Some(true)),
-        Some(_) => Err(Lossy),
+        Some(_) => Err(LossyConversion),
     }
 }
 
@@ -98,7 +98,7 @@ fn float(text: &str) -> Parsed<f64> {
     let digits = text.trim_start_matches(['-', '+']);
     let is_long = digits.len() > f64::DIGITS as usize && digits.bytes().all(|it| it.is_ascii_digit());
     if has_leading_zeros(text) || is_long && format!("{:.0}", value.abs()) != digits {
-        return Err(Lossy);
+        return Err(LossyConversion);
     }
     Ok(Some(value))
 }
@@ -120,9 +120,9 @@ fn decimal(text: &str, scale: i8) -> Parsed<i128> {
         return Ok(None);
     }
     if has_leading_zeros(text) {
-        return Err(Lossy);
+        return Err(LossyConversion);
     }
-    scaled(text, scale).map(Some).ok_or(Lossy)
+    scaled(text, scale).map(Some).ok_or(LossyConversion)
 }
 
 /// The number times 10 to the power of `scale`; `None` unless that is an integer.
@@ -149,7 +149,7 @@ fn timestamp(text: &str, unit: TimeUnit) -> Parsed<i64> {
         TimeUnit::Nanosecond => 1,
     };
     if nanos % step != 0 {
-        return Err(Lossy);
+        return Err(LossyConversion);
     }
-    i64::try_from(nanos / step).ok().map(Some).ok_or(Lossy)
+    i64::try_from(nanos / step).ok().map(Some).ok_or(LossyConversion)
 }

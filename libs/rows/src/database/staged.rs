@@ -191,7 +191,7 @@ impl DatabaseAddress {
             }
         }
         // The rows are committed, so it does not matter if the driver cannot list tables.
-        for table in self.left_behind(&session, run).unwrap_or_default() {
+        for table in self.uncommitted_tables(&session, run).unwrap_or_default() {
             let statement = format!("DROP TABLE {}", session.name(&table));
             let _ = self.execute(&mut session, &statement);
         }
@@ -340,7 +340,7 @@ impl DatabaseAddress {
     }
 
     /// Tables that earlier runs of the job have staged but not committed.
-    fn left_behind(&self, session: &DbSession, run: &RunKey) -> Option<Vec<String>> {
+    fn uncommitted_tables(&self, session: &DbSession, run: &RunKey) -> Option<Vec<String>> {
         let prefix = format!("sl_{}_", run.job).replace('-', "_");
         let pattern = format!("{prefix}%");
         let objects =

@@ -36,7 +36,7 @@ pub struct TableInputs {
 /// Consecutive rows of the sample.
 struct Part {
     /// The random number of each row. A row stays in the sample while its number is at most the limit.
-    draws: Vec<u64>,
+    sampling_keys: Vec<u64>,
     columns: Vec<(String, ArrayRef)>,
 }
 
@@ -57,10 +57,10 @@ pub async fn read(
     let mut rows_max = ROWS_MAX;
     while let Some(batch) = batches.next().await {
         let batch = batch?;
-        let draws: Vec<u64> = (seen..seen + batch.len() as u64).map(scrambled).collect();
+        let sampling_keys: Vec<u64> = (seen..seen + batch.len() as u64).map(scrambled).collect();
         seen += batch.len() as u64;
-        for part in convert(&batch, &draws, limit, (inputs, &mapping.feeds), quarantine)? {
-            rows += part.draws.len();
+        for part in convert(&batch, &sampling_keys, limit, (inputs, &mapping.feeds), quarantine)? {
+            rows += part.sampling_keys.len();
             bytes += part.bytes();
             if part.columns.iter().any(|(_, column)| files::are_facts(column)) {
                 rows_max = FILE_ROWS_MAX;
@@ -70,8 +70,8 @@ pub async fn read(
         while rows > rows_max || bytes > BYTES_MAX && rows > 1 {
             limit /= 2;
             parts = parts.into_iter().map(|part| part.thinned(limit)).collect::<Result<_, _>>()?;
-            parts.retain(|part| !part.draws.is_empty());
-            rows = parts.iter().map(|part| part.draws.len()).sum();
+            parts.retain(|part| !part.sampling_keys.is_empty());
+            rows = parts.iter().map(|part| part.sampling_keys.len()).sum();
             bytes = parts.iter().map(Part::bytes).sum();
         }
     }
@@ -94,20 +94,20 @@ pub async fn read(
     let kinds =
         survey.kinds(&DeclaredColumns { categorical, embeddings: declared.embeddings.clone() }, &tables)?;
     columns().try_for_each(|(name, column)| features.add(name, column, kinds.get(name)))?;
-    features.settle();
+    features.finish_baseline();
     Ok(TableInputs { features, rows: rows as u64, sources })
 }
 
 /// Converts the rows whose random number is at most the limit. Each part has rows of one shape.
 fn convert(
     located: &LocatedBatch,
-    draws: &[u64],
+    sampling_keys: &[u64],
     limit: u64,
     (inputs, feeds): (&[ColumnSpec], &[InputColumns]),
     quarantine: &Quarantine,
 ) -> Result<Vec<Part>, RowsError> {
     let all = located.fed()?;
-    let mut is_kept = draws.iter().map(|draw| *draw <= limit).collect::<Vec<bool>>();
+    let mut is_kept = sampling_keys.iter().map(|draw| *draw <= limit).collect::<Vec<bool>>();
     loop {
         let kept: Vec<usize> = (0..is_kept.len()).filter(|row| is_kept[*row]).collect();
         if kept.is_empty() {
@@ -116,7 +116,11 @@ fn convert(
         let batch: RecordBatch = filter_record_batch(&all, &BooleanArray::from(is_kept.clone()))?;
         match to_tensors::convert(&batch, inputs, feeds, &mut 0)? {
             Ok(values) => {
-                return parts(&values, inputs, &kept.iter().map(|row| draws[*row]).collect::<Vec<_>>());
+                return parts(
+                    &values,
+                    inputs,
+                    &kept.iter().map(|row| sampling_keys[*row]).collect::<Vec<_>>(),
+                );
             }
             Err(invalid) => {
                 for (row, (column, reason)) in invalid {
@@ -131,13 +135,18 @@ fn convert(
     }
 }
 
-fn parts(values: &[InputValues<'_>], inputs: &[ColumnSpec], draws: &[u64]) -> Result<Vec<Part>, RowsError> {
+fn parts(
+    values: &[InputValues<'_>],
+    inputs: &[ColumnSpec],
+    sampling_keys: &[u64],
+) -> Result<Vec<Part>, RowsError> {
     let is_list = |input: &&ColumnSpec| !matches!(input.row_axes(), [] | [1]);
     let lists: Vec<String> = inputs.iter().filter(is_list).map(|input| input.name.clone()).collect();
     let mut parts = Vec::new();
     let mut begin = 0;
-    while begin < draws.len() {
-        let rows = values.iter().map(|values| values.same_shape_from(begin, draws.len())).min().unwrap_or(1);
+    while begin < sampling_keys.len() {
+        let rows =
+            values.iter().map(|values| values.same_shape_from(begin, sampling_keys.len())).min().unwrap_or(1);
         let tensor = |values: &InputValues<'_>| {
             let mut tensor = as_logged(values.tensor(begin..begin + rows));
             // An input such as `[4]` has no axis for the rows.
@@ -160,7 +169,7 @@ fn parts(values: &[InputValues<'_>], inputs: &[ColumnSpec], draws: &[u64]) -> Re
         for tensor in of_files {
             columns.push((tensor.name, files::facts(bytes_elements::slices(&tensor.raw).map(Some))?));
         }
-        parts.push(Part { draws: draws[begin..begin + rows].to_vec(), columns });
+        parts.push(Part { sampling_keys: sampling_keys[begin..begin + rows].to_vec(), columns });
         begin += rows;
     }
     Ok(parts)
@@ -180,11 +189,11 @@ impl Part {
     }
 
     fn thinned(mut self, limit: u64) -> Result<Self, RowsError> {
-        let stays: BooleanArray = self.draws.iter().map(|draw| Some(*draw <= limit)).collect();
+        let stays: BooleanArray = self.sampling_keys.iter().map(|draw| Some(*draw <= limit)).collect();
         for (_, column) in &mut self.columns {
             *column = filter(column, &stays)?;
         }
-        self.draws.retain(|draw| *draw <= limit);
+        self.sampling_keys.retain(|draw| *draw <= limit);
         Ok(self)
     }
 }

@@ -248,7 +248,7 @@ impl Measured {
     }
 
     /// Decides whether the files of a baseline are images, and keeps only the measurements of their kind.
-    pub(super) fn settle_files(&mut self) {
+    pub(super) fn finish_file_baseline(&mut self) {
         let Some(ColumnValues::Categories(formats)) = self.by_name.get(FORMAT) else { return };
         let are_images = 2 * formats.get(NO_IMAGE).copied().unwrap_or_default() < self.count;
         self.kind = if are_images { Kind::Image } else { Kind::Bytes };

@@ -11,7 +11,7 @@ use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, Signature, Volatility};
 use starling_statistics::auc::auc;
 
-const ABOUT_LABELS: &str = "the label of auc(score, label) must be true or false, or 1 or 0; compare other labels, as in label = 'fraud'";
+const INVALID_LABEL_MESSAGE: &str = "the label of auc(score, label) must be true or false, or 1 or 0; compare other labels, as in label = 'fraud'";
 
 pub(super) fn function() -> AggregateUDF {
     AggregateUDF::from(Auc { signature: Signature::any(2, Volatility::Immutable) })
@@ -65,13 +65,17 @@ fn classes(labels: &ArrayRef) -> Result<Vec<Option<bool>>> {
     if !labels.data_type().is_numeric() {
         let strictly = CastOptions { safe: false, ..CastOptions::default() };
         let flags = cast_with_options(labels, &DataType::Boolean, &strictly);
-        return Ok(flags.map_err(|_| exec_datafusion_err!("{ABOUT_LABELS}"))?.as_boolean().iter().collect());
+        return Ok(flags
+            .map_err(|_| exec_datafusion_err!("{INVALID_LABEL_MESSAGE}"))?
+            .as_boolean()
+            .iter()
+            .collect());
     }
     let class = |label: Option<f64>| match label.filter(|label| !label.is_nan()) {
         None => Ok(None),
         Some(1.0) => Ok(Some(true)),
         Some(0.0 | -1.0) => Ok(Some(false)),
-        Some(_) => exec_err!("{ABOUT_LABELS}"),
+        Some(_) => exec_err!("{INVALID_LABEL_MESSAGE}"),
     };
     cast(labels, &DataType::Float64)?.as_primitive::<Float64Type>().iter().map(class).collect()
 }

@@ -14,7 +14,7 @@ use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use datafusion::parquet::errors::ParquetError;
 use indexmap::IndexMap;
 
-use super::column_names::{Holding, folded, holding, own_name};
+use super::column_names::{ValueColumns, folded, own_name, value_columns};
 use super::condition::RowCondition;
 use super::search::matches;
 use crate::RowsError;
@@ -94,7 +94,7 @@ fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<S
     let mut others = named.zip(given.columns().iter().cloned()).collect::<IndexMap<_, _>>();
     let mut columns = IndexMap::new();
     for input in inputs {
-        let Holding { own, respelled } = holding(given.fields(), &input.name);
+        let ValueColumns { own, respelled } = value_columns(given.fields(), &input.name);
         // Another spelling may be another input.
         let respelled = respelled
             .into_iter()

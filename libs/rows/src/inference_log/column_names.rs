@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use datafusion::arrow::datatypes::FieldRef;
 use indexmap::{IndexMap, IndexSet};
-use starling_tensors::names::{NameIndex, are_one};
+use starling_tensors::names::{NameIndex, are_same_name};
 
 use super::requests::type_name;
 use crate::sink::delta::storable;
@@ -83,7 +83,7 @@ pub(super) fn for_name<'a>(fields: &'a [FieldRef], name: &str) -> Vec<&'a FieldR
 
 /// The columns that hold the values of a name, in all their types.
 #[derive(Debug, Default)]
-pub(super) struct Holding<'a> {
+pub(super) struct ValueColumns<'a> {
     pub own: Vec<&'a FieldRef>,
     /// Columns of other spellings. They count only in rows where all of `own` are NULL, so that two fields which a
     /// request has side by side stay distinct.
@@ -91,11 +91,11 @@ pub(super) struct Holding<'a> {
 }
 
 /// Finds the columns that store the values logged under `name`.
-pub(super) fn holding<'a>(fields: &'a [FieldRef], name: &str) -> Holding<'a> {
+pub(super) fn value_columns<'a>(fields: &'a [FieldRef], name: &str) -> ValueColumns<'a> {
     // Without a column of exactly this name, all that collide with it match.
     let own = suffixed(name);
     let wanted = folded(name);
-    let mut found = Holding::default();
+    let mut found = ValueColumns::default();
     let has_own = fields.iter().any(|field| *field.name() == own);
     let first_letter = |name: &str| name.chars().find(|it| it.is_alphanumeric()).filter(char::is_ascii);
     let first = first_letter(name);
@@ -107,7 +107,7 @@ pub(super) fn holding<'a>(fields: &'a [FieldRef], name: &str) -> Holding<'a> {
         for column in [field.name().as_str()].into_iter().chain(first_of_types(field, fields)) {
             let collided = own_name(column);
             let logged = collided.as_deref().unwrap_or(column);
-            if column == name || are_one(logged, name) {
+            if column == name || are_same_name(logged, name) {
                 match (
                     column == name || folded(logged) == wanted,
                     collided.is_some() && has_own && column != own,
@@ -160,7 +160,7 @@ impl<'a> ColumnIndex<'a> {
 
     pub fn find(&self, name: &str) -> Option<&'a str> {
         // Any of several spellings leads to all of them.
-        let is_spelling = |column: &&str| are_one(own_name(column).as_deref().unwrap_or(column), name);
+        let is_spelling = |column: &&str| are_same_name(own_name(column).as_deref().unwrap_or(column), name);
         let found = self.names.find(name).map(|index| self.columns[index]);
         found.or_else(|| self.columns.iter().copied().filter(|it| own_name(it).is_none()).find(is_spelling))
     }
@@ -201,7 +201,7 @@ mod tests {
         ];
         let fields = columns.map(|(name, data_type)| Arc::new(Field::new(name, data_type, true)));
         let held = |name: &str| {
-            let Holding { own, respelled } = holding(&fields, name);
+            let ValueColumns { own, respelled } = value_columns(&fields, name);
             [own, respelled]
                 .map(|all| Vec::from_iter(all.iter().map(|field| field.name().as_str())).join(" "))
         };

@@ -13,7 +13,7 @@ use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 use datafusion::sql::sqlparser::tokenizer::{Token, Tokenizer};
 
-use super::column_names::{Holding, holding};
+use super::column_names::{ValueColumns, value_columns};
 use super::requests::fields_of;
 use crate::RowsError;
 use crate::sink::delta::storable;
@@ -42,7 +42,7 @@ pub(super) struct TableCondition {
     /// in them.
     pub hashes: Vec<(String, String)>,
     /// The parts of `sql` that test only parameters, and so entire requests.
-    pub of_requests: BTreeSet<String>,
+    pub request_conditions: BTreeSet<String>,
 }
 
 /// Parses a text that is one expression over the fields of the log.
@@ -101,7 +101,7 @@ impl RowCondition {
         self.with_parts(table, &BTreeMap::new())
     }
 
-    /// Like [`Self::for_table`], with other SQL instead of some of [`TableCondition::of_requests`].
+    /// Like [`Self::for_table`], with other SQL instead of some of [`TableCondition::request_conditions`].
     pub(super) fn with_parts(
         &self,
         table: &Schema,
@@ -128,7 +128,7 @@ impl RowCondition {
             _ => {
                 let sql = self.part_in_sql(expr, table, predicate)?;
                 if names_only_parameters(expr) && table.field_with_name(PARAMETERS).is_ok() {
-                    predicate.of_requests.insert(sql.clone());
+                    predicate.request_conditions.insert(sql.clone());
                 }
                 Ok(parts.get(&sql).cloned().unwrap_or(sql))
             }
@@ -143,7 +143,9 @@ impl RowCondition {
     ) -> Result<String, RowsError> {
         match equality(expr) {
             Some((path, values)) if is_widened(path) => {
-                let twin_columns = twin(path).map(|twin| columns(table, &twin)).unwrap_or_default();
+                let twin_columns = counterpart_path(path)
+                    .map(|counterpart_path| columns(table, &counterpart_path))
+                    .unwrap_or_default();
                 let columns = [columns(table, path), twin_columns].concat();
                 if columns.is_empty() {
                     predicate.missing.insert(named(path));
@@ -157,7 +159,7 @@ impl RowCondition {
             }
             _ => {
                 let mut expr = expr.clone();
-                match expr.visit(&mut Others { table, predicate }) {
+                match expr.visit(&mut FallbackTranslator { table, predicate }) {
                     ControlFlow::Break(refusal) => Err(refusal),
                     ControlFlow::Continue(()) => Ok(format!("({expr})")),
                 }
@@ -266,7 +268,7 @@ fn is_widened(path: &[Ident]) -> bool {
 }
 
 /// `kept.x` for `inputs.x`, and the reverse. A field can be an input at one time and a pass-through field at another.
-fn twin(path: &[Ident]) -> Option<[Ident; 2]> {
+fn counterpart_path(path: &[Ident]) -> Option<[Ident; 2]> {
     let [of, name] = path else { return None };
     let other = match of.value.as_str() {
         "inputs" => "kept",
@@ -292,7 +294,7 @@ fn columns<'a>(table: &'a Schema, path: &[Ident]) -> Vec<Column<'a>> {
             found.map(|field| Column { sql: quoted(field.name()), field, unless: Vec::new() }).collect()
         }
         [of, name] => {
-            let Holding { own, respelled } = holding(fields_of(table, &of.value), &name.value);
+            let ValueColumns { own, respelled } = value_columns(fields_of(table, &of.value), &name.value);
             let sql = |field: &FieldRef| format!("{}.{}", quoted(&of.value), quoted(field.name()));
             let unless: Vec<String> = own.iter().map(|field| sql(field)).collect();
             let own = own.into_iter().map(|field| (field, Vec::new()));
@@ -353,20 +355,20 @@ impl Literal {
 
     /// All ways in which a number may have been written before it was hashed. Integers are never rounded,
     /// because the result could be the id of another person.
-    fn forms(&self) -> BTreeSet<String> {
-        let mut forms = BTreeSet::from([self.text.clone()]);
+    fn number_spellings(&self) -> BTreeSet<String> {
+        let mut number_spellings = BTreeSet::from([self.text.clone()]);
         match self.as_integer() {
-            Some(integer) => drop(forms.insert(integer.to_string())),
+            Some(integer) => drop(number_spellings.insert(integer.to_string())),
             None => {
-                forms.extend(self.as_number::<f64>().map(|number| number.to_string()));
-                forms.extend(self.as_number::<f32>().map(|number| number.to_string()));
+                number_spellings.extend(self.as_number::<f64>().map(|number| number.to_string()));
+                number_spellings.extend(self.as_number::<f32>().map(|number| number.to_string()));
             }
         }
-        forms
+        number_spellings
     }
 
     fn texts(&self) -> BTreeSet<String> {
-        if self.is_number { self.forms() } else { BTreeSet::from([self.text.clone()]) }
+        if self.is_number { self.number_spellings() } else { BTreeSet::from([self.text.clone()]) }
     }
 
     /// The value in SQL, for a column of this type. Empty if the column cannot hold the value.
@@ -381,7 +383,7 @@ impl Literal {
         };
         match kind {
             DataType::Utf8 => {
-                let hashes = self.forms().into_iter().map(|form| hash(form.as_bytes()));
+                let hashes = self.number_spellings().into_iter().map(|form| hash(form.as_bytes()));
                 self.texts().into_iter().chain(hashes).map(text).collect()
             }
             DataType::Binary => self.texts().into_iter().map(bytes).collect(),
@@ -448,14 +450,14 @@ fn equal(column: &str, kind: &DataType, values: &[Literal], hash: &Hash) -> Opti
 }
 
 /// Translates conditions of any other form.
-struct Others<'a> {
+struct FallbackTranslator<'a> {
     table: &'a Schema,
     predicate: &'a mut TableCondition,
 }
 
-impl Others<'_> {
+impl FallbackTranslator<'_> {
     /// Refuses a field that is stored in several columns, and notes a text column that may contain hashes.
-    fn look(&mut self, path: &[Ident]) -> Result<(), RowsError> {
+    fn check_field(&mut self, path: &[Ident]) -> Result<(), RowsError> {
         let columns = columns(self.table, path);
         if columns.len() > 1 {
             let all: Vec<String> = columns.iter().map(|column| column.sql.replace('"', "")).collect();
@@ -494,7 +496,7 @@ impl Others<'_> {
             // The condition names the entire struct, so all its fields are checked.
             ([of], Ok(DataType::Struct(fields))) => {
                 for field in fields {
-                    self.look(&[of.clone(), Ident::with_quote('"', field.name())])?;
+                    self.check_field(&[of.clone(), Ident::with_quote('"', field.name())])?;
                 }
             }
             ([name], Ok(_)) if name.value != KEY => {}
@@ -509,7 +511,7 @@ impl Others<'_> {
                         let name = Ident::with_quote('"', field.name());
                         *expr = Expr::CompoundIdentifier(vec![of.clone(), name]);
                     }
-                    self.look(&path)?;
+                    self.check_field(&path)?;
                 }
             },
             _ => {}
@@ -518,7 +520,7 @@ impl Others<'_> {
     }
 }
 
-impl VisitorMut for Others<'_> {
+impl VisitorMut for FallbackTranslator<'_> {
     type Break = RowsError;
 
     fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<RowsError> {
@@ -623,7 +625,7 @@ mod tests {
             ("0.10", vec!["0.1", "0.10"]),
         ] {
             let expected: BTreeSet<String> = expected.into_iter().map(str::to_owned).collect();
-            assert_eq!(literal(text).forms(), expected, "{text}");
+            assert_eq!(literal(text).number_spellings(), expected, "{text}");
         }
     }
 

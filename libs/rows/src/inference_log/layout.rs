@@ -41,14 +41,15 @@ pub(super) fn in_one_layout(tables: &[Schema]) -> Result<Vec<Vec<Expr>>, RowsErr
 fn values(tables: &[Schema], column: &str, data_type: &DataType) -> Result<Vec<Expr>, RowsError> {
     let value = |table: &Schema| match table.index_of(column) {
         Ok(_) => Ok(ident(column)),
-        Err(_) => nothing(data_type),
+        Err(_) => null_literal(data_type),
     };
     tables.iter().map(value).collect()
 }
 
 /// For each table, an expression that builds the struct `column` with the fields of all tables.
 fn objects(tables: &[Schema], column: &str) -> Result<Vec<Expr>, RowsError> {
-    let tables: Vec<PhysicalColumns<'_>> = tables.iter().map(|table| held(table, column)).collect();
+    let tables: Vec<PhysicalColumns<'_>> =
+        tables.iter().map(|table| logical_columns(table, column)).collect();
     let names = names(&tables);
     let in_order: IndexSet<LogicalColumn<'_>> =
         tables.iter().flat_map(|table| table.keys().copied()).collect();
@@ -59,7 +60,7 @@ fn objects(tables: &[Schema], column: &str) -> Result<Vec<Expr>, RowsError> {
             fields.push(lit(names[logical].as_str()));
             fields.push(match table.get(logical) {
                 Some(field) => get_field(ident(column), *field),
-                None => nothing(logical.1)?,
+                None => null_literal(logical.1)?,
             });
         }
         objects.push(named_struct(fields));
@@ -67,30 +68,30 @@ fn objects(tables: &[Schema], column: &str) -> Result<Vec<Expr>, RowsError> {
     Ok(objects)
 }
 
-fn nothing(data_type: &DataType) -> Result<Expr, RowsError> {
+fn null_literal(data_type: &DataType) -> Result<Expr, RowsError> {
     Ok(lit(ScalarValue::try_new_null(data_type)?))
 }
 
 /// Recovers the original names of the fields: `account_text` next to an `account` of another type holds the
 /// strings that were recorded as `account`.
-pub(super) fn held<'a>(table: &'a Schema, column: &str) -> PhysicalColumns<'a> {
-    held_among(&Vec::from_iter(fields_of(table, column)))
+pub(super) fn logical_columns<'a>(table: &'a Schema, column: &str) -> PhysicalColumns<'a> {
+    logical_columns_among(&Vec::from_iter(fields_of(table, column)))
 }
 
-/// Like [`held`], for some of the fields.
-pub(super) fn held_among<'a>(fields: &[&'a FieldRef]) -> PhysicalColumns<'a> {
+/// Like [`logical_columns`], for some of the fields.
+pub(super) fn logical_columns_among<'a>(fields: &[&'a FieldRef]) -> PhysicalColumns<'a> {
     let by_name: HashMap<String, &'a FieldRef> =
         fields.iter().map(|field| (field.name().to_ascii_lowercase(), *field)).collect();
-    let mut held = PhysicalColumns::with_capacity(fields.len());
+    let mut logical_columns = PhysicalColumns::with_capacity(fields.len());
     for &field in fields {
         let name = field.name().to_ascii_lowercase();
         let data_type = field.data_type();
         let first = name.strip_suffix(&format!("_{}", type_name(data_type)));
         let first = first.and_then(|first| by_name.get(first).copied());
         let known = first.filter(|first| first.data_type() != data_type).unwrap_or(field);
-        held.insert((known.name().as_str(), data_type), field.name().as_str());
+        logical_columns.insert((known.name().as_str(), data_type), field.name().as_str());
     }
-    held
+    logical_columns
 }
 
 /// Chooses a field name for each value in the combined layout. The type that most tables store under a name
@@ -171,9 +172,10 @@ mod tests {
             ),
         ];
         for (tables, expected) in cases {
-            let held: Vec<PhysicalColumns<'_>> = tables.iter().map(|table| held(table, "inputs")).collect();
-            let reversed: Vec<PhysicalColumns<'_>> = held.iter().rev().cloned().collect();
-            for tables in [held, reversed] {
+            let logical_columns: Vec<PhysicalColumns<'_>> =
+                tables.iter().map(|table| logical_columns(table, "inputs")).collect();
+            let reversed: Vec<PhysicalColumns<'_>> = logical_columns.iter().rev().cloned().collect();
+            for tables in [logical_columns, reversed] {
                 let names = names(&tables);
                 let found: Vec<(&str, DataType, &str)> = names
                     .iter()

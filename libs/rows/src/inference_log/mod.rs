@@ -35,7 +35,7 @@ pub use search::{FoundRequest, SearchResult, find, matches_in};
 mod tests {
     use std::path::Path;
 
-    use super::query::{ExtraTables, LoggedTables, answer};
+    use super::query::{ExtraTables, LoggedTables, write_query_result};
     use super::requests::tests::{one, singles, text};
     use super::table::{Expired, InferenceLogTable, Writers};
     use super::{InferenceLogRows, LoggedRequest, LoggedValue, RowCondition, SearchResult, find};
@@ -53,7 +53,9 @@ mod tests {
     async fn query_text(folder: &Path, sql: &str) -> String {
         let recording = LoggedTables { model: "churn".into(), tables: vec![folder.display().to_string()] };
         let out = folder.with_extension("csv");
-        answer(sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Csv), &out).await.unwrap();
+        write_query_result(sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Csv), &out)
+            .await
+            .unwrap();
         std::fs::read_to_string(out).unwrap()
     }
 
@@ -246,14 +248,15 @@ mod tests {
             ("SELECT nothing FROM generate_series(1, 2)", "there is no column 'nothing'; there are value"),
             ("SELECT 1 FROM chrun", "table 'chrun' is not found; there are churn, labels, predictions. "),
         ] {
-            let refused = answer(sql, &recordings, &ExtraTables::default(), Some(SinkFormat::Ndjson), &out)
-                .await
-                .unwrap_err()
-                .to_string();
+            let refused =
+                write_query_result(sql, &recordings, &ExtraTables::default(), Some(SinkFormat::Ndjson), &out)
+                    .await
+                    .unwrap_err()
+                    .to_string();
             assert!(refused.contains(expected), "{sql}: {refused}");
         }
         assert_eq!(
-            answer(
+            write_query_result(
                 "SELECT decision FROM churn",
                 &recordings,
                 &ExtraTables::default(),

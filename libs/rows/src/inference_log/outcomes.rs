@@ -37,13 +37,13 @@ enum Id {
 
 /// The logged predictions with one id. Clients may give several requests the same id.
 #[derive(Debug, Default, Clone, Copy)]
-struct Found {
+struct MatchedPredictions {
     has_expired: bool,
     oldest_kept: Option<i64>,
 }
 
 /// Keyed by model name.
-type Index = HashMap<String, HashMap<Id, Found>>;
+type Index = HashMap<String, HashMap<Id, MatchedPredictions>>;
 
 /// One row of a table of feedback or labels.
 struct Outcome {
@@ -52,10 +52,10 @@ struct Outcome {
     time: i64,
 }
 
-impl Found {
+impl MatchedPredictions {
     /// Whether an outcome with this id is removed. `is_overdue` means that its prediction would be in the log
     /// by now.
-    fn takes_along(self, outcome: &Outcome, is_overdue: bool) -> bool {
+    fn removes_outcome(self, outcome: &Outcome, is_overdue: bool) -> bool {
         match (self.oldest_kept, &outcome.id) {
             (Some(_), Id::Decision(_)) => false,
             // A label belongs to the last request with its id before it, or else to the first one after it.
@@ -107,7 +107,7 @@ impl InferenceLogTable {
         while let Some(batch) = batches.next().await {
             for Outcome { model, id, .. } in outcomes(&batch?)?.into_iter().flatten() {
                 if logs.contains_key(&model) {
-                    index.entry(model).or_default().insert(id, Found::default());
+                    index.entry(model).or_default().insert(id, MatchedPredictions::default());
                 }
             }
         }
@@ -130,7 +130,7 @@ impl InferenceLogTable {
                     outcome.time < logs[&outcome.model].before.max(until - EARLY_LABEL_MICROS).min(until)
                 }
             });
-            Some(found.takes_along(outcome, is_overdue))
+            Some(found.removes_outcome(outcome, is_overdue))
         };
         let staying = |batch: &RecordBatch| -> Result<BooleanArray, RowsError> {
             let stays = |outcome: &Option<Outcome>| Some(outcome.as_ref().and_then(is_removed) != Some(true));
@@ -154,7 +154,11 @@ impl InferenceLogTable {
 }
 
 impl RetainedLog {
-    async fn look_up(&self, ids: &mut HashMap<Id, Found>, on_progress: fn()) -> Result<(), RowsError> {
+    async fn look_up(
+        &self,
+        ids: &mut HashMap<Id, MatchedPredictions>,
+        on_progress: fn(),
+    ) -> Result<(), RowsError> {
         for table in &self.tables {
             let mut tries = 1..TRIES_MAX;
             // An erasure (`forget`), or the update of a copy, may delete a file meanwhile.
@@ -168,7 +172,7 @@ impl RetainedLog {
     async fn look_up_in(
         &self,
         table: &InferenceLogTable,
-        ids: &mut HashMap<Id, Found>,
+        ids: &mut HashMap<Id, MatchedPredictions>,
         on_progress: fn(),
     ) -> Result<(), RowsError> {
         let Some((files, schema)) = table.files().await? else { return Ok(()) };
@@ -234,7 +238,7 @@ mod tests {
     fn an_outcome_lives_as_long_as_the_prediction_that_it_belongs_to() {
         let goes = |id: fn(String) -> Id, has_expired, oldest_kept, is_overdue| {
             let outcome = Outcome { model: String::new(), id: id(String::new()), time: 50 };
-            Found { has_expired, oldest_kept }.takes_along(&outcome, is_overdue)
+            MatchedPredictions { has_expired, oldest_kept }.removes_outcome(&outcome, is_overdue)
         };
         for id in [Id::Decision, Id::Request] {
             assert!(goes(id, true, None, false) && goes(id, false, None, true));

@@ -104,7 +104,7 @@ pub struct QuerySummary {
 
 /// Writes the result of a query to a file. Without a format, it is a human-readable table; JSON is written as
 /// one array.
-pub async fn answer(
+pub async fn write_query_result(
     sql: &str,
     recordings: &[LoggedTables],
     extra: &ExtraTables,
@@ -160,7 +160,7 @@ pub async fn answer(
             let table = context.table_provider(quoted(name)).await?;
             spoiled.insert(name.as_str(), Box::pin(spoiled_columns::find(&context, table)).await?);
         }
-        wildcards::write_out(statement.as_mut(), &schemas, &spoiled);
+        wildcards::expand_wildcards(statement.as_mut(), &schemas, &spoiled);
     }
     let plan = match state.statement_to_plan(statement).await {
         Ok(plan) => plan,
@@ -512,12 +512,15 @@ mod tests {
                 ("SELECT decision FROM churn WHERE parameters.account = 17", "decision\nA\n"),
                 ("SELECT count(*) AS count FROM predictions", "count\n3\n"),
             ] {
-                answer(sql, &recordings, &ExtraTables::default(), Some(SinkFormat::Csv), &out).await.unwrap();
+                write_query_result(sql, &recordings, &ExtraTables::default(), Some(SinkFormat::Csv), &out)
+                    .await
+                    .unwrap();
                 assert_eq!(std::fs::read_to_string(&out).unwrap(), expected, "{sql}");
             }
             let sql =
                 "SELECT time, decision, epoch AS since, propensity, epoch > 1 AS later, inputs FROM churn";
-            let answered = answer(sql, &recordings, &ExtraTables::default(), None, &out).await.unwrap();
+            let answered =
+                write_query_result(sql, &recordings, &ExtraTables::default(), None, &out).await.unwrap();
             let columns = [
                 ("time", "timestamp"),
                 ("decision", "text"),

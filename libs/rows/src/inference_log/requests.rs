@@ -406,7 +406,7 @@ fn named_values<T: HasRows>(
     let groups: Vec<&[T]> = all.chunk_by(|one, next| has_same_names(values(one), values(next))).collect();
     let names = groups.iter().map(|requests| values(&requests[0]).iter().map(|value| value.name.as_str()));
     let names = column_names::assign(names, &fields);
-    let mut columns: IndexMap<(&str, Element, usize), Gathered> = IndexMap::new();
+    let mut columns: IndexMap<(&str, Element, usize), ValueCollector> = IndexMap::new();
     let mut rows = 0;
     for requests in groups {
         let mut last_columns = vec![None; values(&requests[0]).len()];
@@ -496,7 +496,7 @@ fn lengths(value: &LoggedValue, rows: usize) -> Option<Vec<usize>> {
 
 /// Collects the values of one name and type.
 #[derive(Default)]
-struct Gathered {
+struct ValueCollector {
     raw: Vec<u8>,
     /// Lengths of the lists at each level.
     lengths: Vec<Vec<usize>>,
@@ -504,10 +504,10 @@ struct Gathered {
     indexes: Vec<Option<u32>>,
     values: u32,
     /// Whether each element is a missing value.
-    gaps: Vec<bool>,
+    missing_mask: Vec<bool>,
 }
 
-impl Gathered {
+impl ValueCollector {
     fn add(&mut self, before: usize, rows: usize, value: &LoggedValue, lengths: &[usize]) {
         let is_shared = value.shape.is_empty();
         let value_count = if is_shared { 1 } else { rows as u32 };
@@ -523,10 +523,10 @@ impl Gathered {
             }
         }
         self.raw.extend_from_slice(&value.raw);
-        let first = self.gaps.len();
-        self.gaps.resize(first + lists, false);
+        let first = self.missing_mask.len();
+        self.missing_mask.resize(first + lists, false);
         for position in value.missing.iter().map(|position| *position as usize).filter(|it| *it < lists) {
-            self.gaps[first + position] = true;
+            self.missing_mask[first + position] = true;
         }
         self.indexes.resize(before, None);
         let is_stored_once = value.raw.len().saturating_mul(rows) > REPEATED_BYTES_MAX;
@@ -555,8 +555,8 @@ impl Gathered {
         };
         let elements = elements.map_err(RowsError::Refused)?;
         let mut values = cast(&elements, &storable(elements.data_type()))?;
-        if self.gaps.contains(&true) {
-            values = nullif(&values, &BooleanArray::from(self.gaps))?;
+        if self.missing_mask.contains(&true) {
+            values = nullif(&values, &BooleanArray::from(self.missing_mask))?;
         }
         for lengths in self.lengths.drain(..).rev().take(depth) {
             let field = Arc::new(Field::new("element", values.data_type().clone(), true));

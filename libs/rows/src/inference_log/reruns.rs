@@ -14,13 +14,13 @@ use crate::RowsError;
 /// Callers can send any parameter, but cannot choose their principal.
 const JOB: &str = "job:";
 /// The SQL condition for rows that jobs have logged.
-pub const OF_JOBS: &str = "principal LIKE 'job:%'";
+pub const JOB_ROWS_CONDITION: &str = "principal LIKE 'job:%'";
 
 /// The ids of the superseded runs, by the principal of their job.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Superseded(BTreeMap<String, BTreeSet<String>>);
+pub struct SupersededRuns(BTreeMap<String, BTreeSet<String>>);
 
-impl Superseded {
+impl SupersededRuns {
     /// Takes the principal, the time or the period, and the id of each run. The ids of a job's runs increase.
     fn among(runs: BTreeSet<[String; 3]>) -> Self {
         let mut superseded = Self::default();
@@ -139,6 +139,6 @@ mod tests {
         let runs = runs
             .map(|run| <[String; 3]>::try_from(Vec::from_iter(run.split(' ').map(str::to_owned))).unwrap());
         let expected = [("job:a".to_owned(), ["1", "3"].map(str::to_owned).into())];
-        assert_eq!(Superseded::among(runs.into()), Superseded(expected.into()));
+        assert_eq!(SupersededRuns::among(runs.into()), SupersededRuns(expected.into()));
     }
 }

@@ -27,7 +27,7 @@ use object_store::path::Path as StorePath;
 use object_store::{ObjectStore, ObjectStoreExt};
 use url::Url;
 
-use super::column_names::{ColumnIndex, Holding, holding, own_name};
+use super::column_names::{ColumnIndex, ValueColumns, own_name, value_columns};
 use super::query::{self, LoggedTables};
 use super::requests::fields_of;
 use super::table::InferenceLogTable;
@@ -41,7 +41,7 @@ const FOOTERS_AT_ONCE: usize = 16;
 const FOOTER_BYTES: usize = 64 << 10;
 /// A name without a prefix refers to the field in all of these columns, because callers may have moved it
 /// between them.
-const OF_REQUEST: [&str; 3] = ["kept", "inputs", "parameters"];
+const REQUEST_COLUMNS: [&str; 3] = ["kept", "inputs", "parameters"];
 
 /// A column such as `time`, or a field of a column such as `inputs.age`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,13 +79,13 @@ impl LogField {
             let Ok(field) = schema.field_with_name(column) else { continue };
             let Some(name) = &self.name else { return vec![((column.clone(), None), field.data_type())] };
             let own_name = own_name(name);
-            let Holding { own, respelled } =
-                holding(fields_of(schema, column), own_name.as_ref().unwrap_or(name));
-            let mut held = own;
+            let ValueColumns { own, respelled } =
+                value_columns(fields_of(schema, column), own_name.as_ref().unwrap_or(name));
+            let mut logical_columns = own;
             if !self.is_exact {
-                held.extend(respelled);
+                logical_columns.extend(respelled);
             }
-            for field in held {
+            for field in logical_columns {
                 stored.push(((column.clone(), Some(field.name().clone())), field.data_type()));
             }
         }
@@ -190,7 +190,8 @@ impl LogFiles {
 
     /// The name and type of each field of a column such as `outputs`. A name occurs once for each of its types.
     pub(crate) fn fields_of(&self, column: &str) -> Vec<(&str, &DataType)> {
-        let fields = self.schemas.iter().flat_map(|schema| layout::held(schema, column).into_keys());
+        let fields =
+            self.schemas.iter().flat_map(|schema| layout::logical_columns(schema, column).into_keys());
         fields.collect::<IndexSet<_>>().into_iter().collect()
     }
 
@@ -215,8 +216,8 @@ impl LogFiles {
         };
         let prefixed = wanted.split_once('.').and_then(|(column, name)| inside(column, name));
         let request_field = || {
-            let field = OF_REQUEST.iter().find_map(|column| inside(column, wanted))?;
-            Some(LogField { columns: OF_REQUEST.map(str::to_owned).into(), ..field })
+            let field = REQUEST_COLUMNS.iter().find_map(|column| inside(column, wanted))?;
+            Some(LogField { columns: REQUEST_COLUMNS.map(str::to_owned).into(), ..field })
         };
         let found = prefixed.or_else(request_field).or_else(|| inside("outputs", wanted));
         let found = found.unwrap_or_else(|| LogField::column(wanted));
@@ -226,7 +227,7 @@ impl LogFiles {
         }
         if types.is_empty() {
             let in_full = |column| names(column).into_iter().map(move |name| format!("{column}.{name}"));
-            let known: Vec<String> = OF_REQUEST.into_iter().flat_map(in_full).collect();
+            let known: Vec<String> = REQUEST_COLUMNS.into_iter().flat_map(in_full).collect();
             return Err(RowsError::Refused(format!(
                 "{setting}: the inference log has no field '{wanted}'; it has {}. A field that is not a model input is logged if the model lists it in `keep` and callers send it",
                 listed(["decision", "request_id"].into_iter().chain(known.iter().map(String::as_str)))
@@ -377,7 +378,7 @@ pub(crate) fn for_each_batch(
         runtime.block_on(group.read(fields, None))?.try_for_each(|batch| take(index, batch?))
     };
     tokio::task::block_in_place(|| {
-        cores::on_all(groups.iter().enumerate().collect(), |group| {
+        cores::parallel_map(groups.iter().enumerate().collect(), |group| {
             if failure.get().is_none()
                 && let Err(error) = read(group)
             {

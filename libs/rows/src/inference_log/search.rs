@@ -112,7 +112,7 @@ pub(super) async fn translated(
 ) -> Result<TableCondition, RowsError> {
     let schema = rows.schema().inner();
     let mut parts = BTreeMap::new();
-    for part in condition.for_table(schema)?.of_requests {
+    for part in condition.for_table(schema)?.request_conditions {
         let decisions = |which: &str, holds: &str| {
             let condition = parse_condition(rows, &format!("\"row\" {which} 0 AND ({part}) IS {holds}"))?;
             rows.clone().filter(condition)?.select([ident("decision")])

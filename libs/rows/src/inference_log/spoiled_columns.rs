@@ -24,16 +24,16 @@ pub(super) async fn find(
 ) -> Result<Replacements, RowsError> {
     let schema: SchemaRef = table.schema();
     let mut found = Replacements::new();
-    let held = layout::held(&schema, "inputs");
+    let logical_columns = layout::logical_columns(&schema, "inputs");
     let mut others = HashMap::<&str, Vec<(&str, &DataType)>>::new();
-    for ((name, data_type), field) in held.iter().filter(|((name, _), field)| name != *field) {
+    for ((name, data_type), field) in logical_columns.iter().filter(|((name, _), field)| name != *field) {
         others.entry(name).or_default().push((field, data_type));
     }
     let is_answered = async |field: &str| -> Result<bool, RowsError> {
         let wanted = ident("outcome").eq(lit("OK")).and(get_field(ident("inputs"), field).is_not_null());
         Ok(context.read_table(Arc::clone(&table))?.filter(wanted)?.limit(0, Some(1))?.count().await? > 0)
     };
-    for (&(name, own), _) in held.iter().filter(|((name, _), field)| name == *field) {
+    for (&(name, own), _) in logical_columns.iter().filter(|((name, _), field)| name == *field) {
         let mut others = others.remove(name).unwrap_or_default();
         others.retain(|(_, other)| shape(other) != shape(own));
         if others.is_empty() || is_answered(name).await? {

@@ -35,7 +35,7 @@ use crate::storage::Folder;
 /// Maximum number of attempts to commit. An attempt can fail because another node commits at the same time.
 const TRIES_MAX: usize = 4;
 /// Number of files of similar size that are merged into one.
-const FILES_OF_A_SIZE: usize = 10;
+const FILES_PER_MERGE: usize = 10;
 const FILE_BYTES_MAX: i64 = 128 << 20;
 /// Longest time that a query takes. It may still read files that were removed from the table after it
 /// started.
@@ -252,7 +252,7 @@ impl InferenceLogTable {
         for file in files.into_iter().filter(|file| file.size() < FILE_BYTES_MAX) {
             by_size.entry(file.size().max(1).ilog2() / 3).or_default().push(file);
         }
-        for files in by_size.into_values().filter(|files| files.len() >= FILES_OF_A_SIZE) {
+        for files in by_size.into_values().filter(|files| files.len() >= FILES_PER_MERGE) {
             self.with_files(&files, self.rewrite(&files, None)).await?;
         }
         let _locks = (self.lock(REWRITING, File::lock).await?, self.lock(APPENDING, File::lock).await?);
@@ -293,7 +293,7 @@ impl InferenceLogTable {
             }
             // Queries that are reading these files fail now. They succeed when repeated.
             self.sweep(VacuumMode::Lite, Duration::ZERO).await?;
-            if self.sweep_unnamed(condition, writers).await? {
+            if self.sweep_unreferenced(condition, writers).await? {
                 return Ok(forgotten);
             }
             tokio::time::sleep(COMMIT_WAIT).await;
@@ -307,13 +307,17 @@ impl InferenceLogTable {
 
     /// Deletes files that no commit names. In a shared table, recent files stay, because another node may be
     /// committing them. Returns whether the files that are left are free of matching rows.
-    async fn sweep_unnamed(&self, condition: &RowCondition, writers: Writers) -> Result<bool, RowsError> {
+    async fn sweep_unreferenced(
+        &self,
+        condition: &RowCondition,
+        writers: Writers,
+    ) -> Result<bool, RowsError> {
         let unnamed_for = if writers == Writers::ThisNode { Duration::ZERO } else { COMMIT_TIME_MAX };
         if writers != (Writers::AllNodes { is_clock_trusted: false }) {
             self.sweep(VacuumMode::Full, unnamed_for).await?;
             self.remove_torn(unnamed_for)?;
         }
-        let remaining_files = self.folder.answers().await?;
+        let remaining_files = self.folder.data_files().await?;
         // The files were listed before the log is read, so the log names those that were committed in
         // between.
         let Some(table) = self.open().await? else { return Ok(true) };

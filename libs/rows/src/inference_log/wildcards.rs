@@ -20,7 +20,7 @@ use super::requests::type_name;
 use super::spoiled_columns::Replacements;
 
 /// Expands the stars in queries of any depth. `tables` holds the columns of each table.
-pub(super) fn write_out(
+pub(super) fn expand_wildcards(
     statement: &mut impl VisitMut,
     tables: &HashMap<String, SchemaRef>,
     spoiled: &HashMap<&str, Replacements>,

@@ -9,9 +9,9 @@ use starling_tensors::missing::Substitute;
 use starling_tensors::names::NameIndex;
 
 use crate::RowsError;
-use crate::column::{Traits, holds_images, is_only_declared};
+use crate::column::{ColumnTraits, holds_images, is_only_declared};
 use crate::model::{ColumnSpec, Element};
-use crate::source::unclear;
+use crate::source::ambiguous_number_error;
 
 /// Maximum number of names that a message lists.
 const NAMES_DISPLAYED: usize = 40;
@@ -353,9 +353,9 @@ fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) 
     let fed_names: HashSet<&String> = fed.iter().collect();
     let indexes: Vec<usize> =
         (0..columns.len()).filter(|index| fed_names.contains(columns[*index].name())).collect();
-    let is_open = indexes
-        .windows(2)
-        .any(|pair| columns[pair[0] + 1..=pair[1]].iter().any(|column| Traits::new(column).has_open_order));
+    let is_open = indexes.windows(2).any(|pair| {
+        columns[pair[0] + 1..=pair[1]].iter().any(|column| ColumnTraits::new(column).has_open_order)
+    });
     if is_open {
         Err(RowsError::quoting(
             format!("cannot determine in which order the columns feed the input '{}'", input.name),
@@ -377,7 +377,7 @@ fn require_readable<'a>(
     input: &ColumnSpec,
 ) -> Result<(), RowsError> {
     for column in fed {
-        let Traits { unclear_value, absent_in, .. } = Traits::new(column);
+        let ColumnTraits { unclear_value, absent_in, .. } = ColumnTraits::new(column);
         if let Some(file) = absent_in {
             let reason =
                 format!("it has no column '{}', which feeds the input '{}'", column.name(), input.name);
@@ -386,7 +386,7 @@ fn require_readable<'a>(
         if let Some(value) = unclear_value
             && input.element != Element::Bytes
         {
-            return Err(unclear(column, &value));
+            return Err(ambiguous_number_error(column, &value));
         }
     }
     Ok(())
@@ -501,7 +501,7 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
 fn odd_value(column: &FieldRef) -> Option<String> {
     match column.data_type() {
         DataType::Null => Some(String::new()),
-        other if kind_of(other) == Kind::Text => Traits::new(column).odd_value,
+        other if kind_of(other) == Kind::Text => ColumnTraits::new(column).odd_value,
         _ => None,
     }
 }
@@ -642,8 +642,8 @@ mod tests {
     }
 
     fn in_doubt(name: &str, odd_value: &str) -> FieldRef {
-        let traits = Traits { odd_value: Some(odd_value.to_owned()), ..Traits::default() };
-        Arc::new(traits.put_on(&Field::new(name, DataType::Utf8, true)))
+        let traits = ColumnTraits { odd_value: Some(odd_value.to_owned()), ..ColumnTraits::default() };
+        Arc::new(traits.attach_to(&Field::new(name, DataType::Utf8, true)))
     }
 
     #[test]
@@ -678,20 +678,22 @@ mod tests {
     #[test]
     fn columns_side_by_side_need_an_order_and_all_files_need_them() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
-        let with = |traits: Traits| {
+        let with = |traits: ColumnTraits| {
             let first = Arc::new(Field::new("a", DataType::Int64, true));
-            [first, Arc::new(traits.put_on(&Field::new("b", DataType::Float64, true)))]
+            [first, Arc::new(traits.attach_to(&Field::new("b", DataType::Float64, true)))]
         };
-        let refused =
-            |traits: Traits| plan(&with(traits), &matrix, &MapOptions::default()).unwrap_err().to_string();
-        let open = refused(Traits { has_open_order: true, ..Traits::default() });
+        let refused = |traits: ColumnTraits| {
+            plan(&with(traits), &matrix, &MapOptions::default()).unwrap_err().to_string()
+        };
+        let open = refused(ColumnTraits { has_open_order: true, ..ColumnTraits::default() });
         assert!(open.ends_with("feed the input 'X': a, b. --map a,b=X sets the order"), "{open}");
-        let absent = refused(Traits { absent_in: Some("may.csv".into()), ..Traits::default() });
+        let absent = refused(ColumnTraits { absent_in: Some("may.csv".into()), ..ColumnTraits::default() });
         assert_eq!(absent, "may.csv: it has no column 'b', which feeds the input 'X'");
-        let unclear = refused(Traits { unclear_value: Some("12.500".into()), ..Traits::default() });
+        let ambiguous_number_error =
+            refused(ColumnTraits { unclear_value: Some("12.500".into()), ..ColumnTraits::default() });
         assert!(
-            unclear.starts_with("column 'b': is 12.500 a number with a fraction, or 12500?"),
-            "{unclear}"
+            ambiguous_number_error.starts_with("column 'b': is 12.500 a number with a fraction, or 12500?"),
+            "{ambiguous_number_error}"
         );
     }
 

@@ -39,13 +39,13 @@ pub struct InputValues<'a> {
     /// The columns, converted to the type of the input.
     columns: Vec<ColumnValues>,
     /// Set if the input takes missing values, and its own type cannot hold some of the values.
-    widened: Option<Widened>,
+    widened: Option<WidenedColumns>,
     /// Shape of the value of each row; `None` if the rows may differ.
     common_shape: Option<Vec<i64>>,
 }
 
 /// The columns of an integer or boolean input as FP64.
-struct Widened {
+struct WidenedColumns {
     columns: Vec<ColumnValues>,
     /// The rows with missing values or fractions, in ascending order.
     needed_by: Vec<usize>,
@@ -117,7 +117,7 @@ fn widen(
     spec: &ColumnSpec,
     names: &[String],
     invalid_rows: &mut InvalidRows,
-) -> Result<Widened, RowsError> {
+) -> Result<WidenedColumns, RowsError> {
     let floats = ColumnSpec { element: Element::Fp64, ..spec.clone() };
     let (columns, still_invalid) = input_values(batch, &floats, names, &mut 0)?;
     let mut needed_by = Vec::new();
@@ -135,7 +135,7 @@ fn widen(
             needed_by.push(row);
         }
     }
-    Ok(Widened { columns, needed_by, too_large })
+    Ok(WidenedColumns { columns, needed_by, too_large })
 }
 
 /// The first of these ascending rows that is `from` or later.
@@ -226,8 +226,9 @@ impl InputValues<'_> {
         let inner = self.shape(rows.start).unwrap_or_default();
         let has_row_axis = self.spec.row_axes().len() < self.spec.shape.len() || self.spec.shape.is_empty();
         let shape = if has_row_axis { [&[rows.len() as i64], &inner[..]].concat() } else { inner };
-        let is_needed =
-            |widened: &&Widened| first_from(&widened.needed_by, rows.start).is_some_and(|row| row < rows.end);
+        let is_needed = |widened: &&WidenedColumns| {
+            first_from(&widened.needed_by, rows.start).is_some_and(|row| row < rows.end)
+        };
         let (element, columns) = match self.widened.as_ref().filter(is_needed) {
             Some(widened) => (Element::Fp64, &widened.columns),
             None => (self.spec.element, &self.columns),
@@ -480,7 +481,7 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         note(index, format!("{value} does not fit {} without loss", element.name()));
     }
     let values = if element.is_float() {
-        without_gaps(&values)
+        nulls_to_nan(&values)
     } else {
         for index in (0..column.len()).filter(|index| values.null_count() > 0 && column.is_null(*index)) {
             note(
@@ -565,7 +566,7 @@ fn has_infinities(values: &ArrayRef) -> bool {
 }
 
 /// Replaces nulls by NaN.
-fn without_gaps(values: &ArrayRef) -> ArrayRef {
+fn nulls_to_nan(values: &ArrayRef) -> ArrayRef {
     fn filled<T: ArrowPrimitiveType>(values: &ArrayRef, gap: T::Native) -> ArrayRef {
         let values = values.as_primitive::<T>().iter().map(|value| value.unwrap_or(gap));
         Arc::new(PrimitiveArray::<T>::from_iter_values(values))

@@ -8,10 +8,10 @@ use super::single_score::contradiction;
 use super::{EQUAL_NUMBERS, LABELS_MAX, Measurement, ScoreCollector, by_value, have_equal_numbers};
 
 /// A value, or the reason why there is none.
-type Measured = Result<Measurement, String>;
+type MeasureResult = Result<Measurement, String>;
 
 impl ScoreCollector {
-    pub fn measure(&self, metric: Metric) -> Measured {
+    pub fn measure(&self, metric: Metric) -> MeasureResult {
         if self.rows == 0 {
             return Err("no row has a label".to_owned());
         }
@@ -21,7 +21,7 @@ impl ScoreCollector {
             self.measure_numbers(metric)
         } else if have_equal_numbers(self.written.iter().map(String::as_str)) {
             Err(EQUAL_NUMBERS.to_owned())
-        } else if !metric.is_of_classes() {
+        } else if !metric.uses_predicted_classes() {
             self.measure_scores(metric)
         } else if self.predicted.is_empty() {
             self.measure_classes_of_scores(metric)
@@ -30,7 +30,7 @@ impl ScoreCollector {
         }
     }
 
-    fn measure_numbers(&self, metric: Metric) -> Measured {
+    fn measure_numbers(&self, metric: Metric) -> MeasureResult {
         let numbers = &self.numbers;
         numbers.require_numbers()?;
         let notes = match numbers.width {
@@ -52,7 +52,7 @@ impl ScoreCollector {
         })
     }
 
-    fn measure_scores(&self, metric: Metric) -> Measured {
+    fn measure_scores(&self, metric: Metric) -> MeasureResult {
         let scores = &self.scores;
         let range = &scores.range;
         if self.score_classes.is_empty() && self.by_predicted.are_contradictory() {
@@ -80,7 +80,7 @@ impl ScoreCollector {
         self.read_and_measure(metric, self.positive(), note)
     }
 
-    fn measure_class_output(&self, metric: Metric) -> Measured {
+    fn measure_class_output(&self, metric: Metric) -> MeasureResult {
         if self.labels.is_disjoint(&self.predicted) {
             return Err(format!(
                 "no predicted class, such as '{}', is among the labels, such as '{}'; --score measures a score instead",
@@ -95,7 +95,7 @@ impl ScoreCollector {
         }
     }
 
-    fn measure_classes_of_scores(&self, metric: Metric) -> Measured {
+    fn measure_classes_of_scores(&self, metric: Metric) -> MeasureResult {
         let scores = &self.scores;
         let range = &scores.range;
         scores.require_numbers()?;
@@ -147,7 +147,12 @@ impl ScoreCollector {
     }
 
     /// A `positive` class is measured against all others.
-    fn read_and_measure(&self, metric: Metric, positive: Option<&str>, note: Option<String>) -> Measured {
+    fn read_and_measure(
+        &self,
+        metric: Metric,
+        positive: Option<&str>,
+        note: Option<String>,
+    ) -> MeasureResult {
         let has_too_many = self.labels.len().max(self.predicted.len()) >= LABELS_MAX
             && self
                 .table
@@ -156,8 +161,9 @@ impl ScoreCollector {
         if has_too_many && positive.is_none() {
             return Err(format!("there are more than {LABELS_MAX} classes"));
         }
-        let reads_scores = !metric.is_of_classes() || self.predicted.is_empty();
-        let reads_classes = !self.predicted.is_empty() && (metric.is_of_classes() || positive.is_none());
+        let reads_scores = !metric.uses_predicted_classes() || self.predicted.is_empty();
+        let reads_classes =
+            !self.predicted.is_empty() && (metric.uses_predicted_classes() || positive.is_none());
         let scores = reads_scores
             .then(|| self.scores.rows().ok_or_else(|| self.scores.choose_a_column()))
             .transpose()?;

@@ -18,13 +18,13 @@ pub(super) struct Scores {
     empty_rows: u64,
     /// Number of values in a row that count.
     pub width: usize,
-    pub right: RightRows,
+    pub right: CorrectRowCounts,
     values: Vec<f64>,
 }
 
 /// Number of rows whose class is right, for each way in which the values can be a class. There may be any number of classes.
 #[derive(Debug, Default)]
-pub(super) struct RightRows {
+pub(super) struct CorrectRowCounts {
     pub as_class: u64,
     pub largest_by_name: u64,
     pub largest_by_index: u64,

@@ -2,7 +2,7 @@
 //! probability of one class.
 
 /// One threshold must reproduce all but one in this many predictions of each class.
-const MISS_AMONG: usize = 20;
+const ROWS_PER_MISS: usize = 20;
 
 /// The scores of the rows with each predicted class.
 #[derive(Debug, Default)]
@@ -23,17 +23,18 @@ impl<Class: Clone + PartialEq> ScoresByClass<Class> {
     /// Whether there are two classes, and the score is not that of one of them.
     pub(super) fn are_contradictory(&self) -> bool {
         let [(_, one), (_, other)] = &self.classes[..] else { return false };
-        let [(one_low, one_high), (other_low, other_high)] = [one, other].map(|scores| bulk(scores.clone()));
+        let [(one_low, one_high), (other_low, other_high)] =
+            [one, other].map(|scores| trimmed_range(scores.clone()));
         // A model may be sure of one class and unsure of the other, so that a threshold divides their confidences.
-        let are_confidences = one.len() + other.len() >= MISS_AMONG
+        let are_confidences = one.len() + other.len() >= ROWS_PER_MISS
             && one.iter().chain(other).all(|score| (0.5..=1.0).contains(score));
         are_confidences || one_high >= other_low && other_high >= one_low
     }
 }
 
-/// The lowest and the highest score, after trimming one in `MISS_AMONG` scores from each end.
-fn bulk(mut scores: Vec<f64>) -> (f64, f64) {
-    let missed = scores.len() / MISS_AMONG;
+/// The lowest and the highest score, after trimming one in `ROWS_PER_MISS` scores from each end.
+fn trimmed_range(mut scores: Vec<f64>) -> (f64, f64) {
+    let missed = scores.len() / ROWS_PER_MISS;
     let last = scores.len() - 1;
     let mut at = |rank: usize| *scores.select_nth_unstable_by(rank, f64::total_cmp).1;
     (at(missed), at(last - missed))

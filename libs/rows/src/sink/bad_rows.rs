@@ -39,7 +39,7 @@ fn is_from_job(path: &str) -> bool {
 }
 
 pub(super) async fn all(folder: &Folder) -> Result<Vec<String>, RowsError> {
-    let mut files = folder.below(FOLDER).await?;
+    let mut files = folder.list_recursive(FOLDER).await?;
     files.retain(|name| is_from_job(name));
     Ok(files)
 }

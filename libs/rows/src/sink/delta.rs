@@ -137,14 +137,14 @@ impl DeltaSink {
     }
 
     pub(super) async fn finish(mut self) -> Result<(), RowsError> {
-        let written = self.written().await?;
+        let close_files = self.close_files().await?;
         let replaced = bad_rows::replaced(&self.folder, &self.target).await?;
-        delta_commit::commit(&self.folder, &self.target, &written, None).await?;
+        delta_commit::commit(&self.folder, &self.target, &close_files, None).await?;
         self.folder.remove(replaced).await
     }
 
     /// Closes the files. The table does not contain them before the commit.
-    pub(super) async fn written(&mut self) -> Result<UncommittedFiles, RowsError> {
+    pub(super) async fn close_files(&mut self) -> Result<UncommittedFiles, RowsError> {
         let added =
             self.writer.flush().await.map_err(|error| RowsError::storage(&self.folder.name, error))?;
         self.is_finished = true;
@@ -371,9 +371,9 @@ impl Drop for DeltaSink {
 }
 
 /// Opens Delta tables in buckets with the same credentials as other files.
-struct InBuckets;
+struct BucketStoreFactory;
 
-impl ObjectStoreFactory for InBuckets {
+impl ObjectStoreFactory for BucketStoreFactory {
     fn parse_url_opts(
         &self,
         url: &Url,
@@ -383,7 +383,7 @@ impl ObjectStoreFactory for InBuckets {
     }
 }
 
-impl LogStoreFactory for InBuckets {
+impl LogStoreFactory for BucketStoreFactory {
     fn with_options(
         &self,
         prefixed_store: ObjectStoreRef,
@@ -400,8 +400,8 @@ pub(crate) fn register_stores() {
     ONCE.call_once(|| {
         for scheme in storage::SCHEMES {
             if let Ok(url) = Url::parse(&format!("{scheme}://")) {
-                object_store_factories().insert(url.clone(), Arc::new(InBuckets));
-                logstore_factories().insert(url, Arc::new(InBuckets));
+                object_store_factories().insert(url.clone(), Arc::new(BucketStoreFactory));
+                logstore_factories().insert(url, Arc::new(BucketStoreFactory));
             }
         }
     });

@@ -59,7 +59,7 @@ impl UncommittedFiles {
     }
 
     /// Whether a commit has succeeded although it returned an error.
-    async fn are_in(&self, table: &DeltaTable, run: Option<&RunKey>) -> Result<bool, DeltaTableError> {
+    async fn are_committed(&self, table: &DeltaTable, run: Option<&RunKey>) -> Result<bool, DeltaTableError> {
         if let Some(run) = run {
             return delta::has(table, run).await;
         }
@@ -90,7 +90,7 @@ pub(super) async fn commit(
     loop {
         let table = delta::writable(folder, target).await?;
         if let Some(table) = &table
-            && written.are_in(table, run).await.map_err(invalid)?
+            && written.are_committed(table, run).await.map_err(invalid)?
         {
             return Ok(());
         }

@@ -23,7 +23,7 @@ pub async fn has_rows(target: &SinkTarget) -> Result<bool, RowsError> {
         (folder, SinkFormat::Delta) => {
             Ok(delta::writable(&folder, &target).await?.is_some_and(|table| delta::has_rows(&table, &target)))
         }
-        (folder, _) => any_has_rows(&folder, &folder.answers().await?).await,
+        (folder, _) => any_has_rows(&folder, &folder.data_files().await?).await,
     }
 }
 

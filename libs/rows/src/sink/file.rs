@@ -18,7 +18,7 @@ pub(super) struct FileSink {
     /// Folder of the file, if it is in a bucket.
     folder: Option<Folder>,
     /// The run fails if the file exists.
-    is_once: bool,
+    fails_if_exists: bool,
     /// Temporary file, deleted on drop unless it was renamed.
     temp_file: NamedTempFile,
     encoder: FileEncoder,
@@ -39,8 +39,8 @@ impl FileSink {
         let name = name_of(address);
         let folder = is_in_bucket(address).then(|| Folder::open(&address[..address.len() - name.len()]));
         let folder = folder.transpose()?;
-        let is_once = existing == Some(IfExists::Refuse);
-        if is_once {
+        let fails_if_exists = existing == Some(IfExists::Refuse);
+        if fails_if_exists {
             require_free(address, folder.as_ref()).await?;
         }
         let temp_file = match &folder {
@@ -52,7 +52,7 @@ impl FileSink {
         };
         let out = temp_file.reopen().map_err(|error| invalid(&error))?;
         let encoder = FileEncoder::new(format, schema, path, Box::new(out))?;
-        Ok(Self { address: address.to_owned(), folder, is_once, temp_file, encoder })
+        Ok(Self { address: address.to_owned(), folder, fails_if_exists, temp_file, encoder })
     }
 
     pub(super) fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
@@ -60,9 +60,9 @@ impl FileSink {
     }
 
     pub(super) async fn finish(self) -> Result<(), RowsError> {
-        let Self { address, folder, is_once, temp_file, encoder } = self;
+        let Self { address, folder, fails_if_exists, temp_file, encoder } = self;
         tokio::task::block_in_place(|| encoder.finish())?;
-        if is_once {
+        if fails_if_exists {
             // Another run may have written the file in the meantime.
             require_free(&address, folder.as_ref()).await?;
         }
@@ -70,7 +70,7 @@ impl FileSink {
             return folder.put_file(name_of(&address), temp_file).await;
         }
         let persist = |temp_file: NamedTempFile| {
-            if is_once { temp_file.persist_noclobber(&address) } else { temp_file.persist(&address) }
+            if fails_if_exists { temp_file.persist_noclobber(&address) } else { temp_file.persist(&address) }
         };
         let persisted =
             temp_file.as_file().sync_all().and_then(|()| persist(temp_file).map_err(|error| error.error));

@@ -136,7 +136,7 @@ impl FolderSink {
         self.is_new = false;
         let old = match self.existing {
             Some(IfExists::Replace) => {
-                [self.folder.answers().await?, bad_rows::all(&self.folder).await?].concat()
+                [self.folder.data_files().await?, bad_rows::all(&self.folder).await?].concat()
             }
             _ => empty,
         };
@@ -146,11 +146,11 @@ impl FolderSink {
         }
         self.folder.remove(old).await?;
         self.folder.put(DONE, Vec::new()).await?;
-        self.folder.settle()
+        self.folder.sync_folder()
     }
 
     fn next_file(&self) -> Result<CurrentFile, RowsError> {
-        let name = format!("part-{:x}-{:05}.{}", self.run, self.complete.len(), self.format.ending());
+        let name = format!("part-{:x}-{:05}.{}", self.run, self.complete.len(), self.format.file_extension());
         CurrentFile::new(&self.folder, name, self.format, &self.binding.schema_without_columns()?)
     }
 }
@@ -165,7 +165,7 @@ pub(super) async fn require_empty(
     if existing.is_some_and(|existing| existing != IfExists::Refuse) {
         return Ok(Vec::new());
     }
-    let mut others = folder.answers().await?;
+    let mut others = folder.data_files().await?;
     others.retain(|name| ours.is_empty() || !name.starts_with(ours));
     if any_has_rows(folder, &others).await? {
         let reason = "there are files in it; --write append leaves them, --write replace removes them";

@@ -27,8 +27,8 @@ pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<Str
         if path.is_empty() || path.iter().rev().eq(&own) {
             continue;
         }
-        let files = folder.answers().await.unwrap_or_default();
-        let has_files = files.iter().any(|file| file.ends_with(format.ending()));
+        let files = folder.data_files().await.unwrap_or_default();
+        let has_files = files.iter().any(|file| file.ends_with(format.file_extension()));
         if has_files || path.len() == wanted.len() && !below.is_empty() {
             return Some(address);
         }

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::{Destination, IfExists, SinkFormat, SinkTarget, delta};
-use crate::source::files_behind;
+use crate::source::source_file_names;
 use crate::storage::{Folder, ObjectBucket, is_in_bucket};
 use crate::{RowsError, database};
 
@@ -27,7 +27,7 @@ impl SinkTarget {
         };
         let from: Vec<String> = from.iter().filter(may_overlap).cloned().collect();
         // Missing files are reported when they are read.
-        let mut read = files_behind(&from).await.unwrap_or_default();
+        let mut read = source_file_names(&from).await.unwrap_or_default();
         if self.format == Some(SinkFormat::Delta) && !self.partition().is_complete() {
             let replaced = self.replaced_file_names(to).await?;
             read.retain(|file| replaced.contains(file_name(file)));

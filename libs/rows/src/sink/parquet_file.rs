@@ -85,9 +85,11 @@ impl ParquetFile {
         self.waiting_bytes = 0;
         self.rows += rows.iter().map(RecordBatch::num_rows).sum::<usize>();
         let schema = &self.schema;
-        cores::on_all(self.columns.iter_mut().collect(), |column: &mut Column| column.write(schema, &rows))
-            .into_iter()
-            .collect::<Result<()>>()?;
+        cores::parallel_map(self.columns.iter_mut().collect(), |column: &mut Column| {
+            column.write(schema, &rows)
+        })
+        .into_iter()
+        .collect::<Result<()>>()?;
         let writers = self.columns.iter().flat_map(|column| &column.writers);
         let bytes: usize = writers.map(ArrowColumnWriter::get_estimated_total_bytes).sum();
         if self.rows >= ROW_GROUP_ROWS || bytes >= ROW_GROUP_BYTES { self.end_row_group() } else { Ok(()) }

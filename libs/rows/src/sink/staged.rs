@@ -171,8 +171,9 @@ impl StagedSink {
                 folder.put_file(&name, temp_file).await
             }
             (Kind::Delta(mut sink), Some(folder)) => {
-                let written = serde_json::to_vec(&sink.written().await?).map_err(std::io::Error::other)?;
-                folder.put(&run.staged(&format!("{part}.json")), written).await
+                let close_files =
+                    serde_json::to_vec(&sink.close_files().await?).map_err(std::io::Error::other)?;
+                folder.put(&run.staged(&format!("{part}.json")), close_files).await
             }
             (_, None) => Ok(()),
         }
@@ -182,7 +183,7 @@ impl StagedSink {
 /// DuckDB reads hidden folders too, so the name must not end like the output's.
 fn staged_name(target: &SinkTarget, stem: &str, format: SinkFormat) -> String {
     let mark = if target.placement.is_shared_with_older_nodes { "" } else { ".staged" };
-    format!("{stem}.{}{mark}", format.ending())
+    format!("{stem}.{}{mark}", format.file_extension())
 }
 
 /// The resolved target, with its folder and format.
@@ -266,8 +267,9 @@ pub async fn files_read(target: &SinkTarget, template: &str, run: &RunKey) -> Re
         let name = name.strip_prefix(STAGING)?.strip_prefix('/')?.strip_prefix(&run.job)?;
         name.strip_prefix('-')?.strip_suffix(".files")?.parse::<i64>().ok().filter(|it| *it < run.number)
     };
-    let mut lists =
-        Vec::from_iter(own.below(STAGING).await?.iter().filter_map(|it| Some((number_of(it)?, &own))));
+    let mut lists = Vec::from_iter(
+        own.list_recursive(STAGING).await?.iter().filter_map(|it| Some((number_of(it)?, &own))),
+    );
     let mut is_incomplete = earlier.is_denied;
     let mut listings = futures::stream::iter(&others).map(|it| it.entries(STAGING)).buffered(LISTED_AT_ONCE);
     for folder in &others {
@@ -345,13 +347,13 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, parts: &[String]) -> Resu
 
 /// Whether no other run is in the middle of publishing its files.
 async fn is_last_commit(folder: &Folder, run: &RunKey) -> Result<bool, RowsError> {
-    let staged = folder.below(STAGING).await?;
+    let staged = folder.list_recursive(STAGING).await?;
     let runs =
         staged.iter().filter_map(|name| Some(name.strip_prefix(STAGING)?.get(1..)?.split_once('/')?.0));
     let others = BTreeSet::from_iter(
         runs.filter(|other| *other != run.to_string()).map(|other| format!("part-{other}-")),
     );
-    Ok(!folder.answers().await?.iter().any(|name| others.iter().any(|theirs| name.starts_with(theirs))))
+    Ok(!folder.data_files().await?.iter().any(|name| others.iter().any(|theirs| name.starts_with(theirs))))
 }
 
 async fn commit_table(
@@ -371,10 +373,11 @@ async fn commit_table(
                 Err(RowsError::file(&folder.name, format!("{name} is gone")))
             };
         };
-        let written: UncommittedFiles = serde_json::from_slice(&content).map_err(std::io::Error::other)?;
+        let close_files: UncommittedFiles =
+            serde_json::from_slice(&content).map_err(std::io::Error::other)?;
         match &mut all {
-            Some(all) => all.add(written),
-            None => all = Some(written),
+            Some(all) => all.add(close_files),
+            None => all = Some(close_files),
         }
     }
     match all {
@@ -397,8 +400,8 @@ async fn commit_files(
     if target.existing == Some(IfExists::Replace) {
         // The list is made only once: a repeated commit must not remove the output of later runs.
         let name = run.staged("replaced");
-        let answers = folder.answers().await?;
-        let others: Vec<String> = answers.into_iter().filter(|name| !name.starts_with(&ours)).collect();
+        let data_files = folder.data_files().await?;
+        let others: Vec<String> = data_files.into_iter().filter(|name| !name.starts_with(&ours)).collect();
         folder.put_if_absent(&name, others.join("\n").into_bytes()).await?;
         let content = folder.get(&name).await?.unwrap_or_default();
         replaced = String::from_utf8_lossy(&content).lines().map(str::to_owned).collect();
@@ -406,7 +409,7 @@ async fn commit_files(
     folder.remove(vec![DONE.to_owned()]).await?;
     for part in parts {
         let from = run.staged(&staged_name(target, part, format));
-        let to = format!("{ours}{part}.{}", format.ending());
+        let to = format!("{ours}{part}.{}", format.file_extension());
         if !folder.rename(&from, &to).await? && !folder.has(&to).await? {
             if folder.has(&run.receipt()).await? {
                 // Another process has committed the run. Later runs may even have replaced its output.
@@ -416,10 +419,10 @@ async fn commit_files(
         }
     }
     folder.remove(replaced).await?;
-    folder.settle()?;
+    folder.sync_folder()?;
     folder.put(&run.receipt(), Vec::new()).await?;
     folder.put(DONE, Vec::new()).await?;
-    folder.settle()
+    folder.sync_folder()
 }
 
 /// Removes the output of earlier runs that stopped in the middle of their commit.
@@ -427,14 +430,15 @@ async fn remove_half_published(folder: &Folder, run: &RunKey) -> Result<(), Rows
     let prefix = format!("{STAGING}/{}-", run.job);
     // Committed runs have no folder here any more.
     let number = |name: String| name.strip_prefix(&prefix)?.split_once('/')?.0.parse::<i64>().ok();
-    let unfinished: BTreeSet<i64> = folder.below(STAGING).await?.into_iter().filter_map(number).collect();
+    let unfinished: BTreeSet<i64> =
+        folder.list_recursive(STAGING).await?.into_iter().filter_map(number).collect();
     for number in unfinished.into_iter().filter(|number| *number < run.number) {
         let earlier = RunKey { job: run.job.clone(), number };
         if folder.has(&earlier.receipt()).await? {
             continue;
         }
         let theirs = format!("part-{earlier}-");
-        let visible = folder.answers().await?.into_iter().filter(|name| name.starts_with(&theirs));
+        let visible = folder.data_files().await?.into_iter().filter(|name| name.starts_with(&theirs));
         folder.remove(visible.collect()).await?;
     }
     Ok(())
@@ -446,7 +450,7 @@ async fn tidy(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
     // The folder of this run is empty by now, but on a local disk it still exists.
     let mut staged_runs = BTreeSet::from([run.number]);
     let mut marks = Vec::new();
-    for name in folder.below(STAGING).await? {
+    for name in folder.list_recursive(STAGING).await? {
         let Some(rest) = name.strip_prefix(&prefix) else { continue };
         let number = rest.split(['/', '.']).next().and_then(|number| number.parse::<i64>().ok());
         match number {

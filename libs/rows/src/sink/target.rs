@@ -30,7 +30,7 @@ pub enum IfExists {
 
 impl SinkFormat {
     /// Extension of the files in a folder.
-    pub(super) fn ending(self) -> &'static str {
+    pub(super) fn file_extension(self) -> &'static str {
         match self {
             Self::Parquet | Self::Delta => "parquet",
             Self::Csv => "csv",
@@ -175,7 +175,7 @@ impl SinkTarget {
     }
 
     /// Whether the output is text, so that copied columns can keep the text of the file.
-    pub fn is_of_texts(&self) -> bool {
+    pub fn is_text_format(&self) -> bool {
         matches!(self.format, Some(SinkFormat::Csv | SinkFormat::Ndjson))
     }
 
@@ -210,7 +210,7 @@ impl SinkTarget {
 fn format_of(path: &Path) -> Result<SinkFormat, RowsError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = name.trim_end_matches(".gz").trim_end_matches(".zst");
-    match name.rsplit_once('.').map(|(_, ending)| ending) {
+    match name.rsplit_once('.').map(|(_, file_extension)| file_extension) {
         Some("parquet" | "pq") => Ok(SinkFormat::Parquet),
         Some("csv" | "tsv" | "txt") => Ok(SinkFormat::Csv),
         Some("ndjson" | "jsonl" | "json") => Ok(SinkFormat::Ndjson),

@@ -21,7 +21,7 @@ const SHARED_ROWS: usize = 1_024;
 
 pub(crate) struct TextFile {
     lines: LineFormat,
-    out: Packed,
+    out: CompressingWriter,
 }
 
 #[derive(Clone, Copy)]
@@ -38,7 +38,7 @@ impl TextFile {
         name: &Path,
         out: FileWriter,
     ) -> Result<Self, RowsError> {
-        let mut file = Self { lines, out: Packed::new(name, out)? };
+        let mut file = Self { lines, out: CompressingWriter::new(name, out)? };
         // The column names are written even if no rows follow.
         file.out.write_all(&lines.formatted(&RecordBatch::new_empty(Arc::clone(schema)), true)?)?;
         Ok(file)
@@ -51,7 +51,7 @@ impl TextFile {
         let chunk_rows = rows.num_rows().div_ceil(cores::count()).max(SHARED_ROWS);
         let parts =
             (0..count).step_by(chunk_rows).map(|begin| rows.slice(begin, chunk_rows.min(count - begin)));
-        for text in cores::on_all(parts.collect(), |part: RecordBatch| lines.formatted(&part, false)) {
+        for text in cores::parallel_map(parts.collect(), |part: RecordBatch| lines.formatted(&part, false)) {
             self.out.write_all(&text?)?;
         }
         Ok(())
@@ -122,13 +122,13 @@ pub(crate) fn as_json(field: &FieldRef, column: &ArrayRef) -> Result<ArrayRef, R
 }
 
 /// A stream that compresses its bytes, if the file name requests it.
-enum Packed {
+enum CompressingWriter {
     Plain(BufWriter<FileWriter>),
     Gzip(flate2::write::GzEncoder<BufWriter<FileWriter>>),
     Zstd(zstd::Encoder<'static, BufWriter<FileWriter>>),
 }
 
-impl Packed {
+impl CompressingWriter {
     fn new(name: &Path, out: FileWriter) -> io::Result<Self> {
         let extension = name.extension().unwrap_or_default().to_string_lossy().to_lowercase();
         let out = BufWriter::with_capacity(1 << 16, out);
@@ -149,7 +149,7 @@ impl Packed {
     }
 }
 
-impl Write for Packed {
+impl Write for CompressingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Plain(out) => out.write(bytes),

@@ -16,7 +16,7 @@ use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use super::csv::CsvForm;
+use super::csv::CsvFormatOptions;
 use super::files::{self, InputFile};
 use super::format::{self, InputFormat};
 use super::parquet::table::{ParquetTable, TableSummary};
@@ -41,7 +41,7 @@ pub(super) struct Catalog {
     pub format: InputFormat,
     pub files: Vec<InputFile>,
     /// Parquet copies of the files, if these are Arrow or Avro files.
-    converted: Option<Converted>,
+    converted: Option<ParquetCopies>,
     /// Columns and sizes. For text files the numbers of rows are 0, since they are not known.
     pub found: TableSummary,
     pub partitions: Vec<PartitionColumn>,
@@ -63,12 +63,12 @@ pub(super) struct CatalogTable {
 }
 
 /// Parquet copies of Arrow or Avro files. Dropping `folder` deletes them.
-struct Converted {
+struct ParquetCopies {
     files: Vec<InputFile>,
     folder: Arc<TempDir>,
 }
 
-impl Converted {
+impl ParquetCopies {
     fn new(
         files: &[InputFile],
         convert: fn(ByteSource, &Path) -> Result<(), String>,
@@ -116,7 +116,7 @@ impl Catalog {
         }
         let format =
             if images::select(&mut files, &mut notes) { InputFormat::Images } else { common_format(&files)? };
-        let converted = Converted::from_files(format, &files).await?;
+        let converted = ParquetCopies::from_files(format, &files).await?;
         let mut found = match text_format(format) {
             None if format == InputFormat::Images => images::columns(&files),
             None => {
@@ -138,7 +138,7 @@ impl Catalog {
     pub(super) fn open(
         &self,
         slices: &[Slice],
-        form: &CsvForm,
+        form: &CsvFormatOptions,
         quarantine: Arc<Quarantine>,
     ) -> Result<CatalogTable, RowsError> {
         if self.format == InputFormat::Images {
@@ -184,7 +184,9 @@ fn common_format(files: &[InputFile]) -> Result<InputFormat, RowsError> {
     let mut common: Option<(InputFormat, &InputFile)> = None;
     for file in files {
         // Checking a remote file means fetching it, so a name with the same extension is taken as proof.
-        if file.file.is_remote() && common.is_some_and(|(_, first)| first.ending() == file.ending()) {
+        if file.file.is_remote()
+            && common.is_some_and(|(_, first)| first.file_extension() == file.file_extension())
+        {
             continue;
         }
         let invalid = |reason: String| RowsError::file(&file.name, reason);
@@ -294,7 +296,7 @@ impl Plan {
     }
 
     /// Whether the only part reads the database itself.
-    pub fn is_of_database(&self) -> bool {
+    pub fn reads_database(&self) -> bool {
         self.files.is_empty()
     }
 
@@ -305,7 +307,7 @@ impl Plan {
 
     /// Number of rows in all files; `None` for text files and databases.
     pub fn rows(&self) -> Option<u64> {
-        (text_format(self.format).is_none() && !self.is_of_database())
+        (text_format(self.format).is_none() && !self.reads_database())
             .then(|| self.files.iter().map(|file| file.rows).sum())
     }
 
@@ -343,7 +345,7 @@ impl Plan {
         let partitions = self.partitions.iter().map(PartitionColumn::from_plan).collect();
         let found = TableSummary { schema, declared: None, rows, row_bytes: self.row_bytes };
         let format = self.format;
-        let converted = Converted::from_files(self.format, &files).await?;
+        let converted = ParquetCopies::from_files(self.format, &files).await?;
         Ok((Catalog { format, files, converted, found, partitions, notes: Vec::new() }, read))
     }
 

@@ -46,8 +46,8 @@ impl InputFile {
     }
 
     /// Extension after the first dot, such as `csv` or `csv.gz`.
-    pub(super) fn ending(&self) -> Option<&str> {
-        self.name.rsplit('/').next()?.split_once('.').map(|(_, ending)| ending)
+    pub(super) fn file_extension(&self) -> Option<&str> {
+        self.name.rsplit('/').next()?.split_once('.').map(|(_, file_extension)| file_extension)
     }
 
     /// A file that was found earlier with this size, so its bucket need not be queried again.
@@ -85,7 +85,7 @@ pub(super) async fn find(addresses: &[String]) -> Result<Vec<InputFile>, RowsErr
 /// for `month=03/`. Delta tables compare the values in their own types.
 async fn other_spellings(address: &str) -> Vec<String> {
     let address = address.strip_prefix("file://").unwrap_or(address);
-    if !address.contains('=') || !matches!(table_around(address).await, Ok(None)) {
+    if !address.contains('=') || !matches!(enclosing_table(address).await, Ok(None)) {
         return Vec::new();
     }
     let mut spellings = vec![String::new()];
@@ -116,7 +116,7 @@ async fn other_spellings(address: &str) -> Vec<String> {
 async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
     let mut found = Vec::new();
     let mut tables = Tables::new();
-    if let Some(table) = table_around(address).await? {
+    if let Some(table) = enclosing_table(address).await? {
         tables.entry(table.root).or_default().insert(table.inside);
     } else if is_in_bucket(address) {
         find_in_bucket(address, &mut found, &mut tables).await?;
@@ -144,7 +144,7 @@ async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
 }
 
 /// The Delta table that has the folders before the first pattern character. Its log replaces the listing.
-async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError> {
+async fn enclosing_table(address: &str) -> Result<Option<EnclosingTable>, RowsError> {
     let address = address.strip_prefix("file://").unwrap_or(address);
     if address.contains("://") && !is_in_bucket(address) {
         return Ok(None);
@@ -167,9 +167,11 @@ async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError
 /// A table's data files are Parquet, so a file that is named with another extension is not part of the table.
 fn is_in_log(table: &EnclosingTable, path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let is_other = |ending: &str| ending != "parquet" && ending.chars().all(char::is_alphanumeric);
-    let is_other_file =
-        !name.contains('=') && name.rsplit_once('.').is_some_and(|(_, ending)| is_other(ending));
+    let is_other = |file_extension: &str| {
+        file_extension != "parquet" && file_extension.chars().all(char::is_alphanumeric)
+    };
+    let is_other_file = !name.contains('=')
+        && name.rsplit_once('.').is_some_and(|(_, file_extension)| is_other(file_extension));
     table.inside.is_empty() || !table.is_hidden() && !is_other_file
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::csv::CsvForm;
+use super::csv::CsvFormatOptions;
 use super::parquet::{arrow_file, avro_file};
 use super::text::opened::{ByteSource, OpenedText, peek};
 use super::text::workbook;
@@ -36,7 +36,7 @@ impl fmt::Display for InputFormat {
 }
 
 /// Files that could be mistaken for text tables, with advice for the user.
-const OTHERS: [(&[u8], &str); 4] = [
+const NON_TABLE_FORMATS: [(&[u8], &str); 4] = [
     (b"ORC", "it is an ORC file; write it as Parquet"),
     (b"SQLite format 3", "it is an SQLite database; export the table as CSV"),
     (b"BZh", "it is compressed with bzip2; unpack it, or use gzip or zstd"),
@@ -61,12 +61,15 @@ pub(super) fn recognise(source: ByteSource) -> Result<InputFormat, String> {
     if workbook::is_workbook(&head) {
         Ok(InputFormat::Csv)
     } else {
-        Ok(recognise_source(source, &CsvForm::default())?.format)
+        Ok(recognise_source(source, &CsvFormatOptions::default())?.format)
     }
 }
 
 /// `form` may name the encoding of a text, or the sheet of a workbook.
-pub(super) fn recognise_source(source: ByteSource, form: &CsvForm) -> Result<RecognisedSource, String> {
+pub(super) fn recognise_source(
+    source: ByteSource,
+    form: &CsvFormatOptions,
+) -> Result<RecognisedSource, String> {
     let (head, source) = peek(source, HEAD_BYTES).map_err(|error| error.to_string())?;
     if head.starts_with(b"PAR1") {
         return Ok(RecognisedSource { format: InputFormat::Parquet, source, note: None });
@@ -79,7 +82,8 @@ pub(super) fn recognise_source(source: ByteSource, form: &CsvForm) -> Result<Rec
     }
     // A header may begin with the same letters, as `ORCID` does.
     let is_text = head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
-    if let Some((_, reason)) = OTHERS.iter().find(|(begin, _)| !is_text && head.starts_with(begin)) {
+    if let Some((_, reason)) = NON_TABLE_FORMATS.iter().find(|(begin, _)| !is_text && head.starts_with(begin))
+    {
         return Err((*reason).to_owned());
     }
     let mut text = OpenedText::new(source, form).map_err(|error| error.to_string())?;
@@ -122,7 +126,7 @@ mod tests {
     #[test]
     fn files_are_told_by_how_they_begin() {
         let detected = |bytes: &'static [u8]| {
-            recognise_source(Box::new(Cursor::new(bytes)), &CsvForm::default())
+            recognise_source(Box::new(Cursor::new(bytes)), &CsvFormatOptions::default())
                 .map(|detected| detected.format)
         };
         assert_eq!(detected(b"PAR1...."), Ok(InputFormat::Parquet));

@@ -42,7 +42,7 @@ use tempfile::{NamedTempFile, TempDir};
 
 pub use self::catalog::Plan;
 use self::catalog::{Catalog, CatalogTable};
-pub use self::csv::CsvForm;
+pub use self::csv::CsvFormatOptions;
 use self::declared::DeclaredColumns;
 pub(crate) use self::declared::SourceColumn;
 use self::files::InputFile;
@@ -56,9 +56,9 @@ use self::piped::PipedInput;
 use self::row_origins::RowOrigins;
 use self::text::hidden_columns;
 use self::text::opened::OpenedText;
-pub(crate) use self::text::table::unclear;
+pub(crate) use self::text::table::ambiguous_number_error;
 use self::text::table::{TextFormat, TextOptions, TextTable};
-use crate::column::{Traits, holds_images};
+use crate::column::{ColumnTraits, holds_images};
 use crate::mapping::UsedColumn;
 use crate::quarantine::{Quarantine, RowOrigin, values_of};
 use crate::sink::OutputTypes;
@@ -85,7 +85,7 @@ pub struct Selection {
     /// Columns of text files that are read as text even if they look like numbers, in lower case.
     pub texts: Vec<String>,
     /// Format of CSV files, as far as the user states it.
-    pub csv: CsvForm,
+    pub csv: CsvFormatOptions,
     /// Columns that are copied to the output keep the text of the file instead of being converted to their
     /// types.
     pub keeps_texts: bool,
@@ -153,7 +153,7 @@ impl Source {
     ) -> Result<Self, RowsError> {
         let address = selection.from.first().and_then(|from| database::DatabaseAddress::parse(from));
         if let Some(address) = address
-            && plan.is_of_database()
+            && plan.reads_database()
         {
             return Self::database(&address?, selection, rows, quarantine).await;
         }
@@ -344,7 +344,9 @@ impl Source {
     }
 
     fn fields_at(&self, indexes: &[usize]) -> Vec<FieldRef> {
-        called(indexes.iter().map(|index| Arc::clone(&self.rows.schema().fields()[*index])).collect())
+        with_user_names(
+            indexes.iter().map(|index| Arc::clone(&self.rows.schema().fields()[*index])).collect(),
+        )
     }
 
     fn kept_as(&self, name: &str) -> Option<String> {
@@ -422,12 +424,12 @@ impl Finder<'_> {
 }
 
 /// Renames the fields to the names that users know.
-fn called(fields: Vec<FieldRef>) -> Vec<FieldRef> {
-    let called = |field: FieldRef| {
+fn with_user_names(fields: Vec<FieldRef>) -> Vec<FieldRef> {
+    let with_user_names = |field: FieldRef| {
         let name = hidden_columns::visible_name(field.name()).to_owned();
-        Arc::new(Traits::take_off(&field).with_name(name).with_nullable(true))
+        Arc::new(ColumnTraits::detach_from(&field).with_name(name).with_nullable(true))
     };
-    fields.into_iter().map(called).collect()
+    fields.into_iter().map(with_user_names).collect()
 }
 
 /// Columns of a batch: first those that feed the model, then those that are copied to the output, then the logged ones.
@@ -552,7 +554,7 @@ fn context(batch_rows: usize) -> Result<SessionContext, RowsError> {
 }
 
 /// Names of all files that [`Source::open`] would read for these addresses.
-pub(crate) async fn files_behind(addresses: &[String]) -> Result<Vec<String>, RowsError> {
+pub(crate) async fn source_file_names(addresses: &[String]) -> Result<Vec<String>, RowsError> {
     Ok(files::find(addresses).await?.into_iter().map(|file| file.name).collect())
 }
 
@@ -560,7 +562,7 @@ pub(crate) async fn files_behind(addresses: &[String]) -> Result<Vec<String>, Ro
 pub(crate) fn is_table(path: &Path) -> bool {
     let opened = File::open(path)
         .ok()
-        .and_then(|file| format::recognise_source(Box::new(file), &CsvForm::default()).ok());
+        .and_then(|file| format::recognise_source(Box::new(file), &CsvFormatOptions::default()).ok());
     opened.is_some_and(|detected| detected.format != InputFormat::Ndjson)
 }
 

@@ -59,7 +59,7 @@ async fn uncommitted_by_spark<'a>(folder: &str, files: &'a [InputFile]) -> Optio
     let log = Folder::existing(&format!("{folder}/{SPARK_LOG}")).ok()??;
     let last_part = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
     let batch = |name: &String| name.trim_end_matches(".compact").parse::<u64>().ok();
-    let names = log.answers().await.ok().filter(|names| !names.is_empty())?;
+    let names = log.data_files().await.ok().filter(|names| !names.is_empty())?;
     // A compacted batch lists the files of all earlier ones.
     let compacted =
         names.iter().filter(|name| name.ends_with(".compact")).filter_map(batch).max().unwrap_or(0);
@@ -81,7 +81,7 @@ async fn only_appends(root: &str) -> Option<bool> {
     let folder = Folder::existing(&format!("{root}/{}", TableKind::Iceberg.folder())).ok()??;
     // The names look like `v3.metadata.json` and `00003-UUID.metadata.json`.
     let version = |name: &String| name.trim_start_matches('v').split(['-', '.']).next()?.parse::<u64>().ok();
-    let names = folder.answers().await.ok()?.into_iter().filter(|name| name.contains(".metadata.json"));
+    let names = folder.data_files().await.ok()?.into_iter().filter(|name| name.contains(".metadata.json"));
     let metadata: Value =
         serde_json::from_slice(&folder.get(&names.max_by_key(version)?).await.ok()??).ok()?;
     let snapshots = metadata["snapshots"].as_array()?;

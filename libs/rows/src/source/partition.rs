@@ -7,7 +7,7 @@ use datafusion::scalar::ScalarValue;
 
 use super::files::InputFile;
 use crate::RowsError;
-use crate::column::Traits;
+use crate::column::ColumnTraits;
 use crate::typing::ColumnType;
 
 #[derive(Debug, Clone)]
@@ -24,7 +24,7 @@ pub(super) fn without_partly_stored(
 ) -> SchemaRef {
     let mut is_kept = |field: &&FieldRef| {
         let is_in_folders = |file: &InputFile| file.partitions.iter().any(|(name, _)| name == field.name());
-        let Some(file) = Traits::new(field).absent_in else { return true };
+        let Some(file) = ColumnTraits::new(field).absent_in else { return true };
         if !files.iter().all(is_in_folders) {
             return true;
         }

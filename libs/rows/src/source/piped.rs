@@ -7,7 +7,7 @@ use std::{fs, io};
 use tempfile::NamedTempFile;
 
 use super::catalog::text_format;
-use super::csv::CsvForm;
+use super::csv::CsvFormatOptions;
 use super::format::{self, RecognisedSource};
 use super::text::opened::{ByteSource, OpenedText};
 use super::text::table::TextFormat;
@@ -24,7 +24,10 @@ pub(super) enum PipedInput {
 
 /// Returns the rows of standard input, or of a pipe such as `<(…)` in a shell, and its name. Returns `None` for
 /// other addresses.
-pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(String, PipedInput)>, RowsError> {
+pub(super) async fn open(
+    from: &[String],
+    form: &CsvFormatOptions,
+) -> Result<Option<(String, PipedInput)>, RowsError> {
     let is_pipe = |address: &&String| fs::metadata(address).is_ok_and(|found| found.file_type().is_fifo());
     let (name, pipe) = match from {
         [only] if only == "-" => (STDIN.to_owned(), None),
@@ -51,7 +54,7 @@ pub(super) async fn open(from: &[String], form: &CsvForm) -> Result<Option<(Stri
     Ok(Some((name, opened?)))
 }
 
-fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<PipedInput, RowsError> {
+fn begin(source: ByteSource, form: &CsvFormatOptions, name: &str) -> Result<PipedInput, RowsError> {
     let recognised =
         format::recognise_source(source, form).map_err(|reason| RowsError::file(name, reason))?;
     let RecognisedSource { format, mut source, note } = recognised;
@@ -61,7 +64,7 @@ fn begin(source: ByteSource, form: &CsvForm, name: &str) -> Result<PipedInput, R
         return Ok(PipedInput::Copy(temp_file));
     };
     // The source is UTF-8 by now.
-    let mut text = OpenedText::new(source, &CsvForm::default())?;
+    let mut text = OpenedText::new(source, &CsvFormatOptions::default())?;
     text.note = note;
     Ok(PipedInput::Text(text, format))
 }

@@ -154,7 +154,7 @@ impl<'a> Setup<'a> {
     /// Fails if the properties request something that is not supported.
     pub(super) fn new(stream: &'a Stream, has_schemas: bool) -> Result<Self, RowsError> {
         let (tokens, mut properties) = TokenProvider::take(&stream.properties)?;
-        properties.retain(|name, _| !registry::is_of_registry(name));
+        properties.retain(|name, _| !registry::is_registry_property(name));
         let started_in = Mutex::new(stream.started_in.clone());
         Ok(Self { stream, tokens, properties, has_schemas, resets: Arc::default(), started_in })
     }
@@ -185,7 +185,7 @@ impl<'a> Setup<'a> {
         for (name, value) in self.properties.iter().filter(|(name, _)| *name != GROUP) {
             config.set(name, value);
         }
-        if trusts_the_machine(&self.properties, |name| std::env::var_os(name).is_some()) {
+        if uses_system_roots(&self.properties, |name| std::env::var_os(name).is_some()) {
             config.set("ssl.ca.location", "probe");
         }
         config.set("bootstrap.servers", brokers);
@@ -367,7 +367,7 @@ impl<'a> Setup<'a> {
 
 /// Whether the brokers' certificates are checked with those of the machine. The built-in OpenSSL looks for
 /// them in a directory that no machine has, unless environment variables name another one.
-fn trusts_the_machine(properties: &BTreeMap<String, String>, is_set: impl Fn(&str) -> bool) -> bool {
+fn uses_system_roots(properties: &BTreeMap<String, String>, is_set: impl Fn(&str) -> bool) -> bool {
     let protocol = properties.get("security.protocol").map(|name| name.to_lowercase());
     protocol.is_some_and(|name| name.ends_with("ssl"))
         && !["ssl.ca.location", "ssl.ca.pem"].iter().any(|name| properties.contains_key(*name))
@@ -427,7 +427,7 @@ mod tests {
             (vec![("security.protocol", "SSL")], "SSL_CERT_DIR", false),
         ] {
             let given = properties.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-            let trusts = trusts_the_machine(&given.collect(), |name| name == variable);
+            let trusts = uses_system_roots(&given.collect(), |name| name == variable);
             assert_eq!(trusts, expected, "{properties:?} {variable}");
         }
     }

@@ -15,20 +15,20 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
 use super::flush::flush;
-use super::gather::Gathered;
+use super::gather::GatheredBatch;
 use super::offsets::{has_none, is_started, positions};
-use super::panics::answer;
-use super::records::{is_its_own_fault, letter, send};
+use super::panics::score_catching_panics;
+use super::records::{is_message_rejected, output_record, send};
 use super::status::{Progress, StatusThread};
 use super::watchdog::ClientWatchdog;
-use super::{BeforeCommit, MessageScorer, Outgoing, Stream, StreamStatus, registry, topic};
+use super::{BeforeCommit, MessageScorer, OutgoingMessage, Stream, StreamStatus, registry, topic};
 
 /// Maximum number of messages in a transaction. A transaction costs the same whatever its size.
 const MESSAGES_MAX: usize = 5_000;
 /// Target for the time to score a batch. Batches grow if they finish sooner, and shrink if they take more
 /// than twice as long: a client that does not poll the broker for minutes loses its partitions.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
-const MESSAGES_AT_FIRST: usize = 64;
+const BATCH_TIME_TARGET: Duration = Duration::from_secs(1);
+const INITIAL_BATCH_MESSAGES: usize = 64;
 /// Longest wait for the brokers to report whether they have a topic.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of messages remembered from failed attempts. Beyond this number all are forgotten, because
@@ -55,22 +55,22 @@ pub(super) struct Exchange<'a> {
     reader: KafkaConsumer,
     writer: KafkaProducer,
     /// The current batch size, in messages.
-    at_once: usize,
+    batch_size: usize,
     tried: &'a mut SendAttempts,
     /// The age of the oldest message since the status was last requested.
     oldest_ms: i64,
     /// Topics that the brokers were found to have, since the last failed write.
     existing_topics: Vec<&'a str>,
     /// The batch that is scored, and will be written while the next one is scored.
-    pending: Mutex<Option<(Vec<OwnedMessage>, Scored)>>,
+    pending: Mutex<Option<(Vec<OwnedMessage>, ScoredBatch)>>,
     /// Messages that have been read but not yet scored.
-    ahead: Vec<OwnedMessage>,
+    prefetched: Vec<OwnedMessage>,
 }
 
 /// The results for a batch of messages.
-struct Scored {
+struct ScoredBatch {
     /// `None` for a deletion, and if the broker already has the prediction.
-    answers: Vec<Option<Outgoing>>,
+    scoring_results: Vec<Option<OutgoingMessage>>,
     /// The number of messages that go to the dead letter topic.
     dead: usize,
     before_commit: Vec<BeforeCommit>,
@@ -128,12 +128,12 @@ impl<'a> Exchange<'a> {
             watchdog,
             reader,
             writer,
-            at_once: MESSAGES_AT_FIRST,
+            batch_size: INITIAL_BATCH_MESSAGES,
             tried,
             oldest_ms: 0,
             existing_topics: Vec::new(),
             pending: Mutex::default(),
-            ahead: Vec::new(),
+            prefetched: Vec::new(),
         })
     }
 
@@ -153,13 +153,13 @@ impl<'a> Exchange<'a> {
                 let dead = results.dead;
                 let exchange = &*self;
                 let written = &earlier;
-                let is_full = messages.len() >= self.at_once;
+                let is_full = messages.len() >= self.batch_size;
                 let (committed, scored) = std::thread::scope(|scope| {
                     let committing = scope.spawn(move || {
                         exchange.commit(written, results)?;
                         // Reading must wait until now, because a rebalance must not happen during a
                         // transaction.
-                        Ok(if is_full { exchange.read(Vec::new(), true) } else { Gathered::default() })
+                        Ok(if is_full { exchange.read(Vec::new(), true) } else { GatheredBatch::default() })
                     });
                     let scored = exchange.score(scorer, &messages);
                     (committing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), scored)
@@ -174,21 +174,21 @@ impl<'a> Exchange<'a> {
                 self.note_commit(&earlier, dead, status);
                 if messages.is_empty() || next.has_lost_partitions() {
                     next.put_back(messages);
-                    self.ahead = messages_of(next, status)?;
+                    self.prefetched = messages_of(next, status)?;
                     return Ok(());
                 }
-                self.ahead = messages_of(next, status)?;
+                self.prefetched = messages_of(next, status)?;
                 scored
             }
         };
-        let (scored, took) = scored.map_err(|reason| self.go_back(&messages, reason))?;
-        let has_backlog = messages.len() >= self.at_once;
-        self.at_once = next_size(self.at_once, messages.len(), took);
+        let (scored, took) = scored.map_err(|reason| self.rewind_reader(&messages, reason))?;
+        let has_backlog = messages.len() >= self.batch_size;
+        self.batch_size = next_size(self.batch_size, messages.len(), took);
         self.oldest_ms = self.oldest_ms.max(age_ms(&messages));
         let dead = scored.dead;
         let targets = [(self.to, dead < messages.len()), (self.stream.dead_letters.as_str(), dead > 0)];
         for (topic, _) in targets.into_iter().filter(|(_, is_needed)| *is_needed) {
-            self.require_topic(topic).map_err(|reason| self.go_back(&messages, reason))?;
+            self.require_topic(topic).map_err(|reason| self.rewind_reader(&messages, reason))?;
         }
         if has_backlog && self.tried.is_empty() {
             *self.pending.get_mut() = Some((messages, scored));
@@ -222,7 +222,7 @@ impl<'a> Exchange<'a> {
         &self,
         scorer: &mut dyn MessageScorer,
         messages: &[OwnedMessage],
-    ) -> Result<(Scored, Duration), String> {
+    ) -> Result<(ScoredBatch, Duration), String> {
         let needs_answer = |message: &OwnedMessage| {
             message.payload().is_some() && self.sent(message) != Some(SendResult::Taken)
         };
@@ -235,30 +235,37 @@ impl<'a> Exchange<'a> {
         let requests: Vec<&OwnedMessage> = requests.iter().map(AsRef::as_ref).collect();
         let started = Instant::now();
         let mut before_commit = Vec::new();
-        let mut answers = answer(scorer, &requests, &mut before_commit)?.into_iter();
-        let answers = messages.iter().map(|message| {
+        let mut scoring_results = score_catching_panics(scorer, &requests, &mut before_commit)?.into_iter();
+        let scoring_results = messages.iter().map(|message| {
             let next = || {
-                answers.next().unwrap_or_else(|| Outgoing::Refused("the message was not scored".to_owned()))
+                scoring_results
+                    .next()
+                    .unwrap_or_else(|| OutgoingMessage::Refused("the message was not scored".to_owned()))
             };
-            let answer = needs_answer(message).then(next);
-            if self.sent(message) == Some(SendResult::Alone) { Some(Outgoing::TooLarge) } else { answer }
+            let score_catching_panics = needs_answer(message).then(next);
+            if self.sent(message) == Some(SendResult::Alone) {
+                Some(OutgoingMessage::TooLarge)
+            } else {
+                score_catching_panics
+            }
         });
-        let answers: Vec<Option<Outgoing>> = answers.collect();
-        let is_dead =
-            |answer: &&Option<Outgoing>| matches!(answer, Some(Outgoing::Refused(_) | Outgoing::TooLarge));
-        let dead = answers.iter().filter(is_dead).count();
-        Ok((Scored { answers, dead, before_commit }, started.elapsed()))
+        let scoring_results: Vec<Option<OutgoingMessage>> = scoring_results.collect();
+        let is_dead = |score_catching_panics: &&Option<OutgoingMessage>| {
+            matches!(score_catching_panics, Some(OutgoingMessage::Refused(_) | OutgoingMessage::TooLarge))
+        };
+        let dead = scoring_results.iter().filter(is_dead).count();
+        Ok((ScoredBatch { scoring_results, dead, before_commit }, started.elapsed()))
     }
 
     /// Writes the predictions, has them logged, and commits the offsets. So a committed prediction is always
     /// in the log, and a failure of the very last step logs its batch twice.
-    fn commit(&self, messages: &[OwnedMessage], scored: Scored) -> Result<(), CommitError> {
-        let Scored { answers, before_commit, .. } = scored;
+    fn commit(&self, messages: &[OwnedMessage], scored: ScoredBatch) -> Result<(), CommitError> {
+        let ScoredBatch { scoring_results, before_commit, .. } = scored;
         let log = || before_commit.into_iter().try_for_each(|log| log()).map_err(CommitError::NotLogged);
         let next =
             messages.iter().map(|message| ((message.topic(), message.partition()), message.offset() + 1));
         let offsets = offsets(next.collect())?;
-        let written = self.write(messages, answers);
+        let written = self.write(messages, scoring_results);
         if !self.stream.is_exactly_once {
             // Consumers see whatever the broker has taken.
             if written.is_ok() || self.writer.context().has_taken_any() {
@@ -291,27 +298,31 @@ impl<'a> Exchange<'a> {
     /// If partitions are taken away, the rest of the pending batch is scored again, because its counts include their
     /// messages.
     fn gather(&mut self, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
-        let ahead = std::mem::take(&mut self.ahead);
+        let prefetched = std::mem::take(&mut self.prefetched);
         let has_work = self.pending.get_mut().is_some();
-        let mut batch = self.read(ahead, has_work);
+        let mut batch = self.read(prefetched, has_work);
         if let Some((earlier, _)) = self.pending.get_mut().take_if(|_| batch.has_lost_partitions()) {
             batch.put_back(earlier);
         }
         messages_of(batch, status)
     }
 
-    fn read(&self, ahead: Vec<OwnedMessage>, has_work: bool) -> Gathered {
-        self.watchdog.watch(|| Gathered::read(&self.reader, ahead, self.at_once, has_work))
+    fn read(&self, prefetched: Vec<OwnedMessage>, has_work: bool) -> GatheredBatch {
+        self.watchdog.watch(|| GatheredBatch::read(&self.reader, prefetched, self.batch_size, has_work))
     }
 
     /// Writes the predictions. A message without a prediction is a deletion.
-    fn write(&self, messages: &[OwnedMessage], answers: Vec<Option<Outgoing>>) -> Result<(), KafkaError> {
+    fn write(
+        &self,
+        messages: &[OwnedMessage],
+        scoring_results: Vec<Option<OutgoingMessage>>,
+    ) -> Result<(), KafkaError> {
         // Reports of the previous batch are discarded.
         self.writer.context().take();
         if self.stream.is_exactly_once {
             self.writer.begin_transaction()?;
         }
-        for (index, (message, answer)) in messages.iter().zip(answers).enumerate() {
+        for (index, (message, score_catching_panics)) in messages.iter().zip(scoring_results).enumerate() {
             let tried = self.sent(message);
             if tried == Some(SendResult::Taken) {
                 continue;
@@ -320,11 +331,14 @@ impl<'a> Exchange<'a> {
             if is_suspect {
                 self.flush()?;
             }
-            let has_schema = self.setup.has_schemas && matches!(answer, Some(Outgoing::Message(..)));
-            let letter = letter(message, answer, self.to, &self.stream.dead_letters);
+            let has_schema =
+                self.setup.has_schemas && matches!(score_catching_panics, Some(OutgoingMessage::Message(..)));
+            let output_record =
+                output_record(message, score_catching_panics, self.to, &self.stream.dead_letters);
             let message =
                 if has_schema { registry::without_id_in_headers(message) } else { Cow::Borrowed(message) };
-            if let Err(error) = send(&self.writer, &message, index, &letter, tried == Some(SendResult::Alone))
+            if let Err(error) =
+                send(&self.writer, &message, index, &output_record, tried == Some(SendResult::Alone))
             {
                 self.writer.context().add(index, Err(error.clone()));
                 return Err(error);
@@ -368,7 +382,7 @@ impl<'a> Exchange<'a> {
             let sent = match result {
                 // A prediction that is not in the log is computed again.
                 Ok(()) if !is_exactly_once && matches!(error, CommitError::Kafka(_)) => SendResult::Taken,
-                Err(error) if error.rdkafka_error_code().is_some_and(is_its_own_fault) => {
+                Err(error) if error.rdkafka_error_code().is_some_and(is_message_rejected) => {
                     if self.sent(message).is_some() { SendResult::Alone } else { SendResult::WithOthers }
                 }
                 _ => continue,
@@ -390,7 +404,7 @@ impl<'a> Exchange<'a> {
             !is_writer_broken
         };
         if is_undone {
-            match self.go_back(messages, reason) {
+            match self.rewind_reader(messages, reason) {
                 BatchError::RetryLater(_) if has_found => BatchError::RetryNow,
                 trouble => trouble,
             }
@@ -442,10 +456,10 @@ impl<'a> Exchange<'a> {
     }
 
     /// Rewinds the reader, so that these messages and all later ones are read again.
-    fn go_back(&mut self, messages: &[OwnedMessage], reason: String) -> BatchError {
-        let ahead = std::mem::take(&mut self.ahead);
+    fn rewind_reader(&mut self, messages: &[OwnedMessage], reason: String) -> BatchError {
+        let prefetched = std::mem::take(&mut self.prefetched);
         let mut first = HashMap::new();
-        for message in messages.iter().chain(&ahead) {
+        for message in messages.iter().chain(&prefetched) {
             first.entry((message.topic(), message.partition())).or_insert_with(|| message.offset());
         }
         let sought = offsets(first).and_then(|offsets| {
@@ -462,7 +476,7 @@ impl<'a> Exchange<'a> {
     pub(super) fn request_status(&mut self, thread: &StatusThread, reason: &str) {
         let Ok(positions) = self.reader.position() else { return };
         let scored = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len());
-        let pending = (scored + self.ahead.len()) as u64;
+        let pending = (scored + self.prefetched.len()) as u64;
         // The lag leaves out offered partitions, so it cannot show that the wait for them is over.
         let reason = if self.reader.context().rebalances.has_offer() { "" } else { reason };
         let group = self.group.to_owned();
@@ -480,7 +494,7 @@ impl Drop for Exchange<'_> {
     }
 }
 
-fn messages_of(batch: Gathered, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
+fn messages_of(batch: GatheredBatch, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
     match batch.error {
         Some(error @ KafkaError::MessageConsumptionFatal(_)) => {
             return Err(BatchError::Reconnect(describe_error(&error)));
@@ -507,14 +521,14 @@ fn offsets(by_partition: HashMap<(&str, i32), i64>) -> Result<TopicPartitionList
 }
 
 /// Number of messages to take next, after `answered` messages took this long.
-fn next_size(at_once: usize, answered: usize, took: Duration) -> usize {
-    if took > ANSWERED_WITHIN * 2 {
-        (at_once / 2).max(1)
-    } else if took < ANSWERED_WITHIN && answered == at_once {
-        let factor = if took < ANSWERED_WITHIN / 8 { 4 } else { 2 };
-        (at_once * factor).min(MESSAGES_MAX)
+fn next_size(batch_size: usize, answered: usize, took: Duration) -> usize {
+    if took > BATCH_TIME_TARGET * 2 {
+        (batch_size / 2).max(1)
+    } else if took < BATCH_TIME_TARGET && answered == batch_size {
+        let factor = if took < BATCH_TIME_TARGET / 8 { 4 } else { 2 };
+        (batch_size * factor).min(MESSAGES_MAX)
     } else {
-        at_once
+        batch_size
     }
 }
 
@@ -529,9 +543,9 @@ mod tests {
         assert_eq!(next_size(64, 64, slow), 32);
         assert_eq!(next_size(1, 1, slow), 1);
         assert_eq!(next_size(64, 64, fast), 256);
-        assert_eq!(next_size(64, 64, ANSWERED_WITHIN / 2), 128);
+        assert_eq!(next_size(64, 64, BATCH_TIME_TARGET / 2), 128);
         assert_eq!(next_size(64, 63, fast), 64, "no more have come");
         assert_eq!(next_size(4_000, 4_000, fast), 5_000);
-        assert_eq!(next_size(64, 64, ANSWERED_WITHIN), 64);
+        assert_eq!(next_size(64, 64, BATCH_TIME_TARGET), 64);
     }
 }

@@ -11,12 +11,12 @@ use super::headers::without_own_headers;
 
 const BYTES_MAX: usize = 16 << 20;
 /// Longest wait for further messages, counted from the first of a batch. After it, only buffered messages are added.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(5);
 /// Longest wait for the first message of a batch.
 const IDLE: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub(super) struct Gathered {
+pub(super) struct GatheredBatch {
     pub(super) messages: Vec<OwnedMessage>,
     /// Partitions that were taken away. Messages that were read from them earlier belong to their next owner.
     revoked: Vec<(String, i32)>,
@@ -24,7 +24,7 @@ pub(super) struct Gathered {
     pub(super) error: Option<KafkaError>,
 }
 
-impl Gathered {
+impl GatheredBatch {
     /// Adds to `messages` until there are `at_most`. With `has_work`, it does not wait long for a first message.
     pub(super) fn read(
         reader: &KafkaConsumer,
@@ -38,7 +38,8 @@ impl Gathered {
         let rebalances = &reader.context().rebalances;
         while batch.messages.len() < at_most && bytes < BYTES_MAX && batch.error.is_none() {
             // A message that has arrived needs no clock read.
-            let timeout = || first_received_at.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
+            let timeout =
+                || first_received_at.map_or(IDLE, |first| BATCH_WAIT_MAX.saturating_sub(first.elapsed()));
             let wait = || if rebalances.has_offer() { None } else { reader.poll(timeout()) };
             let polled = reader.poll(Duration::ZERO).or_else(wait);
             batch.revoke(rebalances.take_revoked());
@@ -98,7 +99,8 @@ mod tests {
 
     #[test]
     fn a_partition_that_is_lost_and_regained_keeps_only_what_was_read_afterwards() {
-        let mut batch = Gathered { messages: [(0, 2), (1, 7)].map(message).into(), ..Gathered::default() };
+        let mut batch =
+            GatheredBatch { messages: [(0, 2), (1, 7)].map(message).into(), ..GatheredBatch::default() };
         batch.revoke(vec![("rows".to_owned(), 1)]);
         batch.messages.push(message((1, 6)));
         batch.put_back([(0, 0), (1, 6), (0, 1)].map(message).into());

@@ -97,12 +97,12 @@ pub struct Stream {
 }
 
 /// A message to score.
-pub struct Incoming<'a> {
+pub struct IncomingMessage<'a> {
     /// Key of the message, which decides which version scores it.
     pub key: Option<&'a [u8]>,
     /// Input for the model.
     pub value: &'a [u8],
-    /// Whether the value is a row that was decoded by a schema. Its result is then [`Outgoing::Outputs`].
+    /// Whether the value is a row that was decoded by a schema. Its result is then [`OutgoingMessage::Outputs`].
     pub is_decoded: bool,
 }
 
@@ -120,7 +120,7 @@ pub struct RowOutputs {
 }
 
 /// The result for a message.
-pub enum Outgoing {
+pub enum OutgoingMessage {
     /// An output message, with headers that are added to those of the input.
     Message(Vec<u8>, Vec<(&'static str, String)>),
     /// The outputs for a decoded row, which are still to be encoded.
@@ -141,7 +141,7 @@ pub type BeforeCommit = Box<dyn FnOnce() -> Result<(), String> + Send>;
 /// a value are deletions, which are passed on without being scored.
 pub trait MessageScorer {
     /// Returns one result for each message. Blocks the thread.
-    fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String>;
+    fn score(&mut self, messages: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String>;
 
     /// Returns the work of counting and logging the predictions of the last call, which is due when nothing
     /// but their commit remains. Further messages may be scored before that.

@@ -23,7 +23,7 @@ pub fn parse_properties(text: &str) -> Result<BTreeMap<String, String>, RowsErro
         let (name, value) = line.split_once('=').ok_or_else(|| refused("expected name=value"))?;
         let name = name.trim();
         let value = value.trim();
-        let checked = if registry::is_of_registry(name) {
+        let checked = if registry::is_registry_property(name) {
             registry::check_name(name)
         } else {
             check_client_property(name, value)

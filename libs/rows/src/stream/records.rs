@@ -6,7 +6,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Header, Message, OwnedMessage};
 use rdkafka::producer::BaseRecord;
 
-use super::Outgoing;
+use super::OutgoingMessage;
 use super::clients::{BROKER_TIMEOUT, KafkaProducer};
 
 /// The record that is written for a message.
@@ -27,26 +27,30 @@ pub(super) fn position_of(message: &OwnedMessage) -> String {
 }
 
 /// Chooses topic, value and headers. A deletion has no `answer`, and is passed on as a deletion.
-pub(super) fn letter<'a>(
+pub(super) fn output_record<'a>(
     message: &OwnedMessage,
-    answer: Option<Outgoing>,
+    answer: Option<OutgoingMessage>,
     to: &'a str,
     dead_letters: &'a str,
 ) -> OutputRecord<'a> {
     match answer {
-        None | Some(Outgoing::Deletion) => OutputRecord { topic: to, value: None, headers: Vec::new() },
-        Some(Outgoing::Message(value, headers)) => OutputRecord { topic: to, value: Some(value), headers },
-        Some(Outgoing::Refused(reason)) => {
+        None | Some(OutgoingMessage::Deletion) => {
+            OutputRecord { topic: to, value: None, headers: Vec::new() }
+        }
+        Some(OutgoingMessage::Message(value, headers)) => {
+            OutputRecord { topic: to, value: Some(value), headers }
+        }
+        Some(OutgoingMessage::Refused(reason)) => {
             let value = message.payload().map(<[u8]>::to_vec);
             OutputRecord { topic: dead_letters, value, headers: vec![("starling-error", reason)] }
         }
-        Some(Outgoing::Outputs(_)) => letter(
+        Some(OutgoingMessage::Outputs(_)) => output_record(
             message,
-            Some(Outgoing::Refused("its outputs were not encoded".to_owned())),
+            Some(OutgoingMessage::Refused("its outputs were not encoded".to_owned())),
             to,
             dead_letters,
         ),
-        Some(Outgoing::TooLarge) => {
+        Some(OutgoingMessage::TooLarge) => {
             let reason = format!(
                 "the brokers refuse the prediction: it is larger than the topic allows, has a time that is too far off, or has no key although the topic requires one; {}",
                 position_of(message)
@@ -61,7 +65,7 @@ pub(super) fn letter<'a>(
 }
 
 /// Whether the broker refuses the message itself, so that it is useless to send it again.
-pub(super) fn is_its_own_fault(code: RDKafkaErrorCode) -> bool {
+pub(super) fn is_message_rejected(code: RDKafkaErrorCode) -> bool {
     matches!(
         code,
         RDKafkaErrorCode::MessageSizeTooLarge
@@ -76,17 +80,17 @@ pub(super) fn send(
     writer: &KafkaProducer,
     message: &OwnedMessage,
     index: usize,
-    letter: &OutputRecord<'_>,
+    output_record: &OutputRecord<'_>,
     is_bare: bool,
 ) -> Result<(), KafkaError> {
     // The headers are copied as a whole: reading a header whose name is not UTF-8 panics.
     let copied = if is_bare { None } else { message.headers().cloned() };
     let mut headers = copied.unwrap_or_default();
-    for (key, value) in &letter.headers {
+    for (key, value) in &output_record.headers {
         headers = headers.insert(Header { key, value: Some(value) });
     }
-    let mut record = BaseRecord::with_opaque_to(letter.topic, index).headers(headers);
-    if let Some(value) = &letter.value {
+    let mut record = BaseRecord::with_opaque_to(output_record.topic, index).headers(headers);
+    if let Some(value) = &output_record.value {
         record = record.payload(value.as_slice());
     }
     let position_in_topic = is_bare.then(|| format!("{}-{}", message.partition(), message.offset()));
@@ -128,15 +132,15 @@ pub(super) mod tests {
 
     #[test]
     fn deletions_go_on_as_deletions_and_dead_letters_repeat_what_came() {
-        let deletion = letter(&message(7, None), None, "scores", "dead");
+        let deletion = output_record(&message(7, None), None, "scores", "dead");
         assert_eq!(deletion, OutputRecord { topic: "scores", value: None, headers: vec![] });
 
-        let refused = Some(Outgoing::Refused("no JSON".to_owned()));
-        let dead = letter(&message(7, Some(b"?")), refused, "scores", "dead");
+        let refused = Some(OutgoingMessage::Refused("no JSON".to_owned()));
+        let dead = output_record(&message(7, Some(b"?")), refused, "scores", "dead");
         let headers = vec![("starling-error", "no JSON".to_owned())];
         assert_eq!(dead, OutputRecord { topic: "dead", value: Some(b"?".to_vec()), headers });
 
-        let dead = letter(&message(7, Some(b"?")), Some(Outgoing::TooLarge), "scores", "dead");
+        let dead = output_record(&message(7, Some(b"?")), Some(OutgoingMessage::TooLarge), "scores", "dead");
         assert_eq!((dead.topic, dead.value), ("dead", Some(vec![])));
         assert!(dead.headers[0].1.ends_with("the message is at payments, partition 2, offset 7"));
     }

@@ -22,7 +22,12 @@ pub(super) struct Retention {
 impl Retention {
     /// Checks the age of the oldest message in a batch. `query` finds out how many milliseconds the topic keeps
     /// predictions.
-    pub(super) fn consider(&mut self, topic: &str, age_ms: i64, query: impl FnOnce() -> Option<i64>) {
+    pub(super) fn check_message_age(
+        &mut self,
+        topic: &str,
+        age_ms: i64,
+        query: impl FnOnce() -> Option<i64>,
+    ) {
         if age_ms < YOUNG_MS {
             return;
         }
@@ -100,14 +105,14 @@ mod tests {
     #[test]
     fn who_answers_old_messages_is_warned_with_both_figures() {
         let mut retention = Retention::default();
-        retention.consider("scores", 30 * DAY_MS, || Some(7 * DAY_MS));
+        retention.check_message_age("scores", 30 * DAY_MS, || Some(7 * DAY_MS));
         let message = retention.warning().unwrap();
         assert!(message.contains("up to 30 days ago, and the topic scores keeps 7 days."), "{message}");
 
         let mut retention = Retention::default();
-        retention.consider("scores", 6 * DAY_MS, || Some(7 * DAY_MS));
+        retention.check_message_age("scores", 6 * DAY_MS, || Some(7 * DAY_MS));
         assert_eq!(retention.warning(), None);
-        retention.consider("scores", 8 * DAY_MS, || None);
+        retention.check_message_age("scores", 8 * DAY_MS, || None);
         assert_ne!(retention.warning(), None, "it is not asked again so soon");
     }
 

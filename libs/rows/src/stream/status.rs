@@ -56,7 +56,7 @@ impl StatusThread {
             let mut retention = Retention::default();
             let mut observer = None;
             for Progress { group, positions, pending, oldest_ms, reason } in requests {
-                retention.consider(to.1, oldest_ms, || setup.kept_ms(to.0, to.1));
+                retention.check_message_age(to.1, oldest_ms, || setup.kept_ms(to.0, to.1));
                 if observer.as_ref().is_none_or(|(known, _)| *known != group) {
                     observer = setup.observer(from.0, &group).ok().map(|observer| (group, observer));
                 }
@@ -115,7 +115,7 @@ fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) ->
         };
         match (find(&begins), find(&ends)) {
             (Some(Offset::Offset(begin)), Some(Offset::Offset(end))) => {
-                Ok(behind(position.offset(), find(&committed), (begin, end)))
+                Ok(partition_lag(position.offset(), find(&committed), (begin, end)))
             }
             _ => Err(KafkaError::NoMessageReceived),
         }
@@ -125,7 +125,7 @@ fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) ->
 
 /// Number of messages in a partition that are still to be read. `ends` holds the offset of the oldest message
 /// that is kept, and of the next one to arrive.
-fn behind(position: Offset, committed: Option<Offset>, ends: (i64, i64)) -> u64 {
+fn partition_lag(position: Offset, committed: Option<Offset>, ends: (i64, i64)) -> u64 {
     let (begin, end) = ends;
     let at = match (position, committed) {
         (Offset::Offset(at), _) | (_, Some(Offset::Offset(at))) => at.max(begin),
@@ -148,7 +148,7 @@ mod tests {
             (Offset::Invalid, Some(Offset::Invalid), 10),
             (Offset::Invalid, None, 10),
         ] {
-            assert_eq!(behind(position, committed, (10, 20)), expected, "{position:?}, {committed:?}");
+            assert_eq!(partition_lag(position, committed, (10, 20)), expected, "{position:?}, {committed:?}");
         }
     }
 }

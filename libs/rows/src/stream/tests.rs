@@ -22,9 +22,9 @@ fn a_topic_stands_behind_its_brokers() {
 struct Scored(Vec<String>);
 
 impl MessageScorer for Scored {
-    fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    fn score(&mut self, messages: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String> {
         self.0.extend(messages.iter().map(|message| String::from_utf8_lossy(message.value).into_owned()));
-        Ok(messages.iter().map(|_| Outgoing::Message(b"{}".to_vec(), Vec::new())).collect())
+        Ok(messages.iter().map(|_| OutgoingMessage::Message(b"{}".to_vec(), Vec::new())).collect())
     }
 }
 

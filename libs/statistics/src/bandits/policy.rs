@@ -10,7 +10,7 @@ use super::epsilon::{Epsilon, epsilon_greedy};
 use super::error::{BanditError, finite};
 use super::floor::Bounds;
 use super::prior::RewardModel;
-use super::thompson::{standings, top_two_led};
+use super::thompson::{rank_arms, top_two_led};
 use super::ucb::{ArmTotals, highest_takes_all, ucb1};
 use crate::apportion::{PARTS_PER_MILLION, apportion};
 
@@ -130,12 +130,12 @@ impl Policy {
             candidates.iter().filter(|candidate| candidate.takes_part).collect();
         self.bounds.fit(taking_part.len())?;
         let beliefs: Vec<Belief> = taking_part.iter().map(|candidate| candidate.belief).collect();
-        let standings = standings(&beliefs)?;
-        let best: Vec<f64> = standings.iter().map(|standing| standing.probability_best).collect();
+        let rank_arms = rank_arms(&beliefs)?;
+        let best: Vec<f64> = rank_arms.iter().map(|standing| standing.probability_best).collect();
         let wanted = self.spread(&taking_part, &best);
         let parts = self.parts_per_million(&wanted)?;
 
-        let mut of_those_taking_part = standings.into_iter().zip(parts);
+        let mut of_those_taking_part = rank_arms.into_iter().zip(parts);
         let arms = rewards.keys().zip(&candidates).map(|(arm, candidate)| {
             let own = if candidate.takes_part { of_those_taking_part.next() } else { None };
             ArmEstimate {

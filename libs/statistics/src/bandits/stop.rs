@@ -68,7 +68,7 @@ impl StopCriteria {
 
     /// Evaluates the arm that is most probably the best, or the first of them if several are equal.
     #[must_use]
-    pub fn judge(&self, allocation: &Allocation) -> StopVerdict {
+    pub fn evaluate_stop(&self, allocation: &Allocation) -> StopVerdict {
         let mut unmet = Vec::new();
         let mut leading: Option<(&ArmEstimate, f64, f64)> = None;
         for outlook in &allocation.arms {
@@ -118,7 +118,9 @@ mod tests {
     fn a_winner_is_sure_cheap_and_seen_often_enough() {
         let rule = StopCriteria::new(0.95, 0.01, 100).unwrap();
         let arms = vec![outlook(0, Some(0.03), 0.2, 100), outlook(1, Some(0.97), 0.001, 400)];
-        let StopVerdict::Winner(winner) = rule.judge(&Allocation { arms }) else { panic!("arm 1 has won") };
+        let StopVerdict::Winner(winner) = rule.evaluate_stop(&Allocation { arms }) else {
+            panic!("arm 1 has won")
+        };
         assert_eq!(winner.arm, ArmId(1));
     }
 
@@ -128,7 +130,7 @@ mod tests {
         let arms =
             vec![outlook(0, Some(0.6), 0.02, 400), outlook(1, Some(0.4), 0.03, 99), outlook(2, None, 0.0, 5)];
         assert_eq!(
-            rule.judge(&Allocation { arms }),
+            rule.evaluate_stop(&Allocation { arms }),
             StopVerdict::Wait(vec![
                 UnmetCondition::Samples { arm: ArmId(1), have: 99, need: 100 },
                 UnmetCondition::ProbabilityBest { arm: ArmId(0), have: 0.6, need: 0.95 },
@@ -136,6 +138,6 @@ mod tests {
             ])
         );
         let nobody = Allocation { arms: vec![outlook(2, None, 0.0, 5)] };
-        assert_eq!(rule.judge(&nobody), StopVerdict::Wait(vec![UnmetCondition::NoArms]));
+        assert_eq!(rule.evaluate_stop(&nobody), StopVerdict::Wait(vec![UnmetCondition::NoArms]));
     }
 }

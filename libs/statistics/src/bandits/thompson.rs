@@ -28,7 +28,7 @@ pub struct ArmRanking {
 }
 
 /// Compares all arms. Their probabilities of being the best sum to 1.
-pub fn standings(beliefs: &[Belief]) -> Result<Vec<ArmRanking>, BanditError> {
+pub fn rank_arms(beliefs: &[Belief]) -> Result<Vec<ArmRanking>, BanditError> {
     if beliefs.len() > ARMS_MAX {
         return Err(BanditError::TooManyArms { got: beliefs.len(), limit: ARMS_MAX });
     }
@@ -44,15 +44,15 @@ pub fn standings(beliefs: &[Belief]) -> Result<Vec<ArmRanking>, BanditError> {
     let narrowest = beliefs.iter().map(Belief::spread).fold(f64::INFINITY, f64::min);
     points.dedup_by(|next, kept| *next - *kept <= PANEL_SPREADS_MIN * narrowest);
 
-    let mut standings = vec![ArmRanking { probability_best: 0.0, expected_loss: 0.0 }; beliefs.len()];
+    let mut rank_arms = vec![ArmRanking { probability_best: 0.0, expected_loss: 0.0 }; beliefs.len()];
     for (low, high) in panels(&points) {
-        add_panel(scale, low, high, &mut arms, &mut standings);
+        add_panel(scale, low, high, &mut arms, &mut rank_arms);
     }
-    let sum: f64 = standings.iter().map(|standing| standing.probability_best).sum();
-    for standing in &mut standings {
+    let sum: f64 = rank_arms.iter().map(|standing| standing.probability_best).sum();
+    for standing in &mut rank_arms {
         standing.probability_best /= sum;
     }
-    Ok(standings)
+    Ok(rank_arms)
 }
 
 /// Top-two Thompson sampling (Russo 2016). The best arm gets the share `leader`, limited to 0 to 1, and the
@@ -105,7 +105,7 @@ impl Arm {
     }
 }
 
-fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], standings: &mut [ArmRanking]) {
+fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], rank_arms: &mut [ArmRanking]) {
     let width = high - low;
     let points = RULE.nodes(low, high).map(|at| scale.point(at));
     let weights = RULE.weights(width);
@@ -126,7 +126,7 @@ fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], standin
     let mut others_below = vec![1.0; arms.len()];
     for node in 0..NODES {
         products_of_others(&distributions, node, &mut others_below);
-        for (arm, standing) in standings.iter_mut().enumerate() {
+        for (arm, standing) in rank_arms.iter_mut().enumerate() {
             let others = others_below[arm];
             standing.probability_best += weights[node] * densities[arm][node] * others;
             // E[(M - θ)+] = ∫ P(θ < x < M) dx, where M is the best of the others.
@@ -158,7 +158,7 @@ mod tests {
 
     fn betas(shapes: &[(f64, f64)]) -> Vec<ArmRanking> {
         let beliefs: Vec<_> = shapes.iter().map(|(a, b)| Belief::beta(*a, *b).unwrap()).collect();
-        standings(&beliefs).unwrap()
+        rank_arms(&beliefs).unwrap()
     }
 
     #[test]
@@ -183,7 +183,7 @@ mod tests {
         // With so many degrees of freedom, Student's t distribution is the normal one.
         let normal = |mean, deviation| Belief::student(mean, deviation, 1e15).unwrap();
         let beliefs = [normal(0.0, 3.0), normal(5.0, 4.0)];
-        let got = standings(&beliefs).unwrap();
+        let got = rank_arms(&beliefs).unwrap();
         // The difference is normal with mean 5 and deviation 5.
         let density = 0.241_970_724_519_143_37;
         let below = 0.158_655_253_931_457_05;
@@ -227,9 +227,9 @@ mod tests {
     #[test]
     fn too_many_none_and_mixed_arms_are_refused() {
         let rate = Belief::beta(1.0, 1.0).unwrap();
-        assert_eq!(standings(&[]), Err(BanditError::NoArms));
-        assert!(matches!(standings(&[rate; 65]), Err(BanditError::TooManyArms { .. })));
+        assert_eq!(rank_arms(&[]), Err(BanditError::NoArms));
+        assert!(matches!(rank_arms(&[rate; 65]), Err(BanditError::TooManyArms { .. })));
         let mixed = [rate, Belief::student(0.0, 1.0, 2.0).unwrap()];
-        assert_eq!(standings(&mixed), Err(BanditError::MixedBeliefs));
+        assert_eq!(rank_arms(&mixed), Err(BanditError::MixedBeliefs));
     }
 }

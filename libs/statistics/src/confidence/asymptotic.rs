@@ -35,15 +35,18 @@ impl AsymptoticSequence {
 
     pub fn evaluate(&self, effect: &Effect, alpha: Alpha) -> Result<SequentialResult, InferenceError> {
         let Effect { estimate, variance, count } = *effect;
-        self.evaluate_look(&Look { estimate, variance, observations: count as f64, step: 0.0 }, alpha)
+        self.evaluate_interim(
+            &InterimEstimate { estimate, variance, observations: count as f64, step: 0.0 },
+            alpha,
+        )
     }
 
-    pub(crate) fn evaluate_look(
+    pub(crate) fn evaluate_interim(
         &self,
-        look: &Look,
+        look: &InterimEstimate,
         alpha: Alpha,
     ) -> Result<SequentialResult, InferenceError> {
-        let Look { estimate, variance, observations, step } = *look;
+        let InterimEstimate { estimate, variance, observations, step } = *look;
         let ratio = self.ratio(positive("the number of observations", observations)?, alpha);
         let squared_errors =
             if estimate == 0.0 { 0.0 } else { estimate * estimate / look.variance_with_floor() };
@@ -57,7 +60,7 @@ impl AsymptoticSequence {
 
     /// The factor by which the data must grow, so that a difference like this one is found in 80% of all tests. `None`
     /// above [`GROWTH_MAX`].
-    pub(crate) fn growth_needed(&self, look: &Look, alpha: Alpha) -> Option<f64> {
+    pub(crate) fn growth_needed(&self, look: &InterimEstimate, alpha: Alpha) -> Option<f64> {
         const Z_OF_POWER: f64 = 0.84;
         let is_enough = |factor: &f64| {
             let error = (look.variance_with_floor() / factor).sqrt();
@@ -85,7 +88,7 @@ const GROWTH_MAX: f64 = 1000.0;
 
 /// An estimate at one evaluation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Look {
+pub(crate) struct InterimEstimate {
     pub estimate: f64,
     pub variance: f64,
     /// Need not be an integer, and only tunes the width.
@@ -95,7 +98,7 @@ pub(crate) struct Look {
     pub step: f64,
 }
 
-impl Look {
+impl InterimEstimate {
     fn variance_with_floor(&self) -> f64 {
         self.variance.max(self.estimate.abs() * self.step)
     }

@@ -16,7 +16,7 @@ mod beta_binomial;
 mod quantile;
 
 pub use asymptotic::AsymptoticSequence;
-pub(crate) use asymptotic::Look;
+pub(crate) use asymptotic::InterimEstimate;
 pub use bernoulli::BernoulliSequence;
 pub use beta_binomial::BetaBinomialMixture;
 pub use quantile::{RankInterval, largest_value_bounds_from, quantile_ranks};

@@ -36,6 +36,6 @@ impl Drift {
     pub fn for_embedding(self, is_with_mean: bool) -> Self {
         let share = if is_with_mean { LEVEL_SHARE_WITH_MEAN } else { 1.0 };
         let p_value = (self.p_value * MEASUREMENTS as f64 / share).min(1.0);
-        self.measure.found(if self.measure.is_test() { p_value } else { self.score }, p_value)
+        self.measure.drift_result(if self.measure.is_test() { p_value } else { self.score }, p_value)
     }
 }

@@ -138,7 +138,7 @@ impl MeanVector {
     /// `None` if the current vectors are too few.
     pub fn drift(&self, current: &VectorSum) -> Option<Drift> {
         if current.has_other_lengths || current.count > 0 && current.length != self.length {
-            return Some(DriftMethod::OtherLength.found(1.0, 0.0));
+            return Some(DriftMethod::OtherLength.drift_result(1.0, 0.0));
         }
         if current.count < CURRENT_MIN {
             return None;
@@ -154,7 +154,10 @@ impl MeanVector {
         // The squares of huge numbers are infinite.
         let p_value =
             if statistic.is_nan() { 0.0 } else { chi_squared_upper_tail(statistic, degrees).ok()? };
-        Some(DriftMethod::MeanDistance.found((excess.max(0.0) / t1).sqrt(), (p_value / LEVEL_SHARE).min(1.0)))
+        Some(
+            DriftMethod::MeanDistance
+                .drift_result((excess.max(0.0) / t1).sqrt(), (p_value / LEVEL_SHARE).min(1.0)),
+        )
     }
 }
 
@@ -205,7 +208,7 @@ mod tests {
         }
         let [before, now] =
             [(0, 0.0), (1, 0.015)].map(|(seed, shift)| sample(seed, 100_000, &[1.0; 8], shift));
-        let found = before.summary().unwrap().drift(&now).unwrap();
-        assert!(found.p_value < 1e-6 && !found.has_drifted, "{found:?}");
+        let drift_result = before.summary().unwrap().drift(&now).unwrap();
+        assert!(drift_result.p_value < 1e-6 && !drift_result.has_drifted, "{drift_result:?}");
     }
 }

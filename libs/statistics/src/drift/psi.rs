@@ -14,7 +14,7 @@ impl Summary {
         let counts: Vec<[f64; 2]> = match (self, current) {
             (Self::Numbers(bins), ColumnValues::Numbers(numbers)) => {
                 let (edges, mut counts): (Vec<f64>, Vec<[f64; 2]>) =
-                    tenths(bins).into_iter().map(|(edge, count)| (edge, [count, 0.0])).unzip();
+                    decile_bins(bins).into_iter().map(|(edge, count)| (edge, [count, 0.0])).unzip();
                 numbers
                     .iter()
                     .for_each(|number| counts[edges.partition_point(|edge| edge < number)][1] += 1.0);
@@ -39,7 +39,7 @@ impl Summary {
 }
 
 /// Merges bins at the edges that are closest to the deciles. Returns the edge and the count of each.
-fn tenths(bins: &[Bin]) -> Vec<(f64, f64)> {
+fn decile_bins(bins: &[Bin]) -> Vec<(f64, f64)> {
     let tenth = total(bins) / BINS;
     let mut counted = 0.0;
     let mut merged = Vec::<(f64, f64)>::new();

@@ -10,8 +10,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
 use super::{
-    ColumnValues, Divisors, Drift, DriftMethod, EXPECTED_MIN, SIGNIFICANCE_LEVEL, SMALL_MAX, WORDS_MAX,
-    deviation, distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
+    CATEGORICAL_VALUES_MAX, ColumnValues, Divisors, Drift, DriftMethod, EXPECTED_MIN, SIGNIFICANCE_LEVEL,
+    SMALL_MAX, deviation, distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
 };
 use crate::InferenceError;
 
@@ -54,10 +54,10 @@ impl Summary {
     /// Summarizes values in about `bins` bins. Numbers with few distinct values are categories.
     pub fn new(values: &ColumnValues, bins: usize) -> Self {
         if let ColumnValues::Numbers(numbers) = values
-            && has_more_values(numbers, WORDS_MAX)
-            && let found @ [_, _, ..] = &in_bins(&sorted(numbers), bins)[..]
+            && has_more_values(numbers, CATEGORICAL_VALUES_MAX)
+            && let drift_result @ [_, _, ..] = &in_bins(&sorted(numbers), bins)[..]
         {
-            return Self::Numbers(found.to_vec());
+            return Self::Numbers(drift_result.to_vec());
         }
         Self::from_categories(values, bins)
     }
@@ -135,9 +135,9 @@ impl Summary {
                 let (before, now) = divisors.apply(total(bins) as u64, numbers.len() as u64);
                 let p_value = distance_p_value(distance, before.ceil() as usize, now.ceil() as usize);
                 Some(if is_small {
-                    DriftMethod::KolmogorovSmirnov.found(p_value, p_value)
+                    DriftMethod::KolmogorovSmirnov.drift_result(p_value, p_value)
                 } else {
-                    DriftMethod::KolmogorovSmirnovDistance.found(distance, p_value)
+                    DriftMethod::KolmogorovSmirnovDistance.drift_result(distance, p_value)
                 })
             }
             (Self::Numbers(_), _) => None,
@@ -149,9 +149,9 @@ impl Summary {
                 let (reference, current) = with_other(named, *other, current);
                 let p_value = categories_p_value(&reference, &current, divisors)?;
                 Some(if is_small {
-                    DriftMethod::ChiSquared.found(p_value, p_value)
+                    DriftMethod::ChiSquared.drift_result(p_value, p_value)
                 } else {
-                    DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), p_value)
+                    DriftMethod::JensenShannon.drift_result(jensen_shannon(&reference, &current), p_value)
                 })
             }
         })
@@ -341,8 +341,8 @@ fn categories_p_value(
     let expected = now / (before + now);
     let smaller = before.min(now) / (before + now);
     let cell = |(name, count): (&String, &u64)| {
-        let (earlier, found) = divisors.apply(*count, current.get(name).copied().unwrap_or_default());
-        (found, found + earlier)
+        let (earlier, drift_result) = divisors.apply(*count, current.get(name).copied().unwrap_or_default());
+        (drift_result, drift_result + earlier)
     };
     let is_rare = |(_, both): &(f64, f64)| *both > 0.0 && both * smaller < EXPECTED_MIN;
     let mut rare: Vec<(f64, f64)> = reference.iter().map(cell).filter(is_rare).collect();
@@ -350,10 +350,11 @@ fn categories_p_value(
     if rare.is_empty() {
         return Ok(frequent);
     }
-    rare.push(rare.iter().fold((0.0, 0.0), |sum, (found, both)| (sum.0 + found, sum.1 + both)));
+    rare.push(rare.iter().fold((0.0, 0.0), |sum, (drift_result, both)| (sum.0 + drift_result, sum.1 + both)));
     let part = |share: f64, expected: f64| if share > 0.0 { share * (share / expected).ln() } else { 0.0 };
-    let tail = |(found, both): &(f64, f64)| {
-        (-both * (part(found / both, expected) + part(1.0 - found / both, 1.0 - expected))).exp()
+    let tail = |(drift_result, both): &(f64, f64)| {
+        (-both * (part(drift_result / both, expected) + part(1.0 - drift_result / both, 1.0 - expected)))
+            .exp()
     };
     let rarest = 2.0 * rare.len() as f64 * rare.iter().map(tail).fold(1.0, f64::min);
     Ok((2.0 * frequent.min(rarest)).min(1.0))
@@ -386,8 +387,8 @@ mod tests {
 
     fn drifted(reference: &[ColumnValues], rows: u64, current: &[ColumnValues]) -> Vec<bool> {
         let verdict = |(reference, current): (&ColumnValues, &ColumnValues)| {
-            let found = Summary::new(reference, 64).drift(rows, current).unwrap();
-            found.is_some_and(|found| found.beyond_chance(7).has_drifted)
+            let drift_result = Summary::new(reference, 64).drift(rows, current).unwrap();
+            drift_result.is_some_and(|drift_result| drift_result.beyond_chance(7).has_drifted)
         };
         reference.iter().zip(current).map(verdict).collect()
     }
@@ -421,8 +422,11 @@ mod tests {
             summary.drift(5_000, &ColumnValues::Numbers(scaled(2, 1.25))).unwrap().unwrap()
         };
         for (scale, outliers) in [(1.0, 0), (1e-14, 0), (1e9, 0), (1.0, 3)] {
-            let found = distance(scale, outliers);
-            assert!(found.has_drifted && (found.score - 0.2).abs() < 0.03, "{scale}, {outliers}: {found:?}");
+            let drift_result = distance(scale, outliers);
+            assert!(
+                drift_result.has_drifted && (drift_result.score - 0.2).abs() < 0.03,
+                "{scale}, {outliers}: {drift_result:?}"
+            );
         }
     }
 
@@ -430,9 +434,9 @@ mod tests {
     fn one_row_of_a_new_category_is_no_drift() {
         let known = [("car".to_owned(), 300), ("bus".to_owned(), 200)];
         let current = known.iter().cloned().chain([("tram".to_owned(), 1)]).collect();
-        let found = Summary::new(&ColumnValues::Categories(known.into()), 64)
+        let drift_result = Summary::new(&ColumnValues::Categories(known.into()), 64)
             .drift(500, &ColumnValues::Categories(current));
-        assert!(!found.unwrap().unwrap().has_drifted);
+        assert!(!drift_result.unwrap().unwrap().has_drifted);
     }
 
     #[test]
@@ -443,8 +447,9 @@ mod tests {
             )
         };
         let reference = Summary::new(&words(&[("DE", 30_000), ("FR", 20_000)]), 64);
-        let found = reference.drift(50_000, &words(&[("DE", 48), ("FR", 32), ("de", 20)])).unwrap().unwrap();
-        assert!(found.is_alarming(100), "{found:?}");
+        let drift_result =
+            reference.drift(50_000, &words(&[("DE", 48), ("FR", 32), ("de", 20)])).unwrap().unwrap();
+        assert!(drift_result.is_alarming(100), "{drift_result:?}");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! for that: if units send many rewards, counts are divided by their [design effect](Repetition).
 
 use crate::UNITS_MIN;
-use crate::confidence::{AsymptoticSequence, Look};
+use crate::confidence::{AsymptoticSequence, InterimEstimate};
 use crate::error::{InferenceError, finite};
 use crate::quantity::{Alpha, Interval};
 use crate::sums::{ArmSums, Moments, Repetition, observations_needed, stratified_difference};
@@ -152,8 +152,8 @@ pub fn compare(
         None => return Err(InferenceError::NoVariation { what: "the metric" }),
     };
     let observations = effect.count as f64 / repetition.per_unit.min(REWARDS_PER_UNIT_MAX);
-    let look = Look { estimate: effect.estimate, variance: effect.variance, observations, step };
-    let result = sequence.evaluate_look(&look, alpha)?;
+    let look = InterimEstimate { estimate: effect.estimate, variance: effect.variance, observations, step };
+    let result = sequence.evaluate_interim(&look, alpha)?;
     let most = range.unwrap_or(f64::INFINITY);
     let comparison = ArmComparison {
         advantage: effect.estimate,

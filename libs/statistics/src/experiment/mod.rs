@@ -80,7 +80,8 @@ impl GuardrailSpec {
     ) -> Result<TestResult, InferenceError> {
         self.check()?;
         let samples = shared_samples(control, arm)?;
-        let settings = TestSettings { alpha: self.alpha, samples_min, demand: RequiredEvidence::Proven };
+        let settings =
+            TestSettings { alpha: self.alpha, samples_min, required_evidence: RequiredEvidence::Proven };
         Ok(match compare(&self.metric, control, arm, self.alpha, sequence) {
             Ok(seen) => non_inferior(seen.advantage, seen.interval, self.margin, samples, &settings),
             Err(error) => TestResult::open(-self.margin, samples, error),
@@ -259,8 +260,11 @@ fn check(plan: &Design, arms: &[ArmData<'_>], exposures: &[StratumCounts]) -> Re
 
 fn compare_all(plan: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, InferenceError> {
     let control = &arms[0];
-    let settings =
-        TestSettings { alpha: plan.alpha, samples_min: plan.samples_min, demand: RequiredEvidence::Proven };
+    let settings = TestSettings {
+        alpha: plan.alpha,
+        samples_min: plan.samples_min,
+        required_evidence: RequiredEvidence::Proven,
+    };
     let mut results = Vec::with_capacity(arms.len() - 1);
     for (index, arm) in arms.iter().enumerate().skip(1) {
         let comparison = compare(&plan.primary, control.primary, arm.primary, plan.alpha, &plan.sequence);
@@ -276,13 +280,13 @@ fn compare_all(plan: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, In
             p_value: arm.before.after(p_now),
             p_adjusted: 1.0,
             better,
-            guardrails: judge_guardrails(plan, control, arm)?,
+            guardrails: evaluate_guardrails(plan, control, arm)?,
         });
     }
     Ok(results)
 }
 
-fn judge_guardrails(
+fn evaluate_guardrails(
     plan: &Design,
     control: &ArmData<'_>,
     arm: &ArmData<'_>,

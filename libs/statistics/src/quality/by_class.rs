@@ -6,7 +6,7 @@ use super::{ClassQuality, ClassSample, LabelledSample, Metric, MetricValues, Uni
 const METRICS: [Metric; 5] =
     [Metric::Precision, Metric::Recall, Metric::F1, Metric::Auc, Metric::AveragePrecision];
 /// The number of `METRICS` that need no scores.
-const OF_PREDICTED: usize = 3;
+const SCORELESS_METRIC_COUNT: usize = 3;
 
 impl ClassSample {
     /// `overall` and `shared` are the metrics and the ranking of this sample. Empty if there are too many classes.
@@ -28,7 +28,7 @@ impl ClassSample {
                     shared,
                 )
             } else {
-                let metrics = if self.is_binary() { &METRICS[..OF_PREDICTED] } else { &METRICS };
+                let metrics = if self.is_binary() { &METRICS[..SCORELESS_METRIC_COUNT] } else { &METRICS };
                 (LabelledSample::Classes(self.against_rest(class)).measure_all(metrics, units, &own), &own)
             };
             let column = class.saturating_sub(usize::from(self.is_binary()));

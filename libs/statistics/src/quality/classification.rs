@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ranking::Ranking;
 use super::sample::Linearized;
-use super::{CalibrationBin, ConfusionMatrix, Estimate, Measured, Metric, Units};
+use super::{CalibrationBin, ConfusionMatrix, Estimate, EstimateResult, Metric, Units};
 use crate::UNITS_MIN;
 
 const CALIBRATION_BINS: usize = 10;
@@ -166,7 +166,7 @@ impl ClassSample {
     }
 
     /// `None` unless the metric is a share of rows, which has a better interval than the normal one.
-    pub(super) fn share(&self, metric: Metric) -> Option<Measured> {
+    pub(super) fn share(&self, metric: Metric) -> Option<EstimateResult> {
         let estimate: fn(&[ClassCounts]) -> Option<Estimate> = match (metric, self.is_binary()) {
             (Metric::Accuracy, _) => |all| {
                 let rows = all.iter().map(|class| class.labelled).sum();

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::units::bessel;
-use super::{Estimate, Measured, Units};
+use super::{Estimate, EstimateResult, Units};
 use crate::UNITS_MIN;
 
 /// A custom metric as the model declares it.
@@ -71,7 +71,7 @@ impl RatioSample {
     }
 
     /// `events` is the result of [`super::LabelledSample::events`].
-    pub fn measure(&self, units: &Units, events: Option<u64>) -> Measured {
+    pub fn measure(&self, units: &Units, events: Option<u64>) -> EstimateResult {
         units
             .require(self.terms.len(), "rows in the denominator", |row| self.terms[row].denominator != 0.0)?;
         if let Some(events) = events.filter(|events| *events < UNITS_MIN as u64) {
@@ -84,13 +84,19 @@ impl RatioSample {
     }
 
     /// This value minus that of `baseline`, which has the same rows.
-    pub fn difference(&self, baseline: &Self, units: &Units, events: Option<u64>) -> Measured {
+    pub fn difference(&self, baseline: &Self, units: &Units, events: Option<u64>) -> EstimateResult {
         let value = self.measure(units, events)?.value - baseline.measure(units, events)?.value;
         let scale = self.scale(units).max(baseline.scale(units));
         self.estimate(units, value, scale, |row| self.error_term(row) - baseline.error_term(row))
     }
 
-    fn estimate(&self, units: &Units, value: f64, scale: f64, error_term: impl Fn(usize) -> f64) -> Measured {
+    fn estimate(
+        &self,
+        units: &Units,
+        value: f64,
+        scale: f64,
+        error_term: impl Fn(usize) -> f64,
+    ) -> EstimateResult {
         let rows = self.terms.len();
         let variance = units.squares(rows, error_term) * bessel(units.len(rows));
         if [value, variance, scale].iter().all(|number| number.is_finite()) {

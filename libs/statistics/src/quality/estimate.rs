@@ -11,7 +11,7 @@ const Z_MAX: f64 = 38.0;
 const BISECTIONS: usize = 60;
 
 /// An estimate, or the reason why the metric is unknown, such as "there are only 3 labels; 20 are needed".
-pub type Measured = Result<Estimate, String>;
+pub type EstimateResult = Result<Estimate, String>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -5,13 +5,13 @@ use crate::Alpha;
 
 /// The live requests that a rollout has assigned to one version.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct DrawnRequests {
+pub struct AssignedRequests {
     pub all: u64,
     /// Requests that this version failed to serve, even if another version served them.
     pub failed: u64,
 }
 
-impl DrawnRequests {
+impl AssignedRequests {
     #[must_use]
     pub fn failed_share(self) -> f64 {
         self.failed as f64 / self.all.max(1) as f64

@@ -3,7 +3,7 @@
 
 use super::sample::Linearized;
 use super::units::bessel;
-use super::{Estimate, Measured, Metric, MetricValues, Task, Units};
+use super::{Estimate, EstimateResult, Metric, MetricValues, Task, Units};
 use crate::InferenceError;
 use crate::sums::{ArmSums, Effect, Fixed, Stratum, stratified_difference};
 
@@ -23,7 +23,7 @@ pub struct ListScores {
 
 /// A request that counts for one version of a comparison.
 #[derive(Debug, Clone, Copy)]
-pub struct DrawnList {
+pub struct AssignedList {
     /// `None` if its labels are missing or cannot be used.
     pub scores: Option<ListScores>,
     /// The version failed to serve the request, so it has no gain even if another version served it.
@@ -94,10 +94,10 @@ pub fn metrics(lists: &[ListScores], units: &Units) -> MetricValues {
 /// Compares within the epochs in which both versions were assigned traffic. A version must not choose its own
 /// denominator, so both get the one with which the baseline keeps its NDCG.
 #[must_use]
-pub fn compare(sides: [&[DrawnList]; 2]) -> ListComparison {
+pub fn compare(sides: [&[AssignedList]; 2]) -> ListComparison {
     let mut measured = sides.map(|lists| {
         let scores =
-            |list: &DrawnList| if list.has_failed { Some(ListScores::default()) } else { list.scores };
+            |list: &AssignedList| if list.has_failed { Some(ListScores::default()) } else { list.scores };
         let mut measured = Vec::from_iter(lists.iter().filter_map(|list| Some((*list, scores(list)?))));
         measured.sort_by_key(|(list, _)| list.unit);
         measured
@@ -134,7 +134,7 @@ pub fn compare(sides: [&[DrawnList]; 2]) -> ListComparison {
 }
 
 /// Users may not rate a bad list, which would then vanish from its version's metrics.
-fn uneven_coverage(sides: [&[DrawnList]; 2]) -> Option<[f64; 2]> {
+fn uneven_coverage(sides: [&[AssignedList]; 2]) -> Option<[f64; 2]> {
     let labelled = sides.map(|lists| {
         lists.iter().filter(|list| !list.has_failed).map(|list| (list, f64::from(list.scores.is_some())))
     });
@@ -143,7 +143,9 @@ fn uneven_coverage(sides: [&[DrawnList]; 2]) -> Option<[f64; 2]> {
         .then(|| labelled.map(|side| Linearized::mean(side.map(|(_, value)| value)).value))
 }
 
-fn difference<'a>(sides: [impl Iterator<Item = (&'a DrawnList, f64)>; 2]) -> Result<Effect, InferenceError> {
+fn difference<'a>(
+    sides: [impl Iterator<Item = (&'a AssignedList, f64)>; 2],
+) -> Result<Effect, InferenceError> {
     let [baseline, candidate] = sides.map(|values| {
         let mut sums = ArmSums::default();
         for (list, value) in values {
@@ -155,7 +157,7 @@ fn difference<'a>(sides: [impl Iterator<Item = (&'a DrawnList, f64)>; 2]) -> Res
     stratified_difference(&baseline?, &candidate?)
 }
 
-fn each_metric(measure: impl Fn(usize) -> Measured) -> MetricValues {
+fn each_metric(measure: impl Fn(usize) -> EstimateResult) -> MetricValues {
     Task::Ranking.metrics().iter().enumerate().map(|(index, metric)| (*metric, measure(index))).collect()
 }
 
@@ -169,7 +171,7 @@ mod tests {
 
     /// Users look at an item less often the lower it is ranked, and differ in how readily they click. With
     /// the chance `skill`, a ranker puts the one item that they want first.
-    fn requests(random: &mut StdRng, skill: f64) -> Vec<DrawnList> {
+    fn requests(random: &mut StdRng, skill: f64) -> Vec<AssignedList> {
         let mut lists = Vec::new();
         for _ in 0..300 {
             let unit = random.random();
@@ -177,7 +179,7 @@ mod tests {
             for _ in 0..random.random_range(1..8) {
                 let index = if random.random_bool(skill) { 0 } else { random.random_range(0..10) };
                 let gain = f64::from(random.random_bool(readiness / (index + 1) as f64));
-                lists.push(DrawnList {
+                lists.push(AssignedList {
                     scores: Some(ListScores::new(&[(index + 1, gain)], 10)),
                     has_failed: false,
                     epoch: random.random_range(0..2),
@@ -201,7 +203,7 @@ mod tests {
     fn both_rankers_have_the_scale_of_the_baseline() {
         let rated = |stars: f64| {
             let scores = Some(ListScores::new(&[(1, stars), (2, stars)], 2));
-            Vec::from_iter((0..30).map(|unit| DrawnList { scores, has_failed: false, epoch: 0, unit }))
+            Vec::from_iter((0..30).map(|unit| AssignedList { scores, has_failed: false, epoch: 0, unit }))
         };
         for (stars, expected) in [(1.0, 0.25), (4.0, 1.0), (5.0, 1.25)] {
             let ListComparison { metrics, differences, .. } = compare([&rated(4.0), &rated(stars)]);

@@ -157,7 +157,7 @@ impl Metric {
 
     /// Whether the metric is computed from the predicted classes, and not from scores.
     #[must_use]
-    pub const fn is_of_classes(self) -> bool {
+    pub const fn uses_predicted_classes(self) -> bool {
         matches!(
             self,
             Self::Accuracy

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Measured, Metric, Task};
+use super::{EstimateResult, Metric, Task};
 
-pub type MetricValues = BTreeMap<Metric, Measured>;
+pub type MetricValues = BTreeMap<Metric, EstimateResult>;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -6,7 +6,9 @@
 
 use super::classification::{LostClasses, MeanOver, SharedRanking};
 use super::units::bessel;
-use super::{ClassQuality, ClassSample, Estimate, Measured, Metric, MetricValues, NumberSample, Task, Units};
+use super::{
+    ClassQuality, ClassSample, Estimate, EstimateResult, Metric, MetricValues, NumberSample, Task, Units,
+};
 
 /// The labelled predictions of one version.
 #[derive(Debug, Clone)]
@@ -121,7 +123,13 @@ impl LabelledSample {
         self.task().metrics().iter().map(difference).collect()
     }
 
-    fn measure(&self, metric: Metric, units: &Units, shared: &SharedRanking, over: MeanOver) -> Measured {
+    fn measure(
+        &self,
+        metric: Metric,
+        units: &Units,
+        shared: &SharedRanking,
+        over: MeanOver,
+    ) -> EstimateResult {
         self.require_labels(metric, units)?;
         if let Self::Classes(sample) = self
             && let Some(share) = sample.share(metric)
@@ -154,7 +162,7 @@ impl LabelledSample {
         metric: Metric,
         units: &Units,
         shared: &[SharedRanking; 2],
-    ) -> Measured {
+    ) -> EstimateResult {
         self.require_labels(metric, units)?;
         baseline.require_labels(metric, units)?;
         let mut own = self.linearized(metric, &shared[0], MeanOver::Labelled)?;

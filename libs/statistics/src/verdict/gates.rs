@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn what_is_only_plausible_passes_if_that_is_all_that_is_asked() {
-        let bar = TestSettings { demand: RequiredEvidence::Plausible, ..TestSettings::DEFAULT };
+        let bar = TestSettings { required_evidence: RequiredEvidence::Plausible, ..TestSettings::DEFAULT };
         let one_percent = Probability::new(0.01).unwrap();
         assert_eq!(error_rate(0, 99, one_percent, &bar).verdict, too_few(99));
         assert_eq!(error_rate(0, 100, one_percent, &bar).verdict, Verdict::Pass);

@@ -61,7 +61,7 @@ pub fn latency_ratio(
     judged().unwrap_or_else(|error: InferenceError| TestResult::open(gate.max_ratio, samples, error))
 }
 
-struct Enclosed {
+struct BoundedEstimate {
     value: f64,
     interval: Interval,
 }
@@ -70,7 +70,7 @@ fn enclose(
     values: &dyn OrderStatistics,
     quantile: Probability,
     alpha: Alpha,
-) -> Result<Enclosed, InferenceError> {
+) -> Result<BoundedEstimate, InferenceError> {
     let count = values.count();
     // One half of the level is for the ranks, and the other for the largest value.
     let half = alpha.share(0.5);
@@ -84,7 +84,7 @@ fn enclose(
     let upper = upper_rank.map_or(f64::INFINITY, |rank| values.at_rank(rank) * (1.0 + error));
     let lower = ranks.lower.map_or(0.0, |rank| values.at_rank(rank) * (1.0 - error));
     let value = positive("a quantile of latencies", values.at_rank(nearest))?;
-    Ok(Enclosed { value, interval: Interval::new(lower.max(0.0), upper)? })
+    Ok(BoundedEstimate { value, interval: Interval::new(lower.max(0.0), upper)? })
 }
 
 #[cfg(test)]
@@ -113,9 +113,9 @@ mod tests {
         Sorted((0..count).map(|k| factor * (1.0 + (k as f64 + 0.5) / count as f64)).collect())
     }
 
-    fn p99(stable: &Sorted, candidate: &Sorted, demand: RequiredEvidence) -> TestResult {
+    fn p99(stable: &Sorted, candidate: &Sorted, required_evidence: RequiredEvidence) -> TestResult {
         let gate = LatencyGate { quantile: Probability::new(0.99).unwrap(), max_ratio: 1.2 };
-        latency_ratio(stable, candidate, &gate, &TestSettings { demand, ..TestSettings::DEFAULT })
+        latency_ratio(stable, candidate, &gate, &TestSettings { required_evidence, ..TestSettings::DEFAULT })
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub use gates::{agreement, error_rate, non_inferior, rate_difference, superior};
 pub use hysteresis::{Hysteresis, Streak, StreakDecision};
 pub use latency::{LatencyGate, OrderStatistics, latency_ratio};
 pub use quality::{
-    COMPARED_SHARE_MIN, Difference, Evidence, LabelAccount, OWN_LABELS_MIN, Obstacle, PairedAdvantage,
+    COMPARED_SHARE_MIN, Difference, Evidence, LabelCounts, OWN_LABELS_MIN, Obstacle, PairedAdvantage,
     evidence, labels_needed, quality, standard_error_of,
 };
 
@@ -127,13 +127,13 @@ pub struct TestSettings {
     /// Smallest number of samples in each arm for a pass. A failure that is proven earlier is reported at
     /// once.
     pub samples_min: u64,
-    pub demand: RequiredEvidence,
+    pub required_evidence: RequiredEvidence,
 }
 
 impl TestSettings {
     /// Requires proof at 5 % and at least 100 samples.
     pub const DEFAULT: Self =
-        Self { alpha: Alpha::FIVE_PERCENT, samples_min: 100, demand: RequiredEvidence::Proven };
+        Self { alpha: Alpha::FIVE_PERCENT, samples_min: 100, required_evidence: RequiredEvidence::Proven };
 }
 
 /// A verdict with its numbers, which are written to the event that follows from it.
@@ -170,7 +170,7 @@ impl TestResult {
         samples: u64,
         settings: &TestSettings,
     ) -> Self {
-        let good = match settings.demand {
+        let good = match settings.required_evidence {
             RequiredEvidence::Proven => interval.upper() <= threshold,
             RequiredEvidence::Plausible => estimate <= threshold,
         };

@@ -24,7 +24,7 @@ const LABELS_PER_RARE_EVENT: u64 = 10;
 
 /// The counts of the predictions and labels of a comparison.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LabelAccount {
+pub struct LabelCounts {
     /// Predictions with a label, assumed or not.
     pub with_label: u64,
     pub own_labels: u64,
@@ -82,13 +82,13 @@ pub enum Obstacle {
 #[must_use]
 pub fn evidence(
     metric: Metric,
-    account: LabelAccount,
+    account: LabelCounts,
     difference: Difference,
     labels_min: u64,
     margin: f64,
     alpha: Alpha,
 ) -> Evidence {
-    let LabelAccount { with_label, own_labels, compared, left_out, unusable, usable, units, .. } = account;
+    let LabelCounts { with_label, own_labels, compared, left_out, unusable, usable, units, .. } = account;
     let waits = with_label < labels_min || own_labels < OWN_LABELS_MIN;
     match difference {
         _ if waits && unusable >= OWN_LABELS_MIN && unusable > usable => {
@@ -106,7 +106,7 @@ pub fn evidence(
         }
         _ if compared < labels_min => Evidence::TooFewLabels,
         // A constant prediction has a perfect recall, and a high accuracy if its class is frequent.
-        _ if account.has_one_class_left && metric.is_of_classes() => Evidence::Undefined,
+        _ if account.has_one_class_left && metric.uses_predicted_classes() => Evidence::Undefined,
         _ if account
             .events
             .is_some_and(|events| needs_more_events(metric, events, difference, margin, alpha)) =>
@@ -199,7 +199,7 @@ pub fn quality(advantage: PairedAdvantage, margin: f64, alpha: Alpha) -> TestRes
         interval,
         margin,
         labels,
-        &TestSettings { alpha, samples_min: 0, demand: RequiredEvidence::Proven },
+        &TestSettings { alpha, samples_min: 0, required_evidence: RequiredEvidence::Proven },
     )
 }
 

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use starling_statistics::apportion::apportion;
 use starling_statistics::bandits::epsilon::first_highest;
-use starling_statistics::bandits::thompson::{standings, top_two_led};
+use starling_statistics::bandits::thompson::{rank_arms, top_two_led};
 use starling_statistics::bandits::ucb::{ArmTotals, ucb1};
 use starling_statistics::bandits::{
     ArmId, ArmRewards, BatchNumber, Belief, Bounds, Discount, NormalInverseGamma, RewardModel,
@@ -110,7 +110,7 @@ fn moments(value: f64) -> Moments {
 }
 
 fn best(beliefs: &[Belief]) -> Vec<f64> {
-    standings(beliefs).unwrap().iter().map(|standing| standing.probability_best).collect()
+    rank_arms(beliefs).unwrap().iter().map(|standing| standing.probability_best).collect()
 }
 
 #[test]
@@ -264,8 +264,8 @@ fn hard_comparisons_and_expected_losses_agree_with_scipy() {
             let arms = case.input["location_scale_degrees"].as_array().unwrap().iter().map(numbers);
             arms.map(|arm| Belief::student(arm[0], arm[1], arm[2]).unwrap()).collect()
         };
-        let standings = standings(&beliefs).unwrap();
-        let losses: Vec<f64> = standings.iter().map(|standing| standing.expected_loss).collect();
+        let rank_arms = rank_arms(&beliefs).unwrap();
+        let losses: Vec<f64> = rank_arms.iter().map(|standing| standing.expected_loss).collect();
         case.all_close("p_best", &best(&beliefs));
         case.all_close("expected_loss", &losses);
         true

@@ -4,11 +4,11 @@
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_statistics::Alpha;
-use starling_statistics::quality::lists::{self, DrawnList, ListScores};
+use starling_statistics::quality::lists::{self, AssignedList, ListScores};
 use starling_statistics::quality::{
-    ClassSample, DrawnRequests, LabelledSample, Measured, Metric, NumberSample, Units, add_failures,
+    AssignedRequests, ClassSample, EstimateResult, LabelledSample, Metric, NumberSample, Units, add_failures,
 };
-use starling_statistics::verdict::{Difference, Evidence, LabelAccount, PairedAdvantage, Verdict, evidence};
+use starling_statistics::verdict::{Difference, Evidence, LabelCounts, PairedAdvantage, Verdict, evidence};
 
 use crate::simulations_quality::{classifiers_with_noise, normal};
 
@@ -66,7 +66,7 @@ fn tricks(model: Model) -> &'static [Trick] {
 }
 
 /// The counts of a comparison, the stable version's metric, and the difference.
-type Measurement = (LabelAccount, Measured, Measured);
+type Measurement = (LabelCounts, EstimateResult, EstimateResult);
 
 /// Returns both versions, and which rows are hard.
 fn classifiers(random: &mut StdRng, classes: usize, trick: Trick) -> ([LabelledSample; 2], Vec<bool>) {
@@ -138,7 +138,7 @@ fn on_same_rows(
     let mut failed = if trick == Trick::Refuses { hard.clone() } else { vec![false; ROWS] };
     if trick == Trick::FailsLive {
         let count = hard.iter().filter(|is_hard| **is_hard).count();
-        let [stable, own] = [0, count as u64].map(|failed| DrawnRequests { all: ROWS as u64, failed });
+        let [stable, own] = [0, count as u64].map(|failed| AssignedRequests { all: ROWS as u64, failed });
         samples = samples.map(|sample| without(sample, &hard));
         failed.truncate(ROWS - count);
         add_failures(&mut failed, own.excess_over(stable), |row| row as u64);
@@ -147,12 +147,12 @@ fn on_same_rows(
     let units = Units::default();
     let rows = failed.len() as u64;
     let has_one_class_left = candidate.lost_classes(&stable, &units).is_one_left;
-    let account = LabelAccount {
+    let account = LabelCounts {
         with_label: rows,
         own_labels: rows,
         compared: rows,
         has_one_class_left,
-        ..LabelAccount::default()
+        ..LabelCounts::default()
     };
     let difference =
         candidate.with_worst(&failed, &stable).differences(&stable, &units).remove(&metric).unwrap();
@@ -174,7 +174,7 @@ fn rankers(random: &mut StdRng, trick: Trick, metric: Metric) -> Measurement {
         }
         let is_bad = visible.iter().all(|gain| *gain == 0.0);
         let scores = ListScores::new(&Vec::from_iter((1..).zip(visible)), 3);
-        DrawnList {
+        AssignedList {
             scores: (!(trick == Trick::DropsRequests && is_bad)).then_some(scores),
             // The stable version serves these requests instead, and earns these labels.
             has_failed: trick == Trick::FailsLive && random.random_bool(0.3),
@@ -186,13 +186,13 @@ fn rankers(random: &mut StdRng, trick: Trick, metric: Metric) -> Measurement {
         [Trick::None, trick].map(|trick| Vec::from_iter((0..2 * ROWS).map(|_| request(trick))));
     let mut found = lists::compare([&stable, &candidate]);
     let rows = found.requests[0].min(found.requests[1]);
-    let account = LabelAccount {
+    let account = LabelCounts {
         with_label: rows,
         own_labels: rows,
         compared: rows,
         units: Some(found.units[0].min(found.units[1])),
         is_coverage_uneven: found.uneven_coverage.is_some(),
-        ..LabelAccount::default()
+        ..LabelCounts::default()
     };
     (account, found.metrics[0].remove(&metric).unwrap(), found.differences.remove(&metric).unwrap())
 }

@@ -8,7 +8,7 @@ use starling_statistics::quality::{
     ClassSample, Coverage, CustomMetric, Estimate, LabelledSample, Metric, RatioSample, RatioTerm, Units,
 };
 use starling_statistics::verdict::{
-    Difference, Evidence, LabelAccount, PairedAdvantage, Verdict, evidence, labels_needed, quality,
+    Difference, Evidence, LabelCounts, PairedAdvantage, Verdict, evidence, labels_needed, quality,
     standard_error_of,
 };
 
@@ -121,12 +121,12 @@ fn judge(rows: &[Row], has_missing: bool, metric: Metric) -> Evidence {
     };
     let compared = rows.len() as u64;
     let is_coverage_uneven = coverage.unevenness(1.0).is_some();
-    let account = LabelAccount {
+    let account = LabelCounts {
         with_label: compared,
         own_labels,
         compared,
         is_coverage_uneven,
-        ..LabelAccount::default()
+        ..LabelCounts::default()
     };
     evidence(metric, account, difference, 1_000, 0.02, ALPHA)
 }
@@ -191,12 +191,12 @@ fn recall_passes(frauds: usize, margin: f64, lost: f64, gained: f64) -> f64 {
                 Metric::Recall,
                 rows,
             ));
-            let account = LabelAccount {
+            let account = LabelCounts {
                 with_label: rows as u64,
                 own_labels: rows as u64,
                 compared: rows as u64,
                 events: Some(draws.len() as u64),
-                ..LabelAccount::default()
+                ..LabelCounts::default()
             };
             match evidence(Metric::Recall, account, known, 1_000, margin, ALPHA) {
                 Evidence::TooFewEvents => {}

@@ -7,7 +7,7 @@ use super::{Booster, CategoryValues, FEATURES_MAX, check_features, invalid, unsu
 use crate::ensemble::NEAR_ZERO;
 use crate::{Branch, Categories, Ensemble, Link, Score, Split, SplitTest, TreeError, Weight};
 
-const CUT_OFF: &str = "the file is truncated";
+const TRUNCATED: &str = "the file is truncated";
 const PANDAS_LINE: &str = "pandas_categorical:";
 const VERSIONS: [&str; 3] = ["v2", "v3", "v4"];
 /// Maximum number of words in the category sets of all splits together.
@@ -57,10 +57,10 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     let early_end =
         || if text.contains("\nversion=v2") { text.split_once("\nfeature importances:") } else { None };
     let (model, trailer) =
-        text.split_once("\nend of trees").or_else(early_end).ok_or_else(|| invalid(CUT_OFF))?;
+        text.split_once("\nend of trees").or_else(early_end).ok_or_else(|| invalid(TRUNCATED))?;
     let has_parameters = trailer.contains("\nend of parameters");
     if !has_parameters && trailer.contains("\nparameters:") {
-        return Err(invalid(CUT_OFF));
+        return Err(invalid(TRUNCATED));
     }
     let mut sections = model.split("\nTree=").map(Section::new);
     let header = sections.next().unwrap_or_else(|| Section::new(""));
@@ -103,7 +103,7 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     let infos: Vec<&str> = header.text("feature_infos").split(' ').take(feature_count).collect();
     let coded_features = categorical_features(line("[categorical_feature: ").unwrap_or_default(), &infos);
     let pairs = likely_pairs(&coded_features, &lists, &infos);
-    let is_certain = pairs.as_ref().is_some_and(|pairs| !has_rival(pairs, &infos));
+    let is_certain = pairs.as_ref().is_some_and(|pairs| !has_ambiguous_match(pairs, &infos));
     let categories = pairs.unwrap_or_default();
     // The categories come last. Before them, every release since 2.2 writes its parameters, unless it has none because
     // it loaded an older file.
@@ -124,7 +124,7 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
         sorts_scores: false,
         missing: None,
         correction: has_linked_leaves.then_some("it no longer applies the link function to its forest twice"),
-        objection: is_cut_off.then(|| invalid(CUT_OFF)),
+        mismatch_reason: is_cut_off.then(|| invalid(TRUNCATED)),
         warning: None,
     })
 }
@@ -156,7 +156,7 @@ fn link_of(objective: &str) -> Result<(Link, f64), TreeError> {
 fn pandas_lists(json: &str) -> Result<Vec<CategoryValues>, TreeError> {
     serde_json::from_str(json).map(Option::unwrap_or_default).map_err(|error| {
         if error.is_eof() {
-            invalid(CUT_OFF)
+            invalid(TRUNCATED)
         } else {
             unsupported("its pandas categories are not lists of strings or integers")
         }
@@ -192,7 +192,7 @@ fn likely_pairs(
 
 /// Whether a list of integer categories could also belong to a numeric feature, whose range equals that of the
 /// list's codes. A wrongly paired list of strings causes no wrong predictions, because every request is refused.
-fn has_rival(pairs: &[(usize, CategoryValues)], infos: &[&str]) -> bool {
+fn has_ambiguous_match(pairs: &[(usize, CategoryValues)], infos: &[&str]) -> bool {
     let ranges: HashSet<&str> = infos.iter().copied().collect();
     pairs.iter().any(|(_, list)| {
         matches!(list, CategoryValues::Integers(_))

@@ -44,7 +44,7 @@ pub struct Booster {
     pub correction: Option<&'static str>,
     /// The reason why the trees may not predict what the library does. Earlier releases served such files, so
     /// the caller decides.
-    pub objection: Option<TreeError>,
+    pub mismatch_reason: Option<TreeError>,
     /// A sentence for the user, if the release that wrote the file is newer than the tested ones.
     pub warning: Option<String>,
 }

@@ -17,13 +17,13 @@ struct Reader<'de> {
     nesting: usize,
 }
 
-fn cut_off() -> Error {
+fn truncated_error() -> Error {
     Error::custom("the file is truncated")
 }
 
 impl<'de> Reader<'de> {
     fn take<const N: usize>(&mut self) -> Result<[u8; N], Error> {
-        let (bytes, rest) = self.rest.split_first_chunk().ok_or_else(cut_off)?;
+        let (bytes, rest) = self.rest.split_first_chunk().ok_or_else(truncated_error)?;
         self.rest = rest;
         Ok(*bytes)
     }
@@ -53,7 +53,7 @@ impl<'de> Reader<'de> {
     fn length(&mut self) -> Result<usize, Error> {
         let [marker] = self.take()?;
         let length = usize::try_from(self.integer(marker)?).ok();
-        length.filter(|length| *length <= self.rest.len()).ok_or_else(cut_off)
+        length.filter(|length| *length <= self.rest.len()).ok_or_else(truncated_error)
     }
 
     fn text(&mut self) -> Result<&'de str, Error> {

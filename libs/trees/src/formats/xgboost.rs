@@ -192,7 +192,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
         Err(_) => (Estimator::default(), Err(unsupported("its attribute scikit_learn cannot be read"))),
     };
     let missing = estimator.missing.map(|number| number as f32);
-    let objection = labels.clone().err();
+    let mismatch_reason = labels.clone().err();
     let labels = labels.ok().flatten();
     let sorts_scores =
         release >= SORTED_QUANTILES_SINCE && objective.name == "reg:quantileerror" && outputs > 1;
@@ -242,7 +242,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
         sorts_scores,
         missing,
         correction: corrections.into_iter().find_map(|(applies, reason)| applies.then_some(reason)),
-        objection,
+        mismatch_reason,
         warning: (release > NEWEST_TESTED).then(|| untested(release)),
     })
 }

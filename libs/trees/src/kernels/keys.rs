@@ -30,7 +30,7 @@ impl FeatureBytes<'_> {
     }
 
     /// The first `rows` values in single precision, with NaN for those that equal `missing`.
-    pub fn with_gaps(self, missing: f32, rows: usize) -> Vec<[u8; 4]> {
+    pub fn with_missing_as_nan(self, missing: f32, rows: usize) -> Vec<[u8; 4]> {
         let singles = (0..rows).map(|row| self.get(row) as f32);
         singles.map(|value| if value == missing { f32::NAN } else { value }.to_le_bytes()).collect()
     }

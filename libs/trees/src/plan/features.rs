@@ -202,7 +202,7 @@ impl Block {
     }
 
     /// The column, if the feature has exactly its values.
-    pub(super) fn as_it_is<'a>(&self, chunk: &'a Chunk<'_>) -> Option<FeatureBytes<'a>> {
+    pub(super) fn identity_column<'a>(&self, chunk: &'a Chunk<'_>) -> Option<FeatureBytes<'a>> {
         let column = self.number_column()?;
         if self.ops.iter().all(|op| op.is_refusal()) { chunk.numbers(column) } else { None }
     }

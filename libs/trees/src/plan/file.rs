@@ -17,7 +17,7 @@ use super::predictors::{Linear, Predictor, SCORES_MAX, StoredLinear, StoredPredi
 use super::sparse::Features;
 use super::steps::{self, Step};
 use super::text::{StoredVectorizer, Vectorizer};
-use super::{Added, Computation, Plan, Projection};
+use super::{AddedColumnGroup, Computation, Plan, Projection};
 use crate::{Ensemble, Link, TreeError, invalid, unsupported};
 
 /// `format_of` in `plan_file.py` knows which parts need which format.
@@ -271,7 +271,7 @@ impl Sources<'_> {
         Features::new(blocks, self.lookups, self.data)
     }
 
-    fn added(&mut self, stored: Vec<StoredAdded>) -> Result<Vec<Added>, TreeError> {
+    fn added(&mut self, stored: Vec<StoredAdded>) -> Result<Vec<AddedColumnGroup>, TreeError> {
         let expressions = stored.iter().filter(|it| matches!(it, StoredAdded::Expression { .. }));
         at_most(expressions.count(), EXPRESSIONS_MAX, "expressions")?;
         let inputs = self.columns;
@@ -285,7 +285,7 @@ impl Sources<'_> {
                 Computation::Prediction(prediction) => prediction.outputs.iter().map(|it| it.width).sum(),
             };
             at_most(self.columns - inputs, COLUMNS_MAX, "components")?;
-            added.push(Added { computation, columns: first..self.columns, lookups: Vec::new() });
+            added.push(AddedColumnGroup { computation, columns: first..self.columns, lookups: Vec::new() });
         }
         for (index, lookup) in self.lookups.iter().enumerate().filter(|(_, it)| it.column >= inputs) {
             let source = added.partition_point(|added| added.columns.end <= lookup.column);

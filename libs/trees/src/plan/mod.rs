@@ -42,7 +42,7 @@ pub use outputs::Output;
 pub use own_code::{Fault, FaultStatus, OwnCode};
 use predictors::Linear;
 pub use probes::Probes;
-pub use sides::{RefusalSite, Sides};
+pub use sides::{BranchCoverage, RefusalSite};
 use sparse::Features;
 use steps::Step;
 use text::Vectorizer;
@@ -67,7 +67,7 @@ pub struct Plan {
     lookups: Vec<Lookup>,
     vectorizers: Vec<Vectorizer>,
     /// In the order in which they are computed.
-    added: Vec<Added>,
+    added: Vec<AddedColumnGroup>,
     /// Features that a step drops after it has checked their values.
     checked: Features,
     model: Model,
@@ -75,7 +75,7 @@ pub struct Plan {
 
 /// Columns that are computed together.
 #[derive(Debug)]
-struct Added {
+struct AddedColumnGroup {
     computation: Computation,
     columns: Range<usize>,
     /// The indexes of the lookups that read them.
@@ -186,7 +186,7 @@ impl Plan {
 
     /// Follows the refusal of an added column back to an input.
     fn for_input(&self, refusal: Refusal, chunk: &Chunk<'_>) -> Refusal {
-        let back = |column: usize, added: &Added| match &added.computation {
+        let back = |column: usize, added: &AddedColumnGroup| match &added.computation {
             _ if !added.columns.contains(&column) => column,
             Computation::Projection(projection) => projection.features.largest_column(chunk),
             Computation::Expression(expression) => expression.likely_cause(refusal.kind, chunk),

@@ -26,7 +26,7 @@ pub struct RefusalSite {
 
 /// How the operands of a comparison relate in one row. A bin compares with the edges around it, and `where` with zero.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct Side {
+struct ComparisonOutcome {
     column: usize,
     edge: usize,
     /// `None` if one is NaN.
@@ -39,12 +39,12 @@ struct Side {
 }
 
 /// Selects the rows that are the first to take some side.
-pub struct Sides<'a> {
+pub struct BranchCoverage<'a> {
     plan: &'a Plan,
     pub selected: Vec<Vec<Value<'a>>>,
     /// The indexes of those selected rows that are the first to use some comparison.
     pub entering: Vec<usize>,
-    taken: HashSet<Side>,
+    taken: HashSet<ComparisonOutcome>,
     /// For each column, whether a selected row uses it.
     is_entered: Vec<bool>,
     /// For each column, whether it matters in every row, because a feature or no other expression reads it.
@@ -56,7 +56,7 @@ impl Plan {
         self.own_code.is_some() || self.expressions().next().is_some()
     }
 
-    /// Whether [`Sides`] can select any row.
+    /// Whether [`BranchCoverage`] can select any row.
     pub fn has_comparisons(&self) -> bool {
         self.expressions()
             .any(|(_, it)| it.operation.has_condition() || matches!(it.operation, Operation::Bin(_)))
@@ -90,7 +90,7 @@ impl Plan {
     }
 }
 
-impl<'a> Sides<'a> {
+impl<'a> BranchCoverage<'a> {
     pub fn new(plan: &'a Plan) -> Self {
         let mut is_result = vec![true; plan.all_columns()];
         for block in plan.expressions().flat_map(|(_, expression)| expression.blocks()) {
@@ -115,7 +115,8 @@ impl<'a> Sides<'a> {
     /// # Errors
     /// A row is refused before all expressions are computed. No row is selected then.
     pub fn select(&mut self, rows: &[Vec<Value<'a>>]) -> Result<(), RefusalSite> {
-        for (row, sides) in rows.iter().zip(self.plan.with_chunk(rows, |chunk| self.sides_of_rows(chunk))?) {
+        for (row, sides) in rows.iter().zip(self.plan.with_chunk(rows, |chunk| self.outcomes_of_rows(chunk))?)
+        {
             let is_new = sides.iter().any(|side| !self.taken.contains(side));
             if is_new && self.plan.try_rows(std::slice::from_ref(row)).is_ok() {
                 let used = sides.iter().filter(|side| side.is_used);
@@ -140,7 +141,7 @@ impl<'a> Sides<'a> {
         conditions.map(|(column, _)| column).filter(|column| !has_both(*column)).collect()
     }
 
-    fn sides_of_rows(&self, chunk: &mut Chunk<'_>) -> Result<Vec<Vec<Side>>, Refusal> {
+    fn outcomes_of_rows(&self, chunk: &mut Chunk<'_>) -> Result<Vec<Vec<ComparisonOutcome>>, Refusal> {
         chunk.add_columns(self.plan)?;
         let mut sides = vec![Vec::new(); chunk.len()];
         let mut is_used = vec![self.is_result.clone(); chunk.len()];
@@ -163,7 +164,7 @@ impl<'a> Sides<'a> {
                     };
                 }
                 let left = operands[0][row];
-                let side = |edge: usize, right: f64, holds: Option<bool>| Side {
+                let side = |edge: usize, right: f64, holds: Option<bool>| ComparisonOutcome {
                     column,
                     edge,
                     ordering: left.partial_cmp(&right),

@@ -24,7 +24,7 @@ pub(super) struct Features {
     computed: Vec<(u32, usize)>,
     pub tables: Vec<InvertedTables>,
     /// For each vectorizer that is used, the features of each term, each with the index of its block.
-    of_terms: Vec<(usize, Groups<(u32, u32)>)>,
+    term_features: Vec<(usize, Groups<(u32, u32)>)>,
 }
 
 /// The features that read one lookup, after their operations.
@@ -83,11 +83,11 @@ impl Features {
         let tables = by_lookup.into_iter().map(|(lookup, entries)| {
             Ok(InvertedTables { lookup, column: lookups[lookup].column, by_slot: grouped(entries, data)? })
         });
-        let of_terms =
+        let term_features =
             by_vectorizer.into_iter().map(|(vectorizer, all)| Ok((vectorizer, grouped(all, data)?)));
         Ok(Self {
             tables: tables.collect::<Result<_, TreeError>>()?,
-            of_terms: of_terms.collect::<Result<_, TreeError>>()?,
+            term_features: term_features.collect::<Result<_, TreeError>>()?,
             blocks,
             baseline,
             computed,
@@ -103,7 +103,7 @@ impl Features {
             + bytes_of(&self.baseline)
             + bytes_of(&self.computed)
             + bytes_with(&self.tables, |tables| tables.by_slot.heap_bytes())
-            + bytes_with(&self.of_terms, |(_, features)| features.heap_bytes())
+            + bytes_with(&self.term_features, |(_, features)| features.heap_bytes())
     }
 
     /// The features that are computed column by column, in their order.
@@ -123,7 +123,7 @@ impl Features {
                 entries.push((*feature, value.map_err(|kind| Refusal { column: *column, kind })?));
             }
         }
-        for (vectorizer, features) in &self.of_terms {
+        for (vectorizer, features) in &self.term_features {
             for (term, value) in chunk.terms(*vectorizer, row) {
                 for (feature, block) in features.get(*term as usize) {
                     let block = &self.blocks[*block as usize];

@@ -117,7 +117,7 @@ fn a_lightgbm_file_that_ends_after_its_trees_is_known_to_be_cut_off() {
         (LIGHTGBM.find("end of trees").unwrap()..LIGHTGBM.len() - 1).filter(|it| !complete.contains(it))
     {
         let read = read_lightgbm(&LIGHTGBM.as_bytes()[..length]);
-        let read = read.and_then(|booster| booster.objection.clone().map_or(Ok(booster), Err));
+        let read = read.and_then(|booster| booster.mismatch_reason.clone().map_or(Ok(booster), Err));
         assert_eq!(refusal(read), "the file is truncated", "{length}");
     }
 }

@@ -58,7 +58,7 @@ fn predict(booster: &Booster, row: &BTreeMap<String, Value>) -> Vec<f64> {
 fn check(file: &Path, recorded: &Recorded) {
     let name = file.display();
     let mut booster = read(&fs::read(file).unwrap()).unwrap_or_else(|error| panic!("{name}: {error}"));
-    assert_eq!((&booster.objection, &booster.warning), (&None, &None), "{name}");
+    assert_eq!((&booster.mismatch_reason, &booster.warning), (&None, &None), "{name}");
     assert!(booster.unpaired_categories.is_empty(), "{name}");
     if !booster.coded_features.is_empty() {
         booster.state_categories(&recorded.categories).unwrap();
@@ -106,9 +106,9 @@ fn settings_that_only_old_classes_of_xgboost_store_are_not_ignored() {
     let old = |from, to| changed("xgboost-1.5.2/classifier.json", &[(from, to)]);
     let labels = r#"[\"low\", \"medium\", \"top\"]"#;
     assert_eq!(old(labels, "[1.0, 2.0, 3.0]").labels, Some(CategoryValues::Integers(vec![1, 2, 3])));
-    assert!(old(labels, "[0.5, 1, 2]").objection.is_some());
+    assert!(old(labels, "[0.5, 1, 2]").mismatch_reason.is_some());
     let marked = old(r#"missing\": NaN"#, r#"missing\": -999"#);
-    assert_eq!((marked.missing, marked.objection), (Some(-999.0), None));
+    assert_eq!((marked.missing, marked.mismatch_reason), (Some(-999.0), None));
 }
 
 #[test]

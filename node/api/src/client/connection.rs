@@ -25,7 +25,7 @@ use super::{ClientError, any_node, innermost, known_nodes};
 use crate::certificates::client_config;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// Predictions may be large.
 pub const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
@@ -61,7 +61,7 @@ pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), ClientEr
     let connect = |server: String| async move {
         let channel = connect_to(server.clone()).await?;
         if has_choice {
-            require_answer(server, channel.clone()).await?;
+            require_response(server, channel.clone()).await?;
         }
         Ok(channel)
     };
@@ -72,12 +72,13 @@ pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), ClientEr
 
 /// The kernel accepts connections for a process that is frozen, so only a response shows that the node works.
 /// A refusal is a response too.
-async fn require_answer(server: String, channel: Channel) -> Result<(), ClientError> {
+async fn require_response(server: String, channel: Channel) -> Result<(), ClientError> {
     let mut client = GrpcInferenceServiceClient::new(channel);
-    let reason = match tokio::time::timeout(ANSWER_TIMEOUT, client.server_live(ServerLiveRequest {})).await {
+    let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, client.server_live(ServerLiveRequest {})).await
+    {
         Ok(Err(status)) if std::error::Error::source(&status).is_some() => innermost(&status),
         Ok(_) => return Ok(()),
-        Err(_) => format!("it accepts connections, but did not respond within {ANSWER_TIMEOUT:?}"),
+        Err(_) => format!("it accepts connections, but did not respond within {RESPONSE_TIMEOUT:?}"),
     };
     Err(ClientError::Unreachable { server, reason })
 }

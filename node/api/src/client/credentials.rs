@@ -59,7 +59,7 @@ pub struct Login {
 impl UserAuth {
     /// Finds the user's credentials for a server.
     pub fn new(server: &str) -> Result<Self, ClientError> {
-        let login = Login::read()?.filter(|login| login.holds_for(server));
+        let login = Login::read()?.filter(|login| login.applies_to_server(server));
         let login_credentials = login.map(Login::credentials).transpose()?;
         let mut credentials = match (token_from_environment(), login_credentials, secrets()?) {
             (Some(token), login_credentials, _) => {
@@ -110,7 +110,7 @@ impl Login {
     }
 
     /// Whether the user has logged in at this server, or at another node of its cluster.
-    pub fn holds_for(&self, server: &str) -> bool {
+    pub fn applies_to_server(&self, server: &str) -> bool {
         self.server == server.trim_end_matches('/') || KnownNodes::new(self).have(server)
     }
 

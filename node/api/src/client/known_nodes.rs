@@ -52,7 +52,7 @@ impl KnownNodes {
     }
 
     /// Returns the REST address of the node with this gRPC address.
-    pub fn rest_of(&self, server: &str) -> Option<String> {
+    pub fn rest_address_of(&self, server: &str) -> Option<String> {
         let (uses_tls, address) = parse_server(server)?;
         let scheme = if uses_tls { HTTPS } else { "" };
         let node = self.nodes.iter().find(|node| node.grpc == address)?;
@@ -103,7 +103,9 @@ pub async fn refresh(login: &Login, channel: Channel) -> KnownNodes {
 
 /// Refreshes the nodes over the connection that a command has anyway, if the last time was long ago.
 pub async fn refresh_if_stale(server: &str, channel: &Channel) {
-    let Some(login) = Login::read().ok().flatten().filter(|login| login.holds_for(server)) else { return };
+    let Some(login) = Login::read().ok().flatten().filter(|login| login.applies_to_server(server)) else {
+        return;
+    };
     let is_fresh =
         private_file::path(FILE).is_some_and(|path| age(&path).is_some_and(|age| age < REFRESH_EVERY));
     let is_known = KnownNodes::new(&login).login == login.server;
@@ -161,7 +163,7 @@ mod tests {
     #[test]
     fn the_rest_port_of_a_node_is_found_by_its_grpc_port() {
         let (_, nodes) = known("https://10.0.0.1:8001");
-        assert_eq!(nodes.rest_of("https://10.0.0.3:8001").as_deref(), Some("https://10.0.0.3:8000"));
-        assert_eq!(nodes.rest_of("https://10.0.0.3:8000"), None);
+        assert_eq!(nodes.rest_address_of("https://10.0.0.3:8001").as_deref(), Some("https://10.0.0.3:8000"));
+        assert_eq!(nodes.rest_address_of("https://10.0.0.3:8000"), None);
     }
 }

@@ -86,8 +86,8 @@ impl Snippets {
     }
 
     fn with_file(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
-        let model = word(target.model);
-        let (described, of_version) = match target.version.map(word) {
+        let model = shell_quote(target.model);
+        let (described, of_version) = match target.version.map(shell_quote) {
             Some(version) => (format!("version {model} {version}"), format!(" --version {version}")),
             None => (format!("model {model}"), String::new()),
         };
@@ -134,7 +134,7 @@ impl SnippetTarget<'_> {
         // curl ignores the variable if it is empty, and then trusts the authorities of the system.
         let authority = if self.has_tls() { "CURL_CA_BUNDLE=\"$STARLING_CA\" " } else { "" };
         let token = if self.needs_token { " -H \"Authorization: Bearer $STARLING_TOKEN\"" } else { "" };
-        format!("{authority}curl {}{token}", word(url))
+        format!("{authority}curl {}{token}", shell_quote(url))
     }
 
     fn client(&self, row: &str) -> String {
@@ -218,7 +218,7 @@ fn string(text: &str) -> String {
 }
 
 /// Quotes a word for the shell, if that is needed.
-fn word(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     if text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.:/+".contains(letter)) {
         text.to_owned()
     } else {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use starling_engine::parameters::is_for_server;
 use starling_engine::remote::{ONLY_INPUT, ROW_KEYS};
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::explanations::WANTED;
+use starling_serving::explanations::FACTORS_REQUEST_PARAMETER;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use starling_tensors::json_column::JsonColumn;
 use starling_tensors::json_text::{Json, JsonKind};
@@ -111,7 +111,7 @@ fn keep_parameters(envelope: Json<'_>, request: &mut ModelInferRequest) -> bool 
     }
     // A service may have its own meaning for these, so they must not fail the request.
     let count = request.parameters.len();
-    request.parameters.retain(|name, _| !is_for_server(name) && name != WANTED);
+    request.parameters.retain(|name, _| !is_for_server(name) && name != FACTORS_REQUEST_PARAMETER);
     request.parameters.len() == count && envelope.entries().nth(entries).is_none()
 }
 

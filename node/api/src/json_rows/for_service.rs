@@ -48,7 +48,7 @@ pub fn read_for_service(
             raw.set_form(if is_bare || has_kept {
                 BodyForm::Translated
             } else {
-                form_of(body, &read, schema)
+                classify_layout(body, &read, schema)
             });
             raw.is_partial = read.request.inputs.iter().any(|input| input.datatype == UNREAD_TYPE);
             read
@@ -79,7 +79,7 @@ pub fn read_for_service(
 }
 
 /// Classifies the layout of a body that fits the model's fields.
-fn form_of(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyForm {
+fn classify_layout(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyForm {
     let entry = |key: &str| body.entries().find(|(name, _)| name == key).map(|(_, value)| value);
     let (form, rows) = match (read.form, body.kind()) {
         // No format has this form, so only the service knows whether it takes it.

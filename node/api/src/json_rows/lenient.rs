@@ -4,7 +4,7 @@
 use starling_domain::models::DataType;
 use starling_tensors::json_column::base64_bytes;
 use starling_tensors::json_text::{Json, JsonKind};
-use starling_tensors::missing::is_word_for_missing;
+use starling_tensors::missing::is_missing_marker;
 use starling_tensors::table_cells::{is_missing_number, row_axes, row_shape, written_list};
 
 const DEPTH_MAX: usize = 16;
@@ -73,7 +73,7 @@ fn element(value: Json<'_>, data_type: DataType) -> String {
     let text = string.as_deref().unwrap_or(json).trim();
     match text.parse::<f64>() {
         Ok(number) if number.is_infinite() => format!("\"{number}\""),
-        _ if is_word_for_missing(text) || is_missing_number(text) => "null".to_owned(),
+        _ if is_missing_marker(text) || is_missing_number(text) => "null".to_owned(),
         _ => json.to_owned(),
     }
 }

@@ -26,16 +26,16 @@ use starling_engine::message_tensors::parameter_from_json;
 use starling_engine::remote::contract::RequestForm;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_serving::context::AsSent;
+use starling_serving::context::SentDetails;
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::json_column;
 use starling_tensors::json_records::Records;
 use starling_tensors::json_text::{Json, JsonKind};
 
 pub use self::for_service::read_for_service;
-pub use self::shaped::{push_key, shape_answer};
+pub use self::shaped::{push_key, shape_response};
 use self::table::JsonTable;
-pub use self::wrapped::wrap_answer;
+pub use self::wrapped::wrap_response_rows;
 use crate::RequestError;
 
 /// Keys under which an envelope has its rows.
@@ -81,7 +81,7 @@ pub struct RowsRequest {
     pub form: AnswerForm,
     pub rows: usize,
     pub kept: Vec<PassThroughJson>,
-    pub as_sent: AsSent,
+    pub as_sent: SentDetails,
     /// Whether the caller has used the model's `envelope`, and expects it in the response.
     pub is_wrapped: bool,
 }

@@ -12,7 +12,7 @@ use super::Entry;
 const DEPTH_MAX: usize = 16;
 
 /// `records` is a list with an object for each row. In an `envelope`, nested objects keep their nulls.
-pub fn shape_answer(layout: &ResponseLayout, has_envelope: bool, records: &str) -> String {
+pub fn shape_response(layout: &ResponseLayout, has_envelope: bool, records: &str) -> String {
     let nesting = Nesting { layout: Some(layout), keeps_nulls: has_envelope };
     let write_row = |record: Json<'_>| {
         let mut json = String::with_capacity(record.text().len());
@@ -131,9 +131,9 @@ mod tests {
         };
         let records = r#"[{"v.id":7,"p.0.5":1,"p.note":null},{"v.id":7,"p.0.5":null,"p.note":"a"}]"#;
         assert_eq!(
-            shape_answer(&layout, false, records),
+            shape_response(&layout, false, records),
             r#"{"v.id":7,"p":[{"0.5":1,"note":null},{"note":"a"}]}"#
         );
-        assert!(shape_answer(&layout, true, records).contains(r#"{"0.5":null,"note":"a"}"#));
+        assert!(shape_response(&layout, true, records).contains(r#"{"0.5":null,"note":"a"}"#));
     }
 }

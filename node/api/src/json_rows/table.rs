@@ -7,7 +7,7 @@ use starling_control::suggestions::did_you_mean_if_similar;
 use starling_domain::models::DataType;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_serving::context::AsSent;
+use starling_serving::context::SentDetails;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use starling_tensors::bytes_elements;
 use starling_tensors::json_column::JsonColumn;
@@ -24,7 +24,7 @@ use crate::RequestError;
 /// Maximum number of names of fields that an error lists.
 const LISTED_MAX: usize = 20;
 /// Maximum number of values that the rows of a request may leave out. `{}` can omit thousands.
-const GAPS_MAX: usize = 1 << 22;
+const MISSING_VALUES_MAX: usize = 1 << 22;
 /// Maximum number of rows for which memory is reserved before they are read.
 const RESERVED_ROWS_MAX: usize = 1_024;
 
@@ -44,7 +44,7 @@ pub(super) struct JsonTable<'s, 'j> {
     /// version.
     pub(super) prefers_exact_names: bool,
     /// Number of values that rows have left out.
-    gaps: usize,
+    missing_count: usize,
 }
 
 impl<'s, 'j> JsonTable<'s, 'j> {
@@ -59,7 +59,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             values_in_row: 0,
             has_joined_columns: false,
             prefers_exact_names: false,
-            gaps: 0,
+            missing_count: 0,
         }
     }
 
@@ -265,7 +265,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     /// Facts about the original request that the tensors do not preserve.
-    pub(super) fn as_sent(&self) -> AsSent {
+    pub(super) fn as_sent(&self) -> SentDetails {
         let ids = self.sent().find(|field| field.described.is_some_and(|it| it.is_item_id));
         let texts = |field: &SentField<'_, '_>| {
             let mut raw = Vec::new();
@@ -274,7 +274,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             }
             raw.into()
         };
-        AsSent { has_joined_columns: self.has_joined_columns, item_ids: ids.map(texts), body: None }
+        SentDetails { has_joined_columns: self.has_joined_columns, item_ids: ids.map(texts), body: None }
     }
 
     /// Adds the tensors to a request. Returns the number of rows, and the pass-through fields.
@@ -316,7 +316,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let cell = value.into();
         let row = self.rows + 1;
         if self.field_at(index).rows < self.rows {
-            self.fill_gaps(index)?;
+            self.fill_missing(index)?;
         }
         let field = self.field_at(index);
         let name = field.name;
@@ -339,7 +339,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         if std::mem::take(&mut self.values_in_row) != self.width {
             for index in 0..self.fields.len() {
                 if self.fields[index].is_some() {
-                    self.fill_gaps(index)?;
+                    self.fill_missing(index)?;
                 }
             }
         }
@@ -347,11 +347,11 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     /// Gives a field a missing value in each complete row that has left it out.
-    fn fill_gaps(&mut self, index: usize) -> Result<(), String> {
+    fn fill_missing(&mut self, index: usize) -> Result<(), String> {
         let rows = self.rows;
-        self.gaps += rows.saturating_sub(self.field_at(index).rows);
-        if self.gaps > GAPS_MAX {
-            return Err(format!("the rows leave out more than {GAPS_MAX} values; send fewer rows"));
+        self.missing_count += rows.saturating_sub(self.field_at(index).rows);
+        if self.missing_count > MISSING_VALUES_MAX {
+            return Err(format!("the rows leave out more than {MISSING_VALUES_MAX} values; send fewer rows"));
         }
         let field = self.field_at(index);
         while field.rows < rows {

@@ -28,7 +28,7 @@ pub(super) fn require_only_rows(unwrapped: &Unwrapped<'_>) -> Result<(), Request
 
 /// In the rows of the response, dotted names become nested objects, and the only output of a service a plain
 /// value.
-pub fn wrap_answer(envelope: &Envelope, form: AnswerForm, answer: String) -> String {
+pub fn wrap_response_rows(envelope: &Envelope, form: AnswerForm, answer: String) -> String {
     let mut json = String::with_capacity(answer.len());
     match (form, Json::parse(answer.as_bytes())) {
         (AnswerForm::Row, Ok(row)) => write_row(row, &mut json),
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn dotted_outputs_are_nested_and_no_output_is_lost() {
         let envelope = Envelope { request: None, response: Some("a.b".to_owned()) };
-        let wrapped = |form, answer: &str| wrap_answer(&envelope, form, answer.to_owned());
+        let wrapped = |form, answer: &str| wrap_response_rows(&envelope, form, answer.to_owned());
         assert_eq!(
             wrapped(AnswerForm::Row, r#"{"p.yes":0.50,"n":1,"p.no.x":[2],"n.of":3}"#),
             r#"{"a":{"b":{"n":1,"p":{"yes":0.50,"no":{"x":[2]}},"n.of":3}}}"#

@@ -30,18 +30,18 @@ const BINARY_DATA_OUTPUT: &str = "binary_data_output";
 #[derive(Debug, Clone, PartialEq)]
 pub struct DecodedBody {
     pub request: ModelInferRequest,
-    pub form: OutputForm,
+    pub form: OutputEncoding,
 }
 
 /// Selects the outputs that are wanted as binary data.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct OutputForm {
+pub struct OutputEncoding {
     /// Applies to outputs that the request does not mention.
     default_binary: bool,
     by_output: HashMap<String, bool>,
 }
 
-impl OutputForm {
+impl OutputEncoding {
     pub fn is_binary(&self, output: &str) -> bool {
         self.by_output.get(output).copied().unwrap_or(self.default_binary)
     }
@@ -137,7 +137,7 @@ pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, Re
         )));
     }
     let mut parameters = request.parameters.unwrap_or_default();
-    let mut form = OutputForm {
+    let mut form = OutputEncoding {
         default_binary: parameters
             .take_flag(BINARY_DATA_OUTPUT)
             .map_err(RequestError::Invalid)?
@@ -176,7 +176,7 @@ pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody,
     let (shape, contents) = raw_shape(input, body)?;
     let mut request = ModelInferRequest::default();
     request.push_raw(&input.name, &input.datatype, shape, contents);
-    let form = OutputForm { default_binary: true, by_output: HashMap::new() };
+    let form = OutputEncoding { default_binary: true, by_output: HashMap::new() };
     Ok(DecodedBody { request, form })
 }
 

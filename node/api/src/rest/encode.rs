@@ -9,7 +9,7 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferResponse};
 use starling_tensors::json_writer::{WriteError, push_quoted, write_json};
 
-use super::decode::{BINARY_DATA_SIZE, OutputForm};
+use super::decode::{BINARY_DATA_SIZE, OutputEncoding};
 
 /// Initial size of the buffer, enough for a response with its routing parameters and one output.
 const JSON_BYTES_USUAL: usize = 640;
@@ -36,7 +36,7 @@ pub enum EncodeError {
 pub fn encode(
     response: &ModelInferResponse,
     decided: DecisionFields<'_>,
-    form: &OutputForm,
+    form: &OutputEncoding,
 ) -> Result<Encoded, EncodeError> {
     if response.raw_output_contents.len() != response.outputs.len() {
         return Err(EncodeError::Contents(response.outputs.len(), response.raw_output_contents.len()));
@@ -124,10 +124,11 @@ fn push_parameters(
     json: &mut String,
 ) {
     let own = parameters.iter().filter(|(key, _)| binary_bytes.is_none() || *key != BINARY_DATA_SIZE);
-    let own = own.map(|(key, parameter)| Written::Own(key, parameter.parameter_choice.as_ref()));
-    let decided = decided.iter().map(|(key, choice)| Written::Own(key, Some(choice)));
-    let mut written: Vec<Written<'_>> = own.chain(decided).chain(binary_bytes.map(Written::Size)).collect();
-    written.sort_unstable_by_key(Written::key);
+    let own = own.map(|(key, parameter)| ResponseParameter::Own(key, parameter.parameter_choice.as_ref()));
+    let decided = decided.iter().map(|(key, choice)| ResponseParameter::Own(key, Some(choice)));
+    let mut written: Vec<ResponseParameter<'_>> =
+        own.chain(decided).chain(binary_bytes.map(ResponseParameter::Size)).collect();
+    written.sort_unstable_by_key(ResponseParameter::key);
     json.push('{');
     for (index, parameter) in written.iter().enumerate() {
         if index > 0 {
@@ -141,12 +142,12 @@ fn push_parameters(
 }
 
 /// A parameter of the response, or the size of a tensor.
-enum Written<'a> {
+enum ResponseParameter<'a> {
     Own(&'a str, Option<&'a ParameterChoice>),
     Size(usize),
 }
 
-impl<'a> Written<'a> {
+impl<'a> ResponseParameter<'a> {
     fn key(&self) -> &'a str {
         match self {
             Self::Own(key, _) => key,
@@ -199,13 +200,14 @@ mod tests {
         (1..=16).flat_map(|value| (value as f32).to_le_bytes()).collect()
     }
 
-    fn form(json: &str) -> OutputForm {
+    fn form(json: &str) -> OutputEncoding {
         decode(&Bytes::copy_from_slice(json.as_bytes()), None).unwrap().form
     }
 
     #[test]
     fn json_answers_are_those_of_triton() {
-        let encoded = encode(&response("FP32", &[1, 16], sixteen()), &[], &OutputForm::default()).unwrap();
+        let encoded =
+            encode(&response("FP32", &[1, 16], sixteen()), &[], &OutputEncoding::default()).unwrap();
         let expected = r#"{"id":"42","model_name":"identity","model_version":"1","outputs":[{"name":"OUTPUT0","datatype":"FP32","shape":[1,16],"data":[1.0,2.0,3.0,4.0,5.0,6.0,7.0,8.0,9.0,10.0,11.0,12.0,13.0,14.0,15.0,16.0]}]}"#;
         assert_eq!(String::from_utf8(encoded.body).unwrap(), expected);
         assert_eq!(encoded.json_bytes, None);
@@ -235,8 +237,9 @@ mod tests {
 
     #[test]
     fn a_type_without_json_form_is_refused_by_name() {
-        let error =
-            encode(&response("FP16", &[1], vec![0, 0]), &[], &OutputForm::default()).unwrap_err().to_string();
+        let error = encode(&response("FP16", &[1], vec![0, 0]), &[], &OutputEncoding::default())
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("output 'OUTPUT0'") && error.contains("binary_data"), "{error}");
     }
 
@@ -247,7 +250,7 @@ mod tests {
         response.parameters.insert("starling_sticky".into(), parameter(ParameterChoice::BoolParam(true)));
         response.parameters.insert("starling_epoch".into(), parameter(ParameterChoice::Int64Param(9)));
         let decided = [("starling_node", ParameterChoice::Int64Param(1_000))];
-        let encoded = encode(&response, &decided, &OutputForm::default()).unwrap();
+        let encoded = encode(&response, &decided, &OutputEncoding::default()).unwrap();
         let body = String::from_utf8(encoded.body).unwrap();
         let expected = r#""parameters":{"starling_epoch":9,"starling_node":1000,"starling_sticky":true}"#;
         assert!(body.contains(expected), "{body}");

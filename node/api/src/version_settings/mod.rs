@@ -22,7 +22,7 @@ pub use options::ModelOptions;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_control::duration;
-use starling_control::manifest::values::{Micros, Size, Word, Words};
+use starling_control::manifest::values::{Keyword, Micros, Size, Words};
 use starling_control::remotes::Remote;
 use starling_control::resources::aliases::with_aliases;
 use starling_control::units::{format_bytes, parse_bytes};
@@ -61,7 +61,7 @@ pub struct VersionSpec {
     /// The engine for a tree model or a Python model. `native` also compiles your own code, and refuses a model that
     /// does not compile
     #[arg(skip)]
-    engine: Option<Word<options::Engine>>,
+    engine: Option<Keyword<options::Engine>>,
     /// For a model that takes one matrix: names for its columns, in order
     #[arg(skip)]
     columns: Option<Vec<String>>,
@@ -74,11 +74,11 @@ pub struct VersionSpec {
     batching: Batching,
     /// Which threads run the model: local is every core that serves requests, dedicated is one thread per
     /// instance; default: auto, which measures the model when it is loaded
-    #[arg(long, value_parser = word::<InstanceMode>())]
-    mode: Option<Word<InstanceMode>>,
+    #[arg(long, value_parser = keyword_parser::<InstanceMode>())]
+    mode: Option<Keyword<InstanceMode>>,
     /// Kind of device that runs the model. A node without such a device cannot load it; default: any
-    #[arg(long, value_parser = word::<DeviceKind>())]
-    device: Option<Word<DeviceKind>>,
+    #[arg(long, value_parser = keyword_parser::<DeviceKind>())]
+    device: Option<Keyword<DeviceKind>>,
     /// Instances per device, at most 64; default: two where they share one session (on the CPU, with
     /// more than one core), else one
     #[arg(long, value_name = "COUNT")]
@@ -170,9 +170,13 @@ fn size(text: &str) -> Result<Size, String> {
     parse_bytes(text).map(Size).ok_or_else(|| format!("'{text}' is not a size such as 512MiB or 2GiB"))
 }
 
-fn word<T: Words + Send + Sync>() -> impl TypedValueParser<Value = Word<T>> {
-    PossibleValuesParser::new(T::WORDS.iter().map(|(word, _)| *word)).try_map(|text| {
-        T::WORDS.iter().find(|(word, _)| *word == text).map(|(_, value)| Word(*value)).ok_or("unknown value")
+fn keyword_parser<T: Words + Send + Sync>() -> impl TypedValueParser<Value = Keyword<T>> {
+    PossibleValuesParser::new(T::WORDS.iter().map(|(keyword_parser, _)| *keyword_parser)).try_map(|text| {
+        T::WORDS
+            .iter()
+            .find(|(keyword_parser, _)| *keyword_parser == text)
+            .map(|(_, value)| Keyword(*value))
+            .ok_or("unknown value")
     })
 }
 
@@ -207,8 +211,8 @@ impl VersionSpec {
             max_run_time_ms: self.max_run_time.map_or(base.max_run_time_ms, |time| time.0.div_ceil(1_000)),
             threads: self.threads.unwrap_or(base.threads),
             spinning: is_on(self.spinning, base.spinning),
-            mode: self.mode.map_or(base.mode, |word| word.0.into()),
-            device: self.device.map_or(base.device, |word| word.0.into()),
+            mode: self.mode.map_or(base.mode, |keyword_parser| keyword_parser.0.into()),
+            device: self.device.map_or(base.device, |keyword_parser| keyword_parser.0.into()),
             priority_levels: self.priorities.levels.unwrap_or(base.priority_levels),
             default_priority_level: self.priorities.default.unwrap_or(base.default_priority_level),
             queue_timeout_us: micros(self.queue_timeout, base.queue_timeout_us),

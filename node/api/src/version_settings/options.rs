@@ -8,11 +8,11 @@ use clap::Args;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use starling_control::manifest::values::{Size, Word, Words};
+use starling_control::manifest::values::{Keyword, Size, Words};
 use starling_engine::gpu::tensorrt::ShapeRange;
 
 use super::option_keys::OptionKey;
-use super::{size, word};
+use super::{keyword_parser, size};
 
 /// Name of the prompt for requests that name none.
 const DEFAULT_PROMPT: &str = "default";
@@ -21,11 +21,11 @@ const DEFAULT_PROMPT: &str = "default";
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct ModelOptions {
     /// For a text model: its task, if its folder does not specify it
-    #[arg(long, value_parser = word::<Task>())]
-    task: Option<Word<Task>>,
+    #[arg(long, value_parser = keyword_parser::<Task>())]
+    task: Option<Keyword<Task>>,
     /// For a text model: how token embeddings are pooled, if its folder does not specify it
-    #[arg(long, value_parser = word::<Pooling>())]
-    pooling: Option<Word<Pooling>>,
+    #[arg(long, value_parser = keyword_parser::<Pooling>())]
+    pooling: Option<Keyword<Pooling>>,
     /// For a text model: a prefix for requests with this prompt_name, such as query='query: '. The name
     /// `default` applies to all other requests. May be repeated
     #[arg(long, value_name = "NAME=TEXT", value_parser = prompt)]
@@ -39,9 +39,9 @@ pub struct ModelOptions {
     max_tokens: Option<u32>,
     /// The engine for a tree model or a Python model. `native` also compiles your own code, and refuses a model that
     /// does not compile
-    #[arg(long, value_parser = word::<Engine>())]
+    #[arg(long, value_parser = keyword_parser::<Engine>())]
     #[serde(skip)]
-    pub(super) engine: Option<Word<Engine>>,
+    pub(super) engine: Option<Keyword<Engine>>,
     /// For a model in several parts: its pickles, ONNX files, text models and compiled files in the model's folder, in the order in
     /// which they run, such as scaler.pkl,net.onnx. FILE#KEY names an entry of a dict or tuple or an output of a network, FILE@A+B
     /// the columns of a step, and threshold=0.3 a threshold
@@ -207,10 +207,14 @@ fn named_list(text: &str, form: &'static str) -> Result<(String, Vec<Category>),
         serde_json::from_str(list).map_err(|_| "is not a JSON list of strings or integers")?
     } else {
         let words = list.split(',').map(str::trim);
-        let integer = |word: &str| word.parse::<i64>().ok().filter(|number| number.to_string() == word);
+        let integer = |keyword_parser: &str| {
+            keyword_parser.parse::<i64>().ok().filter(|number| number.to_string() == keyword_parser)
+        };
         let integers: Option<Vec<Category>> =
-            words.clone().map(|word| integer(word).map(Category::Integer)).collect();
-        integers.unwrap_or_else(|| words.map(|word| Category::Text(word.to_owned())).collect())
+            words.clone().map(|keyword_parser| integer(keyword_parser).map(Category::Integer)).collect();
+        integers.unwrap_or_else(|| {
+            words.map(|keyword_parser| Category::Text(keyword_parser.to_owned())).collect()
+        })
     };
     Ok((name.to_owned(), values))
 }
@@ -226,12 +230,12 @@ impl ModelOptions {
     }
 
     pub fn requires_native_engine(&self) -> bool {
-        self.engine.is_some_and(|word| word.0 == Engine("native"))
+        self.engine.is_some_and(|keyword_parser| keyword_parser.0 == Engine("native"))
     }
 
     /// The same options with `engine: python`.
     pub fn in_python(&self) -> Self {
-        Self { engine: Some(Word(Engine("python"))), ..self.clone() }
+        Self { engine: Some(Keyword(Engine("python"))), ..self.clone() }
     }
 
     pub fn has_steps(&self) -> bool {
@@ -254,9 +258,9 @@ impl ModelOptions {
         );
         let values = [
             (OptionKey::OutputMap, (!outputs.is_empty()).then_some(Value::Object(outputs))),
-            (OptionKey::Task, self.task.map(|word| Value::from(word.0.0))),
-            (OptionKey::Pooling, self.pooling.map(|word| Value::from(word.0.0))),
-            (OptionKey::Engine, self.engine.map(|word| Value::from(word.0.0))),
+            (OptionKey::Task, self.task.map(|keyword_parser| Value::from(keyword_parser.0.0))),
+            (OptionKey::Pooling, self.pooling.map(|keyword_parser| Value::from(keyword_parser.0.0))),
+            (OptionKey::Engine, self.engine.map(|keyword_parser| Value::from(keyword_parser.0.0))),
             (OptionKey::Columns, self.columns.clone().map(Value::from)),
             (OptionKey::Steps, self.steps.clone().map(Value::from)),
             (OptionKey::Inputs, self.inputs.as_ref().map(|inputs| serde_json::json!(inputs))),
@@ -318,8 +322,11 @@ mod tests {
     #[test]
     fn flags_are_added_to_what_the_folder_says() {
         let prompts = ["query=query: ", "default=a=b"].map(|text| prompt(text).unwrap()).to_vec();
-        let flags =
-            ModelOptions { pooling: Some(Word(Pooling("cls"))), prompt: prompts, ..ModelOptions::default() };
+        let flags = ModelOptions {
+            pooling: Some(Keyword(Pooling("cls"))),
+            prompt: prompts,
+            ..ModelOptions::default()
+        };
         let text = r#"{"pooling": "mean", "normalize": false, "prompts": {"query": "", "passage": "p: "}}"#;
         assert_eq!(
             Value::Object(flags.added_to(serde_json::from_str(text).unwrap())),

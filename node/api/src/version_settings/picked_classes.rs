@@ -12,7 +12,7 @@ use super::LiveOptions;
 use super::option_keys::OptionKey;
 
 /// The options with their output map updated for the new model.
-pub struct Followed {
+pub struct RemappedOptions {
     pub options: LiveOptions,
     /// Names each position that has moved, or has stayed without its class being known.
     pub notes: Vec<String>,
@@ -42,12 +42,12 @@ pub fn has_positions(options: &LiveOptions) -> bool {
 
 /// Updates each position in the output map to that of the same class in the new model. `old` has the classes of the
 /// version `live`, and `new` those of the new file's own outputs.
-pub fn follow(
+pub fn remap_positions(
     options: LiveOptions,
     live: &str,
     old: &[OutputClasses],
     new: &[OutputClasses],
-) -> Result<Followed, LostClass> {
+) -> Result<RemappedOptions, LostClass> {
     let mut map = options.values().remove(OptionKey::OutputMap.name()).unwrap_or_default();
     let mut notes = Vec::new();
     let mut problem = None;
@@ -85,7 +85,7 @@ pub fn follow(
     }
     match problem {
         Some(problem) => Err(LostClass { problem, flags: as_flags(&map) }),
-        None => Ok(Followed { options: options.with(OptionKey::OutputMap, map), notes }),
+        None => Ok(RemappedOptions { options: options.with(OptionKey::OutputMap, map), notes }),
     }
 }
 
@@ -185,12 +185,13 @@ mod tests {
         ] {
             let mut live = matrix("y", old);
             live.pick = Some(Pick { column: 1, class: live.classes.get(1).cloned(), is_by_name: false });
-            let found = match follow(LiveOptions::from_json(&map), "v1", &[live], &[matrix("p", new)]) {
-                Ok(Followed { options, notes }) => {
-                    format!("{} {}", source_of(&options.values()["output_map"]["y"]), notes.join(" "))
-                }
-                Err(lost) => lost.to_string(),
-            };
+            let found =
+                match remap_positions(LiveOptions::from_json(&map), "v1", &[live], &[matrix("p", new)]) {
+                    Ok(RemappedOptions { options, notes }) => {
+                        format!("{} {}", source_of(&options.values()["output_map"]["y"]), notes.join(" "))
+                    }
+                    Err(lost) => lost.to_string(),
+                };
             assert!(found.contains(expected), "{old} to {new}: {found}");
         }
     }

@@ -53,7 +53,7 @@ pub async fn objection(server: &str, route: &Weights, model: &Model) -> Result<O
         };
         let has_successor =
             model.versions.iter().any(|it| it.ordinal > earlier.ordinal && weight_of(&it.label) > 0);
-        let was_replaced = has_successor && earlier.standing == standing::word(TrafficLoss::TakenBack);
+        let was_replaced = has_successor && earlier.standing == standing::loss_name(TrafficLoss::TakenBack);
         if !was_replaced || was_undone(server, model, &earlier.label).await? {
             return Ok(Some(standing::objection(&gaining.label, &earlier.label, &earlier.standing)));
         }

@@ -30,7 +30,7 @@ use super::{CliError, model, raw_values};
 
 /// Fields of a model that are resources of their own, with their kinds. If the third part is set, the value is that
 /// field of the resource's `spec`; otherwise it is the whole `spec`.
-const OF_MODELS: &[(&str, &str, Option<&str>)] = &[
+const MODEL_RESOURCE_FIELDS: &[(&str, &str, Option<&str>)] = &[
     ("capture", Capture::NAME, None),
     ("explanations", Factors::NAME, None),
     ("factors", Factors::NAME, None),
@@ -78,7 +78,7 @@ pub struct DesiredVersion {
     pub artifact: LocalArtifact,
     pub settings: VersionSettings,
     /// Set until `artifact` has been fetched from its source.
-    pub to_fetch: Option<Box<super::sources::ToFetch>>,
+    pub to_fetch: Option<Box<super::sources::PendingFetch>>,
 }
 
 /// Versions and weights in the order of the file, which JSON values do not keep.
@@ -164,7 +164,7 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
             let problem = format!("has both `{name}` and `{earlier}`, two names of one field; remove one");
             return Err(invalid(FieldError::new("spec", problem)));
         }
-        for part in OF_MODELS {
+        for part in MODEL_RESOURCE_FIELDS {
             let declared = sibling_resource(&model.name, *part, &document, &written).map_err(invalid)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
         }
@@ -195,17 +195,17 @@ struct DocumentSource {
 impl DocumentSource {
     /// Errors name the line in the file, not in the document.
     fn read<T: DeserializeOwned>(&self) -> Result<T, serde_saphyr::Error> {
-        serde_saphyr::from_str(&self.text).or_else(|_| serde_saphyr::from_str(&self.in_its_place()))
+        serde_saphyr::from_str(&self.text).or_else(|_| serde_saphyr::from_str(&self.padded_to_line()))
     }
 
     /// Returns the text after as many empty lines as precede it in the file.
-    fn in_its_place(&self) -> String {
+    fn padded_to_line(&self) -> String {
         "\n".repeat(self.lines_before) + &self.text
     }
 
     /// Describes an error, with the line in the file.
     fn with_line(&self, error: &FieldError) -> String {
-        let text = self.in_its_place();
+        let text = self.padded_to_line();
         let first_line = 1 + text.lines().take_while(|line| line.trim().is_empty()).count() as u64;
         let line = LineIndex::new(&text).line(&error.path).unwrap_or(first_line);
         format!("line {line}: {error}")

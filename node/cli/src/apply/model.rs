@@ -28,7 +28,7 @@ use super::fence::Fence;
 use super::manifest::{DesiredVersion, ModelManifest};
 use super::reader::Parsed;
 use super::rules_and_shadows::{RuleForm, ShadowForm, rules, shadows};
-use super::sources::ToFetch;
+use super::sources::PendingFetch;
 use super::values::{Weight, at, millis, parse};
 use super::{CliError, envelope};
 
@@ -178,6 +178,6 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
         let artifact = LocalArtifact::from_version(&path, &form, folder).map_err(invalid)?;
         return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
     };
-    let to_fetch = Some(Box::new(ToFetch { source, spec: form, folder: folder.to_owned() }));
+    let to_fetch = Some(Box::new(PendingFetch { source, spec: form, folder: folder.to_owned() }));
     Ok(DesiredVersion { label, artifact: LocalArtifact::in_cluster(String::new()), settings, to_fetch })
 }

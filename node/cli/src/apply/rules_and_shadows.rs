@@ -92,12 +92,12 @@ mod tests {
 
     fn read_rules(value: &Value) -> Result<Vec<RouteRule>, String> {
         let read = reader::read(value, value).and_then(rules);
-        read.map_err(|error| error.below("spec.rules").to_string())
+        read.map_err(|error| error.with_path_prefix("spec.rules").to_string())
     }
 
     fn read_shadows(value: &Value) -> Result<Vec<RouteShadow>, String> {
         let read = reader::read(value, value).and_then(shadows);
-        read.map_err(|error| error.below("spec.shadows").to_string())
+        read.map_err(|error| error.with_path_prefix("spec.shadows").to_string())
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::super::push_from::{self, LocalCopy};
 use super::CliError;
 use super::manifest::ModelManifest;
 
-pub struct ToFetch {
+pub struct PendingFetch {
     pub source: ModelSource,
     pub spec: VersionSpec,
     /// The sample paths in `spec` are relative to this folder.
@@ -29,7 +29,7 @@ pub async fn fetch(
     let known = current.map_or(&[][..], |model| &model.versions);
     let mut copies = Vec::new();
     for version in &mut manifest.versions {
-        let Some(ToFetch { source, spec, folder }) = version.to_fetch.take().map(|boxed| *boxed) else {
+        let Some(PendingFetch { source, spec, folder }) = version.to_fetch.take().map(|boxed| *boxed) else {
             continue;
         };
         let resolved = push_from::resolve(&source).await?;

@@ -11,10 +11,10 @@ use super::super::{CliError, output};
 use super::rollout::RolloutManifest;
 
 /// Kinds whose documents name contacts in `notify`.
-const NAMING: [&str; 3] = ["Alert", "Automation", "Template"];
+const NOTIFYING_KINDS: [&str; 3] = ["Alert", "Automation", "Template"];
 
 /// For each contact, the documents that name it.
-type Named = BTreeMap<String, Vec<String>>;
+type ContactReferences = BTreeMap<String, Vec<String>>;
 
 /// Reports the contacts that the cluster does not have either.
 pub async fn warn(
@@ -36,10 +36,10 @@ pub async fn warn(
 }
 
 /// Leaves out contacts that the same manifests declare.
-fn named(documents: &[Document], rollouts: &[RolloutManifest]) -> Named {
-    let mut named = Named::new();
+fn named(documents: &[Document], rollouts: &[RolloutManifest]) -> ContactReferences {
+    let mut named = ContactReferences::new();
     let mut add = |contact: &str, by: String| named.entry(contact.to_owned()).or_default().push(by);
-    for naming in documents.iter().filter(|document| NAMING.contains(&document.key.kind.as_str())) {
+    for naming in documents.iter().filter(|document| NOTIFYING_KINDS.contains(&document.key.kind.as_str())) {
         let document: serde_json::Value = serde_json::from_str(&naming.text).unwrap_or_default();
         let contacts = document["spec"]["notify"].as_array().cloned().unwrap_or_default();
         for contact in contacts.iter().filter_map(serde_json::Value::as_str) {

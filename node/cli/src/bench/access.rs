@@ -26,7 +26,7 @@ pub(super) async fn server(servers: &str, protocol: ProtocolArg) -> Result<Strin
     if protocol == ProtocolArg::Grpc {
         return Ok(server);
     }
-    let rest = Login::read()?.and_then(|login| KnownNodes::new(&login).rest_of(&server));
+    let rest = Login::read()?.and_then(|login| KnownNodes::new(&login).rest_address_of(&server));
     Ok(rest.unwrap_or(server))
 }
 

@@ -16,7 +16,7 @@ pub(super) struct LiveView {
     bar: ProgressBar,
     warm_up: Duration,
     ending: EndCondition,
-    rate: RateOfLately,
+    rate: RecentRate,
 }
 
 impl LiveView {
@@ -29,7 +29,7 @@ impl LiveView {
         if let Ok(style) = ProgressStyle::with_template("{prefix} [{bar:20}] {msg}") {
             bar.set_style(style);
         }
-        Self { bar, warm_up: load.warm_up, ending: load.ending, rate: RateOfLately::default() }
+        Self { bar, warm_up: load.warm_up, ending: load.ending, rate: RecentRate::default() }
     }
 
     pub(super) fn show(&mut self, progress: &BenchProgress) {
@@ -65,17 +65,17 @@ fn line(progress: &BenchProgress, rate: f64, warm_up: Duration) -> String {
 
 /// The rate over about the last second.
 #[derive(Default)]
-struct RateOfLately {
+struct RecentRate {
     readings: VecDeque<(Duration, u64)>,
 }
 
-const LATELY: Duration = Duration::from_secs(1);
+const RATE_WINDOW: Duration = Duration::from_secs(1);
 
-impl RateOfLately {
+impl RecentRate {
     fn after(&mut self, elapsed: Duration, answered: u64) -> f64 {
         self.readings.push_back((elapsed, answered));
         // Keeps one older reading, because a rate needs a time span.
-        while self.readings.get(1).is_some_and(|(at, _)| elapsed.saturating_sub(*at) > LATELY) {
+        while self.readings.get(1).is_some_and(|(at, _)| elapsed.saturating_sub(*at) > RATE_WINDOW) {
             self.readings.pop_front();
         }
         let (since, before) = self.readings.front().copied().unwrap_or_default();
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn the_rate_is_that_of_the_last_second() {
-        let mut rate = RateOfLately::default();
+        let mut rate = RecentRate::default();
         let at = |tenths: u64| Duration::from_millis(100 * tenths);
         assert_eq!(rate.after(at(0), 0), 0.0);
         assert_eq!(rate.after(at(10), 100), 100.0);

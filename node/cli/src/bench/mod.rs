@@ -192,7 +192,7 @@ pub async fn run(server: &str, args: BenchArgs) -> Result<(), CliError> {
         draw(path, &report)?;
     }
     ended?;
-    report.nothing_answered().map_or(Ok(()), |reason| Err(CliError::No(reason)))
+    report.no_response_reason().map_or(Ok(()), |reason| Err(CliError::No(reason)))
 }
 
 fn served(server: &str, args: &BenchArgs, credentials: &UserAuth) -> Result<ServedModel, CliError> {

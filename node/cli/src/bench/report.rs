@@ -85,7 +85,7 @@ impl BenchReport {
     }
 
     /// Returns the reason if no load got a single response.
-    pub(super) fn nothing_answered(&self) -> Option<String> {
+    pub(super) fn no_response_reason(&self) -> Option<String> {
         if self.measurements.iter().any(|measured| measured.outcome.answered > 0) {
             return None;
         }

@@ -48,7 +48,7 @@ use crate::run::open_model::{self, ClusterModelOptions};
 use crate::run::runtime_options;
 
 /// Name of the check that compares the predictions of the live version and the new one.
-const ANSWERS: &str = "answers";
+const PREDICTIONS_CHECK: &str = "answers";
 /// Name of the check that the inputs and outputs are compatible with the live version, as a rollout requires.
 const SIGNATURE: &str = "signature";
 /// Maximum number of logged requests that are replayed on both versions.
@@ -92,7 +92,7 @@ pub struct CiArgs {
     #[arg(long)]
     allow_new_model: bool,
     /// With --against: replay the requests of this period
-    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::parse_lookback)]
     last: Duration,
     /// Input rows to use instead of logged requests, in any format of `starling run`
     #[arg(long, value_name = "FILE")]
@@ -155,11 +155,11 @@ pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
     if let Some(missing) = files.find(|file| !file.exists()) {
         return Err(CliError::Local(format!("{} does not exist", missing.display())));
     }
-    crate::run::until_interrupted(judge(server, args))
+    crate::run::until_interrupted(run_checks(server, args))
 }
 
 /// Shows all checks, even if one of them cannot be made.
-async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
+async fn run_checks(server: &str, args: CiArgs) -> Result<(), CliError> {
     let model = Box::pin(push_from::local_model(args.model(), args.trust_code)).await?;
     let mut report = Report::new(&model.to_string());
     let checked = Box::pin(check(server, &model, &args, &mut report)).await;
@@ -169,7 +169,7 @@ async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
     // The result is shown even if GitHub's files cannot be written.
     let written = github::write_results(&report);
     match args.output {
-        OutputFormat::Table | OutputFormat::Wide => output::print_broken(&report.lines())?,
+        OutputFormat::Table | OutputFormat::Wide => output::print_wrapped(&report.lines())?,
         OutputFormat::Json | OutputFormat::Yaml => output::print_document(args.output, &report)?,
     }
     written?;
@@ -228,7 +228,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let (live, pair) = match pair.transpose() {
         Ok(pair) => (live, pair),
         Err(refused) => {
-            report.add(Check::failed(ANSWERS, refused.to_string()));
+            report.add(Check::failed(PREDICTIONS_CHECK, refused.to_string()));
             (None, None)
         }
     };
@@ -261,7 +261,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         let (model, mut quality) = ScoreCollector::from_model(inspected.clone(), measured);
         quality.set_score_classes(&score_classes.unwrap_or_default());
         let refused = score_file(model, file, options, &mut quality).await;
-        let refused = refused.map_err(about_labels)?;
+        let refused = refused.map_err(explain_labels_error)?;
         let wanted = args.min.iter().chain(&args.max);
         wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
     }
@@ -291,7 +291,7 @@ fn live_version(
     let live = match downloaded {
         Err(CliError::Refused(status)) if may_be_new && status.code() == Code::NotFound => {
             let reason = format!("there is no live version, so nothing was compared: {}", status.message());
-            report.add(Check::informational(ANSWERS, reason));
+            report.add(Check::informational(PREDICTIONS_CHECK, reason));
             return Ok(None);
         }
         downloaded => downloaded?,
@@ -355,7 +355,7 @@ async fn score_file(
 
 /// Explains why the file of `--labels` cannot be read. The label column is added to `--keep` internally, so the
 /// original error may name a flag that the user has not typed.
-fn about_labels(error: RowsError) -> CliError {
+fn explain_labels_error(error: RowsError) -> CliError {
     let advice = "--label-column names the column with the ground truth, --keep others that are not inputs";
     if let RowsError::NoColumn { option: plan::KEEP, problem } = error {
         return CliError::Local(format!("--labels: {}; {advice}", problem.with_quotation()));
@@ -464,7 +464,7 @@ async fn compare_with_live<'a>(
 ) -> Result<Check, CliError> {
     let failed = |count: u64, first: &str| {
         Check::failed(
-            ANSWERS,
+            PREDICTIONS_CHECK,
             format!("{} rows cannot be scored by both versions. The first: {first}", HumanCount(count)),
         )
     };
@@ -477,28 +477,31 @@ async fn compare_with_live<'a>(
         }
         note.extend(logged_rows::left_out(&skipped).map(|note| format!("; {note}")));
         if found.rows > 0 {
-            return Ok(Check::informational(ANSWERS, differences(&found, "recorded rows") + &note));
+            return Ok(Check::informational(PREDICTIONS_CHECK, differences(&found, "recorded rows") + &note));
         }
     }
     let for_files = for_files.map(Arc::new);
     for rows in tables {
         let pair = match &for_files {
             Ok(pair) => Arc::clone(pair),
-            Err(refused) => return Ok(Check::failed(ANSWERS, refused.to_string())),
+            Err(refused) => return Ok(Check::failed(PREDICTIONS_CHECK, refused.to_string())),
         };
         let refused = score_file(pair, rows.file, &rows.options, &mut found).await?;
         if let Some(first) = refused.first() {
             return Ok(failed(refused.count(), &first));
         }
         if found.rows > 0 {
-            return Ok(Check::informational(ANSWERS, differences(&found, "rows") + &note));
+            return Ok(Check::informational(PREDICTIONS_CHECK, differences(&found, "rows") + &note));
         }
     }
     if !note.is_empty() {
-        return Ok(Check::informational(ANSWERS, format!("nothing was compared{note}")));
+        return Ok(Check::informational(PREDICTIONS_CHECK, format!("nothing was compared{note}")));
     }
     let advice = "turn on the model's inference log (`capture`), or give rows with --requests";
-    Ok(Check::informational(ANSWERS, format!("there are no logged rows, so nothing was compared; {advice}")))
+    Ok(Check::informational(
+        PREDICTIONS_CHECK,
+        format!("there are no logged rows, so nothing was compared; {advice}"),
+    ))
 }
 
 fn differences(found: &Differences, row_kind: &str) -> String {
@@ -534,14 +537,14 @@ mod tests {
     #[test]
     fn only_a_missing_column_is_about_the_column_with_the_truth() {
         let problem = "there is no column 'label'; there are age, truth".into();
-        let missing = about_labels(RowsError::NoColumn { option: plan::KEEP, problem }).to_string();
+        let missing = explain_labels_error(RowsError::NoColumn { option: plan::KEEP, problem }).to_string();
         assert!(
             missing.starts_with(
                 "--labels: there is no column 'label'; there are age, truth; --label-column names"
             )
         );
         assert_eq!(
-            about_labels(RowsError::Refused("no.csv: No such file".into())).to_string(),
+            explain_labels_error(RowsError::Refused("no.csv: No such file".into())).to_string(),
             "--labels: no.csv: No such file"
         );
     }

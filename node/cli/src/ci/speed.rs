@@ -82,7 +82,7 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
 
 impl Times {
     /// Returns the latency at this percentile.
-    fn within(&self, percentile: usize) -> Duration {
+    fn latency_at(&self, percentile: usize) -> Duration {
         let index = (self.0.len() * percentile).div_ceil(100).max(1) - 1;
         self.0.get(index).copied().unwrap_or_default()
     }
@@ -90,8 +90,8 @@ impl Times {
 
 /// `limit` is in microseconds.
 fn latency(times: &Times, limit: u64) -> Check {
-    let p99 = times.within(99);
-    let median = format_time(times.within(50));
+    let p99 = times.latency_at(99);
+    let median = format_time(times.latency_at(50));
     Check {
         value: Some(p99.as_secs_f64()),
         found: format_time(p99),
@@ -102,8 +102,8 @@ fn latency(times: &Times, limit: u64) -> Check {
 }
 
 fn compare_with_live(candidate: &Times, live: &Times, allowed: Percent) -> Check {
-    let candidate_median = candidate.within(50);
-    let live_median = live.within(50);
+    let candidate_median = candidate.latency_at(50);
+    let live_median = live.latency_at(50);
     let slowdown = candidate_median.as_secs_f64() / live_median.as_secs_f64().max(f64::MIN_POSITIVE) - 1.0;
     let is_allowed = candidate_median.as_nanos() * TOTAL_PPM
         <= live_median.as_nanos() * (TOTAL_PPM + u128::from(allowed.ppm()));

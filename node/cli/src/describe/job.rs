@@ -43,8 +43,8 @@ pub fn summary(view: &RunView, now: Timestamp) -> String {
         message
             .push(format!("{} values of '{input}' are not among the model's categories", HumanCount(*count)));
     }
-    if let Some(left) = view.left(now) {
-        message.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(left))));
+    if let Some(remaining_seconds) = view.remaining_seconds(now) {
+        message.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(remaining_seconds))));
     }
     if !run.why.is_empty() {
         message.push(run.why.clone());

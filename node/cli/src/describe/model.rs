@@ -48,7 +48,7 @@ pub async fn describe(
     let model =
         models.into_iter().next().ok_or_else(|| CliError::No(format!("there is no model '{name}'")))?;
     let version = match wanted {
-        None => favoured(&model),
+        None => main_version(&model),
         Some(wanted) => {
             let is_wanted =
                 |version: &&Version| version.label == wanted || version.ordinal.to_string() == wanted;
@@ -164,7 +164,7 @@ async fn unknown_names(server: &str, model: &Model) -> Vec<String> {
 }
 
 /// Returns the version that gets the most requests, or the newest if none gets any.
-fn favoured(model: &Model) -> Option<&Version> {
+fn main_version(model: &Model) -> Option<&Version> {
     let weights = model.route.iter().flat_map(|route| &route.weights);
     let largest = weights.max_by_key(|weighted| weighted.weight_ppm);
     let by_label = |label: &str| model.versions.iter().find(|version| version.label == label);
@@ -363,7 +363,7 @@ mod tests {
         let model = model();
         let nodes =
             [Node { node_id: 1_000, alive: true, rest_address: "10.0.0.1:8000".into(), ..Node::default() }];
-        let version = favoured(&model).unwrap();
+        let version = main_version(&model).unwrap();
         assert_eq!(version.label, "v1");
         assert_eq!(tensor_line(&version.inputs[0]), "x  FP32 [any, 2]");
         assert_eq!(origin("localhost:8001", version, &nodes), "http://10.0.0.1:8000");

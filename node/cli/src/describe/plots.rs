@@ -37,7 +37,8 @@ fn lines(series: &SeriesResponse, version: &str) -> Vec<String> {
     let width = visible.iter().map(|line| line.signal.len()).max().unwrap_or_default();
     let plotted = visible.iter().map(|line| {
         let newest = line.values.last().filter(|value| !value.is_nan());
-        let newest = newest.map_or_else(|| "-".to_owned(), |value| Unit::named(&line.unit).show(*value));
+        let newest =
+            newest.map_or_else(|| "-".to_owned(), |value| Unit::named(&line.unit).format_amount(*value));
         let highest = line.values.iter().copied().fold(0.0, f64::max);
         format!("{:width$}  {}  {newest}", line.signal, bars(line.values.iter().copied(), 0.0, highest))
     });

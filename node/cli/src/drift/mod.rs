@@ -13,11 +13,11 @@ use starling_api::client::connection::admin;
 use starling_control::duration;
 use starling_control::inference_log::drift_reference::DriftReference;
 use starling_control::inference_log::logged_outputs::LoggedOutputs;
-use starling_control::periods::Every;
+use starling_control::periods::PeriodLength;
 use starling_engine::output_classes;
 use starling_proto::admin::{DriftRequest, DriftResponse, ListRequest};
 use starling_rows::features::DeclaredColumns;
-use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_reach, names_column};
+use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_lookback, names_column};
 use tonic::Code;
 
 use self::reference::TableArgs;
@@ -62,10 +62,10 @@ pub struct DriftArgs {
     version: Option<String>,
     /// Compare with an earlier period, which starts this long ago and ends where --last begins [default: 30d
     /// or twice --last, whichever is longer, unless a reference is stored]
-    #[arg(long, value_name = "DURATION", value_parser = duration::past)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_lookback)]
     against: Option<Duration>,
     /// The recent period that is compared with the reference
-    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::parse_lookback)]
     last: Duration,
     #[command(flatten)]
     periods: PeriodArgs,
@@ -118,7 +118,7 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
                 if args.version.is_none()
                     && matches!(status.code(), Code::NotFound | Code::Unimplemented) =>
             {
-                with_earlier_period(server, default_reach(args.last), &args, periods).await.map_err(
+                with_earlier_period(server, default_lookback(args.last), &args, periods).await.map_err(
                     |error| match error {
                         CliError::No(reason) => CliError::No(format!(
                             "{reason}, or compare with the training data with --reference FILE"
@@ -168,7 +168,7 @@ async fn with_reference(
     periods: &ReportPeriods,
 ) -> Result<DriftResponse, CliError> {
     let version = reference.map(|summary| &summary.version).or(args.version.as_ref());
-    let (every_ms, calendar) = Every::to_wire(periods.every);
+    let (every_ms, calendar) = PeriodLength::to_wire(periods.every);
     let request = DriftRequest {
         every_ms,
         calendar,

@@ -25,7 +25,7 @@ use starling_rows::features::inputs::{self, TableInputs};
 use starling_rows::mapping::{MapOptions, Mapping, plan};
 use starling_rows::model::{ColumnSpec, Element};
 use starling_rows::quarantine::Quarantine;
-use starling_rows::source::{CsvForm, Selection, Source};
+use starling_rows::source::{CsvFormatOptions, Selection, Source};
 use starling_statistics::drift::ColumnValues;
 use starling_worker::drift_comparison::{ROWS_MIN, leave_out_ignored, require_columns};
 use starling_worker::drift_report::{self, BINS_MAX};
@@ -72,7 +72,8 @@ pub(super) async fn summarize(
     let signature: Signature = serde_json::from_str(&signature_json).map_err(|_| {
         CliError::No("this node is too old for --reference; upgrade the cluster first".to_owned())
     })?;
-    let mut inputs = table_request::input_columns(&signature).into_iter().map(with_gaps).collect::<Vec<_>>();
+    let mut inputs =
+        table_request::input_columns(&signature).into_iter().map(allow_missing_values).collect::<Vec<_>>();
     add_categories(server, ModelSampleRequest { model: model.to_owned(), ordinal }, &mut inputs).await?;
     let declared = redacted_names(server, model, false).await?;
     let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
@@ -198,7 +199,7 @@ async fn version_header(server: &str, model: &str, version: &str) -> Result<Head
 }
 
 /// Allows missing values in an input, so that a row with an empty cell still counts for the other columns.
-fn with_gaps(input: ColumnSpec) -> ColumnSpec {
+fn allow_missing_values(input: ColumnSpec) -> ColumnSpec {
     ColumnSpec { takes_gaps: input.element != Element::Bool, ..input }
 }
 
@@ -276,7 +277,8 @@ async fn read(
     starling_rows::database::configure(databases()?);
     let options = MapOptions { maps: args.map.clone(), keep: args.ignore.clone() };
     let specified = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let csv = CsvForm::new(specified).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
+    let csv =
+        CsvFormatOptions::new(specified).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
     let from = vec![table.to_owned()];
     let texts = plan::texts(inputs, &options);
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));

@@ -14,8 +14,8 @@ use starling_api::feedback_json::ItemDefaults;
 use starling_proto::feedback::feedback_client::FeedbackClient;
 use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, RecordRequest};
 
-use super::items::{Items, PlacedItem};
-use super::{CliError, describe, is_fine, name};
+use super::items::{Items, LocatedItem};
+use super::{CliError, describe, is_accepted, name};
 use crate::output;
 
 const ITEMS_PER_REQUEST: usize = 2_000;
@@ -161,7 +161,7 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
 async fn next_batch(items: &mut Items, summary: &mut Summary) -> Result<Batch, CliError> {
     let mut batch = Batch::default();
     while batch.items.len() < ITEMS_PER_REQUEST
-        && let Some(PlacedItem { location: position, item }) = items.next().await?
+        && let Some(LocatedItem { location: position, item }) = items.next().await?
     {
         match item {
             Ok(item) => {
@@ -179,15 +179,15 @@ async fn next_batch(items: &mut Items, summary: &mut Summary) -> Result<Batch, C
 }
 
 /// The result of each item, with its position in the file.
-type Answered = Vec<(String, FeedbackResult)>;
+type ItemResults = Vec<(String, FeedbackResult)>;
 
 impl Summary {
     /// Counts the results, and shows the first problems. Returns the number of results.
-    fn add(&mut self, answered: Answered) -> u64 {
+    fn add(&mut self, answered: ItemResults) -> u64 {
         let count = answered.len() as u64;
         for (location, result) in answered {
             *self.by_verdict.entry(name(result.verdict())).or_default() += 1;
-            if is_fine(result.verdict()) {
+            if is_accepted(result.verdict()) {
                 continue;
             }
             self.problems += 1;
@@ -206,7 +206,7 @@ async fn send(
     mut client: FeedbackClient<Channel>,
     batch: Batch,
     args: &ImportArgs,
-) -> Result<Answered, CliError> {
+) -> Result<ItemResults, CliError> {
     let deadline = Instant::now() + args.timeout;
     loop {
         let request = RecordRequest { items: batch.items.clone(), wait_counted: args.wait };

@@ -17,7 +17,7 @@ use super::table_items::TableItems;
 pub(crate) const HEAD_BYTES_MAX: u64 = 4_096;
 
 /// An item, or the reason why it is not valid.
-pub(super) struct PlacedItem {
+pub(super) struct LocatedItem {
     /// Such as `line 7`.
     pub location: String,
     pub item: Result<FeedbackItem, String>,
@@ -85,7 +85,7 @@ impl Items {
     }
 
     /// Returns `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<PlacedItem>, CliError> {
+    pub(super) async fn next(&mut self) -> Result<Option<LocatedItem>, CliError> {
         match self {
             Self::Json(items) => items.read(),
             #[cfg(feature = "tables")]

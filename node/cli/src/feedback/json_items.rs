@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 use starling_api::feedback_json::ItemDefaults;
 
 use super::CliError;
-use super::items::PlacedItem;
+use super::items::LocatedItem;
 
 const ITEM_BYTES_MAX: usize = 64 << 10;
 
@@ -37,7 +37,7 @@ impl JsonItems {
     }
 
     /// Returns `None` at the end.
-    pub(super) fn read(&mut self) -> Result<Option<PlacedItem>, CliError> {
+    pub(super) fn read(&mut self) -> Result<Option<LocatedItem>, CliError> {
         loop {
             self.number += 1;
             let location =
@@ -56,7 +56,7 @@ impl JsonItems {
                 unreadable(&self.file, "this is neither UTF-8 nor UTF-16; save the file as UTF-8")
             })?;
             if !text.trim().is_empty() {
-                return Ok(Some(PlacedItem {
+                return Ok(Some(LocatedItem {
                     item: self.defaults.item_of_text(text.trim()).map_err(String::from),
                     location,
                 }));

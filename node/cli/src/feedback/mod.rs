@@ -129,7 +129,7 @@ pub async fn run(server: &str, args: FeedbackArgs) -> Result<(), CliError> {
     let result = answer.results.into_iter().next();
     let result = result.ok_or_else(|| CliError::No("the node returned no result".to_owned()))?;
     let text = describe(&result);
-    if is_fine(result.verdict()) { output::print_done(&text) } else { Err(CliError::No(text)) }
+    if is_accepted(result.verdict()) { output::print_done(&text) } else { Err(CliError::No(text)) }
 }
 
 fn describe(result: &FeedbackResult) -> String {
@@ -156,7 +156,7 @@ fn name(verdict: FeedbackVerdict) -> &'static str {
     }
 }
 
-fn is_fine(verdict: FeedbackVerdict) -> bool {
+fn is_accepted(verdict: FeedbackVerdict) -> bool {
     matches!(
         verdict,
         FeedbackVerdict::Recorded

@@ -7,12 +7,12 @@ use jiff::tz::TimeZone;
 use serde_json::{Map, Value};
 use starling_api::feedback_json::ItemDefaults;
 use starling_rows::quarantine::Quarantine;
-use starling_rows::source::{CsvForm, JsonRows, Selection, Source};
+use starling_rows::source::{CsvFormatOptions, JsonRows, Selection, Source};
 use starling_tensors::ranks::number_text;
 use tempfile::NamedTempFile;
 
 use super::CliError;
-use super::items::PlacedItem;
+use super::items::LocatedItem;
 use crate::output;
 
 /// Fields that are strings, even if they look like numbers. `decision` is the prediction id.
@@ -49,7 +49,7 @@ impl TableItems {
         let from = spooled.as_ref().map_or_else(|| file.to_owned(), |copy| copy.path().display().to_string());
         let mapped = map.iter().filter(|(_, field)| TEXTS.contains(&field.as_str()));
         let texts = mapped.map(|(column, _)| column.to_lowercase()).chain(TEXTS.map(str::to_owned)).collect();
-        let csv = CsvForm::new([("names", "yes")]).map_err(CliError::Local)?;
+        let csv = CsvFormatOptions::new([("names", "yes")]).map_err(CliError::Local)?;
         let selection = Selection { from: vec![from], texts, csv, ..Selection::default() };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
         let source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local)?;
@@ -65,7 +65,7 @@ impl TableItems {
     }
 
     /// Returns `None` at the end.
-    pub(super) async fn read(&mut self) -> Result<Option<PlacedItem>, CliError> {
+    pub(super) async fn read(&mut self) -> Result<Option<LocatedItem>, CliError> {
         let Some((origin, row)) = self.rows.next().await.map_err(local)? else { return Ok(None) };
         let cell = |(column, field): &(String, &'static str)| {
             let value = row.get(column).filter(|value| !value.is_null() && *value != "")?;
@@ -80,7 +80,7 @@ impl TableItems {
                     .to_owned())
             }
         };
-        Ok(Some(PlacedItem { location: format!("{} {}", origin.unit, origin.number), item }))
+        Ok(Some(LocatedItem { location: format!("{} {}", origin.unit, origin.number), item }))
     }
 
     pub(super) fn unreadable(&self) -> Option<(u64, String)> {

@@ -9,8 +9,8 @@ use indicatif::HumanCount;
 use starling_api::client::connection::admin;
 use starling_control::duration;
 use starling_control::metric_names::{find_metric, named_metrics};
-use starling_control::periods::Every;
-use starling_control::quality::response::label_account;
+use starling_control::periods::PeriodLength;
+use starling_control::quality::response::label_summary;
 use starling_control::signals::{Signal, decimals};
 use starling_proto::admin::{
     QualityComparison, QualityDifference, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
@@ -67,7 +67,7 @@ fn positive_millis(text: &str) -> Result<u64, String> {
 pub async fn run(server: &str, args: QualityArgs) -> Result<(), CliError> {
     let QualityArgs { model, versions, last, periods, metric, output: format, timeout } = args;
     let periods = periods.resolve(server, &model).await?;
-    let (every_ms, calendar) = Every::to_wire(periods.every);
+    let (every_ms, calendar) = PeriodLength::to_wire(periods.every);
     let mut request = tonic::Request::new(QualityRequest {
         model,
         last_ms: last,
@@ -122,7 +122,7 @@ fn lines(
     let until = time(*until_unix_us);
     let mut lines =
         vec![format!("model {model}: predictions from {from} to {until}{positive}; 95% intervals")];
-    let account = label_account(response, |count| HumanCount(count).to_string());
+    let account = label_summary(response, |count| HumanCount(count).to_string());
     lines.extend(account.map(|account| format!("labels: {account}")));
     let names = metric_names(response);
     let visible: Vec<&str> = match chosen {

@@ -18,7 +18,7 @@ use starling_proto::admin::{InspectVersionResponse, Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-use super::super::artifact::{Declared, LocalArtifact};
+use super::super::artifact::{DeclaredKind, LocalArtifact};
 use super::super::push_from::{self, LocalCopy};
 use super::super::{CliError, model, output, pull};
 use super::ReleaseArgs;
@@ -31,7 +31,7 @@ pub(super) struct Candidate {
     /// Descriptions of the settings that the candidate inherits from the live version.
     pub(super) inherited: Vec<String>,
     /// Whether the live version's example rows were left out because they do not fit the candidate.
-    pub(super) lacks_sample: bool,
+    pub(super) is_sample_dropped: bool,
     pub(super) copy: LocalCopy,
     _folder: TempDir,
 }
@@ -96,17 +96,17 @@ impl Candidate {
             push_from::local_model_or_steps(&args.source, &args.version.all_options(), args.trust_code)
                 .await?;
         let folder = tempfile::tempdir().map_err(local)?;
-        let maker = Maker { server, args, settings, copy: &copy, folder: folder.path() };
-        let mut heritage = InheritedFiles::default();
+        let maker = CandidateBuilder { server, args, settings, copy: &copy, folder: folder.path() };
+        let mut inheritable_files = InheritedFiles::default();
         let mut live_files = None;
-        let mut lacks_sample = false;
+        let mut is_sample_dropped = false;
         if let Some(live) = live {
-            let (files, offered) = maker.heritage(live).await?;
-            heritage = Box::pin(maker.confirmed(offered.clone(), live, &files)).await?;
+            let (files, offered) = maker.inheritable_files(live).await?;
+            inheritable_files = Box::pin(maker.confirmed(offered.clone(), live, &files)).await?;
             live_files = Some(files);
-            lacks_sample = offered.sample != heritage.sample;
+            is_sample_dropped = offered.sample != inheritable_files.sample;
         }
-        let artifact = maker.artifact(&heritage)?;
+        let artifact = maker.artifact(&inheritable_files)?;
         let mut unknown =
             live_files.iter().flat_map(|files| facts::unknown_keys(&files.options)).collect::<Vec<_>>();
         if !unknown.is_empty() && !args.default_settings {
@@ -116,7 +116,7 @@ impl Candidate {
                 output::note(&format!("warning: the unknown option {name} is not inherited"))
             });
         }
-        let inspected = maker.inspect(&artifact).await.map_err(|error| heritage.named_in(error))?;
+        let inspected = maker.inspect(&artifact).await.map_err(|error| inheritable_files.named_in(error))?;
         let inspected = match inspected {
             Some(inspected) => inspected,
             None => {
@@ -134,11 +134,11 @@ impl Candidate {
         if !inspected.notice.is_empty() {
             output::note(&format!("warning: {}", inspected.notice));
         }
-        let options = heritage.options.map(|options| options.values()).unwrap_or_default();
+        let options = inheritable_files.options.map(|options| options.values()).unwrap_or_default();
         let mut inherited: Vec<String> = options.keys().map(|key| format!("the option {key}")).collect();
-        inherited.extend(heritage.sample.map(|_| "the example rows".to_owned()));
+        inherited.extend(inheritable_files.sample.map(|_| "the example rows".to_owned()));
         inherited.extend(Some(version_settings::describe(&base)).filter(|words| !words.is_empty()));
-        Ok(Self { artifact, settings, inspected, inherited, lacks_sample, copy, _folder: folder })
+        Ok(Self { artifact, settings, inspected, inherited, is_sample_dropped, copy, _folder: folder })
     }
 
     /// Whether the version would predict the same, and has the same settings.
@@ -149,7 +149,7 @@ impl Candidate {
 }
 
 /// Packs the candidate with different inherited files, and has a node inspect the result.
-struct Maker<'a> {
+struct CandidateBuilder<'a> {
     server: &'a str,
     args: &'a ReleaseArgs,
     settings: VersionSettings,
@@ -157,9 +157,9 @@ struct Maker<'a> {
     folder: &'a Path,
 }
 
-impl Maker<'_> {
+impl CandidateBuilder<'_> {
     /// The files of the live version, and what the candidate could inherit from them.
-    async fn heritage(&self, live: &Version) -> Result<(ModelFiles, InheritedFiles), CliError> {
+    async fn inheritable_files(&self, live: &Version) -> Result<(ModelFiles, InheritedFiles), CliError> {
         let Self { args, copy, .. } = self;
         let live_file = self.folder.join("live");
         pull::download(self.server, &args.model, &live.label, &mut File::create(&live_file).map_err(local)?)
@@ -208,27 +208,28 @@ impl Maker<'_> {
         let options =
             offered.options.map(|options| facts::inherit(options, &files.options, &live.label)).transpose();
         let options = options.map_err(|error| Status::failed_precondition(error.to_string()))?.flatten();
-        let mut heritage = InheritedFiles { options, ..offered };
+        let mut inheritable_files = InheritedFiles { options, ..offered };
         if self.args.version.all_options().maps_outputs() {
-            heritage = heritage.without(OptionKey::OutputMap);
+            inheritable_files = inheritable_files.without(OptionKey::OutputMap);
         }
-        if let Some(options) = heritage.options.clone().filter(picked_classes::has_positions) {
-            heritage.options = Some(self.with_moved_positions(options, &heritage, &live.label).await?);
+        if let Some(options) = inheritable_files.options.clone().filter(picked_classes::has_positions) {
+            inheritable_files.options =
+                Some(self.with_moved_positions(options, &inheritable_files, &live.label).await?);
         }
-        if heritage.sample.is_none() && !heritage.has(OptionKey::Columns) {
-            return Ok(heritage);
+        if inheritable_files.sample.is_none() && !inheritable_files.has(OptionKey::Columns) {
+            return Ok(inheritable_files);
         }
-        let bare = heritage.clone().without_names();
+        let bare = inheritable_files.clone().without_names();
         let artifact = self.artifact(&bare)?;
         let own_names = self.names(&artifact, "").await?.feature_names;
         let names_fit = own_names.is_empty()
             || keep_names(
                 &own_names,
-                &self.names(&self.artifact(&heritage)?, "").await?.feature_names,
-                heritage.has(OptionKey::Columns),
+                &self.names(&self.artifact(&inheritable_files)?, "").await?.feature_names,
+                inheritable_files.has(OptionKey::Columns),
             )
             || own_names == self.names(&artifact, &live.label).await?.compared_feature_names;
-        Ok(if names_fit { heritage } else { bare })
+        Ok(if names_fit { inheritable_files } else { bare })
     }
 
     /// Updates inherited options that select a class by position, because the new model may order its classes
@@ -236,18 +237,18 @@ impl Maker<'_> {
     async fn with_moved_positions(
         &self,
         options: LiveOptions,
-        heritage: &InheritedFiles,
+        inheritable_files: &InheritedFiles,
         live: &str,
     ) -> Result<LiveOptions, CliError> {
-        let inspect = async |heritage: &InheritedFiles| {
-            let artifact = self.artifact(heritage)?;
+        let inspect = async |inheritable_files: &InheritedFiles| {
+            let artifact = self.artifact(inheritable_files)?;
             let mut client = admin(self.server).await?;
             model::send(&self.args.model, live, self.settings, &artifact, |parts| {
                 client.inspect_classes(parts)
             })
             .await
         };
-        let inspected = match inspect(heritage).await {
+        let inspected = match inspect(inheritable_files).await {
             Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => {
                 output::note(
                     "warning: the node runs an older release, so the positions in the outputs are inherited unchecked",
@@ -256,14 +257,14 @@ impl Maker<'_> {
             }
             // The example rows or the columns may not fit the new file.
             Err(CliError::Refused(status)) if status.code() == Code::InvalidArgument => {
-                inspect(&heritage.clone().without_names()).await
+                inspect(&inheritable_files.clone().without_names()).await
             }
             other => other,
         };
         let inspected = inspected.map_err(|error| self.copy.name_source(error))?;
         let [old, new] =
             [&inspected.of_live_version, &inspected.own].map(|all| output_classes::from_wire(all));
-        let followed = picked_classes::follow(options, live, &old, &new);
+        let followed = picked_classes::remap_positions(options, live, &old, &new);
         let followed = followed.map_err(|lost| Status::failed_precondition(lost.to_string()))?;
         followed.notes.iter().for_each(|note| output::note(note));
         Ok(followed.options)
@@ -306,22 +307,22 @@ impl Maker<'_> {
         .await
     }
 
-    fn artifact(&self, heritage: &InheritedFiles) -> Result<LocalArtifact, CliError> {
+    fn artifact(&self, inheritable_files: &InheritedFiles) -> Result<LocalArtifact, CliError> {
         let version = &self.args.version;
         let copy = self.copy;
         let flags = self.args.version.all_options();
-        let declared = match Declared::by(&flags) {
-            Declared::Nothing if heritage.has(OptionKey::Task) => Declared::Text,
+        let declared = match DeclaredKind::by(&flags) {
+            DeclaredKind::Nothing if inheritable_files.has(OptionKey::Task) => DeclaredKind::Text,
             declared => declared,
         };
-        let sample = version.sample.as_deref().or(heritage.sample.as_deref());
+        let sample = version.sample.as_deref().or(inheritable_files.sample.as_deref());
         let read =
             LocalArtifact::read_as(&copy.path, &version.golden.clone().unwrap_or_default(), sample, declared);
         let mut artifact = read
-            .and_then(|read| read.with_options_over(&flags, heritage.options.as_ref()))
+            .and_then(|read| read.with_options_over(&flags, inheritable_files.options.as_ref()))
             .and_then(|read| read.with_sample_predictions(version.sample_predictions.as_deref()))
             .map_err(|error| copy.name_source(error))?;
-        let has_additions = version.adds_files() || sample.is_some() || heritage.options.is_some();
+        let has_additions = version.adds_files() || sample.is_some() || inheritable_files.options.is_some();
         artifact.origin = copy.source.as_ref().map(|source| model_sources::origin(source, has_additions));
         Ok(artifact)
     }

@@ -12,7 +12,7 @@ use starling_api::client::connection::{admin, new_request_id, rollouts};
 use starling_api::rollout_text::{candidate_of, outcome_name};
 use starling_api::standing;
 use starling_api::version_settings::VersionSpec;
-use starling_control::release::{ReleaseStep, Situation, next_step, rollout_name};
+use starling_control::release::{ReleaseState, ReleaseStep, next_step, rollout_name};
 use starling_domain::models::TrafficLoss;
 use starling_proto::admin::{
     DryRunRolloutRequest, ListRolloutsRequest, Model, Rollout, RolloutEnding, StartRolloutRequest, Version,
@@ -94,12 +94,12 @@ pub struct ReleaseArgs {
 
 /// The model and its rollouts, as the cluster has them.
 #[derive(Default)]
-struct Known {
+struct ClusterModelState {
     model: Model,
     rollouts: Vec<Rollout>,
 }
 
-impl Known {
+impl ClusterModelState {
     async fn fetch(server: &str, name: &str) -> Result<Self, CliError> {
         let Some(model) = apply::current_model(&mut admin(server).await?, name).await? else {
             return Ok(Self::default());
@@ -135,13 +135,13 @@ impl Known {
     }
 
     /// The versions that are this model with these settings, the newest first.
-    fn same<'a>(&'a self, candidate: &'a Candidate) -> impl Iterator<Item = &'a Version> {
+    fn identical_versions<'a>(&'a self, candidate: &'a Candidate) -> impl Iterator<Item = &'a Version> {
         self.model.versions.iter().rev().filter(|version| candidate.is(version) && version.phase != "failed")
     }
 
     /// The version that an earlier run has pushed.
     fn pushed<'a>(&'a self, candidate: &'a Candidate, label: Option<&str>) -> Option<&'a Version> {
-        self.same(candidate).find(|version| label.is_none_or(|label| label == version.label))
+        self.identical_versions(candidate).find(|version| label.is_none_or(|label| label == version.label))
     }
 
     /// Returns the reason why this model needs `--again`. Changed settings count as a new attempt after a
@@ -149,7 +149,7 @@ impl Known {
     fn refusal(&self, candidate: &Candidate) -> Option<String> {
         let rolled_back_by_user =
             self.model.versions.iter().rev().filter(|it| candidate.inspected.taken_back.contains(&it.label));
-        self.same(candidate).chain(rolled_back_by_user).find_map(|version| {
+        self.identical_versions(candidate).chain(rolled_back_by_user).find_map(|version| {
             let version =
                 self.model.versions.iter().find(|it| it.label == version.objection).unwrap_or(version);
             let model = &self.model.name;
@@ -158,7 +158,7 @@ impl Known {
                 .last_rollout_of(label)
                 .filter(|last| rollout::outcome(last).is_err() && last.ending() != RolloutEnding::None);
             let how = match last {
-                _ if version.standing == standing::word(TrafficLoss::Replaced) => return None,
+                _ if version.standing == standing::loss_name(TrafficLoss::Replaced) => return None,
                 Some(last) => {
                     format!("its rollout {} was {}: {}", last.name, outcome_name(last.ending()), last.why)
                 }
@@ -230,10 +230,10 @@ async fn monitored(
 async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
     let model = &args.model;
     let template = plan::template(server, args.template.as_deref()).await?;
-    let before = Known::fetch(server, model).await?;
+    let before = ClusterModelState::fetch(server, model).await?;
     let candidate = Box::pin(Candidate::new(server, args, before.live()?)).await?;
     // Another run may have pushed the model meanwhile.
-    let known = Known::fetch(server, model).await?;
+    let known = ClusterModelState::fetch(server, model).await?;
     let live = known.live()?;
     if live.map(|live| live.ordinal) != before.live()?.map(|live| live.ordinal) {
         return Err(Status::aborted(format!(
@@ -246,8 +246,10 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
     };
     let with_last_rollout =
         |version: &Version| Some((version.label.clone(), known.last_rollout_of(&version.label)?));
-    let last =
-        known.same(&candidate).filter_map(with_last_rollout).max_by_key(|(_, last)| last.started_at_index);
+    let last = known
+        .identical_versions(&candidate)
+        .filter_map(with_last_rollout)
+        .max_by_key(|(_, last)| last.started_at_index);
     let (label, last) = last.unzip();
     let label = label.unwrap_or_else(|| NEW.to_owned());
     let new_inputs = plan::new_inputs(server, args, &live.label).await?;
@@ -257,13 +259,13 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
     let has_completed =
         |last: &Rollout| last.ending() == RolloutEnding::Completed && last.spec == Some(plan.to_wire());
     let refusal = known.refusal(&candidate);
-    let situation = Situation {
+    let situation = ReleaseState {
         has_own_rollout: last
             .is_some_and(|last| last.ending() == RolloutEnding::None || !args.again && has_completed(last)),
         is_live: candidate.is(live),
         was_refused: refusal.is_some(),
         again: args.again,
-        in_the_way: known.under_way().map(|other| other.name.as_str()),
+        blocking_rollout: known.under_way().map(|other| other.name.as_str()),
     };
     match next_step(situation) {
         ReleaseStep::Follow => {
@@ -311,7 +313,7 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
 async fn release_first(
     server: &str,
     args: &ReleaseArgs,
-    known: &Known,
+    known: &ClusterModelState,
     candidate: &Candidate,
 ) -> Result<Started, CliError> {
     let model = &args.model;
@@ -323,7 +325,7 @@ async fn release_first(
         return Ok(Started::default());
     }
     let label = push(server, args, known, candidate).await?;
-    match Known::fetch(server, model).await?.live()? {
+    match ClusterModelState::fetch(server, model).await?.live()? {
         Some(live) if live.label != label && !candidate.is(live) => Err(Status::failed_precondition(format!(
             "{model} {} has gone live first, so {label} has no traffic; run the command again to roll it out",
             live.label
@@ -334,7 +336,7 @@ async fn release_first(
 }
 
 /// Two runs at once choose the same label, so the second push changes nothing. Empty if an older node is to choose.
-fn label_for(args: &ReleaseArgs, known: &Known, candidate: &Candidate) -> String {
+fn label_for(args: &ReleaseArgs, known: &ClusterModelState, candidate: &Candidate) -> String {
     let Candidate { artifact, settings, copy, inspected, .. } = candidate;
     let source_label =
         |source| push_from::label_for(&known.model.versions, source, &artifact.sha256, settings);
@@ -347,7 +349,7 @@ fn label_for(args: &ReleaseArgs, known: &Known, candidate: &Candidate) -> String
 async fn push(
     server: &str,
     args: &ReleaseArgs,
-    known: &Known,
+    known: &ClusterModelState,
     candidate: &Candidate,
 ) -> Result<String, CliError> {
     let mut client = admin(server).await?;
@@ -362,7 +364,7 @@ async fn push(
 }
 
 /// Names the loaded versions that a promotion makes outdated.
-fn unloaded_line(known: &Known, candidate: &Candidate, live: &str) -> Option<String> {
+fn unloaded_line(known: &ClusterModelState, candidate: &Candidate, live: &str) -> Option<String> {
     let versions = known
         .model
         .versions
@@ -394,7 +396,7 @@ async fn check(
         classes: candidate.inspected.classes.clone(),
     };
     let checked = rollouts(server).await?.dry_run_rollout(request).await.map_err(|status| {
-        if !candidate.lacks_sample || status.code() != Code::InvalidArgument {
+        if !candidate.is_sample_dropped || status.code() != Code::InvalidArgument {
             return status;
         }
         let advice =

@@ -10,7 +10,7 @@ use super::super::bars::bars;
 use super::super::{CliError, output};
 use super::words;
 
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Length of a plot.
 const CELLS: usize = 24;
 
@@ -19,7 +19,7 @@ pub(super) async fn fetch(server: &str, name: &str, stale: bool, limit: Duration
     let request = GateHistoryRequest { name: name.to_owned(), stale };
     let answer =
         async { Ok::<_, CliError>(rollouts(server).await?.gate_history(request).await?.into_inner()) };
-    match tokio::time::timeout(limit.min(ANSWER_LIMIT), answer).await {
+    match tokio::time::timeout(limit.min(RESPONSE_TIMEOUT), answer).await {
         Ok(Ok(answer)) => lines(&answer.gates),
         _ => Vec::new(),
     }

@@ -13,9 +13,9 @@ use super::{gate_lines, view, words};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than a node waits for the leader.
-const ANSWER_LIMIT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum timeout for a response, even if little of the wait is left.
-const ANSWER_LIMIT_MIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -47,7 +47,7 @@ pub struct RolloutStatusArgs {
 /// Prints the state once, as text.
 pub(super) async fn show(server: &str, name: String) -> Result<(), CliError> {
     let args = RolloutStatusArgs { name, output: OutputFormat::Table, wait: false, timeout: 0, stale: false };
-    print(server, &fetch_status(server, &args, ANSWER_LIMIT).await?, &args, ANSWER_LIMIT).await
+    print(server, &fetch_status(server, &args, RESPONSE_TIMEOUT).await?, &args, RESPONSE_TIMEOUT).await
 }
 
 /// Waits like `rollout status --wait`. `timeout` is in milliseconds.
@@ -87,11 +87,11 @@ async fn poll(
     let remaining = || deadline.saturating_duration_since(Instant::now());
     let mut last_failure = None;
     loop {
-        let limit = answer_limit(args.wait, remaining());
+        let limit = response_timeout(args.wait, remaining());
         match fetch_status(server, &args, limit).await {
             Ok(rollout) => {
                 if !args.wait || ends_waiting(&rollout) || Instant::now() >= deadline {
-                    print(server, &rollout, &args, answer_limit(args.wait, remaining())).await?;
+                    print(server, &rollout, &args, response_timeout(args.wait, remaining())).await?;
                     return if args.wait { outcome(&rollout) } else { Ok(()) };
                 }
                 while_running(&rollout);
@@ -107,8 +107,8 @@ async fn poll(
 }
 
 /// Timeout for one response. If the command waits, the remaining wait limits it.
-fn answer_limit(waits: bool, remaining: Duration) -> Duration {
-    if waits { remaining.clamp(ANSWER_LIMIT_MIN, ANSWER_LIMIT) } else { ANSWER_LIMIT }
+fn response_timeout(waits: bool, remaining: Duration) -> Duration {
+    if waits { remaining.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT) } else { RESPONSE_TIMEOUT }
 }
 
 async fn fetch_status(server: &str, args: &RolloutStatusArgs, limit: Duration) -> Result<Rollout, CliError> {
@@ -189,7 +189,7 @@ mod tests {
         for (waits, left_ms, expected_ms) in
             [(true, 3_600_000, 15_000), (true, 4_000, 4_000), (true, 0, 1_000), (false, 0, 15_000)]
         {
-            let limit = answer_limit(waits, Duration::from_millis(left_ms));
+            let limit = response_timeout(waits, Duration::from_millis(left_ms));
             assert_eq!(limit, Duration::from_millis(expected_ms), "{waits}, {left_ms} ms left");
         }
     }

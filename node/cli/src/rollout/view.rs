@@ -114,7 +114,7 @@ const COPIES: &[Column] = &[
     ("agreed", agreed),
     ("failed", |version| version.copies.map_or_else(unknown, |copies| copies.errors.to_string())),
     ("dropped", |version| version.copies.map_or_else(unknown, |copies| copies.dropped.to_string())),
-    ("copies p99", |version| copies_latency(version).unwrap_or_else(unknown)),
+    ("copies p99", |version| shadow_latency(version).unwrap_or_else(unknown)),
 ];
 
 /// Leaves out columns without any value.
@@ -197,7 +197,7 @@ fn errors(version: &RolloutVersion) -> String {
 }
 
 /// Returns the latency of mirrored requests, next to that of the live responses to the same requests.
-fn copies_latency(version: &RolloutVersion) -> Option<String> {
+fn shadow_latency(version: &RolloutVersion) -> Option<String> {
     let copies = version.copies?;
     Some(format!("{} (live {})", micros(copies.latency_p99_us?), micros(copies.live_latency_p99_us?)))
 }

@@ -8,7 +8,7 @@ use starling_api::version_settings::ModelOptions;
 use starling_control::jobs::{CallOptions, Format, Write};
 use starling_engine::devices::Device;
 use starling_rows::mapping::MapOptions;
-use starling_rows::source::CsvForm;
+use starling_rows::source::CsvFormatOptions;
 use starling_serving::MAX_BATCH_MAX;
 
 use super::explained::FactorArgs;
@@ -143,7 +143,7 @@ pub(crate) fn map_of(text: &str) -> Result<(Vec<String>, String), String> {
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("it must be KEY=VALUE, such as delimiter=';'")?;
     let pair = (key.trim().to_owned(), value.to_owned());
-    CsvForm::new([(pair.0.as_str(), pair.1.as_str())])?;
+    CsvFormatOptions::new([(pair.0.as_str(), pair.1.as_str())])?;
     Ok(pair)
 }
 
@@ -168,19 +168,19 @@ impl RunArgs {
     }
 
     /// Whether the model is a file, and not a model of the cluster.
-    pub(super) fn is_of_file(&self) -> bool {
+    pub(super) fn uses_model_file(&self) -> bool {
         let path = Path::new(&self.model);
         !self.later_steps.is_empty()
             || path.exists()
             || path.extension().is_some_and(|ending| ending == "onnx")
     }
 
-    pub(super) fn is_of_topic(&self) -> bool {
+    pub(super) fn uses_topic(&self) -> bool {
         self.from.iter().any(|from| starling_rows::stream::is_topic(from))
     }
 
     /// Whether lines are scored as they arrive.
-    pub(super) fn is_of_lines(&self) -> bool {
+    pub(super) fn streams_lines(&self) -> bool {
         let is_piped = self.from == ["-"] && self.to.as_deref() == Some("-");
         is_piped && self.is_plain() && matches!(self.format, Some(Format::Ndjson))
     }

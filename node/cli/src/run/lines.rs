@@ -2,7 +2,7 @@
 
 use std::io::BufRead;
 
-use starling_rows::stream::{Incoming, MessageScorer, Outgoing};
+use starling_rows::stream::{IncomingMessage, MessageScorer, OutgoingMessage};
 use starling_worker::scoring::stream_scorer::StreamScorer;
 use tokio::sync::mpsc;
 
@@ -13,7 +13,7 @@ const LINES_AT_ONCE: usize = 1_000;
 
 /// Scores JSON objects, one on each line, as they arrive. Reports lines that cannot be scored, and leaves
 /// them out.
-pub(super) async fn answer_lines(mut scorer: StreamScorer) -> Result<(), CliError> {
+pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError> {
     let (sender, mut lines) = mpsc::channel(LINES_AT_ONCE);
     // A read of standard input cannot be cancelled, so it has a thread of its own.
     std::thread::spawn(move || {
@@ -32,17 +32,17 @@ pub(super) async fn answer_lines(mut scorer: StreamScorer) -> Result<(), CliErro
             let numbered = (number + 1..).zip(&read).filter(|(_, line)| !line.trim_ascii().is_empty());
             let numbered: Vec<(usize, &Vec<u8>)> = numbered.collect();
             number += read.len();
-            let incoming: Vec<Incoming<'_>> = numbered
+            let incoming: Vec<IncomingMessage<'_>> = numbered
                 .iter()
-                .map(|(_, line)| Incoming { key: None, value: line, is_decoded: false })
+                .map(|(_, line)| IncomingMessage { key: None, value: line, is_decoded: false })
                 .collect();
             let answered = scorer.score(&incoming).map_err(CliError::Local)?;
             let mut text = Vec::new();
             for ((number, _), answer) in numbered.iter().zip(answered) {
                 match answer {
-                    Outgoing::Message(value, _) => text.extend(value.into_iter().chain([b'\n'])),
-                    Outgoing::Refused(reason) => output::note(&format!("line {number}: {reason}")),
-                    Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => {}
+                    OutgoingMessage::Message(value, _) => text.extend(value.into_iter().chain([b'\n'])),
+                    OutgoingMessage::Refused(reason) => output::note(&format!("line {number}: {reason}")),
+                    OutgoingMessage::Deletion | OutgoingMessage::TooLarge | OutgoingMessage::Outputs(_) => {}
                 }
             }
             scorer.before_commit()().map_err(CliError::Local)?;

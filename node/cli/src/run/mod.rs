@@ -49,12 +49,12 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         args.model = last.clone();
         args.other_files = earlier.to_vec();
     }
-    if !args.options.is_empty() && (args.on_cluster || !args.is_of_file()) {
+    if !args.options.is_empty() && (args.on_cluster || !args.uses_model_file()) {
         let cause =
             "a deployed model keeps the options that it was pushed with; give them to `starling model push`";
         return Err(CliError::Local(cause.to_owned()));
     }
-    if args.on_outage.is_some() && (!args.is_of_topic() || args.is_of_file()) {
+    if args.on_outage.is_some() && (!args.uses_topic() || args.uses_model_file()) {
         return Err(CliError::Local(
             "--on-outage is for a Kafka topic that a deployed model scores".to_owned(),
         ));
@@ -65,7 +65,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     if args.on_cluster {
         return super::on_runtime(on_cluster::run(server, args));
     }
-    if !args.is_of_topic()
+    if !args.uses_topic()
         && let Err(error) = Priority::Idle.apply()
     {
         output::note(&format!(
@@ -101,7 +101,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     let target = target(&args)?;
     let quarantine = Arc::new(quarantine(&args, target.as_ref())?);
     let loaded = OnceLock::new();
-    let is_endless = args.is_of_topic() || args.is_of_lines();
+    let is_endless = args.uses_topic() || args.streams_lines();
     let interruption_note =
         if is_endless { "the predictions written so far are kept" } else { "nothing was written" };
     let work = run_to_the_end(server, args, target, Arc::clone(&quarantine), &loaded);

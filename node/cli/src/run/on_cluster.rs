@@ -38,7 +38,7 @@ pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
         // A job that somebody has cancelled starts again. Any other job has already started by itself.
         let is_already_running =
             |status: &Status| matches!(status.code(), Code::FailedPrecondition | Code::Aborted);
-        match job::steer(server, &name, Action::Run).await {
+        match job::control_run(server, &name, Action::Run).await {
             Err(CliError::Refused(status)) if is_already_running(&status) => {}
             steered => drop(steered?),
         }
@@ -47,7 +47,7 @@ pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
              `starling job cancel {name}` ends it"
         ));
     }
-    let run = job::steer(server, &name, Action::Run).await?;
+    let run = job::control_run(server, &name, Action::Run).await?;
     output::note(&format!(
         "run {run} of job {name}; Ctrl-C leaves it alone, `starling job cancel {name}` ends it"
     ));

@@ -19,8 +19,8 @@ use super::{group, open_model};
 use crate::{CliError, output};
 
 /// Creates the scorer for a stream, with a local model file or a deployed model.
-pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError> {
-    let model = if args.is_of_file() {
+pub(super) async fn create_scorer(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError> {
+    let model = if args.uses_model_file() {
         let file = ModelFile { max_batch: args.max_batch, ..ModelFile::at(args.model_to_open().as_ref()) };
         let model = open_model::load(file, runtime_options(args.device)?).await?;
         let model = model.with_call_options(&args.call_options()).map_err(CliError::Local)?;
@@ -63,8 +63,8 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
     if reads_own_output(&from, &to, None) {
         return Err(CliError::Local(format!("--from {READS_OWN_OUTPUT}")));
     }
-    let answers = answers(server, &args).await?;
-    let names = group::names(&args.model, args.is_of_file(), &from, &to);
+    let create_scorer = create_scorer(server, &args).await?;
+    let names = group::names(&args.model, args.uses_model_file(), &from, &to);
     let properties = std::env::var_os("STARLING_KAFKA_PROPERTIES").map(PathBuf::from);
     let mut properties = stream::properties(properties.as_deref())?;
     properties.entry("group.id".to_owned()).or_insert(names.now);
@@ -84,15 +84,15 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
     let mut progress = StreamProgress::begin(&stream);
     Ok(stream::run(
         stream,
-        answers,
+        create_scorer,
         move |report, status| progress.show(&report, status.is_warning),
-        begin_again,
+        restart_process,
     )
     .await?)
 }
 
 /// Replaces this process by a new one with the same command line.
-fn begin_again() -> ! {
+fn restart_process() -> ! {
     output::note("the Kafka client does not respond; restarting");
     let mut command = std::process::Command::new("/proc/self/exe");
     let failed = command.args(std::env::args_os().skip(1)).env("TMPDIR", scratch::remove()).exec();

@@ -10,7 +10,7 @@ use starling_rows::RowsError;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, score};
 use starling_rows::sink::{self, KeptColumns, OutputLayout, OutputTypes, Sink, SinkTarget, TypeChoice};
-use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
+use starling_rows::source::{CsvFormatOptions, RecordBatch, Selection, Source};
 use starling_worker::scoring::local_scorer::LocalScorer;
 use starling_worker::scoring::pipeline::{Pipeline, target_of, threads};
 
@@ -19,7 +19,7 @@ use super::engine_options::runtime_options;
 use super::explained::{ExplainedModel, FactorPlan};
 use super::open_model::ClusterModelOptions;
 use super::progress::RunProgress;
-use super::stream::{answers, stream_here};
+use super::stream::{create_scorer, stream_here};
 use super::{lines, open_model, summary};
 use crate::compare;
 use crate::{CliError, output};
@@ -34,16 +34,16 @@ pub(super) async fn run_to_the_end(
     quarantine: Arc<Quarantine>,
     loaded: &OnceLock<Arc<LocalScorer>>,
 ) -> Result<(), CliError> {
-    if args.is_of_file() && !args.version.is_empty() {
+    if args.uses_model_file() && !args.version.is_empty() {
         return Err(CliError::Local(format!(
             "--version is for a deployed model, but '{}' is a file or folder; leave it out, or run the command in another folder",
             args.model
         )));
     }
-    if args.is_of_lines() {
-        return lines::answer_lines(answers(server, &args).await?).await;
+    if args.streams_lines() {
+        return lines::score_lines(create_scorer(server, &args).await?).await;
     }
-    if args.is_of_topic() {
+    if args.uses_topic() {
         return stream_here(server, args).await;
     }
     let target = match target {
@@ -52,7 +52,7 @@ pub(super) async fn run_to_the_end(
     };
     target.iter().filter_map(SinkTarget::warning).for_each(warn);
     let runtime_options = runtime_options(args.device)?;
-    let deployed = (!args.is_of_file()).then_some((args.model.as_str(), args.version.as_str()));
+    let deployed = (!args.uses_model_file()).then_some((args.model.as_str(), args.version.as_str()));
     let deployed_name = deployed.map(|(name, _)| name.to_owned());
     let factors = FactorPlan::new(&args.factors, server, deployed).await?;
     let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
@@ -75,8 +75,9 @@ pub(super) async fn run_to_the_end(
     };
     let known_rows = |rows: u64| limit.map_or(rows, |max| rows.min(max as u64));
     let specified = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let csv = CsvForm::new(specified).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
-    let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_of_texts);
+    let csv =
+        CsvFormatOptions::new(specified).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
+    let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_text_format);
     let all = pipeline.selection(args.from, &args.text);
     let selection = Selection { filter: args.r#where, query: args.query, limit, csv, keeps_texts, ..all };
     for read in [&selection.from[..], std::slice::from_ref(&args.model), &args.other_files] {
@@ -117,10 +118,10 @@ pub(super) async fn run_to_the_end(
         .mapping
         .warning(scorer.model.inputs())
         .inspect(|lacking| output::note(&format!("warning: {lacking}")));
-    let mut answers =
-        Answers { target, types, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
-    let outcome = score(source, scorer, threads(), &mut answers).await;
-    let Answers { sink, progress, rows, .. } = answers;
+    let mut create_scorer =
+        PredictionWriter { target, types, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
+    let outcome = score(source, scorer, threads(), &mut create_scorer).await;
+    let PredictionWriter { sink, progress, rows, .. } = create_scorer;
     progress.finish();
     if let Err(error) = outcome {
         // The reasons help the user even if there are no predictions.
@@ -212,18 +213,18 @@ pub(super) fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
 }
 
 pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<Quarantine, CliError> {
-    let answers = target.and_then(SinkTarget::path);
-    answers.map_or(Ok(()), output::require_replaceable)?;
+    let create_scorer = target.and_then(SinkTarget::path);
+    create_scorer.map_or(Ok(()), output::require_replaceable)?;
     let path = match &args.quarantine {
         _ if args.dry_run => None,
         // The user does not want to keep the bad rows.
         Some(path) if path == Path::new("/dev/null") => None,
         Some(path) => Some(path.clone()),
-        None => answers.map(sibling),
+        None => create_scorer.map(sibling),
     };
     path.as_deref().map_or(Ok(()), output::require_replaceable)?;
-    if let (Some(bad_rows), Some(answers)) = (&path, answers)
-        && std::path::absolute(bad_rows).ok() == std::path::absolute(answers).ok()
+    if let (Some(bad_rows), Some(create_scorer)) = (&path, create_scorer)
+        && std::path::absolute(bad_rows).ok() == std::path::absolute(create_scorer).ok()
     {
         return Err(CliError::Local("--quarantine and --to name the same file".to_owned()));
     }
@@ -232,13 +233,14 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
 
 /// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the predictions are a folder or one of its
 /// partitions, the file is written next to that folder, because its readers would take it for rows.
-fn sibling(answers: &Path) -> PathBuf {
+fn sibling(create_scorer: &Path) -> PathBuf {
     let is_partition =
         |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'='));
-    let root = answers.ancestors().find(|path| !is_partition(path)).filter(|root| root.file_name().is_some());
-    let root = root.unwrap_or(answers);
+    let root =
+        create_scorer.ancestors().find(|path| !is_partition(path)).filter(|root| root.file_name().is_some());
+    let root = root.unwrap_or(create_scorer);
     let mut name = root.file_name().unwrap_or_default().to_owned();
-    for partition in answers.strip_prefix(root).into_iter().flatten() {
+    for partition in create_scorer.strip_prefix(root).into_iter().flatten() {
         name.push(".");
         name.push(partition);
     }
@@ -247,7 +249,7 @@ fn sibling(answers: &Path) -> PathBuf {
 }
 
 /// Opens the output with the first predictions, because they determine its columns.
-struct Answers {
+struct PredictionWriter {
     target: SinkTarget,
     /// Number of columns that come from the input.
     kept: usize,
@@ -257,7 +259,7 @@ struct Answers {
     rows: u64,
 }
 
-impl RowReceiver for Answers {
+impl RowReceiver for PredictionWriter {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         let (sink, layout) = match &mut self.sink {
             Some(open) => open,

@@ -30,7 +30,7 @@ const PAGES: &str = "/ui/";
 
 pub struct LoopbackProxy {
     listener: TcpListener,
-    keeper: Arc<AccessGuard>,
+    access_guard: Arc<AccessGuard>,
     way: Upstream,
 }
 
@@ -80,11 +80,11 @@ impl LoopbackProxy {
         let bind_error = |error: io::Error| CliError::Local(format!("no port on loopback: {error}"));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(bind_error)?;
         let port = listener.local_addr().map_err(bind_error)?.port();
-        Ok(Self { listener, keeper: Arc::new(AccessGuard::new(port)), way })
+        Ok(Self { listener, access_guard: Arc::new(AccessGuard::new(port)), way })
     }
 
     pub fn first_address(&self) -> String {
-        format!("http://{}{}", self.keeper.host, self.keeper.first_path)
+        format!("http://{}{}", self.access_guard.host, self.access_guard.first_path)
     }
 
     /// Serves indefinitely.
@@ -93,12 +93,12 @@ impl LoopbackProxy {
             let accepted = self.listener.accept().await;
             let (stream, _) =
                 accepted.map_err(|error| CliError::Local(format!("the local proxy failed: {error}")))?;
-            let guard = Arc::clone(&self.keeper);
+            let guard = Arc::clone(&self.access_guard);
             let upstream = self.way.clone();
             let service = service_fn(move |request| {
                 let guard = Arc::clone(&guard);
                 let upstream = upstream.clone();
-                async move { Ok::<_, Infallible>(answer(&guard, &upstream, request).await) }
+                async move { Ok::<_, Infallible>(handle_request(&guard, &upstream, request).await) }
             });
             // An error here means that the browser has gone.
             tokio::spawn(server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service));
@@ -118,7 +118,7 @@ impl AccessGuard {
         }
     }
 
-    fn judge(&self, path: &str, headers: &HeaderMap) -> Verdict {
+    fn check_access(&self, path: &str, headers: &HeaderMap) -> Verdict {
         if headers.get(HOST).is_none_or(|host| host != self.host.as_str()) {
             return Verdict::Refused("the Host header does not match the address of this proxy");
         }
@@ -134,10 +134,10 @@ impl AccessGuard {
     }
 }
 
-async fn answer(guard: &AccessGuard, upstream: &Upstream, request: Request<Incoming>) -> Response {
-    let verdict = guard.judge(request.uri().path(), request.headers());
+async fn handle_request(guard: &AccessGuard, upstream: &Upstream, request: Request<Incoming>) -> Response {
+    let verdict = guard.check_access(request.uri().path(), request.headers());
     match verdict {
-        Verdict::Passes => upstream.pass_on(request).await.unwrap_or_else(|reason| {
+        Verdict::Passes => upstream.forward_request(request).await.unwrap_or_else(|reason| {
             (StatusCode::BAD_GATEWAY, format!("{} does not respond: {reason}", upstream.address))
                 .into_response()
         }),
@@ -151,7 +151,7 @@ async fn answer(guard: &AccessGuard, upstream: &Upstream, request: Request<Incom
 }
 
 impl Upstream {
-    async fn pass_on(&self, mut request: Request<Incoming>) -> Result<Response, String> {
+    async fn forward_request(&self, mut request: Request<Incoming>) -> Result<Response, String> {
         request.headers_mut().insert(AUTHORIZATION, self.authorization.clone());
         if let Ok(address) = self.address.parse() {
             request.headers_mut().insert(starling_api::protocol::NODE_ADDRESS, address);
@@ -161,7 +161,11 @@ impl Upstream {
         let refused = |error: hyper::Error| innermost(&error);
         let (mut sender, connection) = client::conn::http1::handshake(stream).await.map_err(refused)?;
         tokio::spawn(connection);
-        sender.send_request(request).await.map(|answer| answer.map(Body::new)).map_err(refused)
+        sender
+            .send_request(request)
+            .await
+            .map(|handle_request| handle_request.map(Body::new))
+            .map_err(refused)
     }
 }
 
@@ -175,25 +179,29 @@ mod tests {
 
     #[test]
     fn the_first_browser_enters_and_nobody_else() {
-        let keeper = AccessGuard::new(4000);
-        let judge = |path: &str, host: &str, cookie: &str| keeper.judge(path, &headers(host, cookie));
+        let access_guard = AccessGuard::new(4000);
+        let check_access =
+            |path: &str, host: &str, cookie: &str| access_guard.check_access(path, &headers(host, cookie));
         let here = "127.0.0.1:4000";
-        let first = keeper.first_path.as_str();
+        let first = access_guard.first_path.as_str();
         let is_refused = |verdict: Verdict| matches!(verdict, Verdict::Refused(_));
-        assert!(is_refused(judge("/ui/", here, "")));
-        assert!(is_refused(judge(first, "evil.example:4000", "")), "a name that leads to this machine");
-        assert_eq!(judge(first, here, ""), Verdict::Enters);
-        assert!(is_refused(judge(first, here, "")), "it works once");
-        let cookie = format!("a=b; {}", keeper.cookie);
+        assert!(is_refused(check_access("/ui/", here, "")));
+        assert!(
+            is_refused(check_access(first, "evil.example:4000", "")),
+            "a name that leads to this machine"
+        );
+        assert_eq!(check_access(first, here, ""), Verdict::Enters);
+        assert!(is_refused(check_access(first, here, "")), "it works once");
+        let cookie = format!("a=b; {}", access_guard.cookie);
         for (path, expected) in [
             ("/ui/models", Verdict::Passes),
             (first, Verdict::Returns),
             ("/", Verdict::Returns),
             ("/v2/repository/index", Verdict::Returns),
         ] {
-            assert_eq!(judge(path, here, &cookie), expected, "{path}");
+            assert_eq!(check_access(path, here, &cookie), expected, "{path}");
         }
-        assert!(is_refused(judge("/ui/", "localhost:4000", &cookie)));
-        assert!(is_refused(judge("/ui/", here, "starling-door-4000=x")));
+        assert!(is_refused(check_access("/ui/", "localhost:4000", &cookie)));
+        assert!(is_refused(check_access("/ui/", here, "starling-door-4000=x")));
     }
 }

@@ -10,7 +10,7 @@ use starling_raft::membership::NON_VOTING_LABEL;
 
 use super::keys::{ConfigKey, KEYS};
 use super::settings::Settings;
-use crate::servers::jwt::role_called;
+use crate::servers::jwt::parse_role;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 const VARIABLE_PREFIX: &str = "STARLING_";
@@ -190,7 +190,7 @@ fn check_together(settings: &Settings) -> Result<(), ConfigError> {
     if settings.jwt_issuer.is_some() && (settings.jwt_audience.is_none() || settings.jwt_roles.is_empty()) {
         return bad("jwt_issuer", "also requires jwt_audience and jwt_roles".to_owned());
     }
-    if let Some((group, role)) = settings.jwt_roles.iter().find(|(_, role)| role_called(role).is_none()) {
+    if let Some((group, role)) = settings.jwt_roles.iter().find(|(_, role)| parse_role(role).is_none()) {
         return bad(
             "jwt_roles",
             format!("gives {group} the role '{role}', must be viewer, predictor, deployer or admin"),

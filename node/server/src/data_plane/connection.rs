@@ -50,7 +50,7 @@ pub struct Port {
     permits: Arc<Semaphore>,
     connections: IntGauge,
     refused: IntCounter,
-    given_up: IntCounterVec,
+    closed_connections: IntCounterVec,
     response_budget: ResponseBudget,
     pub(super) timeout: ClientTimeouts,
     /// `None` if this node does not use TLS.
@@ -94,7 +94,7 @@ impl Port {
             permits: Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS))),
             connections: metrics.connections.with_label_values(&[name]),
             refused: metrics.connections_refused.with_label_values(&[name]),
-            given_up: metrics.connections_closed.clone(),
+            closed_connections: metrics.connections_closed.clone(),
             response_budget: ResponseBudget::new(settings, metrics),
             timeout: ClientTimeouts {
                 write_stall: settings.client_timeout,
@@ -105,7 +105,7 @@ impl Port {
     }
 
     pub(super) fn count_closed(&self, reason: &str) {
-        self.given_up.with_label_values(&[self.name, reason]).inc();
+        self.closed_connections.with_label_values(&[self.name, reason]).inc();
     }
 
     /// Reserves a connection. Returns `None`, and counts the refusal, if there are too many.
@@ -171,7 +171,7 @@ impl ConnectionState {
         request: Box<Request<RequestBody>>,
         unread: Option<UnreadBody>,
     ) -> Response<SentBody> {
-        let _answering = self.heads.answering();
+        let _answering = self.heads.begin_response();
         let mut answer = self.port.entry.answer(request, &self.peer).await;
         if let Some(discard) = unread.and_then(|unread| unread.discard_after(&mut answer)) {
             let link = Arc::clone(self);

@@ -14,8 +14,8 @@ pub(super) struct HeaderTracker {
     /// Number of reads that returned data.
     reads: AtomicU64,
     /// Value of `reads` when the last request was answered.
-    reads_at_rest: AtomicU64,
-    is_answering: AtomicBool,
+    reads_at_last_response: AtomicU64,
+    is_responding: AtomicBool,
     /// Number of complete heads.
     received: AtomicU64,
 }
@@ -26,17 +26,17 @@ impl HeaderTracker {
     }
 
     /// Number of the head that has started and is not complete; `None` if there is no such head.
-    pub(super) fn awaited(&self) -> Option<u64> {
+    pub(super) fn pending_head(&self) -> Option<u64> {
         let is_awaited = !self.is_http2.load(Relaxed)
-            && !self.is_answering.load(Relaxed)
-            && self.reads.load(Relaxed) != self.reads_at_rest.load(Relaxed);
+            && !self.is_responding.load(Relaxed)
+            && self.reads.load(Relaxed) != self.reads_at_last_response.load(Relaxed);
         is_awaited.then(|| self.received.load(Relaxed))
     }
 
     /// Marks a request with a complete head as being answered, until the returned value is dropped.
-    pub(super) fn answering(&self) -> ResponseGuard<'_> {
+    pub(super) fn begin_response(&self) -> ResponseGuard<'_> {
         if !self.is_http2.load(Relaxed) {
-            self.is_answering.store(true, Relaxed);
+            self.is_responding.store(true, Relaxed);
             self.received.store(self.received.load(Relaxed) + 1, Relaxed);
         }
         ResponseGuard(self)
@@ -44,7 +44,7 @@ impl HeaderTracker {
 
     /// Records that the bytes read so far do not begin a head.
     pub(super) fn note_request_end(&self) {
-        self.reads_at_rest.store(self.reads.load(Relaxed), Relaxed);
+        self.reads_at_last_response.store(self.reads.load(Relaxed), Relaxed);
     }
 
     pub(super) fn note_read(&self, read: &[u8]) {
@@ -66,7 +66,7 @@ impl Drop for ResponseGuard<'_> {
         let Self(heads) = self;
         if !heads.is_http2.load(Relaxed) {
             heads.note_request_end();
-            heads.is_answering.store(false, Relaxed);
+            heads.is_responding.store(false, Relaxed);
         }
     }
 }
@@ -78,16 +78,16 @@ mod tests {
     #[test]
     fn a_head_is_awaited_from_its_first_byte_to_its_last() {
         let heads = HeaderTracker::default();
-        assert_eq!(heads.awaited(), None, "nothing has come yet");
+        assert_eq!(heads.pending_head(), None, "nothing has come yet");
         heads.note_read(b"POST / HT");
-        assert_eq!(heads.awaited(), Some(0));
-        let answering = heads.answering();
-        assert_eq!(heads.awaited(), None);
+        assert_eq!(heads.pending_head(), Some(0));
+        let begin_response = heads.begin_response();
+        assert_eq!(heads.pending_head(), None);
         heads.note_read(b"the body");
-        drop(answering);
-        assert_eq!(heads.awaited(), None, "the connection is idle");
+        drop(begin_response);
+        assert_eq!(heads.pending_head(), None, "the connection is idle");
         heads.note_read(b"G");
-        assert_eq!(heads.awaited(), Some(1));
+        assert_eq!(heads.pending_head(), Some(1));
     }
 
     #[test]
@@ -95,6 +95,6 @@ mod tests {
         let heads = HeaderTracker::default();
         heads.note_read(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
         heads.note_read(b"a ping");
-        assert_eq!(heads.awaited(), None);
+        assert_eq!(heads.pending_head(), None);
     }
 }

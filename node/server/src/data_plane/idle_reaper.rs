@@ -11,7 +11,7 @@ use super::connection::ConnectionState;
 /// Pause between two checks of a core's connections.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Upper bound of `ClientTimeouts::write_stall` while unsent responses use much of their memory budget.
-const NOTHING_TAKEN_MAX_WHEN_SHORT: Duration = Duration::from_secs(5);
+const WRITE_STALL_MAX_LOW_MEMORY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClientTimeouts {
@@ -58,7 +58,12 @@ impl Record {
         Self { taken: 0, taken_at: now, head: None }
     }
 
-    fn judge(&mut self, snapshot: Snapshot, timeout: ClientTimeouts, now: Instant) -> Option<CloseCause> {
+    fn check_timeouts(
+        &mut self,
+        snapshot: Snapshot,
+        timeout: ClientTimeouts,
+        now: Instant,
+    ) -> Option<CloseCause> {
         if snapshot.unsent_bytes == 0 || snapshot.taken != self.taken {
             self.taken = snapshot.taken;
             self.taken_at = now;
@@ -66,8 +71,8 @@ impl Record {
             return Some(CloseCause::NothingTaken);
         }
         // While a response is being sent, the head of the next request has no time limit.
-        let awaited = if snapshot.unsent_bytes == 0 { snapshot.awaited_head } else { None };
-        self.head = awaited.map(|number| match self.head {
+        let pending_head = if snapshot.unsent_bytes == 0 { snapshot.awaited_head } else { None };
+        self.head = pending_head.map(|number| match self.head {
             Some((known, since)) if known == number => (known, since),
             _ => (number, now),
         });
@@ -98,13 +103,13 @@ impl IdleReaper {
             let snapshot = Snapshot {
                 unsent_bytes: unsent.bytes(),
                 taken: unsent.taken(),
-                awaited_head: link.heads.awaited(),
+                awaited_head: link.heads.pending_head(),
             };
             let mut timeout = link.port.timeout;
-            if unsent.budget().is_short() {
-                timeout.write_stall = timeout.write_stall.min(NOTHING_TAKEN_MAX_WHEN_SHORT);
+            if unsent.budget().is_under_pressure() {
+                timeout.write_stall = timeout.write_stall.min(WRITE_STALL_MAX_LOW_MEMORY);
             }
-            let Some(fault) = record.judge(snapshot, timeout, now) else { return true };
+            let Some(fault) = record.check_timeouts(snapshot, timeout, now) else { return true };
             link.port.count_closed(fault.as_str());
             let port = link.port.name;
             let peer = link.peer.address;
@@ -129,7 +134,7 @@ mod tests {
         let started = Instant::now();
         let mut record = Record::new(started);
         sights.iter().find_map(|(seconds, context)| {
-            record.judge(*context, WAIT_TIMEOUT, started + Duration::from_secs(*seconds))
+            record.check_timeouts(*context, WAIT_TIMEOUT, started + Duration::from_secs(*seconds))
         })
     }
 
@@ -151,13 +156,18 @@ mod tests {
 
     #[test]
     fn a_head_has_so_long_from_its_beginning_and_the_next_one_again() {
-        let awaited = |number| Snapshot { awaited_head: Some(number), ..IDLE };
+        let pending_head = |number| Snapshot { awaited_head: Some(number), ..IDLE };
         assert_eq!(
-            judged(&[(100, awaited(0)), (129, awaited(0)), (130, awaited(1)), (159, awaited(1))]),
+            judged(&[
+                (100, pending_head(0)),
+                (129, pending_head(0)),
+                (130, pending_head(1)),
+                (159, pending_head(1))
+            ]),
             None
         );
-        assert_eq!(judged(&[(100, awaited(0)), (130, awaited(0))]), Some(CloseCause::SlowHead));
-        let with_an_answer = Snapshot { unsent_bytes: 5_000, ..awaited(0) };
+        assert_eq!(judged(&[(100, pending_head(0)), (130, pending_head(0))]), Some(CloseCause::SlowHead));
+        let with_an_answer = Snapshot { unsent_bytes: 5_000, ..pending_head(0) };
         assert_eq!(judged(&[(1, with_an_answer), (80, with_an_answer)]), None);
     }
 }

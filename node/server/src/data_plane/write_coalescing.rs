@@ -29,13 +29,13 @@ const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 
 thread_local! {
     /// The turn of this thread's core. `None` on other threads, where connections send at once.
-    static TURN: RefCell<Option<Turn>> = const { RefCell::new(None) };
+    static TURN: RefCell<Option<FlushQueue>> = const { RefCell::new(None) };
 }
 
 /// Sends the writes of this core's connections at the end of each turn. Must be spawned on the core itself;
 /// never ends.
-pub(super) async fn send_when_turns_end() {
-    TURN.set(Some(Turn { written: Vec::new(), waker: None }));
+pub(super) async fn flush_each_tick() {
+    TURN.set(Some(FlushQueue { written: Vec::new(), waker: None }));
     poll_fn(|context| {
         TURN.with_borrow_mut(|turn| {
             if let Some(turn) = turn {
@@ -49,7 +49,7 @@ pub(super) async fn send_when_turns_end() {
 }
 
 /// Connections that have written something since the last turn.
-struct Turn {
+struct FlushQueue {
     written: Vec<Arc<Outbox>>,
     /// Wakes the task that ends the turn. The first write of a turn wakes it, so it runs after all other
     /// tasks that are ready.
@@ -67,7 +67,7 @@ struct Outbox {
 struct Unsent {
     bytes: Vec<u8>,
     /// Whether the end of this turn will send the bytes. Otherwise the connection has to.
-    is_in_turn: bool,
+    is_flush_queued: bool,
     error: Option<io::Error>,
     /// Wakes the connection's task.
     waker: Option<Waker>,
@@ -77,7 +77,7 @@ impl Outbox {
     /// Called at the end of a turn. If the socket does not accept all bytes, the connection sends the rest.
     fn send(&self) {
         let mut unsent = self.unsent.lock();
-        unsent.is_in_turn = false;
+        unsent.is_flush_queued = false;
         if unsent.bytes.is_empty() {
             return;
         }
@@ -120,7 +120,7 @@ impl CoalescedStream {
     /// Buffers the bytes for the end of the turn. Returns `false` if they have to be sent at once.
     fn keep(&self, context: &Context<'_>, slices: &[IoSlice<'_>], length: usize) -> bool {
         let mut unsent = self.outbox.unsent.lock();
-        let is_behind = !unsent.bytes.is_empty() && !unsent.is_in_turn;
+        let is_behind = !unsent.bytes.is_empty() && !unsent.is_flush_queued;
         if is_behind || unsent.error.is_some() || unsent.bytes.len() + length > KEPT_BYTES_MAX {
             return false;
         }
@@ -131,8 +131,8 @@ impl CoalescedStream {
             {
                 waker.wake_by_ref();
             }
-            if !unsent.is_in_turn {
-                unsent.is_in_turn = true;
+            if !unsent.is_flush_queued {
+                unsent.is_flush_queued = true;
                 turn.written.push(Arc::clone(&self.outbox));
             }
             slices.iter().for_each(|slice| unsent.bytes.extend_from_slice(slice));
@@ -202,7 +202,7 @@ impl AsyncWrite for CoalescedStream {
 
     /// Bytes that the end of the turn will send count as sent.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.outbox.unsent.lock().is_in_turn {
+        if self.outbox.unsent.lock().is_flush_queued {
             return Poll::Ready(Ok(()));
         }
         self.poll_send(context)
@@ -236,7 +236,7 @@ mod tests {
     }
 
     async fn send_from_now_on_when_turns_end() -> JoinHandle<()> {
-        let sends = tokio::spawn(send_when_turns_end());
+        let sends = tokio::spawn(flush_each_tick());
         yield_now().await;
         sends
     }

@@ -25,7 +25,7 @@ const COUNTED_BYTES_MIN: usize = 1024;
 /// nothing.
 const CHUNK_BYTES: usize = 1 << 20;
 /// One client may use a quarter of the memory.
-const PART_OF_ONE_CLIENT: u64 = 4;
+const CLIENT_SHARE_DIVISOR: u64 = 4;
 /// Time after which refused clients should try again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -41,13 +41,13 @@ impl ResponseBudget {
     pub(crate) fn new(settings: &Settings, metrics: &Metrics) -> Self {
         Self {
             max_bytes: settings.max_request_bytes_in_flight,
-            bytes: metrics.unsent_answer_bytes.clone(),
-            refused: metrics.unsent_answers_refused.clone(),
+            bytes: metrics.unsent_response_bytes.clone(),
+            refused: metrics.unsent_responses_refused.clone(),
         }
     }
 
     /// Whether more than half of the memory is used.
-    pub(crate) fn is_short(&self) -> bool {
+    pub(crate) fn is_under_pressure(&self) -> bool {
         self.bytes() > self.max_bytes / 2
     }
 
@@ -137,7 +137,7 @@ impl UnsentResponses {
 
     /// Maximum number of bytes that the client may leave unread.
     pub(super) fn max_bytes(&self) -> u64 {
-        self.budget.max_bytes / PART_OF_ONE_CLIENT
+        self.budget.max_bytes / CLIENT_SHARE_DIVISOR
     }
 
     /// Number of bytes that wait only for the client to read them. Finished responses in a stream do not
@@ -156,10 +156,10 @@ impl UnsentResponses {
         &self.budget
     }
 
-    fn hold(self: &Arc<Self>, bytes: u64) -> Held {
+    fn hold(self: &Arc<Self>, bytes: u64) -> ByteReservation {
         self.bytes.fetch_add(bytes, Relaxed);
         self.budget.bytes.add(bytes as i64);
-        Held { by: Arc::clone(self), bytes }
+        ByteReservation { by: Arc::clone(self), bytes }
     }
 }
 
@@ -191,12 +191,12 @@ impl Drop for UnreadResponse {
 
 /// Bytes that count until this is dropped.
 #[derive(Debug)]
-struct Held {
+struct ByteReservation {
     by: Arc<UnsentResponses>,
     bytes: u64,
 }
 
-impl Drop for Held {
+impl Drop for ByteReservation {
     fn drop(&mut self) {
         if self.bytes == 0 {
             // The bytes were passed on chunk by chunk.
@@ -210,24 +210,24 @@ impl Drop for Held {
 
 /// Data of a response that is sent in chunks.
 #[derive(Debug)]
-struct Waiting {
+struct PendingData {
     data: Bytes,
-    held: Held,
+    held: ByteReservation,
 }
 
-impl Waiting {
+impl PendingData {
     /// Returns the next chunk, which counts until it is dropped.
     fn next_chunk(&mut self) -> Bytes {
         let bytes = self.data.split_to(self.data.len().min(CHUNK_BYTES));
         self.held.bytes -= bytes.len() as u64;
-        let held = Held { by: Arc::clone(&self.held.by), bytes: bytes.len() as u64 };
+        let held = ByteReservation { by: Arc::clone(&self.held.by), bytes: bytes.len() as u64 };
         Bytes::from_owner(Chunk { bytes, _held: held })
     }
 }
 
 struct Chunk {
     bytes: Bytes,
-    _held: Held,
+    _held: ByteReservation,
 }
 
 impl AsRef<[u8]> for Chunk {
@@ -242,7 +242,7 @@ pub(crate) struct SentBody {
     body: ResponseBody,
     /// `None` if the response is too small to count.
     unsent: Option<Arc<UnsentResponses>>,
-    waiting: Option<Waiting>,
+    waiting: Option<PendingData>,
 }
 
 impl SentBody {
@@ -281,7 +281,7 @@ impl HttpBody for SentBody {
         }
         let data = frame.and_then(Result::ok).and_then(|frame| frame.into_data().ok()).unwrap_or_default();
         let held = unsent.hold(data.len() as u64);
-        self.waiting = Some(Waiting { data, held });
+        self.waiting = Some(PendingData { data, held });
         Poll::Ready(self.next_chunk().map(|chunk| Ok(Frame::data(chunk))))
     }
 
@@ -397,11 +397,11 @@ mod tests {
         );
         silent.check_budget(KIB - 1).expect("what is small passes");
         other.check_budget(16 * KIB).expect("the others have room");
-        assert!(!budget.is_short());
+        assert!(!budget.is_under_pressure());
 
         let _more =
             [client(&budget), client(&budget), client(&budget)].map(|client| client.hold(16 * KIB as u64));
-        assert!(budget.is_short());
+        assert!(budget.is_under_pressure());
         let refused = other.check_budget(KIB).unwrap_err();
         assert!(refused.to_string().contains("clients have yet to read 65536 bytes"), "{refused}");
         assert_eq!(budget.refused.get(), 2);

@@ -31,7 +31,7 @@ pub(super) struct ModelForbidden(String);
 
 impl AuthContext {
     /// A caller without a token, with access to all models. The entry of the port sets its role.
-    pub fn everywhere(principal: Principal) -> Self {
+    pub fn unrestricted(principal: Principal) -> Self {
         Self {
             principal,
             models: ModelPatterns::default(),

@@ -27,7 +27,7 @@ impl ListedOrigin {
     }
 
     /// Responds to a CORS preflight, which never has a token. Returns `None` for any other request.
-    pub(super) fn answer_preflight<B>(request: &Request<B>) -> Option<Response<ResponseBody>> {
+    pub(super) fn preflight_response<B>(request: &Request<B>) -> Option<Response<ResponseBody>> {
         if request.method() != Method::OPTIONS
             || !request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD)
         {

@@ -14,7 +14,7 @@ const INFERENCE: &str = "inference.GRPCInferenceService";
 const ADMINISTRATION: &str = "starling.admin.v1.Admin";
 const RESOURCES: &str = "starling.admin.v1.Resources";
 const ROLLOUTS: &str = "starling.admin.v1.Rollouts";
-const OF_OPERATORS: [&str; 3] = [ADMINISTRATION, RESOURCES, ROLLOUTS];
+const OPERATOR_SERVICES: [&str; 3] = [ADMINISTRATION, RESOURCES, ROLLOUTS];
 
 const METHODS: &[(&str, Role, &[&str])] = &[
     ("grpc.health.v1.Health", Anyone, &["Check", "Watch"]),
@@ -134,7 +134,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
 ];
 
 /// Methods whose clients may send any number of messages.
-const TAKE_STREAMS: [&str; 6] = [
+const CLIENT_STREAMING_METHODS: [&str; 6] = [
     "InspectClasses",
     "InspectVersion",
     "ModelStreamInfer",
@@ -312,7 +312,7 @@ pub(super) struct Endpoint {
     /// Name in metrics: the method without its service, or the path pattern.
     pub(super) name: &'static str,
     /// Lowest role that may call the endpoint.
-    pub(super) least: Role,
+    pub(super) min_role: Role,
     /// Whether a client may send any number of messages.
     pub(super) takes_stream: bool,
     /// Whether the endpoint is for operators of the cluster.
@@ -322,22 +322,22 @@ pub(super) struct Endpoint {
     /// Whether a signature over the body is accepted instead of a token.
     pub(super) accepts_signature: bool,
     /// Counts successful responses.
-    pub(super) answered: OnceLock<IntCounter>,
+    pub(super) success_counter: OnceLock<IntCounter>,
 }
 
 impl Endpoint {
-    fn new(name: &'static str, least: Role) -> Self {
-        let answered = OnceLock::new();
+    fn new(name: &'static str, min_role: Role) -> Self {
+        let success_counter = OnceLock::new();
         let is_page = is_page(name);
         let accepts_signature = name == SIGNED;
         Self {
             name,
-            least,
+            min_role,
             takes_stream: false,
             is_administration: false,
             is_page,
             accepts_signature,
-            answered,
+            success_counter,
         }
     }
 
@@ -346,8 +346,8 @@ impl Endpoint {
     }
 
     /// Whether web pages listed in the setting `cors_origins` may call this endpoint: REST predictions and feedback.
-    pub(super) fn is_for_other_sites(&self) -> bool {
-        self.least == Predictor && self.name.starts_with("/v") && !self.name.contains("sharedmemory")
+    pub(super) fn allows_cors(&self) -> bool {
+        self.min_role == Predictor && self.name.starts_with("/v") && !self.name.contains("sharedmemory")
     }
 
     /// Whether errors must have the form `{"error": {"message": …}}`.
@@ -365,12 +365,12 @@ pub(super) enum Endpoints {
 
 impl Endpoints {
     pub(super) fn grpc() -> Self {
-        let methods = METHODS.iter().flat_map(|(service, least, names)| {
+        let methods = METHODS.iter().flat_map(|(service, min_role, names)| {
             names.iter().map(move |name| {
                 let endpoint = Endpoint {
-                    takes_stream: TAKE_STREAMS.contains(name),
-                    is_administration: OF_OPERATORS.contains(service),
-                    ..Endpoint::new(name, *least)
+                    takes_stream: CLIENT_STREAMING_METHODS.contains(name),
+                    is_administration: OPERATOR_SERVICES.contains(service),
+                    ..Endpoint::new(name, *min_role)
                 };
                 (format!("/{service}/{name}"), endpoint)
             })
@@ -389,11 +389,11 @@ impl Endpoints {
     fn http(table: &[(Role, &'static [&'static str])]) -> Self {
         let verbs = [None, Some(Verb::Predict), Some(Verb::Explain)];
         let mut routers = verbs.map(|verb| (verb, matchit::Router::new()));
-        for (least, paths) in table {
+        for (min_role, paths) in table {
             for path in *paths {
                 let (pattern, verb) = without_verb(path);
                 if let Some((_, router)) = routers.iter_mut().find(|(own, _)| *own == verb)
-                    && let Err(conflict) = router.insert(pattern, Endpoint::new(path, *least))
+                    && let Err(conflict) = router.insert(pattern, Endpoint::new(path, *min_role))
                 {
                     tracing::error!(path, %conflict, "this path is not served");
                 }
@@ -426,8 +426,8 @@ pub(super) fn is_page(path: &str) -> bool {
 
 /// Lowest role that may make a call of the admin API. `None` if there is no such call.
 pub fn least_role(call: &str) -> Option<Role> {
-    let mut methods = METHODS.iter().filter(|(service, ..)| OF_OPERATORS.contains(service));
-    methods.find(|(.., calls)| calls.contains(&call)).map(|(_, least, _)| *least)
+    let mut methods = METHODS.iter().filter(|(service, ..)| OPERATOR_SERVICES.contains(service));
+    methods.find(|(.., calls)| calls.contains(&call)).map(|(_, min_role, _)| *min_role)
 }
 
 /// The patterns of all paths on the REST port, including the pages.
@@ -486,7 +486,7 @@ mod tests {
     fn each_takes_the_role_of_those_who_need_it() {
         let grpc = Endpoints::grpc();
         let rest = Endpoints::rest();
-        for (endpoints, path, least) in [
+        for (endpoints, path, min_role) in [
             (&grpc, "/grpc.health.v1.Health/Check", Some(Anyone)),
             (&grpc, "/inference.GRPCInferenceService/ModelInfer", Some(Predictor)),
             (&grpc, "/starling.admin.v1.Admin/PushVersion", Some(Deployer)),
@@ -512,7 +512,7 @@ mod tests {
             (&rest, "/ui/rollouts/r", Some(Viewer)),
             (&rest, "/ui/rollouts/r/promote/v2", Some(Deployer)),
         ] {
-            assert_eq!(endpoints.at(path).map(|endpoint| endpoint.least), least, "{path}");
+            assert_eq!(endpoints.at(path).map(|endpoint| endpoint.min_role), min_role, "{path}");
         }
         assert!(Anyone < Viewer && Viewer < Predictor && Predictor < Deployer && Deployer < Admin);
     }

@@ -47,19 +47,19 @@ impl PortProtocol {
     }
 
     /// Status code of a response without an error.
-    fn good(self) -> &'static str {
+    fn success_code(self) -> &'static str {
         if self == Self::Grpc { "Ok" } else { "200" }
     }
 
     fn code(self, response: &Response<ResponseBody>) -> Cow<'static, str> {
         if self != Self::Grpc {
             return match response.status() {
-                StatusCode::OK => self.good().into(),
+                StatusCode::OK => self.success_code().into(),
                 other => other.as_str().to_owned().into(),
             };
         }
         match grpc_code(response) {
-            Code::Ok => self.good().into(),
+            Code::Ok => self.success_code().into(),
             code => format!("{code:?}").into(),
         }
     }
@@ -121,7 +121,7 @@ impl PortEntry {
         let entry = Self { protocol, endpoints, router, refusal_page: None, node, ids, tracer };
         // The counters exist before the first request, so that Prometheus can compute a rate.
         for endpoint in PREDICTIONS.iter().filter_map(|path| entry.endpoints.at(path)) {
-            entry.counter(endpoint.name, protocol.good());
+            entry.counter(endpoint.name, protocol.success_code());
         }
         entry
     }
@@ -160,15 +160,15 @@ impl PortEntry {
             Span::none()
         };
         // An unknown path needs only the lowest role of an identified caller.
-        let required_role = endpoint.map_or(Role::Viewer, |endpoint| endpoint.least);
+        let required_role = endpoint.map_or(Role::Viewer, |endpoint| endpoint.min_role);
         let is_page = endpoint.is_some_and(|endpoint| endpoint.is_page);
         let is_signed = endpoint.is_some_and(|endpoint| endpoint.accepts_signature)
             && webhook::has_signature(request.headers());
         let listed = &self.node.settings.cors_origins;
-        let may_be_listed = !listed.is_empty() && endpoint.is_some_and(Endpoint::is_for_other_sites);
+        let may_be_listed = !listed.is_empty() && endpoint.is_some_and(Endpoint::allows_cors);
         let origin = may_be_listed.then(|| ListedOrigin::new(request.headers(), listed)).flatten();
         if let Some(origin) = &origin {
-            if let Some(mut preflight) = ListedOrigin::answer_preflight(&request) {
+            if let Some(mut preflight) = ListedOrigin::preflight_response(&request) {
                 origin.clone().allow(preflight.headers_mut());
                 return preflight;
             }
@@ -184,7 +184,7 @@ impl PortEntry {
                 let caller = Caller { auth, peer, request_id: &request_id, traced: traced.as_ref() };
                 self.pass_on(request, endpoint, caller).instrument(span.clone()).await
             }
-            (Ok(_), None) => self.nothing_there(request.uri().path()),
+            (Ok(_), None) => self.not_found_response(request.uri().path()),
             (Err(refusal), _) => {
                 self.node.refusals.record(peer, name(endpoint), refusal).await;
                 match self.refusal_page {
@@ -240,13 +240,13 @@ impl PortEntry {
         &self,
         peer: &Peer,
         request: &mut Request<RequestBody>,
-        least: Role,
+        min_role: Role,
     ) -> Result<AuthContext, AuthError> {
-        let (auth, role) = self.node.security.visitor(peer, request, least)?;
+        let (auth, role) = self.node.security.visitor(peer, request, min_role)?;
         let auth = AuthContext { role, ..auth };
         request.extensions_mut().insert(auth.clone());
         request.extensions_mut().insert(role);
-        check(role, least)?;
+        check(role, min_role)?;
         Ok(auth)
     }
 
@@ -273,7 +273,7 @@ impl PortEntry {
         }
     }
 
-    fn nothing_there(&self, path: &str) -> Response<ResponseBody> {
+    fn not_found_response(&self, path: &str) -> Response<ResponseBody> {
         let hint = match self.protocol {
             PortProtocol::Grpc => {
                 let text = "there is no such service or method here; reflection lists the available ones";
@@ -344,8 +344,8 @@ impl PortEntry {
 
     fn count(&self, endpoint: Option<&Endpoint>, code: &str) {
         match endpoint {
-            Some(endpoint) if code == self.protocol.good() => {
-                endpoint.answered.get_or_init(|| self.counter(endpoint.name, code)).inc();
+            Some(endpoint) if code == self.protocol.success_code() => {
+                endpoint.success_counter.get_or_init(|| self.counter(endpoint.name, code)).inc();
             }
             _ => self.counter(name(endpoint), code).inc(),
         }
@@ -367,5 +367,5 @@ fn name(endpoint: Option<&Endpoint>) -> &'static str {
 }
 
 fn in_json(error: RestError) -> Response<ResponseBody> {
-    error.into_answer().map(ResponseBody::Complete)
+    error.into_http_response().map(ResponseBody::Complete)
 }

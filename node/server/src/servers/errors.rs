@@ -23,7 +23,9 @@ pub(super) fn infer_status(error: &InferError) -> Status {
         InferError::InvalidArgument(_) | InferError::RefusedByModel(_) => Status::invalid_argument(text),
         InferError::Quoted(RunFault::Declined(_), _) => Status::invalid_argument(text),
         InferError::Quoted(RunFault::Outage, _) => Status::internal(text),
-        InferError::Quoted(..) | InferError::Relayed(..) => infer_status(&error.clone().into_described()),
+        InferError::Quoted(..) | InferError::Relayed(..) => {
+            infer_status(&error.clone().into_description_only())
+        }
         InferError::NotFound(_) => Status::not_found(text),
         InferError::Overloaded { retry_after, .. } => exhausted(text, *retry_after),
         InferError::DeadlineExceeded(_) => Status::deadline_exceeded(text),
@@ -46,7 +48,7 @@ pub(super) fn try_again(code: Code, text: String, retry_after: Duration) -> Stat
 }
 
 /// Tells gRPC clients and the command line not to try again.
-fn never_again(code: Code, text: String) -> Status {
+fn with_no_retry(code: Code, text: String) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(PUSHBACK, MetadataValue::from(-1));
     Status::with_metadata(code, text, metadata)
@@ -121,7 +123,7 @@ fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::EpochMismatch { .. }
         | Rejection::RevisionMismatch { .. }
         | Rejection::ResourceChanged { .. } => Status::aborted(text),
-        Rejection::LimitReached { .. } => never_again(Code::ResourceExhausted, text),
+        Rejection::LimitReached { .. } => with_no_retry(Code::ResourceExhausted, text),
         _ => Status::failed_precondition(text),
     }
 }

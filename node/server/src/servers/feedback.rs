@@ -11,7 +11,7 @@ use http::HeaderMap;
 use starling_control::feedback::FeedbackError;
 use starling_control::feedback::item::Receipt;
 use starling_control::feedback::label::ParsedFeedback;
-use starling_control::feedback::wire::answer_to_wire;
+use starling_control::feedback::wire::receipt_to_wire;
 use starling_control::inference_log::FeedbackEntries;
 use starling_proto::feedback::feedback_server::{Feedback as FeedbackCalls, FeedbackServer};
 use starling_proto::feedback::{CountRequest, CountResponse, RecordRequest, RecordResponse};
@@ -30,7 +30,7 @@ use super::{Node, starling_headers};
 /// Ten thousand feedback items take a tenth of this.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of unread responses of one stream. Beyond it, the stream waits for its client.
-const ANSWERS_QUEUED_MAX: usize = 4;
+const RESPONSES_QUEUED_MAX: usize = 4;
 
 pub(super) fn server(node: &Arc<Node>) -> FeedbackServer<FeedbackService> {
     FeedbackServer::new(FeedbackService { node: node.clone() })
@@ -127,18 +127,18 @@ async fn answer(
     let items = request.items.into_iter().map(ParsedFeedback::from_wire).collect();
     let answers = record(node, models, items, request.wait_counted, timeout).await;
     let answers = answers.map_err(|error| feedback_status(&error))?;
-    Ok(RecordResponse { results: answers.into_iter().map(answer_to_wire).collect() })
+    Ok(RecordResponse { results: answers.into_iter().map(receipt_to_wire).collect() })
 }
 
-type Answers = Pin<Box<dyn Stream<Item = Result<RecordResponse, Status>> + Send>>;
+type FeedbackResponses = Pin<Box<dyn Stream<Item = Result<RecordResponse, Status>> + Send>>;
 
 grpc_calls! {
     impl FeedbackCalls for FeedbackService {
-        type RecordStreamStream = Answers;
+        type RecordStreamStream = FeedbackResponses;
 
         fn record(RecordRequest) -> RecordResponse;
         fn count(CountRequest) -> CountResponse;
-        fn record_stream(Streaming<RecordRequest>) -> Answers;
+        fn record_stream(Streaming<RecordRequest>) -> FeedbackResponses;
     }
 }
 
@@ -161,11 +161,11 @@ impl FeedbackService {
     async fn record_stream(
         &self,
         request: Request<Streaming<RecordRequest>>,
-    ) -> Result<Response<Answers>, Status> {
+    ) -> Result<Response<FeedbackResponses>, Status> {
         self.timeout(&request)?;
         let models = auth(request.extensions())?.models.clone();
         let headers = request.metadata().as_ref().clone();
-        let (sender, receiver) = mpsc::channel(ANSWERS_QUEUED_MAX);
+        let (sender, receiver) = mpsc::channel(RESPONSES_QUEUED_MAX);
         let node = self.node.clone();
         let mut requests = request.into_inner();
         tokio::spawn(async move {

@@ -18,7 +18,7 @@ use axum::body::Body;
 use axum::middleware::from_fn;
 use call_body::{CallBody, PREFIX_BYTES};
 use http::HeaderMap;
-use infer::{Fallback, Replayed};
+use infer::{Fallback, ReplayedBody};
 use matching_compression::{MatchCompression, is_compressed};
 use prost::Message;
 use starling_api::unsupported::Unsupported;
@@ -72,20 +72,20 @@ pub(super) fn routed(
     node: &Node,
 ) -> http::Request<Body> {
     let (mut head, rest) = request.into_parts();
-    if endpoint.is_prediction() && infer::takes_long(&head.headers, &read) {
+    if endpoint.is_prediction() && infer::is_large_message(&head.headers, &read) {
         head.extensions.insert(node.large_messages.clone());
     }
     let body = if read.is_empty() {
         Body::new(CallBody::new(rest, endpoint, &mut head, node))
     } else {
-        Body::new(CallBody::new(Replayed { read, rest }, endpoint, &mut head, node))
+        Body::new(CallBody::new(ReplayedBody { read, rest }, endpoint, &mut head, node))
     };
     http::Request::from_parts(head, body)
 }
 
 /// All services of the gRPC port.
 pub(super) fn router(node: &Arc<Node>, health: HealthService) -> Router {
-    routes(node, health).prepare().into_axum_router().layer(from_fn(long_stream::let_move))
+    routes(node, health).prepare().into_axum_router().layer(from_fn(long_stream::allow_offload))
 }
 
 fn routes(node: &Arc<Node>, health: HealthService) -> Routes {
@@ -225,8 +225,8 @@ impl InferenceService {
     ) -> Result<Response<InferStream>, Status> {
         let (metadata, extensions, requests) = request.into_parts();
         let caller = StreamCaller::new(&self.node, metadata, &extensions)?;
-        let answers = stream::answers(caller, requests, self.node.stopping.clone());
-        Ok(Response::new(answers))
+        let serve_stream = stream::serve_stream(caller, requests, self.node.stopping.clone());
+        Ok(Response::new(serve_stream))
     }
 
     async fn server_live(

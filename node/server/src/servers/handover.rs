@@ -16,7 +16,7 @@ use super::node::{Node, RunningNode};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Shortest time without a quorum after which a stopping node gives up. An election takes less.
-const QUORUM_AWAITED_MIN: Duration = Duration::from_secs(2);
+const QUORUM_WAIT_MIN: Duration = Duration::from_secs(2);
 /// A node that has stopped serving for its removal starts again if it is still a member after this time.
 const REMOVED_WITHIN: Duration = Duration::from_secs(30);
 
@@ -35,7 +35,7 @@ impl Departure {
     /// Whether the inference log is handed over. A stop skips that if it could not succeed, as when a whole cluster stops.
     pub fn includes_log(self, running: &RunningNode) -> bool {
         let can_announce = running.consensus.applied().state.cluster.feature_level >= HANDOVER_SINCE;
-        let has_custodian = !custodians(running).is_empty();
+        let has_custodian = !handover_targets(running).is_empty();
         match self {
             Self::Stop => can_announce && has_custodian && running.inference_log.has_data(),
             Self::Leave => true,
@@ -46,7 +46,7 @@ impl Departure {
 }
 
 /// The other members that can take over this node's data.
-fn custodians(running: &RunningNode) -> Vec<NodeId> {
+fn handover_targets(running: &RunningNode) -> Vec<NodeId> {
     let this_node = running.consensus.node_id();
     let health = running.peers.health().borrow().clone();
     staying(&running.consensus.applied().state, &health, this_node, this_node)
@@ -54,8 +54,10 @@ fn custodians(running: &RunningNode) -> Vec<NodeId> {
 
 /// Copies model files and the inference log while the node still serves.
 pub async fn prepare(running: &RunningNode, departure: Departure) -> Result<(), String> {
-    let custodians = custodians(running);
-    if departure != Departure::Removal && (custodians.is_empty() || !running.consensus.status().has_quorum) {
+    let handover_targets = handover_targets(running);
+    if departure != Departure::Removal
+        && (handover_targets.is_empty() || !running.consensus.status().has_quorum)
+    {
         return Ok(());
     }
     let copies = running.cluster.read().await.as_ref().map(|cluster| cluster.last_copies());
@@ -66,7 +68,7 @@ pub async fn prepare(running: &RunningNode, departure: Departure) -> Result<(), 
         }
         Ok(())
     };
-    let (files, log) = tokio::join!(Box::pin(copies.copy_files(&custodians)), Box::pin(log));
+    let (files, log) = tokio::join!(Box::pin(copies.copy_files(&handover_targets)), Box::pin(log));
     files.and(log)
 }
 
@@ -93,11 +95,11 @@ pub async fn finish(node: &Node, departure: Departure, limit: Duration) -> Resul
     let running = node.running().map_err(|starting| starting.to_string())?;
     let cluster = running.cluster.read().await;
     let cluster = cluster.as_ref().ok_or("the node has stopped")?;
-    let timeout = QUORUM_AWAITED_MIN.max(node.settings.election_timeout_max * 2);
+    let timeout = QUORUM_WAIT_MIN.max(node.settings.election_timeout_max * 2);
     let time = TimeLimit { consensus: &running.consensus, deadline: Instant::now() + limit, timeout };
     let is_hopeless = || {
         departure == Departure::Stop
-            && (custodians(running).is_empty() || !running.consensus.status().has_quorum)
+            && (handover_targets(running).is_empty() || !running.consensus.status().has_quorum)
     };
     let feedback = async {
         if is_hopeless() {
@@ -159,9 +161,9 @@ pub(super) async fn before_removal(node: Arc<Node>, is_final: bool) -> Result<()
 }
 
 /// Gives a node that has carried out its own removal the time to answer the call, before its process ends.
-pub async fn answer_own_removal(node: &Node) {
+pub async fn await_removal_response(node: &Node) {
     let Ok(running) = node.running() else { return };
-    let deadline = Instant::now() + QUORUM_AWAITED_MIN;
+    let deadline = Instant::now() + QUORUM_WAIT_MIN;
     let mut is_open = node.removals.includes(running.consensus.node_id());
     // One more pause follows the result, in which the response is sent.
     while is_open && Instant::now() < deadline {

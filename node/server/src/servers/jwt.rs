@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of tokens whose verification is remembered, since each is sent with many requests.
 const CHECKED_MAX: usize = 10_000;
-const LACKS_SOMETHING: AuthError =
+const MISSING_CLAIM: AuthError =
     AuthError::JwtRefused("a required claim is missing: exp, iss, aud and sub must be present");
 
 /// The identity provider of this node.
@@ -41,11 +41,11 @@ pub(super) struct Provider {
     roles: BTreeMap<String, Role>,
     keys: ArcSwap<HashMap<String, DecodingKey>>,
     unknown_key: Notify,
-    checked: Mutex<HashMap<[u8; 32], Checked>>,
+    checked: Mutex<HashMap<[u8; 32], VerifiedToken>>,
 }
 
 #[derive(Clone)]
-struct Checked {
+struct VerifiedToken {
     auth: AuthContext,
     role: Role,
     ends_at: u64,
@@ -62,7 +62,7 @@ impl Provider {
         validation.set_audience(&settings.jwt_audience.iter().collect::<Vec<_>>());
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
         let roles = settings.jwt_roles.iter();
-        let roles = roles.filter_map(|(group, role)| Some((group.clone(), role_called(role)?))).collect();
+        let roles = roles.filter_map(|(group, role)| Some((group.clone(), parse_role(role)?))).collect();
         Some(Self {
             issuer,
             validation,
@@ -89,19 +89,20 @@ impl Provider {
         let claims = self.check(token)?;
         let subject = claims.get("sub").and_then(|subject| subject.as_str());
         let ends_at = claims.get("exp").and_then(|exp| exp.as_u64());
-        let (subject, ends_at) = subject.zip(ends_at).ok_or(LACKS_SOMETHING)?;
+        let (subject, ends_at) = subject.zip(ends_at).ok_or(MISSING_CLAIM)?;
         let groups = groups(&claims, &self.role_claim);
         let role = groups.into_iter().filter_map(|group| self.roles.get(group)).max();
         let role = *role.ok_or(AuthError::JwtRefused(
             "none of its groups has a role here (`jwt_role_claim`, `jwt_roles`)",
         ))?;
         let principal = Principal::named(&format!("jwt:{subject}"));
-        let auth = AuthContext { code: by_token(role == Role::Admin), ..AuthContext::everywhere(principal) };
+        let auth =
+            AuthContext { code: by_token(role == Role::Admin), ..AuthContext::unrestricted(principal) };
         let mut checked = self.checked.lock();
         if checked.len() >= CHECKED_MAX {
             checked.clear();
         }
-        checked.insert(hash, Checked { auth: auth.clone(), role, ends_at });
+        checked.insert(hash, VerifiedToken { auth: auth.clone(), role, ends_at });
         Ok((auth, role, ends_at))
     }
 
@@ -130,7 +131,7 @@ impl Provider {
             ErrorKind::InvalidIssuer => refused("it is from another issuer (`jwt_issuer`)"),
             ErrorKind::InvalidAlgorithm => refused("it is signed by another algorithm (`jwt_algorithm`)"),
             ErrorKind::InvalidSignature => refused("its signature is wrong"),
-            _ => LACKS_SOMETHING,
+            _ => MISSING_CLAIM,
         })
     }
 
@@ -223,7 +224,7 @@ enum FetchError {
 }
 
 /// Parses the name of a role, as tokens spell it.
-pub(crate) fn role_called(name: &str) -> Option<Role> {
+pub(crate) fn parse_role(name: &str) -> Option<Role> {
     [Role::Viewer, Role::Predictor, Role::Deployer, Role::Admin]
         .into_iter()
         .find(|role| role.to_string() == name)

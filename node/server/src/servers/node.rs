@@ -32,9 +32,9 @@ use crate::config::Settings;
 use crate::telemetry::{Metrics, Tracer};
 
 /// Time after which a new node is ready even if it has not become a voter.
-const VOTE_AWAITED_MAX: Duration = Duration::from_secs(30);
+const VOTE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A leader of an older release never reports that a node is healthy.
-const HEALTH_AWAITED_MAX: Duration = Duration::from_secs(3);
+const HEALTH_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// State that all servers of this process share.
 pub struct Node {
@@ -91,7 +91,7 @@ impl RunningNode {
         let is_healthy = |health: &ClusterHealth| {
             health.is_confirmed && health.healthy.contains(&self.consensus.node_id())
         };
-        self.joined_at.elapsed() < HEALTH_AWAITED_MAX
+        self.joined_at.elapsed() < HEALTH_WAIT_MAX
             && (!is_healthy(&self.peers.health().borrow()) || self.inference_log.has_outdated_handover())
     }
 
@@ -99,7 +99,7 @@ impl RunningNode {
     /// machines one by one continue once the new node is ready. By then it must have the vote of the old one,
     /// or the next replacement loses the quorum.
     pub(super) fn awaits_vote(&self) -> bool {
-        self.joined_at.elapsed() < VOTE_AWAITED_MAX
+        self.joined_at.elapsed() < VOTE_WAIT_MAX
             && is_awaited_as_voter(
                 self.consensus.node_id(),
                 &self.consensus.status(),

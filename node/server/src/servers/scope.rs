@@ -131,7 +131,7 @@ impl<'a> Scope<'a> {
     }
 
     /// `thing` is the text of an [`ObjectRef`].
-    fn for_thing(self, thing: &str) -> Access {
+    fn for_object(self, thing: &str) -> Access {
         self.access(|| self.subject_of(&thing.parse().ok()?))
     }
 
@@ -164,7 +164,7 @@ impl<'a> Scope<'a> {
     pub(super) fn shows_series(self, labels: &[LabelPair]) -> bool {
         let is_own = labels.iter().any(|label| label.name() == "model" && self.models.have(label.value()));
         let is_name = |label: &LabelPair| match label.name() {
-            "about" => self.for_thing(label.value()) > Access::Nothing,
+            "about" => self.for_object(label.value()) > Access::Nothing,
             name => NAME_LABELS.contains(&name),
         };
         self.models.are_all() || is_own || labels.iter().all(is_name)
@@ -182,7 +182,7 @@ impl ResourceView<'_> {
 
     /// The access to one detail.
     pub(super) fn for_detail(&self, about: &str) -> Access {
-        if self.details == Details::Inherited { self.access } else { self.scope.for_thing(about) }
+        if self.details == Details::Inherited { self.access } else { self.scope.for_object(about) }
     }
 
     /// `None` if the detail is hidden. Names that begin with a dot are a controller's internal details.
@@ -242,9 +242,9 @@ mod tests {
             ("quality fraud", Access::Nothing),
             ("invention eta", Access::Nothing),
         ] {
-            assert_eq!(Scope { state: &state, models: &theirs }.for_thing(thing), expected, "{thing}");
+            assert_eq!(Scope { state: &state, models: &theirs }.for_object(thing), expected, "{thing}");
             assert_eq!(
-                Scope { state: &state, models: &ModelPatterns::default() }.for_thing(thing),
+                Scope { state: &state, models: &ModelPatterns::default() }.for_object(thing),
                 Access::All
             );
         }

@@ -23,7 +23,7 @@ use super::code_permission::{self, CodePermission, RequestOrigin};
 use super::cors::ListedOrigin;
 use super::endpoints::is_page;
 use super::errors::try_again;
-use super::jwt::{Provider, role_called};
+use super::jwt::{Provider, parse_role};
 use super::session::{self, Session, SessionUser, Sessions};
 use super::socket_owner::{self, SocketOwner};
 use super::tokens::TokenCache;
@@ -32,9 +32,9 @@ use crate::config::Settings;
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 /// Role of clients that come through a proxy.
-const OF_PROXIED: Role = Role::Predictor;
+const PROXIED_ROLE: Role = Role::Predictor;
 /// Headers that proxies add. A request with one of them was passed on.
-const OF_PROXIES: [HeaderName; 5] = [
+const PROXY_HEADERS: [HeaderName; 5] = [
     FORWARDED,
     VIA,
     HeaderName::from_static("x-forwarded-for"),
@@ -229,15 +229,15 @@ impl Security {
         least: Role,
     ) -> Result<AuthContext, AuthError> {
         if least == Role::Anyone {
-            return Ok(AuthContext::everywhere(Principal::anonymous()));
+            return Ok(AuthContext::unrestricted(Principal::anonymous()));
         }
         let (auth, role) = self.identify(peer, request)?;
         check(role, least)?;
-        if least > OF_PROXIED && self.trusts_blindly(&auth) && is_proxied(peer, request) {
+        if least > PROXIED_ROLE && self.trusts_by_address(&auth) && is_proxied(peer, request) {
             return Err(AuthError::Proxied { least });
         }
         // Callers with a lower role cannot push.
-        let code = if least > OF_PROXIED { self.code_right(peer, request, auth.code) } else { auth.code };
+        let code = if least > PROXIED_ROLE { self.code_right(peer, request, auth.code) } else { auth.code };
         Ok(AuthContext { role, code, ..auth })
     }
 
@@ -253,8 +253,8 @@ impl Security {
 
     /// Admits a signed request without a role. `signed.rs` gives it one if the signature fits the body.
     pub(super) fn admit_signed(&self, peer: &Peer) -> Result<AuthContext, AuthError> {
-        self.check_way(peer)?;
-        Ok(AuthContext::everywhere(Principal::anonymous()))
+        self.check_transport(peer)?;
+        Ok(AuthContext::unrestricted(Principal::anonymous()))
     }
 
     /// Identifies the user of a page, also by session, and returns the role that determines the page's
@@ -265,24 +265,24 @@ impl Security {
         request: &Request<B>,
         least: Role,
     ) -> Result<(AuthContext, Role), AuthError> {
-        if !request.method().is_safe() && !is_of_own_page(request) {
+        if !request.method().is_safe() && !is_same_origin_form(request) {
             return Err(AuthError::OtherSite);
         }
         if least == Role::Anyone {
-            return Ok((AuthContext::everywhere(Principal::anonymous()), Role::Anyone));
+            return Ok((AuthContext::unrestricted(Principal::anonymous()), Role::Anyone));
         }
-        self.check_way(peer)?;
+        self.check_transport(peer)?;
         if let Some(known) = self.by_session(peer, request.headers()) {
             return known;
         }
         let (auth, role) = self.identify(peer, request)?;
-        let may_be_proxied = self.trusts_blindly(&auth) && is_proxied(peer, request);
-        Ok((auth, if may_be_proxied { role.min(OF_PROXIED) } else { role }))
+        let may_be_proxied = self.trusts_by_address(&auth) && is_proxied(peer, request);
+        Ok((auth, if may_be_proxied { role.min(PROXIED_ROLE) } else { role }))
     }
 
     /// Signs in to the web UI with a token, and returns the sealed session.
     pub(super) fn sign_in(&self, peer: &Peer, token: &str) -> Result<String, AuthError> {
-        self.check_way(peer)?;
+        self.check_transport(peer)?;
         let latest_expiry = get_current_timestamp() + session::TTL.as_secs();
         let session = match &self.provider {
             Some(provider) if !token.starts_with(tokens::PREFIX) => {
@@ -304,7 +304,7 @@ impl Security {
         let sealed = session::sealed(headers, peer.is_private())?;
         match self.sessions.open(sealed)?.who {
             SessionUser::Person { name, role } => {
-                Some(Ok((AuthContext::everywhere(Principal::named(&name)), role_called(&role)?)))
+                Some(Ok((AuthContext::unrestricted(Principal::named(&name)), parse_role(&role)?)))
             }
             SessionUser::Token(hash) => {
                 let hash = <[u8; 32]>::try_from(hex::decode(hash).ok()?).ok()?;
@@ -317,7 +317,7 @@ impl Security {
     }
 
     /// Whether the caller has presented nothing but its address.
-    fn trusts_blindly(&self, auth: &AuthContext) -> bool {
+    fn trusts_by_address(&self, auth: &AuthContext) -> bool {
         auth.principal == Principal::local() && !self.insecure
     }
 
@@ -332,7 +332,7 @@ impl Security {
     }
 
     /// Refuses requests that others could read in transit.
-    fn check_way(&self, peer: &Peer) -> Result<(), AuthError> {
+    fn check_transport(&self, peer: &Peer) -> Result<(), AuthError> {
         let may_be_read = !peer.is_on_this_machine() && !self.insecure && !peer.is_private();
         match (may_be_read, self.tls_enabled) {
             (false, _) => Ok(()),
@@ -343,7 +343,7 @@ impl Security {
 
     fn identify<B>(&self, peer: &Peer, request: &Request<B>) -> Result<(AuthContext, Role), AuthError> {
         let headers = request.headers();
-        self.check_way(peer)?;
+        self.check_transport(peer)?;
         match (bearer(headers), &self.provider) {
             (Some(token), _) if token.starts_with(tokens::PREFIX) => return self.tokens.identify(token),
             (Some(token), Some(provider)) => return provider.identify(token),
@@ -357,8 +357,8 @@ impl Security {
                 return Err(AuthError::Nobody);
             } else if request.extensions().get::<ListedOrigin>().is_some() && is_own_name(requested(request))
             {
-                return Ok((AuthContext::everywhere(Principal::local()), Role::Predictor));
-            } else if is_of_other_site(request) {
+                return Ok((AuthContext::unrestricted(Principal::local()), Role::Predictor));
+            } else if is_cross_site(request) {
                 return Err(AuthError::OtherSite);
             } else {
                 Principal::local()
@@ -368,7 +368,7 @@ impl Security {
         } else {
             return Err(AuthError::Nobody);
         };
-        Ok((AuthContext::everywhere(principal), Role::Admin))
+        Ok((AuthContext::unrestricted(principal), Role::Admin))
     }
 }
 
@@ -381,7 +381,7 @@ pub(super) fn check(given: Role, least: Role) -> Result<(), AuthError> {
 /// default. But nginx uses HTTP/1.0, HAProxy keeps the host name of the original request, and both run as a
 /// service.
 fn is_proxied<B>(peer: &Peer, request: &Request<B>) -> bool {
-    let has_header = OF_PROXIES.iter().any(|name| request.headers().contains_key(name));
+    let has_header = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(name));
     has_header
         || request.version() < Version::HTTP_11
         || !is_loopback(requested(request))
@@ -395,7 +395,7 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<&str> {
 
 /// Whether a browser sent the request for a page of another site, or under a host name that another user may
 /// have pointed at this node.
-fn is_of_other_site<B>(request: &Request<B>) -> bool {
+fn is_cross_site<B>(request: &Request<B>) -> bool {
     let text =
         |name: &HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
     let origin = text(&ORIGIN);
@@ -423,7 +423,7 @@ fn is_link_to_page<B>(request: &Request<B>) -> bool {
 
 /// Whether a form on a page of this node sent the request. Other sites can send forms too, and browsers add
 /// the cookie to them.
-fn is_of_own_page<B>(request: &Request<B>) -> bool {
+fn is_same_origin_form<B>(request: &Request<B>) -> bool {
     let text = |name: &HeaderName| request.headers().get(name).and_then(|value| value.to_str().ok());
     match text(&SEC_FETCH_SITE) {
         Some(site) => site == "same-origin",

@@ -12,8 +12,8 @@ use starling_raft::peers::secret::ClusterSecret;
 /// Time after which a user has to sign in again.
 pub(crate) const TTL: Duration = Duration::from_hours(12);
 /// Browsers accept this name only over TLS and without a domain, so no other host can set the cookie.
-const UNDER_TLS: &str = "__Host-starling";
-const IN_THE_CLEAR: &str = "starling";
+const TLS_COOKIE_NAME: &str = "__Host-starling";
+const PLAIN_COOKIE_NAME: &str = "starling";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Session {
@@ -75,16 +75,16 @@ fn key(secret: &ClusterSecret) -> [u8; 32] {
 
 /// The sealed session that a browser sent.
 pub(crate) fn sealed(headers: &HeaderMap, is_private: bool) -> Option<&str> {
-    cookie(headers, if is_private { UNDER_TLS } else { IN_THE_CLEAR })
+    cookie(headers, if is_private { TLS_COOKIE_NAME } else { PLAIN_COOKIE_NAME })
 }
 
-pub fn is_there(headers: &HeaderMap) -> bool {
+pub fn has_session_cookie(headers: &HeaderMap) -> bool {
     [true, false].into_iter().any(|is_private| sealed(headers, is_private).is_some())
 }
 
 /// The `Set-Cookie` header of a sealed session. An empty one signs out.
 pub fn set(sealed: &str, is_private: bool) -> String {
-    let (name, secure) = if is_private { (UNDER_TLS, "; Secure") } else { (IN_THE_CLEAR, "") };
+    let (name, secure) = if is_private { (TLS_COOKIE_NAME, "; Secure") } else { (PLAIN_COOKIE_NAME, "") };
     let duration = if sealed.is_empty() { Duration::ZERO } else { TTL };
     set_cookie(name, sealed, duration) + secure
 }

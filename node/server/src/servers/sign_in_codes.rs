@@ -25,7 +25,7 @@ impl SignInCodes {
     pub(crate) fn make(&self, session: String) -> String {
         let text = Uuid::new_v4().simple().to_string();
         let mut codes = self.0.lock();
-        codes.retain(Code::works);
+        codes.retain(Code::is_unexpired);
         if codes.len() == KEPT_MAX {
             codes.pop_front();
         }
@@ -37,12 +37,12 @@ impl SignInCodes {
     pub fn take(&self, text: &str) -> Option<String> {
         let mut codes = self.0.lock();
         let index = codes.iter().position(|code| code.text == text)?;
-        codes.remove(index).filter(Code::works).map(|code| code.session)
+        codes.remove(index).filter(Code::is_unexpired).map(|code| code.session)
     }
 }
 
 impl Code {
-    fn works(&self) -> bool {
+    fn is_unexpired(&self) -> bool {
         self.made_at.elapsed() < TTL
     }
 }

@@ -34,7 +34,7 @@ pub(super) async fn admit(
         {
             return Ok(AuthContext {
                 role: Role::Deployer,
-                ..AuthContext::everywhere(Principal::named(signer))
+                ..AuthContext::unrestricted(Principal::named(signer))
             });
         }
     }

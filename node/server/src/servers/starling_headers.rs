@@ -10,7 +10,7 @@ use starling_engine::tensor::respond::CLASSES_PARAMETER;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_serving::context::AsSent;
+use starling_serving::context::SentDetails;
 use starling_serving::{ParameterMap, RequestContext, RoutingKey};
 
 use super::auth_context::AuthContext;
@@ -63,8 +63,8 @@ pub(super) fn request_context<'a>(
         defaults_in_outage: parameters.defaults_in_outage,
         is_ranked: parameters.is_ranked,
         mapped: parameters.mapped,
-        is_own: false,
-        as_sent: AsSent::default(),
+        is_self_test: false,
+        as_sent: SentDetails::default(),
         quiet: parameters.quiet || text(headers, &QUIET)?.is_some_and(|quiet| quiet == "true"),
     })
 }
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     fn local() -> AuthContext {
-        AuthContext::everywhere(Principal::local())
+        AuthContext::unrestricted(Principal::local())
     }
 
     fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {

@@ -25,7 +25,7 @@ type ByHash = HashMap<[u8; 32], Arc<KnownToken>>;
 pub(super) struct TokenCache {
     declared: ArcSwap<ByHash>,
     /// Hashes of the tokens that are derived from the cluster's secrets.
-    of_secrets: ArcSwap<Vec<[u8; 32]>>,
+    secret_token_hashes: ArcSwap<Vec<[u8; 32]>>,
 }
 
 struct KnownToken {
@@ -34,7 +34,7 @@ struct KnownToken {
     auth: AuthContext,
     role: Role,
     expires: Option<Timestamp>,
-    pace: Option<RateLimiter>,
+    rate_limiter: Option<RateLimiter>,
 }
 
 impl TokenCache {
@@ -49,16 +49,16 @@ impl TokenCache {
     /// Does the same for the hash of a token, which the session of a page contains.
     pub(super) fn identify_hash(&self, hash: &[u8; 32]) -> Result<(AuthContext, Role), AuthError> {
         let Some(known) = self.declared.load().get(hash).cloned() else {
-            let has_secret = self.of_secrets.load().contains(hash);
+            let has_secret = self.secret_token_hashes.load().contains(hash);
             let admin =
-                AuthContext { code: by_token(true), ..AuthContext::everywhere(Principal::named("secret")) };
+                AuthContext { code: by_token(true), ..AuthContext::unrestricted(Principal::named("secret")) };
             return if has_secret { Ok((admin, Role::Admin)) } else { Err(AuthError::UnknownToken) };
         };
         if known.expires.is_some_and(|expires| expires <= Timestamp::now()) {
             return Err(AuthError::ExpiredToken);
         }
-        if let Some(pace) = &known.pace {
-            pace.step().map_err(|retry_after| AuthError::TooFast { retry_after })?;
+        if let Some(rate_limiter) = &known.rate_limiter {
+            rate_limiter.try_acquire().map_err(|retry_after| AuthError::TooFast { retry_after })?;
         }
         Ok((known.auth.clone(), known.role))
     }
@@ -66,7 +66,7 @@ impl TokenCache {
     /// Gives all rights to callers with one of these secrets.
     pub(super) fn trust(&self, secrets: &[ClusterSecret]) {
         let hashes = secrets.iter().map(|secret| tokens::hash(&tokens::from_secret(secret))).collect();
-        self.of_secrets.store(Arc::new(hashes));
+        self.secret_token_hashes.store(Arc::new(hashes));
     }
 
     /// Follows the log indefinitely.
@@ -114,20 +114,20 @@ fn read(resource: &Resource) -> Option<([u8; 32], KnownToken)> {
     let spec: Token = spec_of(resource)?;
     let hash = <[u8; 32]>::try_from(hex::decode(&spec.sha256).ok()?).ok()?;
     let principal = Principal::named(&format!("token:{}", resource.key.name));
-    let code = by_token(spec.brings_code());
+    let code = by_token(spec.may_push_code());
     let known = KnownToken {
         revision: revision(resource),
         auth: AuthContext {
             models: ModelPatterns::new(spec.models),
             code,
-            ..AuthContext::everywhere(principal)
+            ..AuthContext::unrestricted(principal)
         },
         role: spec.role,
         expires: match spec.expires {
             Some(expires) => Some(expires.parse().ok()?),
             None => None,
         },
-        pace: spec.requests_per_second.map(RateLimiter::new),
+        rate_limiter: spec.requests_per_second.map(RateLimiter::new),
     };
     Some((hash, known))
 }
@@ -147,16 +147,16 @@ impl RateLimiter {
     }
 
     /// Counts one request, or returns the time until there is capacity for it.
-    fn step(&self) -> Result<(), Duration> {
-        self.step_at(self.started.elapsed())
+    fn try_acquire(&self) -> Result<(), Duration> {
+        self.try_acquire_at(self.started.elapsed())
     }
 
-    fn step_at(&self, now: Duration) -> Result<(), Duration> {
+    fn try_acquire_at(&self, now: Duration) -> Result<(), Duration> {
         let now = now.as_nanos() as u64;
         let every = self.every.as_nanos() as u64;
         let limit = now + Duration::from_secs(1).as_nanos() as u64;
-        let step = |used: u64| Some(used.max(now) + every).filter(|next| *next <= limit);
-        let stepped = self.used_until.fetch_update(Relaxed, Relaxed, step);
+        let try_acquire = |used: u64| Some(used.max(now) + every).filter(|next| *next <= limit);
+        let stepped = self.used_until.fetch_update(Relaxed, Relaxed, try_acquire);
         stepped.map(drop).map_err(|used| Duration::from_nanos((used + every).saturating_sub(limit)))
     }
 }
@@ -167,8 +167,8 @@ mod tests {
 
     #[test]
     fn a_token_asks_so_often_in_a_second_and_is_told_when_it_may_again() {
-        let pace = RateLimiter::new(4);
-        let at = |millis: u64| pace.step_at(Duration::from_millis(millis));
+        let rate_limiter = RateLimiter::new(4);
+        let at = |millis: u64| rate_limiter.try_acquire_at(Duration::from_millis(millis));
         assert_eq!([at(0), at(0), at(10), at(20)], [Ok(()); 4]);
         assert_eq!(at(20), Err(Duration::from_millis(230)));
         assert_eq!(at(250), Ok(()));

@@ -16,9 +16,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 const CHUNK_BYTES: usize = 4096;
 /// Time to wait for a slow reader, and the pause before the next wait after a timeout.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(50);
-const PATIENT_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const RESUME_WAITING_AFTER: Duration = Duration::from_secs(10);
 
-static STDERR: Mutex<Lines> = Mutex::new(Lines { lost: 0, is_torn: false, held_up: None });
+static STDERR: Mutex<Lines> = Mutex::new(Lines { lost: 0, is_torn: false, last_timeout_at: None });
 
 /// Number of lines since the start that stderr did not accept.
 pub(crate) static LINES_DROPPED: LazyLock<IntCounter> = LazyLock::new(|| {
@@ -62,7 +62,7 @@ struct Lines {
     /// Whether the last line was written only in part.
     is_torn: bool,
     /// Time of the last wait for the reader that timed out.
-    held_up: Option<Instant>,
+    last_timeout_at: Option<Instant>,
 }
 
 impl Lines {
@@ -85,7 +85,7 @@ impl Lines {
     }
 
     fn write_chunk(&mut self, out: BorrowedFd<'_>, chunk: &[u8]) -> io::Result<usize> {
-        let may_wait = self.held_up.is_none_or(|at| at.elapsed() > PATIENT_AGAIN_AFTER);
+        let may_wait = self.last_timeout_at.is_none_or(|at| at.elapsed() > RESUME_WAITING_AFTER);
         let timeout = if may_wait { WAIT_TIMEOUT } else { Duration::ZERO };
         let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(timeout.subsec_nanos()) };
         let ready_count = rustix::io::retry_on_intr(|| {
@@ -93,7 +93,7 @@ impl Lines {
         })?;
         if ready_count == 0 {
             if may_wait {
-                self.held_up = Some(Instant::now());
+                self.last_timeout_at = Some(Instant::now());
             }
             return Err(io::ErrorKind::WouldBlock.into());
         }

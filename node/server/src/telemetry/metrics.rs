@@ -24,9 +24,9 @@ pub struct Metrics {
     /// Connections closed because their clients were idle or too slow, by port and reason.
     pub(crate) connections_closed: IntCounterVec,
     /// Bytes of responses that clients have not read yet.
-    pub(crate) unsent_answer_bytes: IntGauge,
+    pub(crate) unsent_response_bytes: IntGauge,
     /// Responses refused because the unsent ones left no capacity.
-    pub(crate) unsent_answers_refused: IntCounter,
+    pub(crate) unsent_responses_refused: IntCounter,
     pub(crate) ready: IntGauge,
     raft: RaftMetrics,
 }
@@ -78,11 +78,11 @@ impl Metrics {
                 &["port", "reason"],
                 "Stalled client connections that were closed, by port and reason (nothing_taken, nothing_said, slow_head).",
             )?,
-            unsent_answer_bytes: registry.gauge(
+            unsent_response_bytes: registry.gauge(
                 "starling_unsent_answer_bytes",
                 "Bytes of responses that clients have not read yet.",
             )?,
-            unsent_answers_refused: registry.counter(
+            unsent_responses_refused: registry.counter(
                 "starling_unsent_answers_refused_total",
                 "Requests rejected because unread responses had reached their memory limit.",
             )?,

@@ -143,11 +143,11 @@ pub(super) fn labelled(weights: &[(u64, u32)], model: &Model) -> Option<Vec<Weig
 }
 
 /// Cached model histories, so that the history is searched only after a change.
-pub(crate) type ModelHistoryCache = BoundedCache<String, (Age, Arc<ModelHistory>), 1_000>;
+pub(crate) type ModelHistoryCache = BoundedCache<String, (HistoryRevision, Arc<ModelHistory>), 1_000>;
 
 /// The log index that created the model, the revision (epoch) of its route, and the ordinal of its newest version.
 /// The history changes only when one of them does.
-type Age = [u64; 3];
+type HistoryRevision = [u64; 3];
 
 pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHistory>, Status> {
     let epoch = model.route.as_ref().map_or(0, |route| route.epoch);

@@ -35,7 +35,7 @@ use super::factors::are_declared;
 use super::formatting::{count, duration, moment};
 use super::frame::{Page, PageError, PageRequest};
 use super::logs::{self, LogData};
-use super::parts::{self, Tone, heading, nothing, state};
+use super::parts::{self, Tone, empty_state, heading, state};
 use super::section::or_error;
 use super::span::TimeRange;
 use super::subject;
@@ -63,11 +63,11 @@ struct Model {
     leaders_time: Option<Timestamp>,
     series: Result<SeriesResponse, Status>,
     limits: Vec<AlertLimit>,
-    past: Result<Arc<ModelHistory>, Status>,
+    model_history: Result<Arc<ModelHistory>, Status>,
     errors: Result<ListErrorsResponse, Status>,
     log: LogData,
     /// Results of the mirrored requests that shadows got.
-    copies: Vec<ShadowTraffic>,
+    shadow_results: Vec<ShadowTraffic>,
     /// Request counts by version and route revision.
     traffic: Vec<VersionTraffic>,
     trial: sample::Trial,
@@ -88,7 +88,19 @@ async fn find(api: &AdminApi, name: &str) -> Result<admin::Model, Status> {
 async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext) -> Result<Model, Status> {
     let model = find(api, name).await?;
     let errors = ListErrorsRequest { model: name.to_owned(), limit: ERRORS_MAX };
-    let (overview, route, series, past, errors, alerts, is_recorded, has_factors, trial, log, signals) = tokio::join!(
+    let (
+        overview,
+        route,
+        series,
+        model_history,
+        errors,
+        alerts,
+        is_recorded,
+        has_factors,
+        trial,
+        log,
+        signals,
+    ) = tokio::join!(
         api.overview_of(name),
         api.route_of(name),
         api.series(plots::question(name, span)),
@@ -107,12 +119,12 @@ async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext
         findings: overview.findings,
         leaders_time: overview.leader_unix_us.and_then(moment),
         limits: alerts.unwrap_or_default().iter().filter_map(|alert| AlertLimit::new(alert, name)).collect(),
-        copies: route.shadow_traffic,
+        shadow_results: route.shadow_traffic,
         traffic: route.traffic,
         trial,
         model,
         series,
-        past,
+        model_history,
         errors,
         log,
         is_recorded,
@@ -130,9 +142,9 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
     let model = &page.model;
     let no_past = ModelHistory::default();
     let no_series = SeriesResponse::default();
-    let past = page.past.as_deref().unwrap_or(&no_past);
+    let model_history = page.model_history.as_deref().unwrap_or(&no_past);
     let series = page.series.as_ref().unwrap_or(&no_series);
-    let versions = versions::version_rows(model, past, series, &page.limits);
+    let versions = versions::version_rows(model, model_history, series, &page.limits);
     let name = &model.name;
     let now = page.leaders_time.unwrap_or(view.now);
     let failing = versions::failing(&versions, series, &page.traffic, &page.limits);
@@ -152,19 +164,19 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
                     }
                 }
                 @for finding in &page.findings { (found(finding, name, now, view)) }
-                @if let Some(since) = route::since(model, past, view) { p { (since) } }
+                @if let Some(describe_serving_since) = route::describe_serving_since(model, model_history, view) { p { (describe_serving_since) } }
                 @if let Some(target) = &model.rollback { p.long { "Rollback target: " (starling_api::rollback::summary(target)) "." } }
                 div.after { (latest::show(&page.signals, name, None)) }
             }
             div.actions {
-                @if let Some(back) = route::back(model, past, &failing, &page.findings, view) { (back) }
+                @if let Some(rollback_offer) = route::rollback_offer(model, model_history, &failing, &page.findings, view) { (rollback_offer) }
                 @if view.may("SetRoute") { a.button href="#route" { "Change traffic split" } }
             }
         }
         section {
             header { h2 { (span.title) } (span.choice(view)) }
             (or_error(&page.series, |series| html! {
-                (plots::show(series, &page.limits, past, model, &present, view))
+                (plots::show(series, &page.limits, model_history, model, &present, view))
                 (silent(series.missing.iter().copied()))
                 p.more { a href=(plots::numbers(name, span, view)) { "Download as CSV" } }
             }))
@@ -177,16 +189,16 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
         section {
             (heading("Versions", &format!("starling get versions {name}")))
             @if versions.is_empty() {
-                (nothing("This model has no versions.", &format!("starling model push {name} model.onnx")))
+                (empty_state("This model has no versions.", &format!("starling model push {name} model.onnx")))
             } @else {
                 (versions::show(&versions, view))
                 p.more.soft { "The error rate covers the plotted time. Latencies are those of the last plotted requests." }
             }
-            (or_error(&page.past, |_| html! {}))
+            (or_error(&page.model_history, |_| html! {}))
         }
         section #route {
             (heading("Traffic split", &format!("starling route show {name}")))
-            (route::show(model, &page.copies, view))
+            (route::show(model, &page.shadow_results, view))
         }
         section {
             (heading("Quality and drift", &format!("starling quality {name}")))
@@ -240,8 +252,8 @@ fn found(finding: &Finding, model: &str, now: Timestamp, view: &PageContext) -> 
             @if is_alert { (subject::link(&finding.about, view)) ": " }
             @if !versions.is_empty() { "version " (versions.join(", ")) ": " }
             (subject::reason(finding))
-            @if let Some(since) = finding.since_unix_us.and_then(moment) {
-                ", for " (duration(now.duration_since(since)))
+            @if let Some(describe_serving_since) = finding.since_unix_us.and_then(moment) {
+                ", for " (duration(now.duration_since(describe_serving_since)))
             }
         }
     }
@@ -339,13 +351,13 @@ mod tests {
             leaders_time: None,
             series: Ok(SeriesResponse { step_s: 60, missing: vec![1003], ..SeriesResponse::default() }),
             limits: Vec::new(),
-            past: Ok(Arc::default()),
+            model_history: Ok(Arc::default()),
             errors: Ok(ListErrorsResponse {
                 errors: vec![error],
                 silent: vec![SilentNode { node_id: 1004, why: "it is silent".to_owned() }],
             }),
             log: LogData::default(),
-            copies: Vec::new(),
+            shadow_results: Vec::new(),
             traffic: Vec::new(),
             trial: sample::Trial::default(),
             is_recorded: true,
@@ -386,7 +398,12 @@ mod tests {
     #[test]
     fn a_part_that_fails_leaves_the_others_alone() {
         let refused = || Status::unavailable("<b>no leader");
-        let model = Model { series: Err(refused()), past: Err(refused()), errors: Err(refused()), ..model() };
+        let model = Model {
+            series: Err(refused()),
+            model_history: Err(refused()),
+            errors: Err(refused()),
+            ..model()
+        };
         let page = render(&model, Role::Viewer);
         assert_eq!(page.matches("&lt;b&gt;no leader").count(), 3, "{page}");
         assert!(page.contains("id=\"version-v5\"") && page.contains("firing</span>"), "{page}");

@@ -38,18 +38,18 @@ pub(super) fn numbers(model: &str, span: &TimeRange, view: &PageContext) -> Stri
 }
 
 /// A metric with the title and unit of its plot.
-struct Drawn {
+struct PlottedMetric {
     title: &'static str,
     signal: &'static str,
     unit: &'static str,
     /// Multiplier that converts the metric's values to `unit`.
-    times: f64,
+    multiplier: f64,
 }
 
-const DRAWN: [Drawn; 3] = [
-    Drawn { title: "Requests per second", signal: RATE, unit: "", times: 1.0 },
-    Drawn { title: "Error rate", signal: ERRORS, unit: "%", times: 100.0 },
-    Drawn { title: "Latency p99", signal: P99, unit: " ms", times: 1_000.0 },
+const PLOTTED_METRICS: [PlottedMetric; 3] = [
+    PlottedMetric { title: "Requests per second", signal: RATE, unit: "", multiplier: 1.0 },
+    PlottedMetric { title: "Error rate", signal: ERRORS, unit: "%", multiplier: 100.0 },
+    PlottedMetric { title: "Latency p99", signal: P99, unit: " ms", multiplier: 1_000.0 },
 ];
 
 #[derive(Debug, Clone, PartialEq)]
@@ -57,7 +57,7 @@ pub(super) struct AlertLimit {
     pub(super) signal: &'static str,
     pub(super) value: f64,
     /// Such as `alert above 1%`.
-    pub(super) words: String,
+    pub(super) limit_label: String,
 }
 
 impl AlertLimit {
@@ -70,7 +70,7 @@ impl AlertLimit {
         }
         let value = condition.limit()?;
         let signal = condition.signal.name();
-        Some(Self { signal, value, words: format!("alert {}", condition.describe_limit()?) })
+        Some(Self { signal, value, limit_label: format!("alert {}", condition.describe_limit()?) })
     }
 }
 
@@ -133,8 +133,8 @@ fn changes(past: &ModelHistory, model: &Model, series: &SeriesResponse) -> Vec<(
     // The labels of changes within one step would cover each other. The newest change is the one that holds.
     seen.dedup_by(|older, newer| newer.at.as_second().abs_diff(older.at.as_second()) < series.step_s);
     let seen = seen.into_iter().take(CHANGES_MAX);
-    let words = |ordinals: &[(u64, u32)]| labelled(ordinals, model).map(|labelled| weights(&labelled));
-    seen.map(|change| (change.at, words(&change.weights).unwrap_or_default())).collect()
+    let limit_label = |ordinals: &[(u64, u32)]| labelled(ordinals, model).map(|labelled| weights(&labelled));
+    seen.map(|change| (change.at, limit_label(&change.weights).unwrap_or_default())).collect()
 }
 
 /// `present` has the counts under the present route. Right after a change the legends show those, because the
@@ -150,7 +150,7 @@ pub(super) fn show(
     let visible = visible_versions(series, model);
     let changes = changes(past, model, series);
     let changed = changed_within_last_step(past, series);
-    let legend = |drawn: &Drawn| -> Vec<String> {
+    let legend = |drawn: &PlottedMetric| -> Vec<String> {
         let text = |line: &PlottedVersion<'_>| match changed {
             Some(_) => drawn.since_change(line.version, model, present),
             None => drawn.text(values(series, drawn.signal, line.version).last().copied()),
@@ -159,7 +159,7 @@ pub(super) fn show(
     };
     html! {
         div.plots {
-            @for drawn in &DRAWN { (drawn.show(series, &visible, &legend(drawn), limits, &changes, view)) }
+            @for drawn in &PLOTTED_METRICS { (drawn.show(series, &visible, &legend(drawn), limits, &changes, view)) }
         }
         @if let Some(at) = changed {
             p.more.soft {
@@ -170,10 +170,10 @@ pub(super) fn show(
     }
 }
 
-impl Drawn {
+impl PlottedMetric {
     fn text(&self, value: Option<f64>) -> String {
         let value = value.filter(|value| value.is_finite());
-        value.map_or_else(|| "–".to_owned(), |value| number(value * self.times) + self.unit)
+        value.map_or_else(|| "–".to_owned(), |value| number(value * self.multiplier) + self.unit)
     }
 
     /// A rate over a few seconds would be inexact, so the share of the traffic is shown instead.
@@ -196,7 +196,7 @@ impl Drawn {
         changes: &[(Timestamp, String)],
         view: &PageContext,
     ) -> Markup {
-        let scaled = |value: &f64| value.is_finite().then_some(value * self.times);
+        let scaled = |value: &f64| value.is_finite().then_some(value * self.multiplier);
         let scaled = |line: &PlottedVersion<'_>| -> Vec<Option<f64>> {
             // A version whose requests are not plotted yet has no values, but the time axis needs all steps.
             let steps = series.lines.first().map_or(0, |first| first.values.len());
@@ -214,17 +214,19 @@ impl Drawn {
         let limit = limits.min_by(|one, other| one.value.total_cmp(&other.value));
         // The first plot has the labels of the changes.
         let has_words = self.signal == RATE;
-        let changes: Vec<(Timestamp, &str)> =
-            changes.iter().map(|(at, words)| (*at, if has_words { words.as_str() } else { "" })).collect();
+        let changes: Vec<(Timestamp, &str)> = changes
+            .iter()
+            .map(|(at, limit_label)| (*at, if has_words { limit_label.as_str() } else { "" }))
+            .collect();
         let plot = Plot {
             title: self.title,
-            sentence: &format!("{}, now {}", self.title, newest.join(", ")),
+            alt_text: &format!("{}, now {}", self.title, newest.join(", ")),
             from: Timestamp::from_second(series.start_unix_s as i64).unwrap_or(view.now),
             step: SignedDuration::from_secs(series.step_s as i64),
             lines: &lines,
             unit: self.unit,
             is_from_zero: true,
-            limit: limit.map(|limit| (limit.value * self.times, limit.words.as_str())),
+            limit: limit.map(|limit| (limit.value * self.multiplier, limit.limit_label.as_str())),
             changes: &changes,
         };
         plot.show_with_legend(legend, view)
@@ -322,7 +324,7 @@ mod tests {
             ],
             ..ModelHistory::default()
         };
-        let limit = AlertLimit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
+        let limit = AlertLimit { signal: ERRORS, value: 0.01, limit_label: "alert above 1%".to_owned() };
         let view = PageContext::for_test("/ui/models/eta", Role::Viewer);
         let visible = show(&series(), &[limit], &past, &model, &[], &view).into_string();
         for part in [
@@ -334,7 +336,7 @@ mod tests {
             assert!(visible.contains(part), "{part}: {visible}");
         }
         assert!(!visible.contains("<b>&") && !visible.contains("v3"), "{visible}");
-        assert_eq!(visible.matches("<line class=\"event\"").count(), DRAWN.len(), "{visible}");
+        assert_eq!(visible.matches("<line class=\"event\"").count(), PLOTTED_METRICS.len(), "{visible}");
     }
 
     #[test]
@@ -375,7 +377,7 @@ mod tests {
             ..Resource::default()
         };
         let errors = alert(r#"{"signal":"errorRatio","above":"1%","over":"5m","only":"eta*"}"#);
-        let expected = AlertLimit { signal: ERRORS, value: 0.01, words: "alert above 1%".to_owned() };
+        let expected = AlertLimit { signal: ERRORS, value: 0.01, limit_label: "alert above 1%".to_owned() };
         assert_eq!(AlertLimit::new(&errors, "eta-2"), Some(expected));
         assert_eq!(AlertLimit::new(&errors, "fraud"), None);
         assert_eq!(AlertLimit::new(&alert(r#"{"signal":"nodeDown"}"#), "eta"), None);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use starling_control::duration;
-use starling_control::periods::{self, Every};
+use starling_control::periods::{self, PeriodLength};
 use starling_proto::admin::Calendar;
 
 use super::super::parts::command;
@@ -63,26 +63,27 @@ pub(super) fn until(view: &PageContext) -> Result<Option<Timestamp>, String> {
 }
 
 /// The usual length of a period.
-fn length_of(every: Every) -> Duration {
+fn length_of(every: PeriodLength) -> Duration {
     match every {
-        Every::Length(length) => length,
-        Every::Calendar(Calendar::Month) => Duration::from_mins(43_830),
-        Every::Calendar(Calendar::Week) => Duration::from_hours(7 * 24),
-        Every::Calendar(_) => Duration::from_hours(24),
+        PeriodLength::Length(length) => length,
+        PeriodLength::Calendar(Calendar::Month) => Duration::from_mins(43_830),
+        PeriodLength::Calendar(Calendar::Week) => Duration::from_hours(7 * 24),
+        PeriodLength::Calendar(_) => Duration::from_hours(24),
     }
 }
 
-pub(super) fn default_every(last: Duration) -> Every {
-    let lengths = PERIODS_S.map(|seconds| Every::Length(Duration::from_secs(seconds)));
-    let mut all = lengths.into_iter().chain([Calendar::Day, Calendar::Week].map(Every::Calendar));
-    all.find(|every| last <= length_of(*every) * PERIODS_MAX).unwrap_or(Every::Calendar(Calendar::Month))
+pub(super) fn default_every(last: Duration) -> PeriodLength {
+    let lengths = PERIODS_S.map(|seconds| PeriodLength::Length(Duration::from_secs(seconds)));
+    let mut all = lengths.into_iter().chain([Calendar::Day, Calendar::Week].map(PeriodLength::Calendar));
+    all.find(|every| last <= length_of(*every) * PERIODS_MAX)
+        .unwrap_or(PeriodLength::Calendar(Calendar::Month))
 }
 
 /// Reads the parameter `every`, for a time range of this length.
-pub(super) fn every(view: &PageContext, last: Duration) -> Result<Every, String> {
-    match Every::parse(view.parameter("every").trim()) {
-        Ok(calendar @ Every::Calendar(_)) => Ok(calendar),
-        _ => Ok(length(view, "every")?.map_or_else(|| default_every(last), Every::Length)),
+pub(super) fn every(view: &PageContext, last: Duration) -> Result<PeriodLength, String> {
+    match PeriodLength::parse(view.parameter("every").trim()) {
+        Ok(calendar @ PeriodLength::Calendar(_)) => Ok(calendar),
+        _ => Ok(length(view, "every")?.map_or_else(|| default_every(last), PeriodLength::Length)),
     }
 }
 
@@ -91,9 +92,9 @@ pub(super) fn zone_name(view: &PageContext) -> &str {
 }
 
 /// The flags of `starling quality` and `starling drift` for these periods.
-pub(super) fn period_flags(until: Option<Timestamp>, every: Every, zone: &str) -> String {
+pub(super) fn period_flags(until: Option<Timestamp>, every: PeriodLength, zone: &str) -> String {
     let mut flags = format!("--every {}", every.text());
-    flags.extend(matches!(every, Every::Calendar(_)).then(|| format!(" --time-zone {zone}")));
+    flags.extend(matches!(every, PeriodLength::Calendar(_)).then(|| format!(" --time-zone {zone}")));
     flags.extend(until.map(|until| format!(" --until {until}")));
     flags
 }
@@ -108,7 +109,7 @@ pub(super) struct TimeAxis {
 }
 
 impl TimeAxis {
-    pub(super) fn new(periods: Vec<(i64, i64)>, every: Every) -> Self {
+    pub(super) fn new(periods: Vec<(i64, i64)>, every: PeriodLength) -> Self {
         let step = length_of(every).as_micros() as i64;
         let first_point =
             Timestamp::from_microsecond(periods.first().map_or(0, |(_, until)| until - step / 2));
@@ -132,7 +133,7 @@ pub(super) fn flag_value(length: Duration) -> String {
 }
 
 /// Links to common lengths, and a form for any other.
-pub(super) fn range_picker(last: Duration, every: Every, view: &PageContext) -> Markup {
+pub(super) fn range_picker(last: Duration, every: PeriodLength, view: &PageContext) -> Markup {
     let last = flag_value(last);
     // The length of a period was chosen for the old range.
     let address = |preset: &str| {

@@ -13,7 +13,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::super::action::PageAction;
-use super::super::formatting::{count, percent, several, weight};
+use super::super::formatting::{count, count_with_noun, percent, weight};
 use super::super::frame::{PageError, PageRequest};
 use super::super::layout;
 use super::super::parts::{Tone, command, state};
@@ -34,7 +34,7 @@ const CHANGED: &str = "changed";
 type Fields = [(String, String)];
 
 /// Describes a traffic split, such as `v5`, or `v4=90% v5=10%`.
-fn who(weights: &[WeightedVersion]) -> String {
+fn describe_split(weights: &[WeightedVersion]) -> String {
     match weights {
         [only] => only.version.clone(),
         _ => route_text::weights(weights),
@@ -42,14 +42,18 @@ fn who(weights: &[WeightedVersion]) -> String {
 }
 
 /// Describes which versions serve since when, and which did before.
-pub(super) fn since(model: &Model, past: &ModelHistory, view: &PageContext) -> Option<Markup> {
+pub(super) fn describe_serving_since(
+    model: &Model,
+    past: &ModelHistory,
+    view: &PageContext,
+) -> Option<Markup> {
     let newest = past.changes.first()?;
     let weights = labelled(&newest.weights, model)?;
     let before = past.changes.get(1).and_then(|change| labelled(&change.weights, model));
     Some(html! {
-        (who(&weights)) @if weights.len() == 1 { " has served all requests" }
+        (describe_split(&weights)) @if weights.len() == 1 { " has served all requests" }
         " since " (view.time(newest.at))
-        @if let Some(before) = before { "; previously " (who(&before)) }
+        @if let Some(before) = before { "; previously " (describe_split(&before)) }
     })
 }
 
@@ -67,7 +71,7 @@ pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Markup> 
         p.notice.long #confirmation role="status" {
             @match route.fence.as_ref().filter(|fence| !fence.next.is_empty()) {
                 Some(fence) => {
-                    (state(Tone::Waits, "Pending")) " The switch to " (who(&fence.next))
+                    (state(Tone::Waits, "Pending")) " The switch to " (describe_split(&fence.next))
                     " takes effect when every node is ready for it."
                 }
                 // The epoch of a route is the log index of its last change.
@@ -80,7 +84,7 @@ pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Markup> 
 
 /// Offers to roll back, or explains why no earlier split is fit for it. `failing` has the labels of versions
 /// with too many errors. `None` if there is nothing to roll back to, or if a rollout decides.
-pub(super) fn back(
+pub(super) fn rollback_offer(
     model: &Model,
     past: &ModelHistory,
     failing: &[&str],
@@ -105,7 +109,7 @@ pub(super) fn back(
     };
     let is_of_them = |version: &&Version| before.iter().any(|one| one.version == version.label);
     let versions: Vec<&Version> = model.versions.iter().filter(is_of_them).collect();
-    let who = who(&before);
+    let describe_split = describe_split(&before);
     let name = &model.name;
     let fields = before.iter().map(|one| {
         let share = encoded(&weight(one.weight_ppm));
@@ -115,9 +119,9 @@ pub(super) fn back(
     let nodes = versions.iter().map(|version| version.loaded_on.len()).min().unwrap_or_default();
     let loaded = match nodes {
         0 => "It has to be loaded first, which may take a while.".to_owned(),
-        nodes => format!("It is still loaded on {}.", several(nodes, "node")),
+        nodes => format!("It is still loaded on {}.", count_with_noun(nodes, "node")),
     };
-    let button = format!("Roll back to {who}");
+    let button = format!("Roll back to {describe_split}");
     let warning =
         subject::warning(findings, name, &Vec::from_iter(versions.iter().map(|it| it.label.as_str())));
     let follows = format!(
@@ -130,7 +134,7 @@ pub(super) fn back(
         to: format!("{}?{}", view.link(&["models", name, "route"]), fields.join("&")),
         button: &button,
         class: if warning.is_some() { "" } else { "main" },
-        question: format!("Roll back from {} to {who}?", self::who(&route.weights)),
+        question: format!("Roll back from {} to {describe_split}?", self::describe_split(&route.weights)),
         follows: &follows,
         command: change_command(name, &before),
         seen: Some(("epoch", route.epoch)),
@@ -364,13 +368,13 @@ mod tests {
     #[test]
     fn one_button_leads_back_to_who_answered_before() {
         let model = model(vec![weighted("v5", 1_000_000)]);
-        let message = since(&model, &past(), &view(Role::Viewer)).unwrap().into_string();
+        let message = describe_serving_since(&model, &past(), &view(Role::Viewer)).unwrap().into_string();
         assert!(
             message.starts_with("v5 has served all requests since <time")
                 && message.ends_with("previously v4"),
             "{message}"
         );
-        let offered = back(&model, &past(), &[], &[], &view(Role::Deployer)).unwrap().into_string();
+        let offered = rollback_offer(&model, &past(), &[], &[], &view(Role::Deployer)).unwrap().into_string();
         for part in [
             ">Roll back to v4</button>",
             "action=\"../models/%3Cb%3E%26%22/route?weight.v4=100%25\"",
@@ -380,7 +384,7 @@ mod tests {
         ] {
             assert!(offered.contains(part), "{part}: {offered}");
         }
-        let offered = back(&model, &past(), &[], &[], &view(Role::Viewer)).unwrap().into_string();
+        let offered = rollback_offer(&model, &past(), &[], &[], &view(Role::Viewer)).unwrap().into_string();
         assert!(offered.contains("requires the role deployer") && !offered.contains("<form"), "{offered}");
     }
 
@@ -388,7 +392,7 @@ mod tests {
     fn nobody_goes_back_to_a_version_that_is_gone_or_past_a_rollout() {
         let serving = model(vec![weighted("v5", 1_000_000)]);
         let offered = |model: &Model, failing| {
-            back(model, &past(), failing, &[], &view(Role::Deployer)).map(Markup::into_string)
+            rollback_offer(model, &past(), failing, &[], &view(Role::Deployer)).map(Markup::into_string)
         };
         let mut without = serving.clone();
         without.versions.remove(0);
@@ -404,7 +408,7 @@ mod tests {
     fn a_lost_version_is_not_offered_and_one_with_an_alert_only_with_a_warning() {
         let mut model = model(vec![weighted("v5", 1_000_000)]);
         let offered = |model: &Model, findings| {
-            back(model, &past(), &[], findings, &view(Role::Deployer)).unwrap().into_string()
+            rollback_offer(model, &past(), &[], findings, &view(Role::Deployer)).unwrap().into_string()
         };
         let about = |label| Finding {
             about: "alert errors".to_owned(),

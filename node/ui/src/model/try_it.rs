@@ -65,7 +65,7 @@ struct TrialOutput {
 }
 
 /// The version that gets the most requests, or the newest if none gets any.
-pub(super) fn favoured(model: &Model) -> Option<&Version> {
+pub(super) fn main_version(model: &Model) -> Option<&Version> {
     let weights = model.route.iter().flat_map(|route| &route.weights);
     let largest = weights.max_by_key(|weighted| weighted.weight_ppm);
     let by_weight =
@@ -122,9 +122,11 @@ fn sent<'a>(fields: &'a Fields, tensor: &Tensor) -> Option<&'a str> {
 /// The form with what was typed before, or with the model's sample. Without fields, values are made up.
 pub(super) fn form(model: &Model, inputs: &[Tensor], fields: &Fields, view: &PageContext) -> Markup {
     let name = &model.name;
-    let Some(version) = favoured(model) else { return html! { p.soft { "This model has no versions." } } };
+    let Some(version) = main_version(model) else {
+        return html! { p.soft { "This model has no versions." } };
+    };
     if view.role < Role::Predictor {
-        return html! { p.soft { "Sending a request requires the role predictor." } (command(&by_hand(name))) };
+        return html! { p.soft { "Sending a request requires the role predictor." } (command(&example_command(name))) };
     }
     let chosen = fields.iter().find(|(name, _)| name == "version").map_or(EACH, |(_, value)| value.as_str());
     html! {
@@ -168,7 +170,7 @@ pub(super) fn code(snippets: &Snippets, model: &str, view: &PageContext) -> Mark
     }
 }
 
-fn by_hand(model: &str) -> String {
+fn example_command(model: &str) -> String {
     format!("starling describe model {model} --example | starling predict {model} --input -")
 }
 
@@ -331,7 +333,7 @@ fn result(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
     })
 }
 
-fn show_answers(answers: &[TrialResponse], view: &PageContext) -> Markup {
+fn show_predictions(answers: &[TrialResponse], view: &PageContext) -> Markup {
     let first = answers.iter().find_map(|answer| answer.result.as_ref().ok());
     let names: Vec<&str> =
         first.into_iter().flat_map(|result| &result.outputs).map(|(name, _)| name.as_str()).collect();
@@ -421,7 +423,8 @@ pub(crate) async fn submit(
     let answers = match request(inputs, &fields) {
         Ok((mut request, body)) => {
             add_files(&mut request, &trial, &files);
-            let formatted = if files.is_empty() { by_command(&name, &body) } else { by_hand(&name) };
+            let formatted =
+                if files.is_empty() { predict_command(&name, &body) } else { example_command(&name) };
             let mut answers = Vec::new();
             for version in requested(&model, &fields) {
                 let model_name = name.clone();
@@ -438,7 +441,7 @@ pub(crate) async fn submit(
                 });
             }
             html! {
-                (show_answers(&answers, &visit.view))
+                (show_predictions(&answers, &visit.view))
                 div.after { (command(&formatted)) }
             }
         }
@@ -454,9 +457,9 @@ fn requested(model: &Model, fields: &Fields) -> Vec<String> {
     if chosen == EACH && !each.is_empty() { each } else { vec![chosen.replace(EACH, "")] }
 }
 
-fn by_command(model: &str, body: &str) -> String {
+fn predict_command(model: &str, body: &str) -> String {
     if body.len() > COMMAND_BYTES_MAX {
-        return by_hand(model);
+        return example_command(model);
     }
     format!("echo '{}' | starling predict {model} --input -", body.replace('\'', r"'\''"))
 }
@@ -569,10 +572,12 @@ mod tests {
         ];
         assert_eq!(body, expected.join(","));
         assert_eq!(
-            by_command("eta", "{\"a\":\"it's\"}"),
+            predict_command("eta", "{\"a\":\"it's\"}"),
             r#"echo '{"a":"it'\''s"}' | starling predict eta --input -"#
         );
-        assert!(by_command("eta", &"1,".repeat(2_000)).starts_with("starling describe model eta --example"));
+        assert!(
+            predict_command("eta", &"1,".repeat(2_000)).starts_with("starling describe model eta --example")
+        );
     }
 
     #[test]
@@ -621,8 +626,9 @@ mod tests {
             result,
         };
         let answers = [answer("", result(&answered)), answer("v4", Err("no <i>room".to_owned()))];
-        let formatted = show_answers(&answers, &PageContext::for_test("/ui/models/eta/try", Role::Predictor))
-            .into_string();
+        let formatted =
+            show_predictions(&answers, &PageContext::for_test("/ui/models/eta/try", Role::Predictor))
+                .into_string();
         for part in [
             "<th scope=\"row\">v5</th><td class=\"num\"><b>27.4</b></td>",
             "<b>&lt;b&gt;&amp;&quot;</b>",

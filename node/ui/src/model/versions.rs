@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use starling_control::units::format_bytes;
 use starling_proto::admin::{self, SeriesResponse, VersionAbsence, VersionTraffic};
 
-use super::super::formatting::{latency, percent, several, weight};
+use super::super::formatting::{count_with_noun, latency, percent, weight};
 use super::super::parts::{self, Tone, state};
 use super::super::table::{ColumnDef, HtmlTable, SortKey};
 use super::super::view::PageContext;
@@ -53,7 +53,7 @@ const COLUMNS: [ColumnDef<VersionRow>; 7] = [
         key: |_| SortKey::Nothing,
         cell: |version, view| {
             let address = view.link(&["models", &version.model, "versions", &version.label]);
-            Some(html! { a class=[parts::breaks(&version.label)] href=(address) { (version.label) } })
+            Some(html! { a class=[parts::wrap_class(&version.label)] href=(address) { (version.label) } })
         },
     },
     ColumnDef {
@@ -122,7 +122,7 @@ impl VersionRow {
             } @else if self.nodes == 0 && self.weight_ppm > 0 {
                 (state(Tone::Error, "no node"))
             } @else {
-                (several(self.nodes, "node"))
+                (count_with_noun(self.nodes, "node"))
             }
             @if self.max_memory_bytes > 0 {
                 br;

@@ -19,7 +19,7 @@ const LINES_MAX: usize = 6;
 
 /// Plot of one column.
 #[derive(Debug, PartialEq)]
-struct Plotted {
+struct ColumnPlot {
     title: String,
     /// Names and values, the largest line first.
     lines: Vec<(String, Vec<Option<f64>>)>,
@@ -50,7 +50,7 @@ fn seconds(cell: &Value) -> Option<i64> {
     moment(cell).filter(|at| at.subsec_nanosecond() == 0).map(Timestamp::as_second)
 }
 
-fn found(answer: &QueryResult) -> Option<(Steps, Vec<Plotted>)> {
+fn found(answer: &QueryResult) -> Option<(Steps, Vec<ColumnPlot>)> {
     let has_type = |column: usize, kinds: &[&str]| kinds.contains(&answer.columns[column].datatype.as_str());
     if answer.columns.is_empty() || !has_type(0, &["timestamp", "date"]) {
         return None;
@@ -77,7 +77,7 @@ fn found(answer: &QueryResult) -> Option<(Steps, Vec<Plotted>)> {
         let mut lines: Vec<_> = lines.into_iter().collect();
         lines.sort_by(|(_, one), (_, other)| sum(other).total_cmp(&sum(one)));
         lines.truncate(LINES_MAX);
-        plots.push(Plotted { title: answer.columns[column].name.clone(), lines });
+        plots.push(ColumnPlot { title: answer.columns[column].name.clone(), lines });
     }
     Some((steps, plots))
 }
@@ -96,7 +96,7 @@ pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
     html! { @for plotted in &plots { (plot(steps, plotted, view)) } }
 }
 
-fn plot(steps: Steps, Plotted { title, lines }: &Plotted, view: &PageContext) -> Markup {
+fn plot(steps: Steps, ColumnPlot { title, lines }: &ColumnPlot, view: &PageContext) -> Markup {
     let drawn = lines.iter().enumerate().map(|(index, (name, values))| PlotLine {
         name,
         class: if index == 0 { "new" } else { "other" },
@@ -109,7 +109,7 @@ fn plot(steps: Steps, Plotted { title, lines }: &Plotted, view: &PageContext) ->
     let of = if names.is_empty() { String::new() } else { format!(" of {}", names.join(", ")) };
     let plot = Plot {
         title,
-        sentence: &format!("{title} over time{of}"),
+        alt_text: &format!("{title} over time{of}"),
         from: Timestamp::from_second(steps.from).unwrap_or_default(),
         step: SignedDuration::from_secs(steps.step),
         lines: &drawn.collect::<Vec<_>>(),
@@ -155,7 +155,7 @@ mod tests {
             ("<b>&\"".to_owned(), vec![Some(0.0), None, Some(131.0)]),
             ("car".to_owned(), vec![None, None, Some(1.0)]),
         ];
-        assert_eq!(plots, [Plotted { title: "failed".to_owned(), lines }]);
+        assert_eq!(plots, [ColumnPlot { title: "failed".to_owned(), lines }]);
         let html = show(&answer, &PageContext::for_test("/ui/query", Role::Deployer)).into_string();
         assert!(html.contains("&lt;b&gt;&amp;&quot; <span class=\"now\">131.0</span>"), "{html}");
     }

@@ -22,7 +22,7 @@ use starling_proto::admin::{AnswerFormat, QueryRequest, QueryResponse};
 use tonic::Status;
 
 use super::admin_client::AdminApi;
-use super::formatting::{count, several};
+use super::formatting::{count, count_with_noun};
 use super::frame::{Page, PageError, PageRequest};
 use super::view::PageContext;
 use super::{layout, parts};
@@ -98,7 +98,7 @@ fn show(page: &QueryPage, view: &PageContext) -> Markup {
                     QueryState::Elsewhere => {
                         p.wait role="status" { "This query comes from a link. Read it before you run it." }
                     }
-                    QueryState::Answered(Ok(answer), took) => (answered(answer, *took, view)),
+                    QueryState::Answered(Ok(answer), took) => (render_result(answer, *took, view)),
                     QueryState::Answered(Err(status), _) => {
                         section role="status" {
                             header { h2 { "The query failed" } }
@@ -112,13 +112,13 @@ fn show(page: &QueryPage, view: &PageContext) -> Markup {
     }
 }
 
-fn answered(answer: &QueryResult, took: Duration, view: &PageContext) -> Markup {
+fn render_result(answer: &QueryResult, took: Duration, view: &PageContext) -> Markup {
     let sql = view.parameter("sql");
     let visible = answer.rows.len().min(ROWS_MAX);
     html! {
         section role="status" {
             header {
-                h2 { (several(answer.count as usize, "row")) }
+                h2 { (count_with_noun(answer.count as usize, "row")) }
                 nav.choice aria-label="Download" {
                     @for (name, ..) in FILES {
                         a href=(format!("{}{}", view.link(&["query", name]), view.with("sql", sql))) {
@@ -187,7 +187,7 @@ fn cell(column: &Column, value: &Value, view: &PageContext) -> Markup {
 pub(super) async fn page(page_request: PageRequest, headers: HeaderMap) -> Page {
     let PageRequest { view, api } = &page_request;
     let sql = view.parameter("sql");
-    let answered = async {
+    let render_result = async {
         match (sql.trim().is_empty(), is_own(&headers)) {
             (true, _) => QueryState::Nothing,
             (false, false) => QueryState::Elsewhere,
@@ -198,7 +198,7 @@ pub(super) async fn page(page_request: PageRequest, headers: HeaderMap) -> Page 
             }
         }
     };
-    let (query, tables) = tokio::join!(answered, tables::gather(api));
+    let (query, tables) = tokio::join!(render_result, tables::gather(api));
     let content = show(&QueryPage { query, tables }, view);
     // The query does not refresh automatically.
     Ok(layout::page(view, "SQL", false, &content))

@@ -8,8 +8,8 @@ use starling_proto::admin::{ListRequest, Model, Tensor};
 use tonic::Status;
 
 use crate::admin_client::AdminApi;
-use crate::formatting::several;
-use crate::parts::nothing;
+use crate::formatting::count_with_noun;
+use crate::parts::empty_state;
 use crate::section::or_error;
 use crate::view::PageContext;
 
@@ -201,7 +201,7 @@ pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> 
 fn list(QueryTables { visible, others }: &QueryTables) -> Markup {
     html! {
         @if visible.is_empty() {
-            (nothing("Inference logging is off. Push a model with “monitor=True” in Python or with “--monitor”, or add “capture: {}” to its settings.", "starling model push churn model.pkl --monitor training.csv"))
+            (empty_state("Inference logging is off. Push a model with “monitor=True” in Python or with “--monitor”, or add “capture: {}” to its settings.", "starling model push churn model.pkl --monitor training.csv"))
         }
         @for (index, table) in visible.iter().enumerate() {
             details open[index == 0] {
@@ -209,7 +209,7 @@ fn list(QueryTables { visible, others }: &QueryTables) -> Markup {
                 ul.columns { @for (name, datatype) in &table.columns { li { (name) " " span { (datatype) } } } }
             }
         }
-        @if *others > 0 { p.more.soft { "The tables of " (several(*others, "other model")) " have the names of their models." } }
+        @if *others > 0 { p.more.soft { "The tables of " (count_with_noun(*others, "other model")) " have the names of their models." } }
     }
 }
 

@@ -31,13 +31,13 @@ pub(super) fn show(
         Ok(gates) => (gates.gates.as_slice(), gates.problem.as_str()),
         Err(status) => (&[][..], status.message()),
     };
-    let seen = seen(&rollout.gates, series);
+    let gates_with_history = gates_with_history(&rollout.gates, series);
     html! {
-        @if !seen.is_empty() || !problem.is_empty() {
+        @if !gates_with_history.is_empty() || !problem.is_empty() {
             section {
                 (heading("Rollout checks", &format!("starling rollout status {}", rollout.name)))
                 div.plots {
-                    @for (report, points) in &seen { (gate(report, points, stable(rollout), happened, view)) }
+                    @for (report, points) in &gates_with_history { (gate(report, points, stable(rollout), happened, view)) }
                 }
                 @if !problem.is_empty() {
                     p.more.soft.long { "Earlier values may be missing: " (problem) }
@@ -51,7 +51,10 @@ type GateEvidence<'a> = (Cow<'a, RolloutGateReport>, &'a [GatePoint]);
 
 /// Pairs each gate's report with its history. Gates with a history come first. Gates of earlier stages, and of a
 /// rollout that is over, keep their last values.
-fn seen<'a>(reports: &'a [RolloutGateReport], series: &'a [GateSeries]) -> Vec<GateEvidence<'a>> {
+fn gates_with_history<'a>(
+    reports: &'a [RolloutGateReport],
+    series: &'a [GateSeries],
+) -> Vec<GateEvidence<'a>> {
     let is_same_gate = |report: &RolloutGateReport, series: &GateSeries| {
         (&report.gate, &report.guardrail, &report.version)
             == (&series.gate, &series.guardrail, &series.version)
@@ -210,11 +213,11 @@ pub(super) fn plot(
         .filter(|(at, _)| (from..=until).contains(at))
         .collect();
     let changes: Vec<(Timestamp, &str)> = changes.iter().map(|(at, what)| (*at, what.as_str())).collect();
-    let sentence =
+    let alt_text =
         format!("{title} over time: now {}; the dotted line marks {limit}", unit.format_value(last.value));
     let plot = Plot {
         title,
-        sentence: &sentence,
+        alt_text: &alt_text,
         from,
         step,
         lines: &[PlotLine { name: "", class, values: &values, band: &band }],

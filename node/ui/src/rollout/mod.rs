@@ -44,7 +44,7 @@ struct RolloutData {
 async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
     let gates = GateHistoryRequest { name: name.to_owned(), stale: api.is_cut_off };
     let result = async {
-        let rollout = standing(api, name).await?;
+        let rollout = fetch_status(api, name).await?;
         let history = if api.is_cut_off {
             Err(Status::unavailable(NO_QUORUM))
         } else {
@@ -64,7 +64,7 @@ async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
 }
 
 /// Fetches the rollout's status from the leader, or else from the local state.
-async fn standing(api: &AdminApi, name: &str) -> Result<Rollout, Status> {
+async fn fetch_status(api: &AdminApi, name: &str) -> Result<Rollout, Status> {
     let call = |stale| api.get_rollout(GetRolloutRequest { name: name.to_owned(), stale });
     let problem = if api.is_cut_off {
         NO_QUORUM.to_owned()

@@ -8,7 +8,7 @@ use starling_rows::{RowsError, features};
 use starling_statistics::drift::Divisors;
 use tempfile::NamedTempFile;
 
-use super::{LoggedRows, ROWS_MAX, ROWS_MIN, Sample, Selected, names_column, path_of, quoted};
+use super::{LoggedRows, ROWS_MAX, ROWS_MIN, Sample, SelectedColumns, names_column, path_of, quoted};
 use crate::ScoringError;
 
 pub(super) const TOO_FEW_REQUESTS: &str =
@@ -58,7 +58,7 @@ where
     /// Finds the columns that repeat within requests, from the first rows of some requests.
     pub(super) async fn find_repetition(
         &self,
-        selected: &Selected<'_>,
+        selected: &SelectedColumns<'_>,
         sample: &Sample,
     ) -> Result<Repetition, Error> {
         if !sample.source.has_batches {

@@ -73,7 +73,7 @@ impl Retries {
 
 /// Retries a call for those of `count` messages that have no result yet. An attempt gets their indexes, and
 /// returns those that are still pending, with the last reason.
-async fn until_answered(
+async fn retry_until_complete(
     count: usize,
     mut retries: Retries,
     mut attempt: impl AsyncFnMut(&[usize]) -> Result<(Vec<usize>, String), CallError>,
@@ -142,7 +142,7 @@ fn attempt_of_call(status: &Status, has_answers: bool, is_of_one: bool) -> Resul
 }
 
 /// Runs requests in their order.
-pub(super) async fn answer_requests(
+pub(super) async fn run_requests(
     connection: &Channel,
     requests: &[ModelInferRequest],
 ) -> Result<Vec<MessageResult>, CallError> {
@@ -152,7 +152,7 @@ pub(super) async fn answer_requests(
         let requests = &requests[first..][..count];
         let answers = &mut answers[first..][..count];
         first += count;
-        until_answered(count, Retries::new(), async |open: &[usize]| {
+        retry_until_complete(count, Retries::new(), async |open: &[usize]| {
             let attempts = infer(connection, open.iter().map(|at| requests[*at].clone()).collect()).await?;
             let mut still_pending = Vec::new();
             let mut reason = String::new();
@@ -208,7 +208,7 @@ fn client(connection: &Channel) -> MessagesClient<Channel> {
 }
 
 /// The final result of some rows of a call.
-pub(super) struct RowAnswers {
+pub(super) struct RowResults {
     pub rows: Vec<usize>,
     /// A response has one row for each.
     pub result: MessageResult,
@@ -218,13 +218,13 @@ pub(super) struct RowAnswers {
 }
 
 /// Passes the result of each row of `request` to `take`, once and in any order.
-pub(super) async fn answer_rows(
+pub(super) async fn run_rows(
     connection: &Channel,
     request: &ModelInferRequest,
     keys: &[String],
-    mut take: impl FnMut(RowAnswers),
+    mut take: impl FnMut(RowResults),
 ) -> Result<(), CallError> {
-    until_answered(keys.len(), Retries::new(), async |open: &[usize]| {
+    retry_until_complete(keys.len(), Retries::new(), async |open: &[usize]| {
         let request = if open.len() == keys.len() {
             Some(request.clone())
         } else {
@@ -249,7 +249,7 @@ pub(super) async fn answer_rows(
                             .collect::<Option<_>>();
                         let rows =
                             rows.ok_or_else(|| Status::internal("the node has returned a row twice"))?;
-                        take(RowAnswers { rows, result, decisions, defaults });
+                        take(RowResults { rows, result, decisions, defaults });
                     }
                     Err(refusal) => reason = refusal,
                 }
@@ -260,7 +260,7 @@ pub(super) async fn answer_rows(
             match attempt_of_call(&status, has_answers, false)? {
                 Ok(result) => {
                     let rows = unanswered.drain(..).flatten().collect();
-                    take(RowAnswers { rows, result, decisions: Vec::new(), defaults: Vec::new() });
+                    take(RowResults { rows, result, decisions: Vec::new(), defaults: Vec::new() });
                 }
                 Err(refusal) => reason = refusal,
             }
@@ -270,7 +270,7 @@ pub(super) async fn answer_rows(
     .await
 }
 
-impl RowAnswers {
+impl RowResults {
     /// The result of each row, as a request of its own would have it.
     pub(super) fn by_row(self) -> impl Iterator<Item = (usize, MessageResult)> {
         let Self { rows, result, decisions, defaults } = self;
@@ -343,15 +343,16 @@ mod tests {
     async fn only_refused_messages_are_sent_again_and_patience_lasts_while_some_are_answered() {
         let mut sent = Vec::new();
         let impatient = || Retries { timeout: Duration::ZERO, ..Retries::new() };
-        let answered = until_answered(3, impatient(), async |open: &[usize]| {
+        let answered = retry_until_complete(3, impatient(), async |open: &[usize]| {
             sent.push(open.to_vec());
             Ok((open[1..].to_vec(), "busy".to_owned()))
         });
         assert_eq!(answered.await, Ok(()));
         assert_eq!(sent, [vec![0, 1, 2], vec![1, 2], vec![2]]);
 
-        let refused =
-            until_answered(3, impatient(), async |open: &[usize]| Ok((open.to_vec(), "busy".to_owned())));
+        let refused = retry_until_complete(3, impatient(), async |open: &[usize]| {
+            Ok((open.to_vec(), "busy".to_owned()))
+        });
         assert_eq!(refused.await, Err(CallError::Refused("busy".to_owned())));
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use starling_api::client::connection::{Channel, admin};
 use starling_control::remotes::through_node::{self, RemoteAccess};
 use starling_engine::EngineContext;
-use starling_engine::remote::{RemoteAnswer, RemoteCall, RemoteLink, RemoteService, RemoteServices};
+use starling_engine::remote::{RemoteCall, RemoteLink, RemoteResponse, RemoteService, RemoteServices};
 use starling_engine::run_error::RunError;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{CallRemoteRequest, RemoteTensor};
@@ -26,7 +26,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 #[derive(Clone)]
-struct ThroughNode {
+struct NodeProxy {
     server: String,
     client: Arc<OnceCell<AdminClient<Channel>>>,
     model: String,
@@ -41,11 +41,11 @@ pub(crate) fn prepare(
 ) -> Result<EngineContext, ScoringError> {
     let RemoteAccess { model, server, .. } = access;
     let runtime = runtime.for_model(Some(&model));
-    let node = ThroughNode { server, client: Arc::default(), model, remote: String::new() };
+    let node = NodeProxy { server, client: Arc::default(), model, remote: String::new() };
     runtime.use_remote_services(Arc::new(node.clone()));
     let remote =
         RemoteLink::from_version(&runtime, folder).map_err(|reason| ScoringError::Setup(reason.into()))?.name;
-    match (ThroughNode { remote, ..node }).check() {
+    match (NodeProxy { remote, ..node }).check() {
         Ok(()) => Ok(runtime),
         Err(status) if status.code() == Code::FailedPrecondition => {
             Err(ScoringError::Refused(status.message().to_owned()))
@@ -54,7 +54,7 @@ pub(crate) fn prepare(
     }
 }
 
-impl ThroughNode {
+impl NodeProxy {
     async fn call(
         &self,
         inputs: Vec<RemoteTensor>,
@@ -90,14 +90,14 @@ impl ThroughNode {
     }
 }
 
-impl RemoteServices for ThroughNode {
+impl RemoteServices for NodeProxy {
     fn find(&self, model: &str, name: &str) -> Result<Arc<dyn RemoteService>, String> {
         Ok(Arc::new(Self { model: model.to_owned(), remote: name.to_owned(), ..self.clone() }))
     }
 }
 
-impl RemoteService for ThroughNode {
-    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
+impl RemoteService for NodeProxy {
+    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteResponse, RunError> {
         let inputs = call.inputs.iter().map(through_node::input_to_wire).collect();
         let expected = call.expected.iter().map(through_node::spec_to_wire).collect();
         let answered = async {
@@ -109,7 +109,7 @@ impl RemoteService for ThroughNode {
         let outputs = connections().and_then(|runtime| runtime.block_on(answered));
         let outputs = outputs.map_err(|status| through_node::from_status(&status))?.into_iter();
         let outputs =
-            outputs.map(through_node::output_from_wire).collect::<Option<Vec<_>>>().map(RemoteAnswer::from);
+            outputs.map(through_node::output_from_wire).collect::<Option<Vec<_>>>().map(RemoteResponse::from);
         outputs
             .ok_or_else(|| RunError::Failed("the node has sent an output that does not fit its shape".into()))
     }

@@ -5,16 +5,16 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use serde_json::json;
-use starling_api::rest::decode::OutputForm;
+use starling_api::rest::decode::OutputEncoding;
 use starling_api::rest::encode::encode;
 use starling_engine::tensor::respond::{EXTRA_PARAMETER, mark_missing_texts};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_rows::messages;
-use starling_rows::stream::{Outgoing, RowOutputs};
+use starling_rows::stream::{OutgoingMessage, RowOutputs};
 
 use super::message_reader::{KeptFields, MessageTable};
-use super::node_calls::{MessageResult, RowAnswers};
+use super::node_calls::{MessageResult, RowResults};
 use super::table_request;
 
 const DECISION_HEADER: &str = "starling-decision";
@@ -28,7 +28,7 @@ const HEADERS: [(&str, &str); 4] = [
 ];
 
 /// The format of an output message.
-pub(super) enum Form {
+pub(super) enum MessageFormat {
     /// The fields of the message, with the response.
     Row(KeptFields),
     /// The output tensors, for a row that a schema describes.
@@ -44,36 +44,37 @@ type Row = (KeptFields, ModelInferResponse);
 
 /// Writes the response to each message, or the reason why it has none.
 pub(super) fn write(
-    forms: Vec<Form>,
+    forms: Vec<MessageFormat>,
     answers: Vec<MessageResult>,
     has_left_out_fields: &AtomicBool,
-) -> Vec<Outgoing> {
+) -> Vec<OutgoingMessage> {
     let mut rows = Vec::with_capacity(forms.len());
-    let mut finish = |(form, answer): (Form, MessageResult)| match answer.map(|answer| (form, answer)) {
-        Ok((Form::Row(kept), mut answer)) => {
-            mark_missing_texts(&mut answer);
-            rows.push((kept, answer));
-            None
-        }
-        Ok((Form::Decoded, mut answer)) => {
-            while let Some(at) =
-                answer.outputs.iter().position(|it| it.parameters.contains_key(EXTRA_PARAMETER))
-            {
-                has_left_out_fields.store(true, Relaxed);
-                answer.outputs.remove(at);
-                answer.raw_output_contents.remove(at);
+    let mut finish =
+        |(form, answer): (MessageFormat, MessageResult)| match answer.map(|answer| (form, answer)) {
+            Ok((MessageFormat::Row(kept), mut answer)) => {
+                mark_missing_texts(&mut answer);
+                rows.push((kept, answer));
+                None
             }
-            Some(as_outputs(answer))
-        }
-        Ok((Form::Protocol, answer)) => Some(in_protocol(&answer)),
-        Ok((Form::Tensors, answer)) => Some(in_tensors(&answer)),
-        Err(reason) => Some(Outgoing::Refused(reason)),
-    };
+            Ok((MessageFormat::Decoded, mut answer)) => {
+                while let Some(at) =
+                    answer.outputs.iter().position(|it| it.parameters.contains_key(EXTRA_PARAMETER))
+                {
+                    has_left_out_fields.store(true, Relaxed);
+                    answer.outputs.remove(at);
+                    answer.raw_output_contents.remove(at);
+                }
+                Some(as_outputs(answer))
+            }
+            Ok((MessageFormat::Protocol, answer)) => Some(in_protocol(&answer)),
+            Ok((MessageFormat::Tensors, answer)) => Some(in_tensors(&answer)),
+            Err(reason) => Some(OutgoingMessage::Refused(reason)),
+        };
     // `None` represents a row.
-    let non_rows: Vec<Option<Outgoing>> = forms.into_iter().zip(answers).map(&mut finish).collect();
+    let non_rows: Vec<Option<OutgoingMessage>> = forms.into_iter().zip(answers).map(&mut finish).collect();
     let written = write_rows(&rows).into_iter().zip(&rows);
     let mut written = written.map(|(value, (_, answer))| outgoing(value, headers(answer)));
-    let not_written = || Outgoing::Refused("it was not written".to_owned());
+    let not_written = || OutgoingMessage::Refused("it was not written".to_owned());
     non_rows.into_iter().map(|other| other.or_else(|| written.next()).unwrap_or_else(not_written)).collect()
 }
 
@@ -119,37 +120,37 @@ fn joined(rows: &[Row]) -> ModelInferResponse {
     }
 }
 
-fn as_outputs(response: ModelInferResponse) -> Outgoing {
+fn as_outputs(response: ModelInferResponse) -> OutgoingMessage {
     let version = response.model_version.clone();
     let headers = headers(&response);
     match table_request::outputs(response) {
         Ok(tensors) => {
-            Outgoing::Outputs(RowOutputs { version, tensors, rows: 1, ranks: Arc::default(), headers })
+            OutgoingMessage::Outputs(RowOutputs { version, tensors, rows: 1, ranks: Arc::default(), headers })
         }
-        Err(reason) => Outgoing::Refused(reason),
+        Err(reason) => OutgoingMessage::Refused(reason),
     }
 }
 
-fn in_protocol(answer: &ModelInferResponse) -> Outgoing {
-    let value = encode(answer, &[], &OutputForm::default())
+fn in_protocol(answer: &ModelInferResponse) -> OutgoingMessage {
+    let value = encode(answer, &[], &OutputEncoding::default())
         .map(|encoded| encoded.body)
         .map_err(|error| error.to_string());
     outgoing(value, headers(answer))
 }
 
-fn in_tensors(answer: &ModelInferResponse) -> Outgoing {
+fn in_tensors(answer: &ModelInferResponse) -> OutgoingMessage {
     let output = answer.outputs.iter().zip(&answer.raw_output_contents).map(|(output, raw)| {
         json!({ "name": output.name, "datatype": output.datatype, "shape": output.shape, "bytes": raw.len() })
     });
     let mut headers = headers(answer);
     headers.push(("starling-outputs", output.collect::<serde_json::Value>().to_string()));
-    Outgoing::Message(answer.raw_output_contents.concat(), headers)
+    OutgoingMessage::Message(answer.raw_output_contents.concat(), headers)
 }
 
-fn outgoing(value: Result<Vec<u8>, String>, headers: Vec<(&'static str, String)>) -> Outgoing {
+fn outgoing(value: Result<Vec<u8>, String>, headers: Vec<(&'static str, String)>) -> OutgoingMessage {
     match value {
-        Ok(value) => Outgoing::Message(value, headers),
-        Err(reason) => Outgoing::Refused(reason),
+        Ok(value) => OutgoingMessage::Message(value, headers),
+        Err(reason) => OutgoingMessage::Refused(reason),
     }
 }
 
@@ -162,8 +163,8 @@ fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
 
 /// Writes the responses for the rows of a table that ran together, without splitting their response. `None`
 /// if it is another kind of response, or if some row cannot be written.
-pub(super) fn write_together(table: &MessageTable, answers: &RowAnswers) -> Option<Vec<Outgoing>> {
-    let RowAnswers { rows, result, decisions, defaults } = answers;
+pub(super) fn write_together(table: &MessageTable, answers: &RowResults) -> Option<Vec<OutgoingMessage>> {
+    let RowResults { rows, result, decisions, defaults } = answers;
     if rows.len() <= 1 {
         return None;
     }
@@ -181,7 +182,7 @@ pub(super) fn write_together(table: &MessageTable, answers: &RowAnswers) -> Opti
             let shared = || shared.iter().find(|(name, _)| name == header).map(|(_, text)| text);
             Some((*header, own.filter(|text: &&String| !text.is_empty()).or_else(shared)?.clone()))
         };
-        Outgoing::Message(value, HEADERS.iter().filter_map(header).collect())
+        OutgoingMessage::Message(value, HEADERS.iter().filter_map(header).collect())
     };
     Some(values.into_iter().enumerate().map(message).collect())
 }
@@ -217,7 +218,7 @@ mod tests {
             let fields =
                 id.map(|id| ("id".to_owned(), id.to_string())).into_iter().chain([("x".into(), "1".into())]);
             let (names, values): (Vec<_>, _) = fields.unzip();
-            Form::Row(KeptFields { names: names.into(), values })
+            MessageFormat::Row(KeptFields { names: names.into(), values })
         };
         let forms = [Some(1), Some(2), Some(3), Some(4), None].map(form).into();
         let answers = vec![
@@ -229,11 +230,13 @@ mod tests {
         ];
         let written =
             write(forms, answers, &AtomicBool::default()).into_iter().map(|outgoing| match outgoing {
-                Outgoing::Message(value, headers) => {
+                OutgoingMessage::Message(value, headers) => {
                     format!("{}: {}", headers[0].1, String::from_utf8_lossy(&value))
                 }
-                Outgoing::Refused(reason) => reason.chars().take(20).collect(),
-                Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
+                OutgoingMessage::Refused(reason) => reason.chars().take(20).collect(),
+                OutgoingMessage::Deletion | OutgoingMessage::TooLarge | OutgoingMessage::Outputs(_) => {
+                    String::new()
+                }
             });
         assert_eq!(
             written.collect::<Vec<_>>(),

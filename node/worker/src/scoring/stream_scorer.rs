@@ -21,7 +21,7 @@ use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_rows::mapping::MapOptions;
 use starling_rows::messages;
 use starling_rows::model::RowModel;
-use starling_rows::stream::{BeforeCommit, Incoming, MessageScorer, Outgoing, OutputRanks};
+use starling_rows::stream::{BeforeCommit, IncomingMessage, MessageScorer, OutgoingMessage, OutputRanks};
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::missing::MISSING_PARAMETER;
 use tokio::runtime::Handle;
@@ -30,9 +30,9 @@ use super::cluster_scorer::{ClusterScorer, routing_key};
 use super::local_scorer::LocalScorer;
 use super::message_reader::{MessageReader, MessageTable};
 use super::node_calls::{
-    CallError, MessageResult, Retries, RowAnswers, answer_requests, answer_rows, calls, capacity_for_rows,
+    CallError, MessageResult, Retries, RowResults, calls, capacity_for_rows, run_requests, run_rows,
 };
-use super::stream_answers::{Form, write, write_together};
+use super::stream_answers::{MessageFormat, write, write_together};
 use super::table_request;
 use crate::ScoringError;
 
@@ -40,10 +40,10 @@ pub enum ModelLocation {
     /// Any node, with the version that the route chooses.
     Cluster(Box<ClusterScorer>),
     /// This process.
-    Here(Box<ModelHere>),
+    Here(Box<InProcessModel>),
 }
 
-pub struct ModelHere {
+pub struct InProcessModel {
     model: LocalScorer,
     schema: RequestSchema,
     tensors: Vec<TensorMetadata>,
@@ -64,7 +64,7 @@ impl ModelLocation {
         let schema = RequestSchema::from_signature(model.signature());
         let tensors = model.signature().inputs.iter().map(table_request::metadata).collect();
         let ranks = Arc::new(OutputRanks::new(model.inputs(), model.outputs()));
-        Self::Here(Box::new(ModelHere { model, schema, tensors, ranks }))
+        Self::Here(Box::new(InProcessModel { model, schema, tensors, ranks }))
     }
 
     fn schema(&self) -> &RequestSchema {
@@ -98,30 +98,30 @@ pub struct StreamScorer {
 }
 
 /// The request for one message, and the form of its response.
-struct Single {
+struct SingleRequest {
     /// Index of the message in its part of the batch.
     index: usize,
     request: ModelInferRequest,
-    form: Form,
+    message_format: MessageFormat,
 }
 
 impl MessageScorer for StreamScorer {
-    fn score(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    fn score(&mut self, incoming: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String> {
         let Some(path) = self.row_path.clone() else { return self.score_all(incoming) };
         let mut rows = Vec::with_capacity(incoming.len());
-        let parts: Vec<Result<(), Outgoing>> = incoming
+        let parts: Vec<Result<(), OutgoingMessage>> = incoming
             .iter()
             .map(|message| match row(message, &path) {
                 Ok(Some(value)) => {
-                    rows.push(Incoming { value, ..*message });
+                    rows.push(IncomingMessage { value, ..*message });
                     Ok(())
                 }
-                Ok(None) => Err(Outgoing::Deletion),
-                Err(reason) => Err(Outgoing::Refused(reason)),
+                Ok(None) => Err(OutgoingMessage::Deletion),
+                Err(reason) => Err(OutgoingMessage::Refused(reason)),
             })
             .collect();
         let mut answers = self.score_all(&rows)?.into_iter();
-        let not_scored = || Outgoing::Refused("it was not asked".to_owned());
+        let not_scored = || OutgoingMessage::Refused("it was not asked".to_owned());
         Ok(parts
             .into_iter()
             .map(|part| part.err().or_else(|| answers.next()).unwrap_or_else(not_scored))
@@ -149,7 +149,7 @@ impl MessageScorer for StreamScorer {
 }
 
 impl StreamScorer {
-    fn score_all(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    fn score_all(&mut self, incoming: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String> {
         let maps = &self.options.maps;
         if matches!(self.model, ModelLocation::Cluster(_)) && !maps.is_empty() {
             let mapped = InferParameter::text(serde_json::json!(maps).to_string());
@@ -165,7 +165,8 @@ impl StreamScorer {
                 (Err(CallError::Broken(reason)), _) => reason,
                 (Ok(answers), ModelLocation::Here(_)) => return self.with_ranks(answers),
                 (Ok(answers), ModelLocation::Cluster(cluster)) => {
-                    let has_refusals = answers.iter().any(|answer| matches!(answer, Outgoing::Refused(_)));
+                    let has_refusals =
+                        answers.iter().any(|answer| matches!(answer, OutgoingMessage::Refused(_)));
                     match self.runtime.block_on(cluster.is_outdated(has_refusals)) {
                         Ok(false) => return self.with_ranks(answers),
                         Ok(true) => "the model's inputs keep changing".to_owned(),
@@ -180,9 +181,9 @@ impl StreamScorer {
     }
 
     /// Adds the output ranks from each version's signature to decoded rows.
-    fn with_ranks(&mut self, mut results: Vec<Outgoing>) -> Result<Vec<Outgoing>, String> {
+    fn with_ranks(&mut self, mut results: Vec<OutgoingMessage>) -> Result<Vec<OutgoingMessage>, String> {
         for result in &mut results {
-            let Outgoing::Outputs(outputs) = result else { continue };
+            let OutgoingMessage::Outputs(outputs) = result else { continue };
             outputs.ranks = match &mut self.model {
                 ModelLocation::Cluster(cluster) => {
                     self.runtime.block_on(cluster.output_ranks(&outputs.version))?
@@ -194,7 +195,7 @@ impl StreamScorer {
     }
 
     /// Splits the batch into parts and scores them in parallel, to use the cores of this machine or of the node.
-    fn score_in_parts(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, CallError> {
+    fn score_in_parts(&self, incoming: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, CallError> {
         let parts = match &self.model {
             ModelLocation::Cluster(cluster) => cluster.connections().len(),
             ModelLocation::Here(_) => super::pipeline::threads(),
@@ -213,14 +214,22 @@ impl StreamScorer {
         })
     }
 
-    fn score_part(&self, part: usize, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, CallError> {
+    fn score_part(
+        &self,
+        part: usize,
+        incoming: &[IncomingMessage<'_>],
+    ) -> Result<Vec<OutgoingMessage>, CallError> {
         let mut results = Vec::from_iter(incoming.iter().map(|_| None));
         let mut reader = MessageReader::new(self.model.schema(), &self.options);
         let mut singles = Vec::new();
         for (index, message) in incoming.iter().enumerate() {
             match self.read(&mut reader, index, message) {
-                Ok(single) => singles.extend(single.map(|(request, form)| Single { index, request, form })),
-                Err(reason) => results[index] = Some(Outgoing::Refused(reason)),
+                Ok(single) => singles.extend(single.map(|(request, message_format)| SingleRequest {
+                    index,
+                    request,
+                    message_format,
+                })),
+                Err(reason) => results[index] = Some(OutgoingMessage::Refused(reason)),
             }
         }
         for table in reader.into_tables() {
@@ -230,25 +239,25 @@ impl StreamScorer {
                 }
                 ModelLocation::Here(_) => (0..table.indexes.len()).collect(),
             };
-            singles.extend(unscored_rows.into_iter().map(|row| Single {
+            singles.extend(unscored_rows.into_iter().map(|row| SingleRequest {
                 index: table.indexes[row],
                 request: table.request(row..row + 1),
-                form: Form::Row(table.kept(row)),
+                message_format: MessageFormat::Row(table.kept(row)),
             }));
         }
         singles.sort_by_key(|single| single.index);
         let mut indexes = Vec::new();
         let mut requests = Vec::new();
         let mut forms = Vec::new();
-        for Single { index, mut request, form } in singles {
+        for SingleRequest { index, mut request, message_format } in singles {
             self.address(&mut request, incoming[index].key);
             indexes.push(index);
             requests.push(request);
-            forms.push(form);
+            forms.push(message_format);
         }
         let answers = match &self.model {
             ModelLocation::Cluster(cluster) => {
-                let answered = answer_singles(&cluster.connections()[part], requests, &forms);
+                let answered = score_singles(&cluster.connections()[part], requests, &forms);
                 let answers = self.runtime.block_on(answered)?;
                 answers.iter().for_each(|answer| cluster.note_version(answer));
                 answers
@@ -261,7 +270,7 @@ impl StreamScorer {
         for (index, answer) in indexes.into_iter().zip(write(forms, answers, &self.has_left_out_fields)) {
             results[index] = Some(answer);
         }
-        let not_scored = || Outgoing::Refused("it was not scored".to_owned());
+        let not_scored = || OutgoingMessage::Refused("it was not scored".to_owned());
         Ok(results.into_iter().map(|result| result.unwrap_or_else(not_scored)).collect())
     }
 
@@ -270,19 +279,23 @@ impl StreamScorer {
         &self,
         reader: &mut MessageReader<'_>,
         index: usize,
-        message: &Incoming<'_>,
-    ) -> Result<Option<(ModelInferRequest, Form)>, String> {
+        message: &IncomingMessage<'_>,
+    ) -> Result<Option<(ModelInferRequest, MessageFormat)>, String> {
         let body = || Bytes::copy_from_slice(message.value);
-        let (decoded, form) = if self.values == Values::Tensors {
-            (decode_raw(body(), self.model.tensors()), Form::Tensors)
+        let (decoded, message_format) = if self.values == Values::Tensors {
+            (decode_raw(body(), self.model.tensors()), MessageFormat::Tensors)
         } else if message.is_decoded {
-            return Ok(reader.read(message.value, None)?.map(|(request, _)| (request, Form::Decoded)));
-        } else if is_of_protocol(message.value) {
-            (decode(&body(), None), Form::Protocol)
+            return Ok(reader
+                .read(message.value, None)?
+                .map(|(request, _)| (request, MessageFormat::Decoded)));
+        } else if is_protocol_request(message.value) {
+            (decode(&body(), None), MessageFormat::Protocol)
         } else {
-            return Ok(reader.read(message.value, Some(index))?.map(|(it, kept)| (it, Form::Row(kept))));
+            return Ok(reader
+                .read(message.value, Some(index))?
+                .map(|(it, kept)| (it, MessageFormat::Row(kept))));
         };
-        Ok(Some((decoded.map_err(|error| error.to_string())?.request, form)))
+        Ok(Some((decoded.map_err(|error| error.to_string())?.request, message_format)))
     }
 
     /// Sets the results of the table's messages. Returns the rows that are too large for a call with others.
@@ -290,8 +303,8 @@ impl StreamScorer {
         &self,
         (cluster, connection): (&ClusterScorer, &Channel),
         table: &MessageTable,
-        incoming: &[Incoming<'_>],
-        results: &mut [Option<Outgoing>],
+        incoming: &[IncomingMessage<'_>],
+        results: &mut [Option<OutgoingMessage>],
     ) -> Result<Vec<usize>, CallError> {
         let request = |rows: Range<usize>| {
             let mut request = table.request(rows);
@@ -313,18 +326,18 @@ impl StreamScorer {
                 too_large.push(first);
                 continue;
             }
-            let take = |mut answers: RowAnswers| {
+            let take = |mut answers: RowResults| {
                 cluster.note_version(&answers.result);
                 answers.rows.iter_mut().for_each(|row| *row += first);
                 let indexes = Vec::from_iter(answers.rows.iter().map(|row| table.indexes[*row]));
                 let written = write_together(table, &answers).unwrap_or_else(|| {
                     let (forms, answers) =
-                        answers.by_row().map(|(row, it)| (Form::Row(table.kept(row)), it)).unzip();
+                        answers.by_row().map(|(row, it)| (MessageFormat::Row(table.kept(row)), it)).unzip();
                     write(forms, answers, &self.has_left_out_fields)
                 });
                 indexes.into_iter().zip(written).for_each(|(index, answer)| results[index] = Some(answer));
             };
-            self.runtime.block_on(answer_rows(connection, &request(first..end), &keys[first..end], take))?;
+            self.runtime.block_on(run_rows(connection, &request(first..end), &keys[first..end], take))?;
         }
         Ok(too_large)
     }
@@ -344,10 +357,10 @@ fn key_in(parameters: &HashMap<String, InferParameter>) -> &str {
 }
 
 /// Runs requests in their order. Those that were made from rows, and have the same schema, share their calls.
-async fn answer_singles(
+async fn score_singles(
     connection: &Channel,
     requests: Vec<ModelInferRequest>,
-    forms: &[Form],
+    forms: &[MessageFormat],
 ) -> Result<Vec<MessageResult>, CallError> {
     let size = |at: &usize| {
         let ModelInferRequest { inputs, raw_input_contents, parameters, .. } = &requests[*at];
@@ -357,7 +370,8 @@ async fn answer_singles(
         contents * if has_gaps { 3 } else { 1 } + key_in(parameters).len()
     };
     let is_row = |at: &usize| {
-        matches!(forms[*at], Form::Row(_) | Form::Decoded) && size(at) <= capacity_for_rows(&requests[*at])
+        matches!(forms[*at], MessageFormat::Row(_) | MessageFormat::Decoded)
+            && size(at) <= capacity_for_rows(&requests[*at])
     };
     let mut answers = vec![None; requests.len()];
     for group in group_rows(&requests, (0..requests.len()).filter(is_row)) {
@@ -368,25 +382,23 @@ async fn answer_singles(
             let rows = Vec::from_iter(indexes.iter().map(|at| &requests[*at]));
             let keys = Vec::from_iter(rows.iter().map(|row| key_in(&row.parameters).to_owned()));
             let take =
-                |taken: RowAnswers| taken.by_row().for_each(|(row, it)| answers[indexes[row]] = Some(it));
-            answer_rows(connection, &join(&rows), &keys, take).await?;
+                |taken: RowResults| taken.by_row().for_each(|(row, it)| answers[indexes[row]] = Some(it));
+            run_rows(connection, &join(&rows), &keys, take).await?;
         }
     }
     let open = answers.iter_mut().zip(requests).filter(|(answer, _)| answer.is_none());
     let (open, requests): (Vec<_>, Vec<_>) = open.unzip();
-    open.into_iter()
-        .zip(answer_requests(connection, &requests).await?)
-        .for_each(|(slot, it)| *slot = Some(it));
+    open.into_iter().zip(run_requests(connection, &requests).await?).for_each(|(slot, it)| *slot = Some(it));
     Ok(answers.into_iter().flatten().collect())
 }
 
 /// The part of a message that holds the row; `None` if the row was deleted.
-fn row<'a>(message: &Incoming<'a>, path: &str) -> Result<Option<&'a [u8]>, String> {
+fn row<'a>(message: &IncomingMessage<'a>, path: &str) -> Result<Option<&'a [u8]>, String> {
     if message.is_decoded { Ok(Some(message.value)) } else { messages::row(message.value, path) }
 }
 
 /// Whether the message is a request as REST clients send it, and not a row.
-fn is_of_protocol(value: &[u8]) -> bool {
+fn is_protocol_request(value: &[u8]) -> bool {
     #[derive(Deserialize)]
     #[expect(dead_code, reason = "only looked for")]
     struct Input {

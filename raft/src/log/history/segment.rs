@@ -169,19 +169,19 @@ impl SealedSegment {
         let mut file = File::open(path).map_err(|error| with_path(error, path))?;
         let size_bytes = file.metadata().map_err(|error| with_path(error, path))?.len();
         if size_bytes < (SEGMENT_HEADER_BYTES + FOOTER_BYTES) as u64 {
-            return Err(damaged(path, "it is too short"));
+            return Err(corrupt_error(path, "it is too short"));
         }
         let mut header = [0; SEGMENT_HEADER_BYTES];
         file.read_exact(&mut header).map_err(|error| with_path(error, path))?;
         if header != header_bytes(name.class) {
-            return Err(damaged(path, "its header is wrong"));
+            return Err(corrupt_error(path, "its header is wrong"));
         }
         let mut bytes = [0; FOOTER_BYTES];
         file.seek(SeekFrom::End(-(FOOTER_BYTES as i64))).map_err(|error| with_path(error, path))?;
         file.read_exact(&mut bytes).map_err(|error| with_path(error, path))?;
-        let footer = Footer::from_bytes(&bytes).ok_or_else(|| damaged(path, "its footer is wrong"))?;
+        let footer = Footer::from_bytes(&bytes).ok_or_else(|| corrupt_error(path, "its footer is wrong"))?;
         if footer.first_index != name.first_index {
-            return Err(damaged(path, "its first index is not the one in its name"));
+            return Err(corrupt_error(path, "its first index is not the one in its name"));
         }
         Ok(Self {
             path: path.to_owned(),
@@ -198,14 +198,14 @@ impl SealedSegment {
     pub(super) fn open_verified(path: &Path, name: SegmentName, info: &SegmentInfo) -> io::Result<Self> {
         let sealed = Self::open(path, name)?;
         if sealed.info() != *info {
-            return Err(damaged(path, "it is not the segment that was listed"));
+            return Err(corrupt_error(path, "it is not the segment that was listed"));
         }
         let file = File::open(path).map_err(|error| with_path(error, path))?;
         let mut body = file.take(sealed.body_end());
         let mut hasher = Sha256::new();
         io::copy(&mut body, &mut hasher).map_err(|error| with_path(error, path))?;
         if hasher.finalize()[..] != sealed.sha256 {
-            return Err(damaged(path, "its SHA-256 is wrong"));
+            return Err(corrupt_error(path, "its SHA-256 is wrong"));
         }
         Ok(sealed)
     }
@@ -345,7 +345,7 @@ impl OpenSegment {
             return Ok(RecoveredSegment::Nothing);
         };
         if extent.first.index != name.first_index {
-            return Err(damaged(path, "its first index is not the one in its name"));
+            return Err(corrupt_error(path, "its first index is not the one in its name"));
         }
         if length == end + FOOTER_BYTES as u64 && footer_at_end(&mut file).map_err(|e| with_path(e, path))? {
             file.sync_all().map_err(|error| with_path(error, path))?;
@@ -426,7 +426,7 @@ impl SegmentReader {
         }
         match self.read_frame()? {
             Ok(found) => Ok(Some(found)),
-            Err(error) => Err(damaged(&self.path, &format!("at byte {}: {error}", self.offset))),
+            Err(error) => Err(corrupt_error(&self.path, &format!("at byte {}: {error}", self.offset))),
         }
     }
 
@@ -488,7 +488,7 @@ pub(super) fn with_path(error: io::Error, path: &Path) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-pub(super) fn damaged(path: &Path, reason: &str) -> io::Error {
+pub(super) fn corrupt_error(path: &Path, reason: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!("history segment {} is corrupt: {reason}; fetch it from another node", path.display()),

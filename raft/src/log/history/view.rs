@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::HistoryRecord;
 use super::gaps::{Gaps, HistoryGap};
-use super::segment::{EventId, SealedSegment, SegmentReader, damaged, with_path};
+use super::segment::{EventId, SealedSegment, SegmentReader, corrupt_error, with_path};
 use starling_domain::codec::envelope::{EventEnvelope, Frame};
 use starling_domain::{LogIndex, WallTime};
 
@@ -281,7 +281,7 @@ impl ClassView {
 fn record(reader: &SegmentReader) -> io::Result<HistoryRecord> {
     let envelope = Frame::read_exact(&reader.frame_bytes)
         .and_then(|frame| EventEnvelope::from_frame(&frame))
-        .map_err(|error| damaged(reader.path(), &error.to_string()))?;
+        .map_err(|error| corrupt_error(reader.path(), &error.to_string()))?;
     Ok(envelope.into())
 }
 

@@ -66,7 +66,7 @@ impl LogOperation {
     }
 
     /// Whether the operation is written alone, after everything before it.
-    fn stands_alone(&self) -> bool {
+    fn needs_own_group(&self) -> bool {
         matches!(self, Self::Truncate { .. } | Self::Close { .. })
     }
 
@@ -126,7 +126,7 @@ pub(super) fn write_high_water(disk: &mut impl Disk, high_water: &mut HighWater)
 
 pub(super) struct Committer<D> {
     disk: D,
-    known: Arc<SharedLog>,
+    shared_log: Arc<SharedLog>,
     high_water: HighWater,
     queue: Receiver<QueuedOperation>,
     fatal: watch::Sender<Option<String>>,
@@ -141,7 +141,7 @@ pub(super) struct Committer<D> {
 }
 
 /// Tells the thread how to continue after a round.
-enum After {
+enum RoundOutcome {
     GoOn,
     /// All handles of the log were dropped.
     End,
@@ -153,7 +153,7 @@ impl<D: Disk> Committer<D> {
     /// Takes over the log as [`super::recovery`] found it.
     pub(super) fn new(
         disk: D,
-        known: Arc<SharedLog>,
+        shared_log: Arc<SharedLog>,
         high_water: HighWater,
         queue: Receiver<QueuedOperation>,
         fatal: watch::Sender<Option<String>>,
@@ -161,7 +161,7 @@ impl<D: Disk> Committer<D> {
     ) -> Self {
         Self {
             disk,
-            known,
+            shared_log,
             high_water,
             queue,
             fatal,
@@ -178,9 +178,9 @@ impl<D: Disk> Committer<D> {
         loop {
             // sled panics in cases where other libraries return an error.
             match std::panic::catch_unwind(AssertUnwindSafe(|| self.round())) {
-                Ok(Ok(After::GoOn)) => {}
-                Ok(Ok(After::End)) => return,
-                Ok(Ok(After::Closed(done))) => {
+                Ok(Ok(RoundOutcome::GoOn)) => {}
+                Ok(Ok(RoundOutcome::End)) => return,
+                Ok(Ok(RoundOutcome::Closed(done))) => {
                     self.disk.close();
                     // The caller may have given up waiting.
                     let _ = done.send(Ok(()));
@@ -195,35 +195,35 @@ impl<D: Disk> Committer<D> {
     }
 
     /// Writes one group, or does some of the deferred work if the queue is empty.
-    fn round(&mut self) -> io::Result<After> {
+    fn round(&mut self) -> io::Result<RoundOutcome> {
         match self.gather() {
             Ok(()) => {}
             Err(RecvTimeoutError::Timeout) => {
-                self.do_what_can_wait()?;
-                return Ok(After::GoOn);
+                self.run_deferred_work()?;
+                return Ok(RoundOutcome::GoOn);
             }
             Err(RecvTimeoutError::Disconnected) => {
                 self.write_committed_alone()?;
-                return Ok(After::End);
+                return Ok(RoundOutcome::End);
             }
         }
         if let [QueuedOperation { operation: LogOperation::Truncate { from, keep, .. }, .. }] =
             self.group.as_slice()
         {
             self.truncate(*from, *keep)?;
-            self.answer();
-            return Ok(After::GoOn);
+            self.acknowledge_group();
+            return Ok(RoundOutcome::GoOn);
         }
         if let [QueuedOperation { operation: LogOperation::Close { .. }, .. }] = self.group.as_slice() {
             self.write_committed_alone()?;
             if let Some(QueuedOperation { operation: LogOperation::Close { done }, .. }) = self.group.pop() {
-                return Ok(After::Closed(done));
+                return Ok(RoundOutcome::Closed(done));
             }
         }
         self.commit()?;
-        self.answer();
+        self.acknowledge_group();
         self.purge_some()?;
-        Ok(After::GoOn)
+        Ok(RoundOutcome::GoOn)
     }
 
     /// Waits for an operation, then takes the operations queued behind it, up to a limit.
@@ -235,12 +235,12 @@ impl<D: Disk> Committer<D> {
             None => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected)?,
         };
         let mut size_bytes = first.operation.size_bytes();
-        let mut ends_group = first.operation.stands_alone();
+        let mut ends_group = first.operation.needs_own_group();
         self.group.push(first);
         while !ends_group && size_bytes < BATCH_BYTES_MAX && self.group.len() < GROUP_OPERATIONS_MAX {
             let Ok(queued) = self.queue.try_recv() else { break };
             size_bytes += queued.operation.size_bytes();
-            ends_group = queued.operation.stands_alone();
+            ends_group = queued.operation.needs_own_group();
             if ends_group {
                 self.held_over = Some(queued);
             } else {
@@ -303,9 +303,9 @@ impl<D: Disk> Committer<D> {
             write_high_water(&mut self.disk, &mut self.high_water)?;
         }
 
-        self.known.counters.appends.fetch_add(appends, Ordering::Relaxed);
-        self.known.counters.entries.fetch_add(entries_appended, Ordering::Relaxed);
-        let mut tail = self.known.tail();
+        self.shared_log.counters.appends.fetch_add(appends, Ordering::Relaxed);
+        self.shared_log.counters.entries.fetch_add(entries_appended, Ordering::Relaxed);
+        let mut tail = self.shared_log.tail();
         if let Some((end, epoch)) = written {
             tail.mark_written(end, epoch);
         }
@@ -315,7 +315,7 @@ impl<D: Disk> Committer<D> {
     }
 
     /// Notifies the callers of the group that their operations are durable.
-    fn answer(&mut self) {
+    fn acknowledge_group(&mut self) {
         for queued in self.group.drain(..) {
             match queued.operation {
                 LogOperation::Append { callback, .. } => callback.io_completed(Ok(())),
@@ -363,7 +363,7 @@ impl<D: Disk> Committer<D> {
         self.write_and_sync(batches)
     }
 
-    fn do_what_can_wait(&mut self) -> io::Result<()> {
+    fn run_deferred_work(&mut self) -> io::Result<()> {
         if self.purge_below.is_some() {
             return self.purge_some();
         }
@@ -394,22 +394,22 @@ impl<D: Disk> Committer<D> {
         if batch.is_empty() {
             return Ok(());
         }
-        self.known.counters.batches.fetch_add(1, Ordering::Relaxed);
+        self.shared_log.counters.batches.fetch_add(1, Ordering::Relaxed);
         self.disk.write(batch)
     }
 
     fn write_and_sync(&mut self, batches: Vec<WriteBatch>) -> io::Result<()> {
         for batch in batches.into_iter().filter(|batch| !batch.is_empty()) {
             self.disk.write(batch)?;
-            self.known.counters.batches.fetch_add(1, Ordering::Relaxed);
+            self.shared_log.counters.batches.fetch_add(1, Ordering::Relaxed);
         }
         self.disk.sync()?;
-        self.known.counters.syncs.fetch_add(1, Ordering::Relaxed);
+        self.shared_log.counters.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
     fn inject_refusal(&self, appends: u64) -> io::Result<()> {
-        let acknowledged = self.known.counters.appends.load(Ordering::Relaxed);
+        let acknowledged = self.shared_log.counters.appends.load(Ordering::Relaxed);
         match self.fail_after_appends {
             Some(allowed) if acknowledged + appends > allowed => {
                 Err(io::Error::other(format!("the log was told to fail after {allowed} appends")))
@@ -421,7 +421,7 @@ impl<D: Disk> Committer<D> {
     /// Reports that the log has failed, and refuses every operation from now on.
     fn stop_for_good(mut self, reason: &str) {
         tracing::error!(why = %reason, "the Raft log has failed; this process must end");
-        self.known.tail().stopped = Some(reason.to_owned());
+        self.shared_log.tail().stopped = Some(reason.to_owned());
         self.fatal.send_replace(Some(reason.to_owned()));
         for queued in self.group.drain(..).chain(self.held_over.take()) {
             queued.operation.fail(reason);

@@ -102,7 +102,7 @@ impl MemoryDisk {
     }
 
     /// Changes the bytes of one slot of the high-water record.
-    pub fn damage_high_water(&self, slot: usize, change: impl FnOnce(&mut Vec<u8>)) {
+    pub fn corrupt_high_water(&self, slot: usize, change: impl FnOnce(&mut Vec<u8>)) {
         if let Some(bytes) = self.contents.lock().high_water.get_mut(slot) {
             change(bytes);
         }

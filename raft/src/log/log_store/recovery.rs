@@ -36,7 +36,7 @@ pub(super) fn recover(
     let found = read_log(disk.reader().as_ref(), options.tail_cache_bytes)
         .map_err(|error| OpenError::Damaged { dir: dir.to_owned(), what: error.to_string() })?;
     if !options.skip_loss_check
-        && let Some(what) = what_is_lost(&found, recorded.as_ref())
+        && let Some(what) = describe_loss(&found, recorded.as_ref())
     {
         return Err(OpenError::LostWrites { dir: dir.to_owned(), what });
     }
@@ -113,7 +113,7 @@ impl FoundLog {
     }
 }
 
-fn what_is_lost(found: &FoundLog, recorded: Option<&HighWater>) -> Option<String> {
+fn describe_loss(found: &FoundLog, recorded: Option<&HighWater>) -> Option<String> {
     let Some(promised) = recorded else {
         let reason =
             "its high-water file is missing or cannot be read, so nothing shows that all of it is there";

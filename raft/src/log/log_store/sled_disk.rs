@@ -44,7 +44,7 @@ impl SledDisk {
 
         let database = match open_sled(dir, &sled_dir, options) {
             Ok(database) => database,
-            Err(OpenError::Damaged { what, .. }) if nothing_was_ever_promised(dir) => {
+            Err(OpenError::Damaged { what, .. }) if has_no_acknowledged_writes(dir) => {
                 tracing::warn!(%what, "the log's first start was interrupted; starting it again");
                 fs::remove_dir_all(&sled_dir).map_err(unreadable)?;
                 fs::create_dir_all(&sled_dir).map_err(unreadable)?;
@@ -189,7 +189,7 @@ fn remove_unfinished_snapshots(sled_dir: &Path) -> io::Result<()> {
 
 /// The high-water file is created only after sled's own files are durable, and written before anything is
 /// acknowledged. If it is absent or blank, nothing in sled was ever acknowledged.
-fn nothing_was_ever_promised(dir: &Path) -> bool {
+fn has_no_acknowledged_writes(dir: &Path) -> bool {
     match File::open(dir.join(HIGH_WATER_FILE)) {
         Err(error) => error.kind() == io::ErrorKind::NotFound,
         Ok(file) => read_slots(&file)

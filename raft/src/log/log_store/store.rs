@@ -49,7 +49,7 @@ pub struct LogStore {
 }
 
 struct Inner {
-    known: Arc<SharedLog>,
+    shared_log: Arc<SharedLog>,
     /// `None` once the log is closed.
     reader: Mutex<Option<Arc<dyn DiskReader>>>,
     queue: Sender<QueuedOperation>,
@@ -59,7 +59,7 @@ struct Inner {
 
 impl LogStore {
     pub(super) fn new(
-        known: Arc<SharedLog>,
+        shared_log: Arc<SharedLog>,
         reader: Arc<dyn DiskReader>,
         queue: Sender<QueuedOperation>,
         queue_bytes_max: usize,
@@ -68,7 +68,7 @@ impl LogStore {
         let queue_space = Arc::new(Semaphore::new(queue_units as usize));
         Self {
             inner: Arc::new(Inner {
-                known,
+                shared_log,
                 reader: Mutex::new(Some(reader)),
                 queue,
                 queue_space,
@@ -79,12 +79,12 @@ impl LogStore {
 
     /// The cluster this log belongs to; `None` if it was never set.
     pub fn marker(&self) -> Option<ClusterId> {
-        self.inner.known.tail().marker.map(|bytes| ClusterId::new(Uuid::from_bytes(bytes)))
+        self.inner.shared_log.tail().marker.map(|bytes| ClusterId::new(Uuid::from_bytes(bytes)))
     }
 
     /// Index of the last entry; 0 if there was none.
     pub fn last_index(&self) -> LogIndex {
-        LogIndex::new(self.inner.known.tail().last_log_id.map_or(0, |log_id| log_id.index))
+        LogIndex::new(self.inner.shared_log.tail().last_log_id.map_or(0, |log_id| log_id.index))
     }
 
     /// Sets for good which cluster this log belongs to. Durable when it returns. Cancelling the call does not
@@ -95,7 +95,7 @@ impl LogStore {
     }
 
     pub fn stats(&self) -> LogStats {
-        let counters = &self.inner.known.counters;
+        let counters = &self.inner.shared_log.counters;
         LogStats {
             appends: counters.appends.load(Ordering::Relaxed),
             entries: counters.entries.load(Ordering::Relaxed),
@@ -109,51 +109,51 @@ impl LogStore {
         self.inner.reader.lock().take();
         let permit = self.space_for(0).await?;
         let answer = {
-            let mut tail = self.inner.known.tail();
+            let mut tail = self.inner.shared_log.tail();
             tail.check_running()?;
             tail.stopped = Some("it was closed".to_owned());
             let (done, answer) = oneshot::channel();
             self.send(LogOperation::Close { done }, permit)?;
             answer
         };
-        answer.await.map_err(|_| gone())?
+        answer.await.map_err(|_| closed_error())?
     }
 
     /// Queues an operation and waits until it is durable.
     async fn submit(&self, operation: impl FnOnce(Completion) -> LogOperation) -> io::Result<()> {
         let permit = self.space_for(0).await?;
         let answer = {
-            let tail = self.inner.known.tail();
+            let tail = self.inner.shared_log.tail();
             tail.check_running()?;
             let (done, answer) = oneshot::channel();
             self.send(operation(done), permit)?;
             answer
         };
-        answer.await.map_err(|_| gone())?
+        answer.await.map_err(|_| closed_error())?
     }
 
     /// Must be called while the tail is locked, so that the queue has the order in which memory was changed.
     fn send(&self, operation: LogOperation, permit: OwnedSemaphorePermit) -> io::Result<()> {
-        self.inner.queue.send(QueuedOperation { operation, permit }).map_err(|_| gone())
+        self.inner.queue.send(QueuedOperation { operation, permit }).map_err(|_| closed_error())
     }
 
     async fn space_for(&self, size_bytes: usize) -> io::Result<OwnedSemaphorePermit> {
         let units = u32::try_from(size_bytes / QUEUE_UNIT_BYTES + 1).unwrap_or(u32::MAX);
         let units = units.min(self.inner.queue_units);
-        Arc::clone(&self.inner.queue_space).acquire_many_owned(units).await.map_err(|_| gone())
+        Arc::clone(&self.inner.queue_space).acquire_many_owned(units).await.map_err(|_| closed_error())
     }
 
     /// Returns the entries of `range` that the log contains, without gaps, until they reach `bytes_max`; at
     /// least one if there is any.
     async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         for _ in 0..READ_ATTEMPTS_MAX {
-            let plan = self.inner.known.tail().plan_read(range.clone(), bytes_max);
+            let plan = self.inner.shared_log.tail().plan_read(range.clone(), bytes_max);
             let from_disk = if plan.on_disk.is_empty() {
                 Vec::new()
             } else {
                 self.read_disk(plan.on_disk.clone(), bytes_max).await?
             };
-            if let Some(entries) = self.inner.known.tail().finish_read(plan, from_disk, bytes_max) {
+            if let Some(entries) = self.inner.shared_log.tail().finish_read(plan, from_disk, bytes_max) {
                 return Ok(entries);
             }
         }
@@ -165,13 +165,13 @@ impl LogStore {
 
     async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         let reader = self.inner.reader.lock().clone();
-        let reader = reader.ok_or_else(gone)?;
+        let reader = reader.ok_or_else(closed_error)?;
         let read = tokio::task::spawn_blocking(move || read_entries(reader.as_ref(), range, bytes_max));
         read.await.map_err(|panic| io::Error::other(format!("reading the log panicked: {panic}")))?
     }
 }
 
-fn gone() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the log is closed")
 }
 
@@ -221,7 +221,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let requested = half_open(&range);
-        let contained = self.inner.known.tail().indices();
+        let contained = self.inner.shared_log.tail().indices();
         let remaining = requested.start.max(contained.start)..requested.end.min(contained.end);
         let chunks = stream::unfold((self.clone(), remaining), |(mut store, remaining)| async move {
             if remaining.is_empty() {
@@ -240,7 +240,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
-        Ok(self.inner.known.tail().vote)
+        Ok(self.inner.shared_log.tail().vote)
     }
 }
 
@@ -248,7 +248,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let tail = self.inner.known.tail();
+        let tail = self.inner.shared_log.tail();
         Ok(LogState { last_purged_log_id: tail.purged, last_log_id: tail.last_log_id })
     }
 
@@ -263,14 +263,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
         let permit = self.space_for(0).await?;
-        let mut tail = self.inner.known.tail();
+        let mut tail = self.inner.shared_log.tail();
         tail.check_running()?;
         tail.committed = committed;
         self.send(LogOperation::SaveCommitted { committed }, permit)
     }
 
     async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
-        Ok(self.inner.known.tail().committed)
+        Ok(self.inner.shared_log.tail().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -283,7 +283,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             check_entry_size(entry)?;
         }
         let permit = self.space_for(entries.iter().map(entry_size_bytes).sum()).await?;
-        let mut tail = self.inner.known.tail();
+        let mut tail = self.inner.shared_log.tail();
         tail.check_running()?;
         let origin = tail.append(&entries)?;
         let epoch = tail.epoch();
@@ -293,19 +293,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<RaftLogId>) -> Result<(), io::Error> {
         let permit = self.space_for(0).await?;
         let answer = {
-            let mut tail = self.inner.known.tail();
+            let mut tail = self.inner.shared_log.tail();
             tail.check_running()?;
             let Some(from) = tail.truncate_after(last_log_id) else { return Ok(()) };
             let (done, answer) = oneshot::channel();
             self.send(LogOperation::Truncate { from, keep: tail.last_log_id, done }, permit)?;
             answer
         };
-        answer.await.map_err(|_| gone())?
+        answer.await.map_err(|_| closed_error())?
     }
 
     async fn purge(&mut self, log_id: RaftLogId) -> Result<(), io::Error> {
         let permit = self.space_for(0).await?;
-        let mut tail = self.inner.known.tail();
+        let mut tail = self.inner.shared_log.tail();
         tail.check_running()?;
         if !tail.purge(log_id) {
             return Ok(());

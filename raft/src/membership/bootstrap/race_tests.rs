@@ -93,8 +93,8 @@ async fn run(
     let (cluster_id, node_id) = match identity.role(marker)? {
         ClusterRole::Member { cluster_id, node_id } => (cluster_id, node_id),
         ClusterRole::Founder { cluster_id } => (cluster_id, FOUNDER_NODE_ID),
-        ClusterRole::Stranger { bound_for } => {
-            match begin(&identity, bound_for, &settings, &introduction, &PeerTls::default()).await? {
+        ClusterRole::Stranger { joining_cluster } => {
+            match begin(&identity, joining_cluster, &settings, &introduction, &PeerTls::default()).await? {
                 BootstrapOutcome::Found { cluster_id } => (cluster_id, FOUNDER_NODE_ID),
                 BootstrapOutcome::Join(admitted) => (admitted.cluster_id, admitted.node_id),
             }

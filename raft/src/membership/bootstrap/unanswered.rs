@@ -37,13 +37,13 @@ pub(super) enum SeedError {
 /// The addresses that do not answer, since when, and what was logged about them.
 #[derive(Debug, Default)]
 pub(super) struct UnreachableSeeds {
-    by_address: BTreeMap<String, Silent>,
+    by_address: BTreeMap<String, UnreachableSeed>,
 }
 
 #[derive(Debug)]
-struct Silent {
+struct UnreachableSeed {
     since: Instant,
-    looked_at: Option<Instant>,
+    checked_at: Option<Instant>,
     last_logged: Option<(SeedError, Instant)>,
 }
 
@@ -69,13 +69,14 @@ impl UnreachableSeeds {
                 continue;
             };
             let silent = self.by_address.entry((*address).to_owned());
-            let silent = silent.or_insert(Silent { since: now, looked_at: None, last_logged: None });
-            let is_due = match silent.looked_at {
+            let silent =
+                silent.or_insert(UnreachableSeed { since: now, checked_at: None, last_logged: None });
+            let is_due = match silent.checked_at {
                 None => now - silent.since >= REPORT_AFTER,
                 Some(at) => now - at >= RECHECK_AFTER,
             };
             if is_due {
-                silent.looked_at = Some(now);
+                silent.checked_at = Some(now);
                 due.push((*address, *code));
             }
         }

@@ -1,5 +1,5 @@
 //! Tests which arm a reward is credited to, and at what time.
-use starling_domain::decision::Drawn;
+use starling_domain::decision::VersionAssignment;
 use starling_domain::rollouts::EPOCHS_KEPT_MAX;
 use starling_domain::rollouts::spec::{Arm, GATE_WINDOW, MaxDrop, Micro, Millis, MissingReward};
 use starling_domain::{Command, NodeId, PartsPerMillion, RolloutCommand};
@@ -164,7 +164,7 @@ fn a_bandits_rewards_are_credited_however_often_it_has_published_since() {
     cluster.start_rollout("arms", bandit("m", &[("a", "v1", 500_000), ("b", "v2", 500_000)]));
     let started = cluster.state.rollouts.get("arms").unwrap().started;
     let plain = decision(&cluster, 7);
-    let drawn = Some(Drawn::new(Ordinal::new(2), started));
+    let drawn = Some(VersionAssignment::new(Ordinal::new(2), started));
     let reward_input = Decision { drawn, ..plain };
     let credit = ledger(&cluster).credit_to(&reward_input, None, None).unwrap();
     assert_eq!(credit.arm, Ordinal::new(1), "as long as they are known, the weights say whom it drew");
@@ -173,7 +173,7 @@ fn a_bandits_rewards_are_credited_however_often_it_has_published_since() {
     let credit = ledger(&cluster).credit_to(&reward_input, None, None).unwrap();
     assert_eq!((credit.arm, credit.epoch), (Ordinal::new(2), newest), "all epochs are summed up as one");
     assert!(refusal_reason(&ledger(&cluster), plain).contains("so many route revisions since"));
-    let nobody = Decision { drawn: Some(Drawn::new(Ordinal::new(3), started)), ..plain };
+    let nobody = Decision { drawn: Some(VersionAssignment::new(Ordinal::new(3), started)), ..plain };
     assert!(refusal_reason(&ledger(&cluster), nobody).contains("so many route revisions since"));
 }
 
@@ -181,7 +181,7 @@ fn a_bandits_rewards_are_credited_however_often_it_has_published_since() {
 fn an_a_b_tests_rewards_need_the_weights_of_their_epoch() {
     let mut cluster = two_versions();
     cluster.start_rollout("ab", ab_test("m", &[("a", "v1", 500_000), ("b", "v2", 500_000)]));
-    let drawn = Some(Drawn::new(Ordinal::new(1), cluster.state.cluster.log_time));
+    let drawn = Some(VersionAssignment::new(Ordinal::new(1), cluster.state.cluster.log_time));
     let early = Decision { drawn, ..decision(&cluster, 7) };
     assert!(ledger(&cluster).credit_to(&early, None, None).is_ok());
     change_weights_often(&mut cluster, "ab");
@@ -194,7 +194,7 @@ fn a_reward_belongs_to_the_time_of_its_decision_whenever_it_comes() {
     cluster.start_rollout("arms", bandit("m", &[("a", "v1", 500_000), ("b", "v2", 500_000)]));
     let started = cluster.state.rollouts.get("arms").unwrap().started;
     let hours = |hours: u64| started.plus_micros(hours * 3_600_000_000 + 1_000_000);
-    let drawn = Some(Drawn::new(Ordinal::new(1), hours(2)));
+    let drawn = Some(VersionAssignment::new(Ordinal::new(1), hours(2)));
     let reward_input = Decision { drawn, ..decision(&cluster, 7) };
     for came in [hours(2), hours(3), hours(400)] {
         cluster.state.cluster.log_time = came;
@@ -228,7 +228,7 @@ fn where_missing_rewards_count_arms_are_counted_and_rewards_belong_to_the_time_o
     };
     assert_eq!([slice(0), slice(3_600), slice(7_300)], [1, 2, 3]);
     // The decision was made a moment after it was counted. The second count is an inexact one, long after it.
-    let drawn = Some(Drawn::new(Ordinal::new(1), started.plus_micros(3_601_000_000)));
+    let drawn = Some(VersionAssignment::new(Ordinal::new(1), started.plus_micros(3_601_000_000)));
     let reward_input = Decision { drawn, ..decision(&cluster, 7) };
     let slice = |counted_seconds: u64| {
         let counted = Some(started.plus_micros(counted_seconds * 1_000_000));

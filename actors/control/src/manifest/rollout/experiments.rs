@@ -9,10 +9,10 @@ use starling_domain::rollouts::spec::{
     Arm, Bandit, BanditPolicy, Correction, Experiment, Millis, Reward, StopRule, Strategy,
 };
 
-use super::super::envelope::or_word;
+use super::super::envelope::allow_keyword;
 use super::super::reader::{Parsed, present};
 use super::super::values::{
-    Count, Decimal, Portion, Probability, Text, Word, Words, at, each, millis, parse, portion_or_all,
+    Count, Decimal, Keyword, Portion, Probability, Text, Words, at, each, millis, parse, portion_or_all,
 };
 use super::VersionChoice;
 use super::gates::alpha_or_default;
@@ -32,7 +32,7 @@ pub struct AbTest {
     /// Significance level. Default: 5%.
     alpha: Option<Probability>,
     /// Correction for comparing several arms. Default: holm.
-    correction: Option<Word<Correction>>,
+    correction: Option<Keyword<Correction>>,
     /// Whether the winner is promoted automatically, or a user decides.
     decide: Option<Decide>,
     /// Share of the traffic that takes part. The rest goes to the stable version.
@@ -90,7 +90,7 @@ pub struct BanditForm {
 /// How weights follow rewards.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", rename_all_fields = "camelCase")]
-#[schemars(transform = or_word)]
+#[schemars(transform = allow_keyword)]
 enum Policy {
     /// By the probability of being the best arm.
     Thompson {},

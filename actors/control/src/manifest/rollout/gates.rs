@@ -7,7 +7,7 @@ use starling_domain::rollouts::CustomMetricName;
 use starling_domain::rollouts::quality::GateMetric;
 use starling_domain::rollouts::spec::{GATE_WINDOW, Gate, GateTest};
 
-use super::super::values::{Count, Decimal, Portion, Probability, Text, Window, Word, Words};
+use super::super::values::{Count, Decimal, Keyword, Portion, Probability, Text, Window, Words};
 
 /// A condition on the candidate.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
@@ -79,7 +79,7 @@ pub struct Worse {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct NotWorse {
     /// A built-in metric.
-    metric: Option<Word<GateMetric>>,
+    metric: Option<Keyword<GateMetric>>,
     /// One of the model's `quality.customMetrics`, instead of `metric`.
     custom_metric: Option<Text<CustomMetricName>>,
     /// The most by which the candidate may be worse, in the unit of the metric.

@@ -20,7 +20,7 @@ use self::strategies::{BlueGreen, Canary, ShadowOnly};
 use super::envelope;
 use super::fence::Fence;
 use super::reader::Parsed;
-use super::values::{Text, Word, Words, at, each, millis, parse};
+use super::values::{Keyword, Text, Words, at, each, millis, parse};
 use crate::contacts::outbox::CONTACT;
 use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
@@ -50,9 +50,9 @@ pub struct RolloutForm {
     /// Conditions that must hold in every stage.
     gates: Option<Vec<GateForm>>,
     /// What to do when a gate fails. Default: rollback.
-    on_failure: Option<Word<OnFailure>>,
+    on_failure: Option<Keyword<OnFailure>>,
     /// What to do when gates stay inconclusive. Default: hold.
-    on_inconclusive: Option<Word<OnInconclusive>>,
+    on_inconclusive: Option<Keyword<OnInconclusive>>,
     /// How long gates may stay inconclusive. Default: 1h.
     inconclusive_after: Option<ManifestDuration>,
     /// A request that the candidate fails is answered by the stable version.

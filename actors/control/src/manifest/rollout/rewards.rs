@@ -9,7 +9,7 @@ use starling_domain::MetricName;
 use starling_domain::rollouts::spec::{Guardrail, Micro, MissingReward, Reward, RewardKind};
 
 use super::super::reader::{Parsed, present};
-use super::super::values::{Decimal, Probability, Shortfall, Text, Word, Words, at, millis};
+use super::super::values::{Decimal, Keyword, Probability, Shortfall, Text, Words, at, millis};
 use super::gates::alpha_or_default;
 use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
@@ -25,7 +25,7 @@ impl Words for RewardKind {
 #[schemars(untagged)]
 pub enum RewardForm {
     Object(RewardFields),
-    Otherwise(Word<RewardKind>),
+    Otherwise(Keyword<RewardKind>),
 }
 
 /// Declares a struct with the fields that describe a reward, after fields of its own.

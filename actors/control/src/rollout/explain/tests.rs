@@ -95,8 +95,8 @@ fn a_million_past_decisions_are_replayed_from_their_ids_and_the_events_to_the_by
             let attributes = Attributes::default();
             let requested = RouteRequest { model: "digits", version: "", key: key.as_deref(), attributes };
             let mut routed = route(&table, requested, || ids.next()).unwrap();
-            if table.ids_include_draw {
-                routed.record_draw(|| cluster.state.cluster.log_time);
+            if table.ids_include_assignment {
+                routed.record_assignment(|| cluster.state.cluster.log_time);
             }
             let id = routed.decision.to_string();
             record(&id, routed.version.id.ordinal, routed.propensity, &mut seen);

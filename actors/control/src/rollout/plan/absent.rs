@@ -5,10 +5,10 @@ use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::{Command, Ordinal, RolloutCommand};
 use starling_serving::placement::availability::{Availability, TrafficChange};
 
-use super::{Decided, PlanInput};
+use super::{PlanInput, StepDecision};
 
 /// A rollback is deferred only if it would move traffic from a version that can serve to one that cannot.
-pub(super) fn defer(input: &PlanInput<'_>, decided: Decided) -> Decided {
+pub(super) fn defer(input: &PlanInput<'_>, decided: StepDecision) -> StepDecision {
     if input.absent.is_empty() {
         return decided;
     }
@@ -25,7 +25,7 @@ pub(super) fn defer(input: &PlanInput<'_>, decided: Decided) -> Decided {
     let loads =
         Vec::from_iter(absent.iter().map(|(version, availability)| load_of(input, **version, availability)));
     let (RolloutCommand::RollBack { step } | RolloutCommand::Quarantine { step, .. }) = command else {
-        return Decided::waiting(decided.next.what, loads);
+        return StepDecision::waiting(decided.next.what, loads);
     };
     let nothing_answers = input.rollout.versions().iter().all(|version| input.absent.contains_key(version));
     if nothing_answers || absent.iter().all(|(_, availability)| **availability == Availability::InPlace) {
@@ -35,9 +35,12 @@ pub(super) fn defer(input: &PlanInput<'_>, decided: Decided) -> Decided {
     match input.rollout.phase {
         RolloutPhase::Running => {
             let what = format!("a person is asked: {reason}");
-            Decided::doing(RolloutCommand::Hold { step: StepHeader { why: reason, ..step.clone() } }, what)
+            StepDecision::with_command(
+                RolloutCommand::Hold { step: StepHeader { why: reason, ..step.clone() } },
+                what,
+            )
         }
-        _ => Decided::waiting(decided.next.what, loads),
+        _ => StepDecision::waiting(decided.next.what, loads),
     }
 }
 
@@ -62,8 +65,8 @@ mod tests {
     ) -> (Option<RolloutCommand>, Vec<String>) {
         world.with_input(&world.measures(), |input| {
             let step = input.step("the gate fails".to_owned(), Vec::<Measure>::new());
-            let Decided { command, next, .. } =
-                defer(input, Decided::doing(command(step), "next".to_owned()));
+            let StepDecision { command, next, .. } =
+                defer(input, StepDecision::with_command(command(step), "next".to_owned()));
             (command, next.waits_for)
         })
     }

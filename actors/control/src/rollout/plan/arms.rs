@@ -16,7 +16,7 @@ use super::super::guardrails::{GuardrailResult, sees_only_events};
 use super::super::measures::{Measures, weights_in_force};
 use super::super::report::NextStep;
 use super::super::{bandit_analysis, experiment_analysis};
-use super::{ArmsAnalysis, Decided, ManualAction, PlanInput, evidence_of, open_gates};
+use super::{ArmsAnalysis, ManualAction, PlanInput, StepDecision, evidence_of, open_gates};
 
 /// Evaluates the arms. Returns [`ArmsAnalysis::None`] if their rewards cannot be evaluated.
 pub(super) fn analyze(input: &PlanInput<'_>, kept: &experiment_analysis::RunningPValues) -> ArmsAnalysis {
@@ -44,14 +44,14 @@ pub(super) fn decide_experiment(
     experiment: &Experiment,
     gates: &[GateResult],
     arms: &ArmsAnalysis,
-) -> Decided {
+) -> StepDecision {
     let rollout = input.rollout;
     // An A/B test has only one stage. The time of pauses does not count.
     let ends = rollout.stage_since.plus_micros(experiment.max_duration.as_micros());
     let not_before = input.until(ends);
     let ArmsAnalysis::Experiment(analysis) = arms else {
         let what = "nothing: the rewards cannot be judged".to_owned();
-        return Decided::waiting(what, vec!["rewards that can be judged".to_owned()]);
+        return StepDecision::waiting(what, vec!["rewards that can be judged".to_owned()]);
     };
     let evidence = || experiment_evidence(experiment, analysis, input.measures);
     let mismatch = matches!(analysis.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
@@ -59,7 +59,7 @@ pub(super) fn decide_experiment(
         let reason = format!("{}: no comparison of arms can be believed", analysis.outcome.recommendation);
         let what = format!("a person is asked: {reason}");
         let step = input.step(reason, sample_ratio_evidence(analysis, input.measures));
-        return Decided::doing(RolloutCommand::Hold { step }, what);
+        return StepDecision::with_command(RolloutCommand::Hold { step }, what);
     }
 
     let mut waits_for = Vec::new();
@@ -69,7 +69,7 @@ pub(super) fn decide_experiment(
         let label = input.label(winner);
         let winner_gates: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
         let mut open = open_gates(input, &winner_gates);
-        open.extend(first_answer(input, winner));
+        open.extend(require_first_response(input, winner));
         open.extend(input.unreported());
         let reason = format!(
             "{label} is better than {}: {}",
@@ -81,7 +81,7 @@ pub(super) fn decide_experiment(
             evidence.extend(evidence_of(&winner_gates));
             let step = input.step(reason.clone(), evidence);
             let command = RolloutCommand::Conclude { step, winner: Some(winner) };
-            return Decided::doing(command, format!("{label} is promoted: {reason}"));
+            return StepDecision::with_command(command, format!("{label} is promoted: {reason}"));
         }
         if open.is_empty() {
             let name = &rollout.name;
@@ -97,7 +97,7 @@ pub(super) fn decide_experiment(
         if experiment.decide_automatically {
             let step = input.step(reason.clone(), evidence());
             let command = RolloutCommand::Conclude { step, winner: None };
-            return Decided::doing(command, format!("{label} keeps everything: {reason}"));
+            return StepDecision::with_command(command, format!("{label} keeps everything: {reason}"));
         }
         waits_for.push(format!("a person: `starling rollout promote {} --winner {label}`", rollout.name));
         needs_person = Some(winner_found(input, &label, &reason));
@@ -128,7 +128,7 @@ pub(super) fn decide_experiment(
         None if experiment.decide_automatically => "a winner is promoted once there is one".to_owned(),
         None => "a winner is recommended once there is one".to_owned(),
     };
-    Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person }
+    StepDecision { command: None, next: NextStep { what, waits_for, not_before }, needs_person }
 }
 
 /// Estimates how many more users are needed, for the undecided arm that is closest to a decision.
@@ -161,17 +161,17 @@ fn time_is_up(
     experiment: &Experiment,
     recommended: Option<String>,
     evidence: Vec<Measure>,
-) -> Decided {
+) -> StepDecision {
     let after = format!("time is up after {} s", experiment.max_duration.0 / 1_000);
     if let Some(recommended) = recommended {
         let reason = format!("{after}, and a person has to decide: {recommended}");
         let what = format!("a person is asked: {reason}");
-        return Decided::doing(RolloutCommand::Hold { step: input.step(reason, evidence) }, what);
+        return StepDecision::with_command(RolloutCommand::Hold { step: input.step(reason, evidence) }, what);
     }
     let reason = format!("{after} without a winner");
     let what = format!("{} keeps everything: {reason}", input.label(input.rollout.stable()));
     let step = input.step(reason, evidence);
-    Decided::doing(RolloutCommand::Conclude { step, winner: None }, what)
+    StepDecision::with_command(RolloutCommand::Conclude { step, winner: None }, what)
 }
 
 /// Every arm looks perfect if an application reports only clicks.
@@ -237,8 +237,10 @@ fn experiment_evidence(
                 alpha: Some(experiment.alpha),
             });
         }
-        evidence
-            .push(Measure { threshold: level, ..plain("pValue", Some(version), result.p_adjusted, samples) });
+        evidence.push(Measure {
+            threshold: level,
+            ..plain_measure("pValue", Some(version), result.p_adjusted, samples)
+        });
     }
     evidence.extend(analysis.guardrails.iter().map(GuardrailResult::measure));
     evidence.extend(sample_ratio_evidence(analysis, measures).into_iter().take(1));
@@ -258,10 +260,10 @@ fn sample_ratio_evidence(
     }
     let mut evidence = vec![Measure {
         threshold: Some(micro(Alpha::ONE_IN_A_THOUSAND.get())),
-        ..plain("sampleRatioPValue", None, analysis.outcome.sample_ratio.get(), all)
+        ..plain_measure("sampleRatioPValue", None, analysis.outcome.sample_ratio.get(), all)
     }];
     for (version, units) in analysis.arms.iter().zip(units) {
-        evidence.push(plain("shareOfUnits", Some(*version), units as f64 / all as f64, units));
+        evidence.push(plain_measure("shareOfUnits", Some(*version), units as f64 / all as f64, units));
     }
     evidence
 }
@@ -271,10 +273,10 @@ pub(super) fn decide_bandit(
     bandit: &Bandit,
     gates: &[GateResult],
     arms: &ArmsAnalysis,
-) -> Decided {
+) -> StepDecision {
     let ArmsAnalysis::Bandit(analysis) = arms else {
         let what = "nothing: the rewards cannot be judged".to_owned();
-        return Decided::waiting(what, vec!["rewards that can be judged".to_owned()]);
+        return StepDecision::waiting(what, vec!["rewards that can be judged".to_owned()]);
     };
     let mut waits_for: Vec<String> =
         analysis.waiting.iter().filter_map(|waiting| describe_waiting(input, bandit, waiting)).collect();
@@ -282,7 +284,7 @@ pub(super) fn decide_bandit(
         let label = input.label(winner);
         let winner_gates: Vec<&GateResult> = gates.iter().filter(|gate| gate.version() == winner).collect();
         let mut open = open_gates(input, &winner_gates);
-        open.extend(first_answer(input, winner));
+        open.extend(require_first_response(input, winner));
         open.extend(input.unreported());
         if open.is_empty() {
             let reason =
@@ -291,7 +293,7 @@ pub(super) fn decide_bandit(
             evidence.extend(evidence_of(&winner_gates));
             let step = input.step(reason.clone(), evidence);
             let command = RolloutCommand::Conclude { step, winner: Some(winner) };
-            return Decided::doing(command, format!("{label} gets everything: {reason}"));
+            return StepDecision::with_command(command, format!("{label} gets everything: {reason}"));
         }
         waits_for.extend(open);
     }
@@ -299,7 +301,7 @@ pub(super) fn decide_bandit(
     let published = input.last_published();
     let not_before = input.until(published.plus_micros(bandit.publish_every.as_micros()));
     // Weights follow the rewards. As long as there are none, the weights stay as planned.
-    let may_publish = not_before.is_none() && input.behind_fence.is_empty();
+    let may_publish = not_before.is_none() && input.fence_conditions.is_empty();
     if may_publish && analysis.is_material && analysis.rewards > 0 {
         let shares: Vec<String> = analysis
             .weights
@@ -309,14 +311,14 @@ pub(super) fn decide_bandit(
         let reason = format!("after {} rewards: {}", analysis.rewards, shares.join(", "));
         let step = input.step(reason.clone(), bandit_evidence(analysis, None));
         let command = RolloutCommand::Publish { step, weights: analysis.weights.clone() };
-        return Decided::doing(command, format!("new weights {reason}"));
+        return StepDecision::with_command(command, format!("new weights {reason}"));
     }
     if let Some(weights) = weights_without_learning(input, analysis)
         && may_publish
     {
         let reason = "all rewards were taken back".to_owned();
         let what = format!("the weights of the beginning: {reason}");
-        return Decided::doing(
+        return StepDecision::with_command(
             RolloutCommand::Publish { step: input.step(reason, Vec::new()), weights },
             what,
         );
@@ -326,12 +328,12 @@ pub(super) fn decide_bandit(
     } else if !analysis.is_material {
         waits_for.push("weights that differ by 1 % or more".to_owned());
     }
-    waits_for.extend(input.behind_fence.iter().cloned());
+    waits_for.extend(input.fence_conditions.iter().cloned());
     let what = match bandit.stop {
         Some(_) => "new weights, or the best arm gets everything",
         None => "new weights; without a stop rule it ends when a person promotes an arm",
     };
-    Decided {
+    StepDecision {
         command: None,
         next: NextStep { what: what.to_owned(), waits_for, not_before },
         needs_person: None,
@@ -340,8 +342,8 @@ pub(super) fn decide_bandit(
 
 /// Before an arm gets all traffic, it must have served at least one request, whatever its rewards are. They
 /// may belong to requests that the stable version served as its fallback.
-fn first_answer(input: &PlanInput<'_>, winner: Ordinal) -> Option<String> {
-    let has_answered = input.measures.answered_by(winner) > 0;
+fn require_first_response(input: &PlanInput<'_>, winner: Ordinal) -> Option<String> {
+    let has_answered = input.measures.served_count(winner) > 0;
     (!has_answered).then(|| format!("the first answer of {}", input.label(winner)))
 }
 
@@ -399,12 +401,12 @@ fn bandit_evidence(analysis: &bandit_analysis::BanditAnalysis, stop: Option<&Sto
         let best = estimate.probability_best.unwrap_or_default();
         evidence.push(Measure {
             threshold: stop.map(|stop| Micro(stop.probability_best.get().into())),
-            ..plain("probabilityBest", Some(*version), best, estimate.samples)
+            ..plain_measure("probabilityBest", Some(*version), best, estimate.samples)
         });
         if let (Some(stop), Some(loss)) = (stop, estimate.expected_loss) {
             evidence.push(Measure {
                 threshold: stop.expected_loss,
-                ..plain("expectedLoss", Some(*version), loss, estimate.samples)
+                ..plain_measure("expectedLoss", Some(*version), loss, estimate.samples)
             });
         }
         let mean = estimate.posterior_mean;
@@ -412,13 +414,13 @@ fn bandit_evidence(analysis: &bandit_analysis::BanditAnalysis, stop: Option<&Sto
         evidence.push(Measure {
             lower: bound(mean - 2.0 * deviation),
             upper: bound(mean + 2.0 * deviation),
-            ..plain("rewardMean", Some(*version), mean, estimate.samples)
+            ..plain_measure("rewardMean", Some(*version), mean, estimate.samples)
         });
     }
     evidence
 }
 
-fn plain(what: &str, version: Option<Ordinal>, value: f64, samples: u64) -> Measure {
+fn plain_measure(what: &str, version: Option<Ordinal>, value: f64, samples: u64) -> Measure {
     let lower = None;
     let upper = None;
     let threshold = None;

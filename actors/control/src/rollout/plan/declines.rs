@@ -9,24 +9,24 @@ use starling_statistics::Alpha;
 use starling_statistics::verdict::{RequiredEvidence, TestSettings, Verdict, rate_difference};
 
 use super::super::gates::tried_versions;
-use super::{Decided, PlanInput};
+use super::{PlanInput, StepDecision};
 
 /// The tolerated difference between the shares of declined requests.
 const MARGIN: f64 = 0.05;
-const RIGOR: TestSettings =
-    TestSettings { alpha: Alpha::FIVE_PERCENT, samples_min: 10, demand: RequiredEvidence::Proven };
+const TEST_SETTINGS: TestSettings =
+    TestSettings { alpha: Alpha::FIVE_PERCENT, samples_min: 10, required_evidence: RequiredEvidence::Proven };
 /// The beginning of the reason for such a hold.
-const HELD: &str = "declined requests: ";
+const HOLD_REASON_PREFIX: &str = "declined requests: ";
 
 /// Whether the rollout is held for this reason. A user who resumes it has accepted the declined requests.
 pub(super) fn are_reported(rollout: &Rollout) -> bool {
-    matches!(&rollout.phase, RolloutPhase::Held { why: reason } if reason.starts_with(HELD))
+    matches!(&rollout.phase, RolloutPhase::Held { why: reason } if reason.starts_with(HOLD_REASON_PREFIX))
 }
 
-pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {
+pub(super) fn hold(input: &PlanInput<'_>) -> Option<StepDecision> {
     let measures = input.measures;
     let stable = input.rollout.stable();
-    let counts = |cell: &TrafficCell| (cell.declined, cell.declined + cell.judged());
+    let counts = |cell: &TrafficCell| (cell.declined, cell.declined + cell.evaluated_requests());
     let stable_counts = if measures.earlier.requests == 0 { measures.requests.get(&stable) } else { None };
     let stable_counts = counts(stable_counts.unwrap_or(&measures.earlier));
     let describe = |version: Ordinal| {
@@ -35,14 +35,15 @@ pub(super) fn hold(input: &PlanInput<'_>) -> Option<Decided> {
         let copied =
             measures.copies.get(&version).map(|it| (it.declined, it.declined + it.compared + it.errors));
         let mut pairs = live.into_iter().chain(copied.map(|own| ((0, own.1), own)));
-        let (base, own) = pairs
-            .find(|(base, own)| rate_difference(*base, *own, MARGIN, &RIGOR).verdict == Verdict::Fail)?;
+        let (base, own) = pairs.find(|(base, own)| {
+            rate_difference(*base, *own, MARGIN, &TEST_SETTINGS).verdict == Verdict::Fail
+        })?;
         let label = input.label(version);
         let stable = input.label(stable);
         Some(format!("{label} declined {} of {}, and {stable} {} of {}", own.0, own.1, base.0, base.1))
     };
     let found: Vec<String> = tried_versions(input.rollout).into_iter().filter_map(describe).collect();
-    let reason = (!found.is_empty()).then(|| format!("{HELD}{}", found.join("; ")))?;
+    let reason = (!found.is_empty()).then(|| format!("{HOLD_REASON_PREFIX}{}", found.join("; ")))?;
     let what = format!("the rollout is held: {reason}");
-    Some(Decided::doing(RolloutCommand::Hold { step: input.step(reason, Vec::new()) }, what))
+    Some(StepDecision::with_command(RolloutCommand::Hold { step: input.step(reason, Vec::new()) }, what))
 }

@@ -8,9 +8,9 @@ use starling_domain::{Ordinal, RolloutCommand};
 
 use super::super::gates::GateResult;
 use super::super::report::NextStep;
-use super::{Decided, ManualAction, PlanInput, evidence_of, open_gates};
+use super::{ManualAction, PlanInput, StepDecision, evidence_of, open_gates};
 
-pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult]) -> Decided {
+pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult]) -> StepDecision {
     let rollout = input.rollout;
     let over_at = rollout.stage_since.plus_micros(stage.hold.as_micros());
     let not_before = input.until(over_at);
@@ -26,7 +26,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     waits_for.extend(too_few.clone());
     waits_for.extend(open.iter().cloned());
     waits_for.extend(input.unreported());
-    waits_for.extend(input.behind_fence.iter().chain(input.outages).cloned());
+    waits_for.extend(input.fence_conditions.iter().chain(input.outages).cloned());
     let what = describe_next(input, stage);
     if waits_for.is_empty() {
         let passed: Vec<_> = gates.iter().filter(|gate| gate.is_enforced()).map(|gate| gate.name()).collect();
@@ -39,7 +39,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         } else {
             format!("stage {} is over and its gates pass: {}", rollout.stage + 1, passed.join(", "))
         };
-        return go_on(input, &gates, reason, what);
+        return advance_or_finish(input, &gates, reason, what);
     }
     let is_final = too_few.is_none()
         && input.outages.is_empty()
@@ -53,11 +53,12 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         || input.until(open_since.plus_micros(timeout)).is_some();
     // A stage that waits for approval is never held for inconclusive gates, so a user is needed then too.
     let is_ready = open.is_empty() || !keeps_waiting;
-    let needs_person = (approval.is_some() && is_ready && input.behind_fence.is_empty())
+    let needs_person = (approval.is_some() && is_ready && input.fence_conditions.is_empty())
         .then(|| approval_needed(input, &what, !open.is_empty()))
         .or_else(|| blocked.map(|(_, gate)| ManualAction::Obstacle(gate.summary(input.model))));
-    let waiting = Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person };
-    let all_nodes_current = input.unreported.is_empty() && input.behind_fence.is_empty();
+    let waiting =
+        StepDecision { command: None, next: NextStep { what, waits_for, not_before }, needs_person };
+    let all_nodes_current = input.unreported.is_empty() && input.fence_conditions.is_empty();
     let is_only_open = not_before.is_none() && approval.is_none() && all_nodes_current;
     if !is_only_open || keeps_waiting {
         return waiting;
@@ -67,7 +68,10 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     if !input.outages.is_empty() {
         let reason = format!("the rollout has waited in vain for {}", input.outages.join("; "));
         let step = input.step(reason.clone(), evidence_of(&gates));
-        return Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {reason}"));
+        return StepDecision::with_command(
+            RolloutCommand::Hold { step },
+            format!("a person is asked: {reason}"),
+        );
     }
     let mut missing: Vec<String> = too_few.iter().cloned().collect();
     missing.extend(open.iter().cloned());
@@ -81,22 +85,22 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     match action {
         OnInconclusive::Hold => {
             let step = input.step(reason.clone(), evidence_of(&gates));
-            Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {reason}"))
+            StepDecision::with_command(RolloutCommand::Hold { step }, format!("a person is asked: {reason}"))
         }
         OnInconclusive::Rollback => {
             let step = input.step(reason.clone(), evidence_of(&gates));
             let what = format!("{} gets everything back: {reason}", input.label(rollout.stable()));
-            Decided::doing(RolloutCommand::RollBack { step }, what)
+            StepDecision::with_command(RolloutCommand::RollBack { step }, what)
         }
         OnInconclusive::Promote => {
-            let enough =
-                too_few.is_none() && gates.iter().all(|gate| gate.is_cleared() || gate.is_open_with_enough());
+            let enough = too_few.is_none()
+                && gates.iter().all(|gate| gate.is_cleared() || gate.is_inconclusive_with_samples());
             // No version is promoted for lack of data, whatever the plan says.
             if !enough {
                 return waiting;
             }
             let what = describe_next(input, stage);
-            go_on(input, &gates, format!("{reason}; the plan goes on then"), what)
+            advance_or_finish(input, &gates, format!("{reason}; the plan goes on then"), what)
         }
     }
 }
@@ -111,7 +115,12 @@ fn approval_needed(input: &PlanInput<'_>, next: &str, has_open_gates: bool) -> M
 }
 
 /// Goes on to the next stage, or ends the rollout.
-fn go_on(input: &PlanInput<'_>, gates: &[&GateResult], reason: String, what: String) -> Decided {
+fn advance_or_finish(
+    input: &PlanInput<'_>,
+    gates: &[&GateResult],
+    reason: String,
+    what: String,
+) -> StepDecision {
     let rollout = input.rollout;
     let step = input.step(reason, evidence_of(gates));
     let next = rollout.stage + 1;
@@ -120,7 +129,7 @@ fn go_on(input: &PlanInput<'_>, gates: &[&GateResult], reason: String, what: Str
     } else {
         RolloutCommand::Conclude { step, winner: None }
     };
-    Decided::doing(command, what)
+    StepDecision::with_command(command, what)
 }
 
 /// Describes how many requests the stage still needs. Unless a user has approved the end of the stage, it
@@ -128,8 +137,8 @@ fn go_on(input: &PlanInput<'_>, gates: &[&GateResult], reason: String, what: Str
 fn too_few_requests(input: &PlanInput<'_>, stage: &Stage) -> Option<String> {
     let candidate = *input.rollout.spec.candidate()?;
     let (have, what) = match stage.kind {
-        StageKind::Validate => (input.measures.compared_of(candidate), "copies compared"),
-        _ => (input.measures.answered_by(candidate), "requests answered by the candidate"),
+        StageKind::Validate => (input.measures.compared_count(candidate), "copies compared"),
+        _ => (input.measures.served_count(candidate), "requests answered by the candidate"),
     };
     let has_declined = input.measures.requests.get(&candidate).is_some_and(|cell| cell.declined > 0);
     let need = stage.min_requests.max(u64::from(!input.rollout.approved || has_declined));

@@ -104,8 +104,8 @@ fn a_silent_node_is_waited_for_until_its_lease_has_run_out_by_any_clock() {
     leader.receives(one);
     leader.receives(two);
     let steps = leader.steps();
-    assert_eq!((steps.commands, steps.recheck_at), (vec![], Some(last_seen + LEASE_OUTLASTED)));
-    leader.now = last_seen + LEASE_OUTLASTED;
+    assert_eq!((steps.commands, steps.recheck_at), (vec![], Some(last_seen + LEASE_EXPIRED_AFTER)));
+    leader.now = last_seen + LEASE_EXPIRED_AFTER;
     assert_eq!(leader.witnesses(), Some((vec![one, two], vec![three])));
 }
 
@@ -118,7 +118,7 @@ fn a_new_leader_waits_for_the_leases_that_it_does_not_know_of() {
     leader.receives(one);
     leader.receives(two);
     assert_eq!(leader.witnesses(), None);
-    leader.now += LEASE_OUTLASTED;
+    leader.now += LEASE_EXPIRED_AFTER;
     assert_eq!(leader.witnesses(), Some((vec![one, two], vec![three])));
 }
 
@@ -196,6 +196,6 @@ fn a_node_that_was_removed_is_waited_for_as_long_as_it_may_answer() {
     leader.words.remove(&three);
     leader.started = leader.now;
     assert_eq!(leader.witnesses(), None, "an earlier leader may have given it a lease");
-    leader.now += LEASE_OUTLASTED;
+    leader.now += LEASE_EXPIRED_AFTER;
     assert_eq!(leader.witnesses(), Some((vec![one, two], vec![])));
 }

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::frame::{DirectFrame, FrameKind, HEAD_BYTES, bare, framed, start_frame};
 use super::incoming::{FrameReader, set_options};
 use super::outgoing::{FrameQueue, FrameWriter};
-use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
+use super::{CloseReason, HANDSHAKE_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
 use crate::peers::forward::{FORWARD_BYTES_MAX, Forwarded, envelope};
 use crate::peers::forward_status::from_refusal;
 
@@ -60,7 +60,7 @@ impl DirectClient {
         own: PeerIdentity,
         to: NodeId,
     ) -> Result<(Arc<Self>, Connection), CloseReason> {
-        let greeted = tokio::time::timeout(GREETING_TIMEOUT, greet(address, tls, own, to));
+        let greeted = tokio::time::timeout(HANDSHAKE_TIMEOUT, greet(address, tls, own, to));
         let connection = greeted.await.map_err(|_| CloseReason::Silent)??;
         Ok((
             Arc::new(Self { outgoing: Arc::clone(&connection.writer.queue), state: Mutex::default() }),
@@ -101,7 +101,7 @@ impl DirectClient {
     }
 
     /// Whether the connection takes no more requests, now or later.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         let state = self.state.lock();
         state.is_leaving || state.over.is_some()
     }
@@ -117,17 +117,17 @@ impl DirectClient {
         let request_bytes = request.encoded_len();
         let body_bytes =
             envelope.encoded_len() + 1 + prost::length_delimiter_len(request_bytes) + request_bytes;
-        if body_bytes > REQUEST_BYTES_MAX || self.outgoing.is_clogged() {
+        if body_bytes > REQUEST_BYTES_MAX || self.outgoing.is_congested() {
             return None;
         }
         let (sender, reply) = oneshot::channel();
-        let id = self.enter(sender)?;
+        let id = self.register_call(sender)?;
         let pending = PendingCall { connection: Arc::clone(self), id, reply, is_settled: false };
         self.outgoing.send(request_frame(id, &envelope, request, body_bytes));
         Some(pending)
     }
 
-    fn enter(&self, sender: oneshot::Sender<DirectFrame>) -> Option<u64> {
+    fn register_call(&self, sender: oneshot::Sender<DirectFrame>) -> Option<u64> {
         let mut state = self.state.lock();
         if state.is_leaving || state.over.is_some() || state.waiting.len() >= REQUESTS_MAX {
             return None;

@@ -16,7 +16,7 @@ const READ_BYTES: usize = 16 * 1024;
 /// Idle time after which a connection is probed, and interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// If a peer has not acknowledged data for this long, the connection is closed.
-const NOTHING_TAKEN_MAX: Duration = Duration::from_secs(15);
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) struct FrameReader {
     half: ReadHalf<PeerStream>,
@@ -68,6 +68,6 @@ pub(super) fn set_options(stream: &TcpStream) -> std::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, PROBE_INTERVAL)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
-    sockopt::set_tcp_user_timeout(stream, NOTHING_TAKEN_MAX.as_millis() as u32)?;
+    sockopt::set_tcp_user_timeout(stream, UNACKNOWLEDGED_TIMEOUT.as_millis() as u32)?;
     Ok(())
 }

@@ -26,7 +26,7 @@ const REQUESTS_MAX: usize = 256;
 /// Larger requests use the ordinary channel, so that they do not delay small ones.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Time limit for the whole handshake.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 enum CloseReason {
@@ -38,7 +38,7 @@ enum CloseReason {
     Frame(String),
     #[error("the peer refused the connection of forwarded requests: {0}")]
     Refused(String),
-    #[error("the peer did not complete the handshake within {GREETING_TIMEOUT:?}")]
+    #[error("the peer did not complete the handshake within {HANDSHAKE_TIMEOUT:?}")]
     Silent,
     #[error("it cannot be reached from this node any more")]
     Gone,

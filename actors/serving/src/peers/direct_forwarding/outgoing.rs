@@ -14,7 +14,7 @@ use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::Notify;
 
 /// Number of queued bytes above which the connection counts as clogged.
-const CLOGGED_BYTES: usize = 4 << 20;
+const CONGESTED_BYTES: usize = 4 << 20;
 const FRAMES_PER_WRITE: usize = 32;
 
 #[derive(Default)]
@@ -39,8 +39,8 @@ impl FrameQueue {
     }
 
     /// Whether the peer reads more slowly than this node sends.
-    pub(super) fn is_clogged(&self) -> bool {
-        self.queued.lock().bytes > CLOGGED_BYTES
+    pub(super) fn is_congested(&self) -> bool {
+        self.queued.lock().bytes > CONGESTED_BYTES
     }
 }
 

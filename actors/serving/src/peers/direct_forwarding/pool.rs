@@ -44,14 +44,14 @@ impl DirectPool {
         forwarded: Forwarded<'_>,
         remaining: Option<Duration>,
     ) -> Option<PendingCall> {
-        self.open_way(core::current()?, peer)?.request(forwarded, remaining)
+        self.open_client(core::current()?, peer)?.request(forwarded, remaining)
     }
 
-    fn open_way(self: &Arc<Self>, core: usize, peer: &Replica) -> Option<Arc<DirectClient>> {
+    fn open_client(self: &Arc<Self>, core: usize, peer: &Replica) -> Option<Arc<DirectClient>> {
         let node_id = peer.node_id;
         let mut slots = self.cores.get(core)?.lock();
         match slots.get(&node_id) {
-            Some(PoolSlot::Open(client)) if !client.is_over() => return Some(Arc::clone(client)),
+            Some(PoolSlot::Open(client)) if !client.is_closed() => return Some(Arc::clone(client)),
             // The task that keeps the connection will close it in a moment.
             Some(PoolSlot::Opening | PoolSlot::Open(_)) => return None,
             Some(PoolSlot::Closed { until }) if Instant::now() < *until => return None,

@@ -19,13 +19,13 @@ use tonic::Code;
 use super::frame::{DirectFrame, FrameKind, bare, framed};
 use super::incoming::{FrameReader, set_options};
 use super::outgoing::{FrameQueue, FrameWriter};
-use super::{CloseReason, GREETING_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
+use super::{CloseReason, HANDSHAKE_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
 use crate::peers::forward::FORWARD_BYTES_MAX;
 use crate::peers::forward_status::to_refusal;
 use crate::scheduling::local::core::ReadRequest;
 
 /// A peer disconnects within this time after it is notified that this node is leaving.
-const FAREWELL_MAX: Duration = Duration::from_secs(1);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a connection until the peer disconnects or, once `end` is cancelled, until all its requests are
 /// answered. If the connection breaks, running requests are cancelled. `own` is the identity that callers
@@ -64,12 +64,12 @@ where
     let mut incoming = FrameReader::new(read, REQUEST_BYTES_MAX);
     let mut writer = FrameWriter::new(write);
     let outgoing = Arc::clone(&writer.queue);
-    let greeted = tokio::time::timeout(GREETING_TIMEOUT, welcome(&mut incoming, &mut writer, own));
+    let greeted = tokio::time::timeout(HANDSHAKE_TIMEOUT, accept_handshake(&mut incoming, &mut writer, own));
     greeted.await.map_err(|_| CloseReason::Silent)??;
     let mut running = Running::default();
     let mut is_leaving = false;
     loop {
-        let has_capacity = running.tasks.len() < REQUESTS_MAX && !outgoing.is_clogged();
+        let has_capacity = running.tasks.len() < REQUESTS_MAX && !outgoing.is_congested();
         tokio::select! {
             biased;
             flushed = writer.flush() => flushed?,
@@ -91,7 +91,7 @@ where
                 is_leaving = true;
                 outgoing.send(bare(FrameKind::Leaving, 0));
             }
-            () = tokio::time::sleep(FAREWELL_MAX), if is_leaving && running.tasks.is_empty() => {
+            () = tokio::time::sleep(DISCONNECT_TIMEOUT), if is_leaving && running.tasks.is_empty() => {
                 return Err(CloseReason::Closed);
             }
         }
@@ -99,7 +99,7 @@ where
 }
 
 /// Admits the same callers as the peer port.
-async fn welcome(
+async fn accept_handshake(
     incoming: &mut FrameReader,
     writer: &mut FrameWriter,
     own: PeerIdentity,

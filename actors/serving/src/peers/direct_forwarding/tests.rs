@@ -298,7 +298,7 @@ async fn a_peer_that_dies_ends_the_wait_at_once() {
         let error = tokio::time::timeout(WAIT_TIMEOUT, pending.answer()).await.unwrap().unwrap_err();
         assert!(matches!(error, InferError::Unavailable(_)), "{error:?}");
         tokio::time::timeout(WAIT_TIMEOUT, over).await.unwrap().unwrap();
-        assert!(client.is_over() && Sender::new(b"a").send_request(&client).is_none());
+        assert!(client.is_closed() && Sender::new(b"a").send_request(&client).is_none());
     }
 }
 
@@ -330,7 +330,7 @@ async fn a_node_that_leaves_answers_what_it_has_and_takes_nothing_new() {
         let pending = Sender::new(b"a").send_request(&client).unwrap();
         eventually("it runs at the peer", || inside.load(SeqCst) == 1).await;
         end.cancel();
-        eventually("this side has heard it", || client.is_over()).await;
+        eventually("this side has heard it", || client.is_closed()).await;
         assert!(Sender::new(b"b").send_request(&client).is_none());
         may_answer.add_permits(1);
         tokio::time::timeout(WAIT_TIMEOUT, pending.answer()).await.unwrap().unwrap();

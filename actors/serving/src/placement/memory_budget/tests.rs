@@ -8,7 +8,7 @@ use starling_domain::{Command, ModelCommand, Version};
 
 use super::*;
 use crate::placement::footprint::{binding_footprint, peak_bytes};
-use crate::placement::rank::{Rank, rank, turns};
+use crate::placement::rank::{Rank, memory_priorities, rank};
 use crate::routing::test_states::TestState;
 
 #[test]
@@ -26,18 +26,18 @@ fn the_default_leaves_room_for_the_node_itself() {
 fn versions_without_traffic_go_first_then_the_least_recently_used_and_no_more_than_needed() {
     let id = |model_id| VersionId { model_id, ordinal: Ordinal::new(1) };
     let started = Instant::now();
-    let idle = |seconds| Hold::Idle(started + Duration::from_secs(seconds));
-    let spare = |ordinal| Hold::Spare(Ordinal::new(ordinal));
-    let capacity = |needed, holds: &[Hold]| {
+    let idle = |seconds| EvictionOrder::Idle(started + Duration::from_secs(seconds));
+    let spare = |ordinal| EvictionOrder::Spare(Ordinal::new(ordinal));
+    let capacity = |needed, holds: &[EvictionOrder]| {
         let held: Vec<_> = (0..).zip(holds).map(|(number, hold)| (id(number), 25, *hold)).collect();
         free_capacity(100, needed, &held)
     };
     let after = |numbers: &[u64]| Capacity::After(numbers.iter().copied().map(id).collect());
-    assert_eq!(capacity(26, &[Hold::Fixed, idle(3), idle(1), idle(2)]), after(&[2, 3]));
+    assert_eq!(capacity(26, &[EvictionOrder::Fixed, idle(3), idle(1), idle(2)]), after(&[2, 3]));
     assert_eq!(capacity(51, &[idle(1), spare(2), idle(0), spare(1)]), after(&[3, 1, 2]));
-    assert_eq!(capacity(26, &[Hold::Busy, idle(3), Hold::Unloading, idle(2)]), after(&[3]));
-    assert_eq!(capacity(26, &[Hold::Busy; 3]), after(&[]));
-    assert_eq!(capacity(76, &[Hold::Fixed]), Capacity::Exhausted);
+    assert_eq!(capacity(26, &[EvictionOrder::Busy, idle(3), EvictionOrder::Unloading, idle(2)]), after(&[3]));
+    assert_eq!(capacity(26, &[EvictionOrder::Busy; 3]), after(&[]));
+    assert_eq!(capacity(76, &[EvictionOrder::Fixed]), Capacity::Exhausted);
 }
 
 /// Models with files, processes and native sizes, of which some versions are routed.
@@ -79,7 +79,10 @@ fn drawn_cluster(random: &mut StdRng, has_records: bool) -> TestState {
 fn with_turns(cluster: &TestState) -> Vec<(MemoryPriority, &Version)> {
     let state = &cluster.state;
     let of_models = state.models.iter().flat_map(|model| {
-        turns(model, model.versions.values().map(move |version| (rank(state, model, version), &**version)))
+        memory_priorities(
+            model,
+            model.versions.values().map(move |version| (rank(state, model, version), &**version)),
+        )
     });
     of_models.collect()
 }

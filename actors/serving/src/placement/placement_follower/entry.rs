@@ -20,7 +20,7 @@ use crate::versions::host::LoadedVersion;
 const RETRY_WAIT_MIN: Duration = Duration::from_secs(1);
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Shortest time between two retries that skip their backoff because a command or a request waits for them.
-const HURRIED_EVERY: Duration = Duration::from_secs(5);
+const FORCED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) enum Phase {
     Queued(Ticket),
@@ -61,7 +61,7 @@ pub(super) struct Entry {
     /// The version's priority when it was last queued.
     pub(super) turn: MemoryPriority,
     /// Whether the version was evicted or skipped for lack of memory, and has not been loaded since.
-    pub(super) has_given_way: bool,
+    pub(super) has_yielded_memory: bool,
     /// The end of its last unload, if that was an eviction.
     pub(super) displaced_at: Option<Instant>,
     /// The last failure since it was loaded or prepared. A lack of memory ends with the next attempt.
@@ -71,7 +71,7 @@ pub(super) struct Entry {
     /// The revision of the route when it was last queued.
     epoch: Option<Epoch>,
     /// The last retry that has skipped its backoff.
-    hurried_at: Option<Instant>,
+    forced_retry_at: Option<Instant>,
 }
 
 /// The facts about a version that may make a load due before its time.
@@ -97,12 +97,12 @@ impl Entry {
             file_bytes: order.version.size_bytes,
             measured_bytes: None,
             turn: order.turn,
-            has_given_way: false,
+            has_yielded_memory: false,
             displaced_at: None,
             failure: None,
             is_prepared: false,
             epoch: None,
-            hurried_at: None,
+            forced_retry_at: None,
         }
     }
 
@@ -127,9 +127,9 @@ impl Entry {
     pub(super) fn try_again(&mut self, demand: Demand, now: Instant) {
         if self.may_fit_now(demand) {
             // Requests wait for the load, which evicts the version that had the traffic.
-            self.has_given_way = true;
+            self.has_yielded_memory = true;
         } else if matches!(self.phase, Phase::Failed { retry_at } if now < retry_at) {
-            self.hurried_at = Some(now);
+            self.forced_retry_at = Some(now);
         }
         self.failure.take_if(|failure| failure.lacks_memory);
         self.epoch = demand.epoch;
@@ -167,7 +167,7 @@ impl Entry {
                 // Requests always wait for a version with a weight, which would never get a backoff.
                 let is_hurried = demand.is_awaited
                     && !demand.has_weight
-                    && self.hurried_at.is_none_or(|at| at + HURRIED_EVERY <= now);
+                    && self.forced_retry_at.is_none_or(|at| at + FORCED_RETRY_INTERVAL <= now);
                 LocalPhase::Failed { retry_due: *retry_at <= now || is_hurried || self.may_fit_now(demand) }
             }
         }
@@ -181,7 +181,7 @@ impl Entry {
                 [*release_at, is_old_at, (!version.is_healthy()).then_some(now + POLL_INTERVAL)]
             }
             Phase::Failed { retry_at } => {
-                [Some(*retry_at), self.hurried_at.map(|at| at + HURRIED_EVERY), None]
+                [Some(*retry_at), self.forced_retry_at.map(|at| at + FORCED_RETRY_INTERVAL), None]
             }
             Phase::Queued(_) | Phase::Loading | Phase::Unloading | Phase::Displaced => return None,
         };
@@ -198,7 +198,7 @@ impl Entry {
                     report
                         .batching_notices
                         .extend(version.batching_notice().map(|text| (id, text.to_owned())));
-                    let classes = output_classes::to_keep(version.classes());
+                    let classes = output_classes::entries_to_store(version.classes());
                     report.classes.extend((!classes.is_empty()).then(|| (id, Arc::from(classes))));
                     report.packages.extend(version.packages().map(|text| (id, text.to_owned())));
                     report.remotes.extend(version.remote_service().map(|name| (id, name.to_owned())));

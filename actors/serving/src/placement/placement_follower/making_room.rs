@@ -5,7 +5,7 @@ use starling_domain::{ModelName, Version};
 
 use super::{Demand, Done, Entry, Phase, PlacementFollower, Work};
 use crate::placement::footprint::{Footprint, Residents, binding_footprint, footprint};
-use crate::placement::memory_budget::{BUDGET_SINCE, Capacity, Hold, claim, free_capacity};
+use crate::placement::memory_budget::{BUDGET_SINCE, Capacity, EvictionOrder, claim, free_capacity};
 use crate::placement::placement_plan::{LoadOrder, PlacementInput};
 use crate::placement::rank::{MemoryPriority, Rank, rank};
 use crate::placement::readiness_view::LoadFailure;
@@ -38,7 +38,7 @@ fn is_leaving(input: &PlacementInput<'_>, (id, entry): (&VersionId, &Entry)) -> 
 /// Whether a version may evict others. If every version could, versions in use would evict each other
 /// forever.
 fn is_needed_now(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> bool {
-    ranked(input, name, id).is_none_or(|(rank, _)| !rank.gives_way())
+    ranked(input, name, id).is_none_or(|(rank, _)| !rank.evicts_only_on_demand())
         || input.view.is_awaited(id) && input.view.holders(id).is_empty()
 }
 
@@ -105,7 +105,8 @@ impl PlacementFollower {
             return Admission::Refuse(failure);
         }
         if !fits_now
-            && let Capacity::After(unloads) = free_capacity(budget.bytes, needed, &self.held(work, input))
+            && let Capacity::After(unloads) =
+                free_capacity(budget.bytes, needed, &self.memory_holders(work, input))
         {
             unloads.into_iter().for_each(|id| self.displace(work, input, id));
             return Admission::Wait;
@@ -182,35 +183,46 @@ impl PlacementFollower {
         let budget = self.model_memory.bytes;
         if work.memory.total() > budget
             && has_budget(input)
-            && let Capacity::After(unloads) = free_capacity(budget, 0, &self.held(work, input))
+            && let Capacity::After(unloads) = free_capacity(budget, 0, &self.memory_holders(work, input))
         {
             unloads.into_iter().for_each(|id| self.displace(work, input, id));
         }
     }
 
     /// The versions that use memory, each with its bytes and its eviction order.
-    fn held(&self, work: &Work, input: &PlacementInput<'_>) -> Vec<(VersionId, u64, Hold)> {
+    fn memory_holders(
+        &self,
+        work: &Work,
+        input: &PlacementInput<'_>,
+    ) -> Vec<(VersionId, u64, EvictionOrder)> {
         work.entries()
-            .filter_map(|(id, entry)| Some((*id, work.memory.get(*id), self.hold(input, *id, entry)?)))
+            .filter_map(|(id, entry)| {
+                Some((*id, work.memory.get(*id), self.eviction_order(input, *id, entry)?))
+            })
             .collect()
     }
 
     /// Classifies a version by whether its memory can be freed. `None` if it uses no memory.
-    fn hold(&self, input: &PlacementInput<'_>, id: VersionId, entry: &Entry) -> Option<Hold> {
+    fn eviction_order(
+        &self,
+        input: &PlacementInput<'_>,
+        id: VersionId,
+        entry: &Entry,
+    ) -> Option<EvictionOrder> {
         let loaded_at = match &entry.phase {
             Phase::Queued(_) | Phase::Failed { .. } | Phase::Displaced => return None,
-            Phase::Unloading => return Some(Hold::Unloading),
-            Phase::Loading | Phase::Loaded { release_at: Some(_), .. } => return Some(Hold::Busy),
+            Phase::Unloading => return Some(EvictionOrder::Unloading),
+            Phase::Loading | Phase::Loaded { release_at: Some(_), .. } => return Some(EvictionOrder::Busy),
             Phase::Loaded { loaded_at, .. } => *loaded_at,
         };
         Some(match ranked(input, &entry.key.model, id).map(|(rank, _)| rank) {
-            Some(Rank::Fixed | Rank::Kept) => Hold::Fixed,
-            None | Some(Rank::Pushed) => Hold::Busy,
-            Some(_) if input.view.is_awaited(id) || self.usage.is_awaited(id) => Hold::Busy,
+            Some(Rank::Fixed | Rank::Kept) => EvictionOrder::Fixed,
+            None | Some(Rank::Pushed) => EvictionOrder::Busy,
+            Some(_) if input.view.is_awaited(id) || self.usage.is_awaited(id) => EvictionOrder::Busy,
             Some(Rank::Idle) => {
-                Hold::Idle(self.usage.last_used(id).map_or(loaded_at, |used| used.max(loaded_at)))
+                EvictionOrder::Idle(self.usage.last_used(id).map_or(loaded_at, |used| used.max(loaded_at)))
             }
-            Some(Rank::Spare) => Hold::Spare(id.ordinal),
+            Some(Rank::Spare) => EvictionOrder::Spare(id.ordinal),
         })
     }
 
@@ -236,7 +248,7 @@ impl PlacementFollower {
             let has_idle_time =
                 input.state.models.get(name.as_str()).is_some_and(|model| model.idle_millis > 0);
             let last_request = if has_idle_time { self.usage.last_used(id) } else { None };
-            entry.has_given_way = matches!(done, Done::Displacement);
+            entry.has_yielded_memory = matches!(done, Done::Displacement);
             self.begin_unload(work, id, entry, done, last_request);
         }
         work.models.insert(name.clone(), model);

@@ -16,13 +16,13 @@ const INTERVAL: Duration = Duration::from_secs(2);
 type Sizes = Vec<(VersionId, u64)>;
 
 #[derive(Default)]
-pub(super) struct Measuring {
+pub(super) struct MemorySampler {
     versions: HashMap<VersionId, (ModelName, ProcessGroups)>,
     /// Has one task at most.
     round: JoinSet<Sizes>,
 }
 
-impl Measuring {
+impl MemorySampler {
     pub(super) fn add(&mut self, model: ModelName, id: VersionId, processes: &ProcessGroups) {
         if !processes.is_empty() {
             self.versions.insert(id, (model, processes.clone()));

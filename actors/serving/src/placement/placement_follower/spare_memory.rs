@@ -9,7 +9,7 @@ impl Work {
     /// Must follow each change of the memory in use. Instances start only after a measurement.
     pub(super) fn lend_spare_memory(&mut self, budget: u64, is_measured: bool) {
         let spare = budget.saturating_sub(self.memory.total());
-        if !is_measured && self.lent_bytes <= spare {
+        if !is_measured && self.extra_instance_bytes <= spare {
             return;
         }
         let loaded = self.measuring.versions().filter_map(|(model, id)| {
@@ -35,6 +35,6 @@ impl Work {
                 fitting(spare - lent).min(present).max(fitting((spare - lent).saturating_sub(reserved)));
             lent += version.adjust_extra_instances(max_instances) as u64 * bytes;
         }
-        self.lent_bytes = lent;
+        self.extra_instance_bytes = lent;
     }
 }

@@ -46,14 +46,14 @@ pub(crate) fn choose(settings: &VersionSettings, facts: ModeInput) -> Mode {
     let local = match settings.mode {
         InstanceMode::Dedicated => false,
         InstanceMode::Local => can_be_local,
-        InstanceMode::Auto => can_be_local && is_as_a_core_runs(settings) && is_small_and_fast(facts),
+        InstanceMode::Auto => can_be_local && settings_suit_core(settings) && is_small_and_fast(facts),
     };
     if local { Mode::Local } else { Mode::Dedicated }
 }
 
 /// Whether the settings suit a core, which runs one batch at a time, without delay and without priority
 /// classes. More threads, several instances or batches that wait need dedicated instances.
-fn is_as_a_core_runs(settings: &VersionSettings) -> bool {
+fn settings_suit_core(settings: &VersionSettings) -> bool {
     settings.threads <= 1
         && settings.instances <= 1
         && settings.max_queue_delay_micros == 0

@@ -58,16 +58,16 @@ impl ReplyQueue {
 }
 
 /// Keeps a queue in service until this is dropped.
-struct Served(&'static ReplyQueue);
+struct ReplyQueueGuard(&'static ReplyQueue);
 
-impl Served {
+impl ReplyQueueGuard {
     fn open(queue: &'static ReplyQueue) -> Self {
         queue.replies.lock().get_or_insert_default();
         Self(queue)
     }
 }
 
-impl Drop for Served {
+impl Drop for ReplyQueueGuard {
     fn drop(&mut self) {
         let unsent = self.0.replies.lock().take();
         unsent.into_iter().flatten().for_each(Reply::send);
@@ -78,7 +78,7 @@ impl Drop for Served {
 /// itself, and never ends.
 pub async fn send_replies() {
     let Some(queue) = core::current().and_then(|index| QUEUES.get(index)) else { return };
-    let _served = Served::open(queue);
+    let _served = ReplyQueueGuard::open(queue);
     poll_fn(|context| {
         queue.waker.register(context.waker());
         queue.send_all();

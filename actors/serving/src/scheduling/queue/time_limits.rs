@@ -41,7 +41,7 @@ impl TimeLimits {
             return Ok(());
         }
         let to_answer = self.deadline.map(|deadline| deadline.saturating_duration_since(self.queued_at));
-        let needs = [(self.timeout, wait), (to_answer, at_worst(wait.saturating_add(run)))];
+        let needs = [(self.timeout, wait), (to_answer, with_margin(wait.saturating_add(run)))];
         for (left, needed) in needs {
             if let Some(left) = left.filter(|left| needed > *left) {
                 return Err(DeadlineTooShort { needed, left });
@@ -70,7 +70,7 @@ impl TimeLimits {
 /// Some runs take half as long again as estimated. Without this margin, requests that are accepted at the
 /// last moment would be answered too late and take the time that the next ones needed, so that under overload
 /// hardly any request would be in time.
-fn at_worst(estimate: Duration) -> Duration {
+fn with_margin(estimate: Duration) -> Duration {
     estimate.saturating_add(estimate / 2)
 }
 

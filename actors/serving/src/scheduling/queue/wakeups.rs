@@ -9,11 +9,11 @@
 use std::time::Duration;
 
 /// If an instance is not woken at once, it is woken after this time unless the response has arrived.
-pub(super) const LATER: Duration = Duration::from_millis(1);
+pub(super) const DEFERRED_WAKE_DELAY: Duration = Duration::from_millis(1);
 /// A run of its own is worthwhile for one in this many of the requests that wait or run.
 const WORTH_A_RUN: usize = 3;
 /// With each request, the remembered maximum decreases by one part in this many.
-const KEPT: usize = 64;
+const DECAY_DIVISOR: usize = 64;
 
 /// Whether a request wakes an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(super) enum Wakeup {
     /// All instances are busy. The next free one takes the request.
     Nobody,
     Now,
-    /// Woken after [`LATER`], unless the request is answered by then.
+    /// Woken after [`DEFERRED_WAKE_DELAY`], unless the request is answered by then.
     Later,
 }
 
@@ -35,14 +35,14 @@ pub(super) struct RecentPeak {
 impl RecentPeak {
     /// Records the number of requests that wait or run, including the new one.
     pub(super) fn record(&mut self, requests: usize) {
-        self.most = (self.most - self.most.div_ceil(KEPT)).max(requests * KEPT);
+        self.most = (self.most - self.most.div_ceil(DECAY_DIVISOR)).max(requests * DECAY_DIVISOR);
     }
 
     /// Decides for a new request. `waiting` is the number of requests in the queue, including the new one.
     pub(super) fn call(&self, waiting: usize, idle: usize, instances: usize) -> Wakeup {
         match idle {
             0 => Wakeup::Nobody,
-            idle if idle >= instances || waiting >= self.most / KEPT / WORTH_A_RUN => Wakeup::Now,
+            idle if idle >= instances || waiting >= self.most / DECAY_DIVISOR / WORTH_A_RUN => Wakeup::Now,
             _ => Wakeup::Later,
         }
     }

@@ -16,7 +16,7 @@ use crate::traffic::windows::{ByVersion, WindowCounts};
 pub(super) const VERSIONS_MAX: usize = 256;
 
 /// Merges time buckets into one for each step, which begins at a multiple of its length.
-pub(super) fn thinned<'a>(buckets: impl Iterator<Item = &'a Piece>, step_s: u64) -> Vec<Piece> {
+pub(super) fn downsample<'a>(buckets: impl Iterator<Item = &'a Piece>, step_s: u64) -> Vec<Piece> {
     let mut by_step: BTreeMap<u64, Vec<&Piece>> = BTreeMap::new();
     for bucket in buckets {
         by_step.entry(bucket.start_s - bucket.start_s % step_s).or_default().push(bucket);

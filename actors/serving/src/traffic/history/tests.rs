@@ -166,7 +166,7 @@ fn machines_are_averaged_and_a_stream_counts_for_the_time_that_it_was_here() {
         history.record(&NodeReport { machine, work, ..NodeReport::default() });
     }
     history.close();
-    let buckets = thinned(history.minutes.values(), 120);
+    let buckets = downsample(history.minutes.values(), 120);
     let cpus: Vec<_> = buckets.iter().map(|bucket| bucket.machine.and_then(|machine| machine.cpu)).collect();
     assert!((cpus[0].unwrap() - 0.3).abs() < 1e-9 && cpus[1].is_none(), "{cpus:?}");
     assert_eq!(buckets[0].streams, [Stream { uid: 9, per_second: 50.0, lag: 20.0 }]);

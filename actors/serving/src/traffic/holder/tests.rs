@@ -25,7 +25,7 @@ struct Server {
 /// Three holders, of which one leads, and three nodes that report to it.
 pub(in crate::traffic) struct World {
     cluster: TestState,
-    pub holders: [Holder; 3],
+    pub holders: [CountsReplica; 3],
     leader: usize,
     term: u64,
     servers: Vec<Server>,
@@ -40,7 +40,7 @@ impl World {
         let now = Instant::now();
         let servers = (0..3).map(|_| Server::new(cluster.join(), 1, now)).collect();
         // Their wall clocks disagree.
-        let mut holders = [1_000, 9, 70].map(|days| Holder::new(Duration::from_hours(24 * days), now));
+        let mut holders = [1_000, 9, 70].map(|days| CountsReplica::new(Duration::from_hours(24 * days), now));
         holders[0].take_over(1, &cluster.state, now).unwrap();
         Self { cluster, holders, leader: 0, term: 1, servers, now, ended: 0 }
     }
@@ -78,7 +78,7 @@ impl World {
         self.servers[server].confirmed = self.now;
     }
 
-    fn snapshot_of(&self, holder: usize) -> Holder {
+    fn snapshot_of(&self, holder: usize) -> CountsReplica {
         let mut snapshot = SnapshotAssembler::default();
         self.holders[holder].snapshot(self.now).for_each(|part| snapshot.add(&part));
         snapshot.finish(self.now).unwrap()
@@ -144,13 +144,13 @@ impl Server {
 }
 
 /// Requests and errors that gates see.
-pub(in crate::traffic) fn for_gates(holder: &Holder) -> (u64, u64) {
+pub(in crate::traffic) fn for_gates(holder: &CountsReplica) -> (u64, u64) {
     let cells = holder.traffic().counts_of(|_| true).requests;
     cells.values().fold((0, 0), |sum, cell| (sum.0 + cell.requests, sum.1 + cell.errors))
 }
 
 /// Requests and errors that alerts see.
-pub(in crate::traffic) fn for_alerts(holder: &Holder, now: Instant, over: Duration) -> (u64, u64) {
+pub(in crate::traffic) fn for_alerts(holder: &CountsReplica, now: Instant, over: Duration) -> (u64, u64) {
     let counts = holder.traffic().window(holder.time(now), over, None).by_version.unwrap().counts;
     counts.iter().fold((0, 0), |sum, counts| (sum.0 + counts.requests, sum.1 + counts.errors))
 }

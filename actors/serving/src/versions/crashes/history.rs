@@ -11,14 +11,14 @@ use starling_domain::Ordinal;
 use starling_engine::VersionKey;
 use starling_raft::atomic_file;
 
-const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
+const CRASH_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of crashes that are remembered. Older ones are forgotten.
 const CRASHES_MAX: usize = 1_000;
 /// Number of crashes that cause no cooldown.
-const FORGIVEN: usize = 1;
-/// The first cooldown. Each further crash doubles it, up to `LONGEST_REST`.
-const FIRST_REST: Duration = Duration::from_secs(30);
-const LONGEST_REST: Duration = Duration::from_secs(60 * 60);
+const CRASHES_WITHOUT_COOLDOWN: usize = 1;
+/// The first cooldown. Each further crash doubles it, up to `COOLDOWN_MAX`.
+const COOLDOWN_MIN: Duration = Duration::from_secs(30);
+const COOLDOWN_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// A crash of the process: when it was noticed, the signal, and the version that was running.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl Crash {
 /// clock was set back, and the crash counts as just now.
 fn remembered(text: &str, now: Duration) -> Vec<Crash> {
     let mut crashes: Vec<Crash> = text.lines().filter_map(|line| Crash::parse(line, now)).collect();
-    crashes.retain(|crash| now.saturating_sub(crash.at) < REMEMBERED);
+    crashes.retain(|crash| now.saturating_sub(crash.at) < CRASH_RETENTION);
     let too_many = crashes.len().saturating_sub(CRASHES_MAX);
     crashes.split_off(too_many)
 }
@@ -106,7 +106,7 @@ fn rests(crashes: &[Crash], now: Duration, instant: Instant) -> BTreeMap<Version
     }
     let cooldown_of = |(version, crashes): (&VersionKey, Vec<&Crash>)| {
         let last = crashes.last()?;
-        let remaining = rest_after(crashes.len()).checked_sub(now.saturating_sub(last.at))?;
+        let remaining = cooldown_after(crashes.len()).checked_sub(now.saturating_sub(last.at))?;
         let reason = format!(
             "it has ended the process of this node {} times within a day, the last time by {}; it is tried again later",
             crashes.len(),
@@ -117,9 +117,9 @@ fn rests(crashes: &[Crash], now: Duration, instant: Instant) -> BTreeMap<Version
     by_version.into_iter().filter_map(cooldown_of).collect()
 }
 
-fn rest_after(crashes: usize) -> Duration {
-    let Some(doublings) = crashes.checked_sub(FORGIVEN + 1) else { return Duration::ZERO };
-    FIRST_REST.saturating_mul(1 << doublings.min(16)).min(LONGEST_REST)
+fn cooldown_after(crashes: usize) -> Duration {
+    let Some(doublings) = crashes.checked_sub(CRASHES_WITHOUT_COOLDOWN + 1) else { return Duration::ZERO };
+    COOLDOWN_MIN.saturating_mul(1 << doublings.min(16)).min(COOLDOWN_MAX)
 }
 
 fn signal_name(signal: u32) -> &'static str {

@@ -30,18 +30,18 @@ pub(crate) struct CrashSuspect {
 }
 
 thread_local! {
-    static AT_WORK: Cell<CrashSuspect> = const { Cell::new(CrashSuspect::NOBODY) };
+    static AT_WORK: Cell<CrashSuspect> = const { Cell::new(CrashSuspect::NO_SUSPECT) };
 }
 
 static FILE: OnceLock<File> = OnceLock::new();
 static FORMER_ACTIONS: OnceLock<[libc::sigaction; SIGNALS.len()]> = OnceLock::new();
 
 impl CrashSuspect {
-    const NOBODY: Self = Self { bytes: [0; NAME_BYTES_MAX], length: 0 };
+    const NO_SUSPECT: Self = Self { bytes: [0; NAME_BYTES_MAX], length: 0 };
 
     pub(crate) fn new(version: &VersionKey) -> Self {
         let line = format!("{} {}\n", version.model, version.ordinal);
-        let mut suspect = Self::NOBODY;
+        let mut suspect = Self::NO_SUSPECT;
         if let Some(prefix) = suspect.bytes.get_mut(..line.len()) {
             prefix.copy_from_slice(line.as_bytes());
             suspect.length = line.len();

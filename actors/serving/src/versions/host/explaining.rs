@@ -27,7 +27,7 @@ const EXPLAINED_AT_ONCE_MAX: usize = 4;
 /// Maximum number of rows of a request that is explained. Each has a factor for every input.
 const EXPLAINED_ROWS_MAX: i64 = 1_000;
 /// Pause before a run that had to yield to requests is tried again.
-const TRY_AGAIN: Duration = Duration::from_millis(2);
+const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 static TURNS: Semaphore = Semaphore::const_new(EXPLAINED_AT_ONCE_MAX);
 
@@ -118,7 +118,7 @@ fn explain_here(
         .enable_time()
         .build()
         .map_err(|error| InferError::Internal(format!("no prediction can be explained: {error}")))?;
-    let run_alone = |rows: CheckedRequest| runtime.block_on(run_last(version, rows, deadline));
+    let run_alone = |rows: CheckedRequest| runtime.block_on(run_when_idle(version, rows, deadline));
     let mut run = |rows: CheckedRequest| match version.plan.kind {
         kind if kind.needs_python() => unless_halted(version, explainer, || run_alone(rows)),
         _ => run_alone(rows),
@@ -154,7 +154,7 @@ fn unless_halted<T>(
 }
 
 /// Runs rows once no request waits. Also returns the time that the model took.
-async fn run_last(
+async fn run_when_idle(
     version: &ServedVersion,
     rows: CheckedRequest,
     deadline: Instant,
@@ -170,7 +170,7 @@ async fn run_last(
     loop {
         match version.serve_unsplit(&arrival).await {
             Err(InferError::Overloaded { .. }) if Instant::now() < deadline => {
-                tokio::time::sleep(TRY_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(InferError::Overloaded { .. } | InferError::DeadlineExceeded(_)) => {
                 return Err(no_time(version));

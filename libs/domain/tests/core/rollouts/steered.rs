@@ -1,23 +1,23 @@
 //! From feature level 9 on, a user's action is refused if the rollout has changed since the user read it.
 
-use starling_domain::rollouts::commands::Steering;
+use starling_domain::rollouts::commands::UserAction;
 use starling_domain::{Command, FeatureLevel, LogIndex, Rejection, RolloutCommand};
 
 use crate::log::{Log, join, raise};
 use crate::plans::{TestPlan, bandit, canary, pause, publish, resume, start, version};
 
-fn steer(revision: u64, act: Steering) -> Command {
+fn steer(revision: u64, act: UserAction) -> Command {
     let name = "trial".parse().unwrap();
     let expected_revision = LogIndex::new(revision);
     Command::Rollout(RolloutCommand::Steer { name, expected_revision, act })
 }
 
-fn promote() -> Steering {
-    Steering::Promote { full: false, winner: None }
+fn promote() -> UserAction {
+    UserAction::Promote { full: false, winner: None }
 }
 
 pub fn commands() -> Vec<(String, Command)> {
-    let promote = Steering::Promote { full: true, winner: Some(version("v2")) };
+    let promote = UserAction::Promote { full: true, winner: Some(version("v2")) };
     vec![("command-0710-v1".to_owned(), steer(41, promote))]
 }
 
@@ -41,7 +41,7 @@ fn of_two_people_who_promote_the_same_stage_one_does() {
     let refused = log.refuse(steer(seen, promote()));
     assert_eq!(refused, Rejection::RevisionMismatch { rollout, expected, found });
     assert_eq!((stage, log.trial().stage), (1, 1));
-    log.accept(steer(found.get(), Steering::Abort { why: "late".to_owned() }));
+    log.accept(steer(found.get(), UserAction::Abort { why: "late".to_owned() }));
 }
 
 #[test]
@@ -52,10 +52,10 @@ fn new_weights_of_a_bandit_stand_in_nobodys_way_but_a_pause_does() {
     let step = log.step();
     log.accept(publish(step, &[(1, 40), (2, 60)]));
     assert_ne!(log.trial().revision.get(), seen);
-    log.accept(steer(seen, Steering::Pause));
-    assert!(matches!(log.refuse(steer(seen, Steering::Undo)), Rejection::RevisionMismatch { .. }));
+    log.accept(steer(seen, UserAction::Pause));
+    assert!(matches!(log.refuse(steer(seen, UserAction::Undo)), Rejection::RevisionMismatch { .. }));
     log.accept(resume("trial"));
-    log.accept(steer(seen, Steering::Undo));
+    log.accept(steer(seen, UserAction::Undo));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn members_that_cannot_read_it_never_meet_it() {
     let mut log = Log::running(canary());
     let needed = FeatureLevel::new(9);
     let current = FeatureLevel::new(5);
-    let refused = log.refuse(steer(log.trial().revision.get(), Steering::Pause));
+    let refused = log.refuse(steer(log.trial().revision.get(), UserAction::Pause));
     assert_eq!(refused, Rejection::FeatureNotEnabled { needed, current });
     log.accept(pause("trial"));
 }

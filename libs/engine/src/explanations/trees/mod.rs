@@ -134,7 +134,7 @@ impl PreparedTrees {
     }
 
     /// Predicts a row that [`Self::numbers`] has returned.
-    pub(super) fn answer(&self, row: &[f64]) -> Vec<f64> {
+    pub(super) fn predict_numbers(&self, row: &[f64]) -> Vec<f64> {
         self.trees.predict(row)
     }
 
@@ -171,14 +171,14 @@ impl PreparedTrees {
         let mut try_row = |stop: &RunStop| -> Option<()> {
             let picked: Vec<usize> =
                 (0..background.columns()).map(|_| random.below(background.rows)).collect();
-            let expected = self.answer(&self.numbers(background, |column| picked[column]));
+            let expected = self.predict_numbers(&self.numbers(background, |column| picked[column]));
             let request = background.request(signature, &like, 0..1, |_, column| picked[column]);
             session.fill(&[Arc::new(checked::to_native(signature, request).ok()?)]);
             let ran = session.run(stop).ok()?;
             let column = ran.columns.get(output)?;
             let elements = Elements::new(column.data_type, &column.raw);
-            let answer = elements.iter().filter_map(|element| float(column.data_type, element));
-            are_close(&answer.collect::<Vec<_>>(), &expected).then_some(())
+            let predict_numbers = elements.iter().filter_map(|element| float(column.data_type, element));
+            are_close(&predict_numbers.collect::<Vec<_>>(), &expected).then_some(())
         };
         with_time_limit(TRIAL_TIME_MAX, |stop| (0..TRIED_ROWS).try_for_each(|_| try_row(stop)))?
     }
@@ -284,7 +284,7 @@ fn numbers(
     numbers.into_iter().map(|number| trees.precision.round(number)).collect()
 }
 
-fn are_close(answer: &[f64], expected: &[f64]) -> bool {
+fn are_close(predict_numbers: &[f64], expected: &[f64]) -> bool {
     let close = |(one, other): (&f64, &f64)| (one - other).abs() <= TOLERANCE * (1.0 + other.abs());
-    answer.len() == expected.len() && answer.iter().zip(expected).all(close)
+    predict_numbers.len() == expected.len() && predict_numbers.iter().zip(expected).all(close)
 }

@@ -44,12 +44,12 @@ struct DecisionPath {
 
 /// Share of the leaves below a split in the value of a column, by the column's side on the path.
 #[derive(Debug, Clone, Copy, Default)]
-struct Below {
+struct SubtreeShare {
     for_row: f64,
     against_background: f64,
 }
 
-impl Add for Below {
+impl Add for SubtreeShare {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -76,15 +76,15 @@ impl ShapleyWalk<'_> {
         path.values
     }
 
-    fn below(&self, next: Branch, rows: Rows, path: &mut DecisionPath) -> Below {
+    fn below(&self, next: Branch, rows: Rows, path: &mut DecisionPath) -> SubtreeShare {
         if rows == 0 {
-            return Below::default();
+            return SubtreeShare::default();
         }
         let index = match next {
             Branch::Split(index) => index,
             Branch::Leaf(leaf) => {
                 let weight = self.trees.weight(leaf, self.sum) * f64::from(rows.count_ones());
-                return Below {
+                return SubtreeShare {
                     for_row: weight * self.shares.get(path.from_row, path.from_background),
                     against_background: weight * self.shares.get(path.from_background, path.from_row),
                 };

@@ -8,7 +8,7 @@ use starling_domain::models::TensorSpec;
 use starling_trees::{Branch, SplitTest, Weight};
 
 use super::*;
-use crate::explanations::coalitions::{self, Coalition, Draws};
+use crate::explanations::coalitions::{self, Coalition, PermutationSampling};
 use crate::explanations::{Background, Groups};
 use crate::local_model::TableInput;
 use crate::onnx::onnx_messages::{GraphProto, NodeProto};
@@ -83,14 +83,14 @@ proptest! {
                 let other = trees.numbers(&background, |_| other);
                 let mixed = coalition.iter().zip(row.iter().zip(&other));
                 let mixed = mixed.map(|(is_member, (own, other))| if *is_member { *own } else { *other });
-                trees.answer(&mixed.collect::<Vec<f64>>())[0]
+                trees.predict_numbers(&mixed.collect::<Vec<f64>>())[0]
             });
             answers.sum::<f64>() / 5.0
         };
         let worths = |tried: &[Coalition]| -> Result<Vec<f64>, Infallible> {
             Ok(tried.iter().map(worth).collect())
         };
-        let no_draws = Draws { pairs: 0, seed: 0 };
+        let no_draws = PermutationSampling { pairs: 0, seed: 0 };
         let expected = coalitions::share_out(&columns.factors, 4, no_draws, worths).unwrap();
         prop_assert!((found.base - expected.base).abs() < 1e-9);
         for (found, expected) in found.values.iter().zip(&expected.values) {
@@ -151,6 +151,6 @@ fn factors_of_a_hundred_trees_add_up_to_the_score() {
         let row = trees.numbers(&explained, |_| explained_row);
         let found = trees.share_out(&row, 0, &columns);
         let total = found.base + found.values.iter().sum::<f64>();
-        assert!((total - trees.answer(&row)[0]).abs() < 1e-9, "{total}");
+        assert!((total - trees.predict_numbers(&row)[0]).abs() < 1e-9, "{total}");
     }
 }

@@ -36,7 +36,7 @@ const TOLERANCE: f64 = 1e-5;
 
 /// Returns `None` if the graph has no trees, and otherwise a session or the reason why ONNX Runtime keeps the model.
 /// Blocking.
-pub(crate) fn take_over(
+pub(crate) fn try_native_session(
     onnx: &mut OnnxSession,
     path: &Path,
     threads: usize,

@@ -7,7 +7,7 @@ use crate::onnx::onnx_messages::{GraphProto, NodeProto};
 
 /// Operators after an ensemble that keep the order of its scores. A trial shows whether they change the
 /// numbers.
-const PASSED_ON_BY: [&str; 8] =
+const ORDER_PRESERVING_OPS: [&str; 8] =
     ["ArgMax", "ArrayFeatureExtractor", "Cast", "Identity", "Mul", "Reshape", "Squeeze", "ZipMap"];
 
 /// Maximum number of features of an ensemble.
@@ -87,7 +87,7 @@ fn are_passed_on(nodes: &[NodeProto], scores: &str) -> bool {
     let mut passed_on = vec![scores];
     for node in nodes {
         if node.input.iter().any(|input| passed_on.contains(&input.as_str())) {
-            if !PASSED_ON_BY.contains(&node.op_type.as_str()) {
+            if !ORDER_PRESERVING_OPS.contains(&node.op_type.as_str()) {
                 return false;
             }
             passed_on.extend(node.output.iter().map(String::as_str));

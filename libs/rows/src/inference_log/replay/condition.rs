@@ -9,7 +9,7 @@ use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 use datafusion::sql::sqlparser::tokenizer::Token;
 
-use crate::inference_log::column_names::{Holding, holding};
+use crate::inference_log::column_names::{ValueColumns, value_columns};
 use crate::inference_log::requests::fields_of;
 
 /// A field that has both strings and numbers counts as a number where it is compared with one, and else as a string.
@@ -42,7 +42,7 @@ pub(super) fn over_all_fields(condition: &str, table: &Schema) -> String {
 /// The first value among the fields of a name. If they are not all of one kind, also that value as a number.
 fn merged(parts: &[Ident], table: &Schema) -> Option<(Expr, Option<Expr>)> {
     let [.., column, name] = parts else { return None };
-    let Holding { own, respelled } = holding(fields_of(table, &column.value), &name.value);
+    let ValueColumns { own, respelled } = value_columns(fields_of(table, &column.value), &name.value);
     let mut fields: Vec<&FieldRef> = [own, respelled].concat();
     let is_plain = |field: &&FieldRef| !field.data_type().is_nested() && !field.data_type().is_binary();
     if fields.iter().any(is_plain) {

@@ -19,7 +19,7 @@ use starling_tensors::names::letters;
 
 use super::requests::Request;
 use super::windows::Window;
-use super::{LeftOut, ReplayedModel, Skipped};
+use super::{ReplayedModel, SkipReason, SkippedRows};
 use crate::RowsError;
 use crate::compare::own_input_name;
 use crate::inference_log::parameters::{self, PARAMETERS_INPUT};
@@ -44,14 +44,14 @@ struct Feed<'a> {
     /// The input is a matrix: its logged columns.
     columns: Option<Vec<usize>>,
     /// From this time on, NULL is a missing value.
-    has_gaps_since: Option<i64>,
+    nullable_since: Option<i64>,
     /// NULL means that the caller has left the input to its default.
     has_default: bool,
 }
 
 /// The source of an input in one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Form {
+enum InputSource {
     /// The index of one of the input's [`kinds`].
     Kind(usize),
     /// All values are missing, and no other row has one.
@@ -105,9 +105,9 @@ impl<'a> Feeds<'a> {
                 own.into_iter().flatten().any(|logged| logged.is_integer() || *logged == DataType::Boolean)
             };
             let has_gaps = input.takes_gaps && !is_dropped && (!input.element.is_float() || was_no_float());
-            let has_gaps_since = if has_gaps { sent.get(name).copied() } else { None };
+            let nullable_since = if has_gaps { sent.get(name).copied() } else { None };
             let has_default = input.optional && !is_dropped;
-            let feed = Feed { input, own: find(name), in_matrices, columns, has_gaps_since, has_default };
+            let feed = Feed { input, own: find(name), in_matrices, columns, nullable_since, has_default };
             let is_found = feed.own.is_some() || !feed.in_matrices.is_empty() || feed.columns.is_some();
             match &logged.columns[..] {
                 _ if is_found => feeds.push(feed),
@@ -148,17 +148,19 @@ impl<'a> Feeds<'a> {
     pub(super) fn inputs<'r>(
         &self,
         window: &Window<'r>,
-        skipped: &mut Skipped,
+        skipped: &mut SkippedRows,
     ) -> Result<Vec<FeedGroup<'r>>, RowsError> {
         let batch = &window.batch;
-        let kinds = self.feeds.iter().map(|feed| kinds(feed.forms(batch)?, feed.input));
+        let kinds = self.feeds.iter().map(|feed| kinds(feed.candidate_arrays(batch)?, feed.input));
         let kinds: Vec<Vec<ArrayRef>> = kinds.collect::<Result<_, _>>()?;
-        let mut by_forms = IndexMap::<Vec<Form>, Vec<(&Request, Range<usize>)>>::new();
+        let mut by_forms = IndexMap::<Vec<InputSource>, Vec<(&Request, Range<usize>)>>::new();
         for (request, rows) in &window.requests {
-            let forms =
+            let candidate_arrays =
                 self.feeds.iter().zip(&kinds).map(|(feed, kinds)| feed.form(kinds, rows, request.sent_at));
-            match forms.collect() {
-                Ok(forms) => by_forms.entry(forms).or_default().push((request, rows.clone())),
+            match candidate_arrays.collect() {
+                Ok(candidate_arrays) => {
+                    by_forms.entry(candidate_arrays).or_default().push((request, rows.clone()))
+                }
                 Err(cause) => skipped.leave_out(request, &cause),
             }
         }
@@ -166,18 +168,18 @@ impl<'a> Feeds<'a> {
         let named = named.flat_map(|(name, types)| types.iter().map(move |values| (*name, values)));
         let parameters =
             (!self.parameters.is_empty()).then(|| parameters::as_input(named, batch.rows)).transpose()?;
-        let group = |(forms, requests): (Vec<Form>, Vec<(&'r Request, Range<usize>)>)| {
+        let group = |(candidate_arrays, requests): (Vec<InputSource>, Vec<(&'r Request, Range<usize>)>)| {
             let all = requests.iter().flat_map(|(_, rows)| rows.clone());
             let all = UInt32Array::from_iter_values(all.map(|row| row as u32));
             let mut columns = IndexMap::<&str, ArrayRef>::new();
-            for ((feed, kinds), form) in self.feeds.iter().zip(&kinds).zip(forms) {
+            for ((feed, kinds), form) in self.feeds.iter().zip(&kinds).zip(candidate_arrays) {
                 let values = match form {
-                    Form::Kind(kind) => take(&kinds[kind], &all, None)?,
-                    Form::Gaps if feed.input.element == Element::Bytes => {
+                    InputSource::Kind(kind) => take(&kinds[kind], &all, None)?,
+                    InputSource::Gaps if feed.input.element == Element::Bytes => {
                         new_null_array(&DataType::Utf8, all.len())
                     }
-                    Form::Gaps => new_null_array(&DataType::Int64, all.len()),
-                    Form::Default => continue,
+                    InputSource::Gaps => new_null_array(&DataType::Int64, all.len()),
+                    InputSource::Default => continue,
                 };
                 columns.insert(&feed.input.name, values);
             }
@@ -215,20 +217,25 @@ impl<'a> Feeds<'a> {
 
 impl Feed<'_> {
     /// All arrays in which the input may have been logged.
-    fn forms(&self, batch: &LogBatch) -> Result<Vec<ArrayRef>, RowsError> {
-        let mut forms: Vec<ArrayRef> = self.own.map(|own| batch.fields[own].clone()).unwrap_or_default();
+    fn candidate_arrays(&self, batch: &LogBatch) -> Result<Vec<ArrayRef>, RowsError> {
+        let mut candidate_arrays: Vec<ArrayRef> =
+            self.own.map(|own| batch.fields[own].clone()).unwrap_or_default();
         for &(matrix, column, width) in &self.in_matrices {
             for values in &batch.fields[matrix] {
                 let Some(lists) = values.as_list_opt::<i32>() else {
                     // The log stores a matrix of one column as plain values.
-                    forms.extend((width == 1).then(|| Arc::clone(values)));
+                    candidate_arrays.extend((width == 1).then(|| Arc::clone(values)));
                     continue;
                 };
                 let index = |row: usize| {
                     let is_complete = lists.is_valid(row) && lists.value_length(row) as usize == width;
                     is_complete.then(|| lists.value_offsets()[row] as u32 + column as u32)
                 };
-                forms.push(take(lists.values(), &(0..batch.rows).map(index).collect::<UInt32Array>(), None)?);
+                candidate_arrays.push(take(
+                    lists.values(),
+                    &(0..batch.rows).map(index).collect::<UInt32Array>(),
+                    None,
+                )?);
             }
         }
         if let Some(fields) = &self.columns {
@@ -237,41 +244,46 @@ impl Feed<'_> {
                 let plain = batch.fields[*field].iter().filter(|values| !values.data_type().is_nested());
                 let numbers =
                     plain.map(|values| cast(values, &DataType::Float64)).collect::<Result<_, _>>()?;
-                let Some(column) = kinds(numbers, self.input)?.pop() else { return Ok(forms) };
+                let Some(column) = kinds(numbers, self.input)?.pop() else { return Ok(candidate_arrays) };
                 columns.push(column.as_primitive::<Float64Type>().clone());
             }
             let row = |row: usize| {
                 let is_complete = columns.iter().all(|column| column.is_valid(row));
                 is_complete.then(|| columns.iter().map(move |column| Some(column.value(row))))
             };
-            forms.push(Arc::new(ListArray::from_iter_primitive::<Float64Type, _, _>(
+            candidate_arrays.push(Arc::new(ListArray::from_iter_primitive::<Float64Type, _, _>(
                 (0..batch.rows).map(row),
             )));
         }
-        Ok(forms)
+        Ok(candidate_arrays)
     }
 
-    fn form(&self, kinds: &[ArrayRef], rows: &Range<usize>, sent_at: Option<i64>) -> Result<Form, LeftOut> {
-        let was_sent = self.has_gaps_since.is_some_and(|since| sent_at >= Some(since));
+    fn form(
+        &self,
+        kinds: &[ArrayRef],
+        rows: &Range<usize>,
+        sent_at: Option<i64>,
+    ) -> Result<InputSource, SkipReason> {
+        let was_sent = self.nullable_since.is_some_and(|since| sent_at >= Some(since));
         match kinds.iter().position(|values| rows.clone().any(|row| values.is_valid(row))) {
             Some(kind) if self.input.takes_gaps || rows.clone().all(|row| kinds[kind].is_valid(row)) => {
-                Ok(Form::Kind(kind))
+                Ok(InputSource::Kind(kind))
             }
             None if was_sent && self.own.is_some() => {
-                Ok(if kinds.is_empty() { Form::Gaps } else { Form::Kind(0) })
+                Ok(if kinds.is_empty() { InputSource::Gaps } else { InputSource::Kind(0) })
             }
-            None if self.has_default => Ok(Form::Default),
-            Some(_) | None => Err(LeftOut::Input(own_input_name(&self.input.name).to_owned())),
+            None if self.has_default => Ok(InputSource::Default),
+            Some(_) | None => Err(SkipReason::Input(own_input_name(&self.input.name).to_owned())),
         }
     }
 }
 
 /// Merges the arrays of one input into kinds: one array for each group of compatible types. The kinds that fit
 /// the input best come first, and within a kind the first value of a row counts.
-fn kinds(mut forms: Vec<ArrayRef>, input: &ColumnSpec) -> Result<Vec<ArrayRef>, RowsError> {
-    forms.retain(|values| values.null_count() < values.len());
+fn kinds(mut candidate_arrays: Vec<ArrayRef>, input: &ColumnSpec) -> Result<Vec<ArrayRef>, RowsError> {
+    candidate_arrays.retain(|values| values.null_count() < values.len());
     let takes_lists = input.row_axes().iter().any(|length| *length != 1);
-    forms.sort_by_key(|values| {
+    candidate_arrays.sort_by_key(|values| {
         let is_text = matches!(values.data_type(), DataType::Utf8 | DataType::Binary);
         (
             is_text != (input.element == Element::Bytes && !takes_lists),
@@ -279,7 +291,7 @@ fn kinds(mut forms: Vec<ArrayRef>, input: &ColumnSpec) -> Result<Vec<ArrayRef>, 
         )
     });
     let mut kinds: Vec<ArrayRef> = Vec::new();
-    for values in forms {
+    for values in candidate_arrays {
         let shared = kinds
             .iter_mut()
             .find_map(|kind| Some((common_type(kind.data_type(), values.data_type())?, kind)));

@@ -12,7 +12,7 @@ use starling_tensors::names::letters;
 
 use super::feeds::Feeds;
 use super::windows::Windows;
-use super::{ChosenRow, ReplayedModel, Skipped, condition, replay, requests};
+use super::{ChosenRow, ReplayedModel, SkippedRows, condition, replay, requests};
 use crate::inference_log::scan::{LogField, LogFiles, RowGroup};
 use crate::model::{RowModel, Tensor};
 use crate::scoring::RowReceiver;
@@ -129,9 +129,9 @@ impl FetchedLog {
         &self,
         replayed: &ReplayedModel,
         receiver: &mut impl RowReceiver,
-    ) -> Result<Skipped, RowsError> {
+    ) -> Result<SkippedRows, RowsError> {
         if self.chosen.is_empty() {
-            return Ok(Skipped::default());
+            return Ok(SkippedRows::default());
         }
         let mut receiver = WithIds { decisions: &self.decisions, receiver };
         Box::pin(replay(replayed, (&self.log, &self.groups), &self.chosen, &mut receiver)).await
@@ -151,7 +151,7 @@ impl FetchedLog {
         let feeds = Feeds::new(&self.log, replayed)?;
         let mut windows = Windows::new(&self.groups, &feeds.fields, &requests);
         while let Some(window) = windows.next().await? {
-            for group in feeds.inputs(&window, &mut Skipped::default())? {
+            for group in feeds.inputs(&window, &mut SkippedRows::default())? {
                 found.extend(single_request::rows_alone(&group.rows, replayed.model.inputs(), &group.feeds)?);
             }
         }

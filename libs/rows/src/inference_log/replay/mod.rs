@@ -77,7 +77,7 @@ pub(crate) struct ChosenRow {
 
 /// The chosen rows that a replay has not scored.
 #[derive(Debug, Default)]
-pub struct Skipped {
+pub struct SkippedRows {
     /// The indexes of the rows that could not be sent to the model, in ascending order.
     pub left_out: Vec<usize>,
     /// The first reason of each kind, as the rest of a sentence about the version.
@@ -87,8 +87,8 @@ pub struct Skipped {
     pub refusal: Option<String>,
 }
 
-impl Skipped {
-    fn leave_out(&mut self, request: &Request, cause: &LeftOut) {
+impl SkippedRows {
+    fn leave_out(&mut self, request: &Request, cause: &SkipReason) {
         self.left_out.extend(request.chosen.iter().map(|(_, index)| *index));
         let cause = cause.to_string();
         let is_same_kind = |known: &String| known.split('\'').next() == cause.split('\'').next();
@@ -100,7 +100,7 @@ impl Skipped {
 
 /// Reasons why a request cannot be replayed.
 #[derive(Debug, thiserror::Error)]
-enum LeftOut {
+enum SkipReason {
     #[error("needs the input '{0}', for which logged requests have no value")]
     Input(String),
     #[error("needs all rows of a request, and some have been erased from the inference log")]
@@ -119,10 +119,10 @@ pub(crate) async fn replay(
     (log, groups): (&LogFiles, &[RowGroup]),
     chosen: &[ChosenRow],
     receiver: &mut impl RowReceiver,
-) -> Result<Skipped, RowsError> {
+) -> Result<SkippedRows, RowsError> {
     let feeds = Feeds::new(log, replayed)?;
     let needs_all_rows = replayed.needs_complete_requests();
-    let mut skipped = Skipped::default();
+    let mut skipped = SkippedRows::default();
     let requests = if needs_all_rows {
         requests::complete(groups, chosen, &mut skipped).await?
     } else {
@@ -150,7 +150,7 @@ pub(crate) async fn replay(
             match scored? {
                 Ok(None) => {}
                 Ok(Some(rows)) => receiver.receive(rows).await?,
-                Err(RequestFailure::Ragged) => skipped.leave_out(requests[0], &LeftOut::Ragged),
+                Err(RequestFailure::Ragged) => skipped.leave_out(requests[0], &SkipReason::Ragged),
                 Err(RequestFailure::Refused(reason)) => {
                     skipped.refused += requests[0].chosen.len() as u64;
                     skipped.refusal.get_or_insert(reason);
@@ -189,9 +189,9 @@ fn score(
     let index = Arc::new(Field::new(INDEX, DataType::Int64, true));
     if !is_complete {
         let kept = RecordBatch::try_new(Arc::new(Schema::new([index])), vec![indexes])?;
-        return scorer.answer(&LocatedBatch::new(rows, &kept)?).map(Ok);
+        return scorer.score_batch(&LocatedBatch::new(rows, &kept)?).map(Ok);
     }
-    let answers = match scorer.answer_request(rows)? {
+    let answers = match scorer.score_request(rows)? {
         Ok(answers) => answers,
         Err(failure) => return Ok(Err(failure)),
     };

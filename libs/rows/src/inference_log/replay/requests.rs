@@ -9,7 +9,7 @@ use datafusion::arrow::array::{ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Int64Type};
 
-use super::{ChosenRow, LeftOut, Skipped};
+use super::{ChosenRow, SkipReason, SkippedRows};
 use crate::RowsError;
 use crate::inference_log::scan::{LogBatch, LogField, RowGroup};
 
@@ -47,7 +47,7 @@ struct Run {
 pub(super) async fn complete(
     groups: &[RowGroup],
     chosen: &[ChosenRow],
-    skipped: &mut Skipped,
+    skipped: &mut SkippedRows,
 ) -> Result<Vec<Request>, RowsError> {
     let fields = ["decision", "row", "time"].map(LogField::column);
     let mut order = Vec::from_iter(0..chosen.len());
@@ -103,13 +103,13 @@ pub(super) async fn complete(
 }
 
 /// Puts the rows of a request in order. Of a row that was logged twice, one copy counts.
-fn rows_of(mut runs: Vec<Run>, remaining: usize) -> Result<Vec<(u32, u32)>, LeftOut> {
+fn rows_of(mut runs: Vec<Run>, remaining: usize) -> Result<Vec<(u32, u32)>, SkipReason> {
     runs.sort_by_key(|run| run.first_row);
     let mut rows = Vec::new();
     for Run { first_row, group, position, length } in runs {
-        let known = (rows.len() as u32).checked_sub(first_row).ok_or(LeftOut::ErasedRows)?;
+        let known = (rows.len() as u32).checked_sub(first_row).ok_or(SkipReason::ErasedRows)?;
         if (first_row + length) as usize > remaining {
-            return Err(LeftOut::TooManyRows);
+            return Err(SkipReason::TooManyRows);
         }
         rows.extend((known..length).map(|at| (group, position + at)));
     }

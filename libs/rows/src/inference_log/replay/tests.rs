@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::inference_log::query::{ExtraTables, LoggedTables, answer};
+use crate::inference_log::query::{ExtraTables, LoggedTables, write_query_result};
 use crate::inference_log::requests::tests::{one, singles};
 use crate::inference_log::table::{InferenceLogTable, Writers};
 use crate::inference_log::{InferenceLogRows, LoggedRequest, LoggedValue, RowCondition};
@@ -101,12 +101,14 @@ async fn append(table: &InferenceLogTable, number: i64, requests: Vec<LoggedRequ
 }
 
 /// Fetches rows as `starling compare` does, into row groups that split requests.
-async fn replayed(folder: &Path, condition: &str, limit: usize) -> (BTreeMap<String, Vec<f64>>, Skipped) {
+async fn replayed(folder: &Path, condition: &str, limit: usize) -> (BTreeMap<String, Vec<f64>>, SkippedRows) {
     let model = totals_model();
     let files = ["whole", "cut"].map(|ending| folder.with_extension(ending));
     let sql = FetchedLog::query(&model, "m", Duration::from_hours(1), Some(condition), limit);
     let recording = LoggedTables { model: "m".into(), tables: vec![folder.display().to_string()] };
-    answer(&sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Parquet), &files[0]).await.unwrap();
+    write_query_result(&sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Parquet), &files[0])
+        .await
+        .unwrap();
     let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(&files[0]).unwrap()).unwrap();
     let mut writer =
         ArrowWriter::try_new(File::create(&files[1]).unwrap(), Arc::clone(reader.schema()), None).unwrap();

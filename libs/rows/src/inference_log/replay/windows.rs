@@ -38,7 +38,7 @@ pub(super) struct Windows<'a> {
     /// In the order of the log.
     unread: VecDeque<WantedRow>,
     /// The number of unread rows of each request.
-    lacking: Vec<usize>,
+    unread_counts: Vec<usize>,
     reader: Option<Batches>,
     /// Rows that have been read, and have not been in a window.
     waiting: (Vec<LogBatch>, Vec<WantedRow>),
@@ -56,13 +56,13 @@ impl<'a> Windows<'a> {
         };
         let mut unread = Vec::from_iter((0..).zip(requests).flat_map(rows_of));
         unread.sort_unstable();
-        let lacking = requests.iter().map(|request| request.rows.len()).collect();
+        let unread_counts = requests.iter().map(|request| request.rows.len()).collect();
         Self {
             groups,
             fields,
             requests,
             unread: unread.into(),
-            lacking,
+            unread_counts,
             reader: None,
             waiting: Default::default(),
         }
@@ -74,7 +74,7 @@ impl<'a> Windows<'a> {
         while rows < WAITING_ROWS_MAX && bytes < WAITING_BYTES_MAX {
             let Some(batch) = self.read().await? else { break };
             for wanted in self.unread.drain(..batch.rows.min(self.unread.len())) {
-                self.lacking[wanted.request as usize] -= 1;
+                self.unread_counts[wanted.request as usize] -= 1;
                 self.waiting.1.push(wanted);
             }
             rows += batch.rows;
@@ -87,8 +87,8 @@ impl<'a> Windows<'a> {
         }
         let (batches, wanted) = std::mem::take(&mut self.waiting);
         let all = joined(&batches, self.fields.len())?;
-        let (mut ready, others): (Vec<u32>, Vec<u32>) =
-            (0..wanted.len() as u32).partition(|at| self.lacking[wanted[*at as usize].request as usize] == 0);
+        let (mut ready, others): (Vec<u32>, Vec<u32>) = (0..wanted.len() as u32)
+            .partition(|at| self.unread_counts[wanted[*at as usize].request as usize] == 0);
         self.waiting.1.extend(others.iter().map(|at| wanted[*at as usize]));
         self.waiting.0.push(rows_at(&all, others)?);
         ready.sort_unstable_by_key(|at| (wanted[*at as usize].request, wanted[*at as usize].row));

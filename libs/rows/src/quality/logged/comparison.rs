@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 use parking_lot::Mutex;
 use starling_statistics::quality::{
-    ComparedVersion, DrawnRequests, LabelledSample, MetricsWithFailures, PairedComparison, QualityReport,
+    AssignedRequests, ComparedVersion, LabelledSample, MetricsWithFailures, PairedComparison, QualityReport,
     Units, UnusableCause, add_failures,
 };
 
@@ -20,7 +20,7 @@ use super::reading::QueryReader;
 use super::replay::replay;
 use super::{NO_LABELS, QualityMeasurement, add_unusable, failures, integers};
 use crate::RowsError;
-use crate::inference_log::replay::{ChosenRow, ReplayedModel, Skipped};
+use crate::inference_log::replay::{ChosenRow, ReplayedModel, SkippedRows};
 use crate::inference_log::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 use crate::mapping::plan::listed;
 
@@ -114,7 +114,7 @@ pub(super) async fn add_to(
             Box::pin(replayed).await.map_err(|error| error.to_string())
         };
         match replayed.await {
-            Ok(Skipped { left_out, causes, refused, refusal: first }) => {
+            Ok(SkippedRows { left_out, causes, refused, refusal: first }) => {
                 problems.extend(causes.iter().map(|cause| format!("version {version} {cause}")));
                 let refuses = first.map(|reason| {
                     format!(
@@ -260,10 +260,10 @@ fn measure(
     reader: &QueryReader<'_>,
     mut cases: Vec<Case>,
     found: &[Predictions; 2],
-    drawn: [DrawnRequests; 2],
+    drawn: [AssignedRequests; 2],
     (custom, cells): (&CustomMetrics, &[Cell]),
 ) -> Result<u64, String> {
-    let usual = reader.usual_reading(&comparison.baseline.version, &found[0]);
+    let usual = reader.score_interpretation(&comparison.baseline.version, &found[0]);
     let readings = [
         reader.reading(&comparison.baseline.version, &found[0], None)?,
         reader.reading(&comparison.candidate.version, &found[1], Some(&usual))?,

@@ -4,7 +4,7 @@ use datafusion::arrow::array::AsArray;
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::DataType;
 use parking_lot::Mutex;
-use starling_statistics::quality::DrawnRequests;
+use starling_statistics::quality::AssignedRequests;
 
 use super::codes::Codes;
 use super::{Pair, QualityMeasurement, integers};
@@ -16,11 +16,11 @@ pub(super) fn count<Loader>(
     measurement: &QualityMeasurement<'_>,
     Pair { versions: labels, ordinals, .. }: &Pair<Loader>,
     groups: &[RowGroup],
-) -> Result<[DrawnRequests; 2], RowsError> {
+) -> Result<[AssignedRequests; 2], RowsError> {
     let coded = ["outcome", "version"].map(|name| LogField::column(name).with_dictionary());
     let fields = [["time", "decision"].map(LogField::column), coded].concat();
     let period = measurement.query.from_us..measurement.query.until_us;
-    let totals = Mutex::new([DrawnRequests::default(); 2]);
+    let totals = Mutex::new([AssignedRequests::default(); 2]);
     for_each_batch(groups, &fields, |_, batch| {
         let [time, decision, outcome, version] = &batch.fields[..] else { return Ok(()) };
         let ([time], [decision], [outcome], [version]) =
@@ -37,7 +37,7 @@ pub(super) fn count<Loader>(
         let is_first = |row: usize| row == 0 || ids.value(row - 1) != ids.value(row);
         let rows = (0..batch.rows).filter(|row| period.contains(&times.value(*row)) && is_first(*row));
         let assigned = rows.filter_map(|row| {
-            let ordinal = (measurement.draw_of)(ids.value(row))?.ordinal?;
+            let ordinal = (measurement.assignment_of)(ids.value(row))?.ordinal?;
             Some((row, ordinals.iter().position(|own| *own == ordinal)?))
         });
         let assigned = Vec::from_iter(assigned);

@@ -13,7 +13,7 @@ use super::codes::{NONE, VALUES_MAX};
 use super::custom::{CustomMetrics, CustomTerms};
 use super::join::{BY_CLASS, GroupKey, JoinCounts, JoinedRows, LabelledRow, VersionRows};
 use super::keys::FastMap;
-use super::reading::{QueryReader, UsualReading, VersionReader};
+use super::reading::{QueryReader, ScoreInterpretation, VersionReader};
 use super::{NO_LABELS, Periods, add_unusable};
 use crate::{RowsError, cores};
 
@@ -37,8 +37,8 @@ pub(super) fn add_to(
         std::mem::take(&mut joined.labelled).into_iter().zip(0..).collect();
     let label = |number: u16| joined.versions.text(number).unwrap_or_default();
     let largest = versions.iter().max_by_key(|(rows, number)| (rows.rows.len(), Reverse(label(*number))));
-    let usual = largest.map(|(rows, number)| reader.usual_reading(label(*number), &rows.predictions));
-    let versions: Vec<Version> = cores::on_all(versions, |(rows, number)| {
+    let usual = largest.map(|(rows, number)| reader.score_interpretation(label(*number), &rows.predictions));
+    let versions: Vec<Version> = cores::parallel_map(versions, |(rows, number)| {
         Version::new(
             (number, label(number)),
             rows,
@@ -118,7 +118,7 @@ pub(super) fn add_to(
     let rows = |(key, _): &(GroupKey, JoinCounts)| versions[usize::from(key.parts()[0])].rows_of(*key);
     let (large, small): (Vec<_>, Vec<_>) =
         counts.into_iter().partition(|group| rows(group) * cores::count() > ROWS_AT_ONCE_MAX);
-    report.groups = large.into_iter().map(measure).chain(cores::on_all(small, measure)).collect();
+    report.groups = large.into_iter().map(measure).chain(cores::parallel_map(small, measure)).collect();
     report.groups.sort_by(|one, other| {
         (&one.version, one.period, &one.segment).cmp(&(&other.version, other.period, &other.segment))
     });
@@ -181,7 +181,7 @@ impl Version {
     fn new(
         (number, name): (u16, &str),
         mut rows: VersionRows,
-        (reader, usual): (&QueryReader<'_>, Option<&UsualReading>),
+        (reader, usual): (&QueryReader<'_>, Option<&ScoreInterpretation>),
         segments: usize,
         has_segments_by_period: bool,
     ) -> Self {

@@ -18,7 +18,7 @@ use super::outputs::{ChosenOutputs, OutputBatch, Predictions};
 use super::unit::Unit;
 use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
-use crate::inference_log::reruns::Superseded;
+use crate::inference_log::reruns::SupersededRuns;
 use crate::inference_log::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 use crate::quality::score_range::{largest, reaches};
 
@@ -166,7 +166,7 @@ pub(super) struct Join<'a> {
     pub missing: Option<u32>,
     pub hash: &'a HashFunction,
     pub keeps_origins: bool,
-    pub superseded: &'a Superseded,
+    pub superseded: &'a SupersededRuns,
     pub budget: &'a Budget,
 }
 
@@ -177,8 +177,8 @@ impl Join<'_> {
     pub(super) fn run(&self, groups: &[RowGroup]) -> Result<JoinedRows, RowsError> {
         // A field that the log does not have costs nothing to read.
         let only_if = |is_needed: bool, name: &str| LogField::column(if is_needed { name } else { "" });
-        let [job, run] =
-            Superseded::fields().map(|it| if self.superseded.is_empty() { LogField::column("") } else { it });
+        let [job, run] = SupersededRuns::fields()
+            .map(|it| if self.superseded.is_empty() { LogField::column("") } else { it });
         let fixed: [LogField; FIXED_FIELDS] = [
             LogField::column("time"),
             LogField::column("outcome").with_dictionary(),

@@ -9,7 +9,7 @@ use super::label_times::TimeReader;
 use super::labels::LabelIndex;
 
 /// If more than one in this many labels of predicted keys arrives at the wrong time, the report has a note.
-const WRONG_TIME_AMONG: u64 = 10;
+const LABELS_PER_MISTIMED: u64 = 10;
 
 pub(super) fn build(
     query: &QualityQuery,
@@ -49,7 +49,7 @@ pub(super) fn build(
         ));
     }
     let is_many =
-        |mistimed: u64| mistimed * WRONG_TIME_AMONG > counts.matched + counts.too_early + counts.too_late;
+        |mistimed: u64| mistimed * LABELS_PER_MISTIMED > counts.matched + counts.too_early + counts.too_late;
     if let Some(fault) = labels.times.as_ref().and_then(TimeReader::likely_fault)
         && is_many(counts.too_early)
     {

@@ -23,7 +23,7 @@ use crate::mapping::UsedColumn;
 use crate::mapping::plan::{listed, similar_names};
 use crate::quality::plain;
 use crate::quarantine::Quarantine;
-use crate::source::{CsvForm, Selection, Source};
+use crate::source::{CsvFormatOptions, Selection, Source};
 use crate::typing::is_missing;
 
 /// Memory for one label: its entry, its slot in the hash table, and a value of its own.
@@ -108,7 +108,7 @@ impl LabelIndex {
             RowsError::Unusable(error.reason().map(describe))
         };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-        let csv = CsvForm::new(table.csv.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+        let csv = CsvFormatOptions::new(table.csv.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         let selection = Selection {
             from: table.from.clone(),
             query: table.query.clone(),

@@ -9,7 +9,7 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::DataType;
 use parking_lot::Mutex;
-use starling_statistics::quality::lists::{self, DrawnList, ListComparison, ListScores};
+use starling_statistics::quality::lists::{self, AssignedList, ListComparison, ListScores};
 use starling_statistics::quality::{
     ComparedVersion, Estimate, Group, Metric, MetricValues, PairedComparison, QualityReport, RankingQuery,
     Segment, Task, Units, UnusableCause,
@@ -28,7 +28,7 @@ use crate::inference_log::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 const REQUEST_BYTES: usize = 200;
 const ITEM_BYTES: usize = 32;
 const GROUPS_MAX: usize = 50_000;
-const NOT_DRAWN: &str =
+const NOT_ASSIGNED: &str =
     "no rollout has drawn between both versions in this time, and only such traffic compares rankers";
 
 #[derive(Default)]
@@ -38,7 +38,7 @@ struct Request {
     /// The revision of the traffic split.
     epoch: u64,
     /// The ordinal of the version that a rollout has assigned.
-    drawn: Option<u64>,
+    assigned_ordinal: Option<u64>,
     has_failed: bool,
     /// Fingerprint of the entity, such as a user, whose requests are correlated.
     unit: u64,
@@ -179,10 +179,10 @@ fn add(
         item_key.iter().any(|keys| keys.is_valid(row)).then_some(rank)
     };
     let id_of = |row: usize| JoinKey::from_text(decisions.value(row).as_bytes(), false).fingerprint();
-    let drawn = |row: usize| (measurement.draw_of)(decisions.value(row))?.ordinal;
+    let assigned_ordinal = |row: usize| (measurement.assignment_of)(decisions.value(row))?.ordinal;
     let counts = |row: &usize| {
         let is_first = || *row == 0 || decisions.value(*row - 1) != decisions.value(*row);
-        let is_drawn_failure = || !is_ok[*row] && drawn(*row).is_some();
+        let is_drawn_failure = || !is_ok[*row] && assigned_ordinal(*row).is_some();
         (join.query.from_us..join.query.until_us).contains(&times.value(*row))
             && (rank_of(*row).is_some() || is_first() && (any_rank(*row).is_some() || is_drawn_failure()))
     };
@@ -212,7 +212,7 @@ fn add(
             time: times.value(row),
             version: versions[at],
             epoch: epochs.value(row).cast_unsigned(),
-            drawn: drawn(row),
+            assigned_ordinal: assigned_ordinal(row),
             has_failed: !is_ok[row],
             ..Request::default()
         });
@@ -304,12 +304,13 @@ fn compare<Loader>(
     let is_answered_by = |request: &Request, version: &str| {
         !request.has_failed && read.versions.text(request.version) == Some(version)
     };
-    let drawn =
-        ordinals.map(|ordinal| Vec::from_iter(requests.iter().filter(|it| it.drawn == Some(ordinal))));
-    let epochs =
-        drawn.each_ref().map(|requests| BTreeSet::from_iter(requests.iter().map(|request| request.epoch)));
+    let assigned_ordinal = ordinals
+        .map(|ordinal| Vec::from_iter(requests.iter().filter(|it| it.assigned_ordinal == Some(ordinal))));
+    let epochs = assigned_ordinal
+        .each_ref()
+        .map(|requests| BTreeSet::from_iter(requests.iter().map(|request| request.epoch)));
     let is_shared = |request: &&Request| epochs.iter().all(|epochs| epochs.contains(&request.epoch));
-    let mut own = drawn.map(|requests| Vec::from_iter(requests.into_iter().filter(is_shared)));
+    let mut own = assigned_ordinal.map(|requests| Vec::from_iter(requests.into_iter().filter(is_shared)));
     let is_randomized = !own[0].is_empty();
     if !is_randomized {
         own = versions
@@ -317,7 +318,7 @@ fn compare<Loader>(
             .map(|version| Vec::from_iter(requests.iter().filter(|it| is_answered_by(it, version))));
     }
     let lists = [0, 1].map(|side| {
-        let list = |it: &&Request| DrawnList {
+        let list = |it: &&Request| AssignedList {
             scores: it.scores,
             has_failed: !is_answered_by(it, &versions[side]),
             epoch: it.epoch,
@@ -335,7 +336,7 @@ fn compare<Loader>(
     });
     for (metric, difference) in &mut differences {
         let unknown = [&baseline, &candidate].into_iter().find_map(|side| side.metrics[metric].clone().err());
-        if let Some(reason) = if is_randomized { unknown } else { Some(NOT_DRAWN.to_owned()) } {
+        if let Some(reason) = if is_randomized { unknown } else { Some(NOT_ASSIGNED.to_owned()) } {
             *difference = Err(reason);
         }
     }

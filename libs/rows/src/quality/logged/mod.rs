@@ -52,7 +52,7 @@ use self::labels::{JoinRules, LabelIndex};
 use self::outputs::ChosenOutputs;
 use self::reading::QueryReader;
 use crate::inference_log::query::LoggedTables;
-use crate::inference_log::reruns::Superseded;
+use crate::inference_log::reruns::SupersededRuns;
 use crate::inference_log::scan::{LogField, LogFiles};
 use crate::{RowsError, memory};
 
@@ -82,12 +82,12 @@ pub struct QualityMeasurement<'a> {
     pub is_redacted: &'a (dyn Fn(&str) -> bool + Sync),
     pub names: OutputNames,
     /// Decodes a prediction id; `None` if no traffic split has chosen its version.
-    pub draw_of: fn(&str) -> Option<Draw>,
+    pub assignment_of: fn(&str) -> Option<SplitAssignment>,
 }
 
 /// The result of a request's traffic split.
 #[derive(Debug, Clone, Copy)]
-pub struct Draw {
+pub struct SplitAssignment {
     /// All requests with the same routing key have the same bucket.
     pub bucket: u32,
     /// The ordinal of the version, if a rollout has assigned it.
@@ -144,7 +144,7 @@ impl QualityMeasurement<'_> {
             if query.categorical.contains(name) { Ok(None) } else { Bins::from_field(field, log, &groups) }
         };
         let bins = segments.iter().zip(&query.segments).map(bins).collect::<Result<_, _>>()?;
-        let superseded = Box::pin(Superseded::in_log(log, query.from_us)).await?;
+        let superseded = Box::pin(SupersededRuns::in_log(log, query.from_us)).await?;
         let unit = unit::choose(self, &key, &groups, pair.is_some())?;
         let custom = CustomMetrics::new(self);
         let join = Join {

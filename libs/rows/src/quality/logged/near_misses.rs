@@ -26,7 +26,7 @@ enum Cause {
 }
 
 impl Cause {
-    /// The two strings must have the same [`loose`] fingerprint. `None` if they are the same key.
+    /// The two strings must have the same [`loose_fingerprint`] fingerprint. `None` if they are the same key.
     fn new(one: &str, other: &str, is_numeric: bool) -> Option<Self> {
         if JoinKey::from_text(one.as_bytes(), is_numeric) == JoinKey::from_text(other.as_bytes(), is_numeric)
         {
@@ -66,7 +66,7 @@ fn without_midnight(text: &str) -> &str {
 }
 
 /// A fingerprint that ignores all of the causes.
-fn loose(texts: &[&str]) -> u64 {
+fn loose_fingerprint(texts: &[&str]) -> u64 {
     texts.iter().fold(0, |all, text| {
         let text = without_midnight(text.trim()).to_lowercase();
         with_row(all, JoinKey::from_text(text.as_bytes(), true).fingerprint().cast_signed())
@@ -118,7 +118,7 @@ pub(super) fn find(
         for (row, exact) in exact.into_iter().flatten().enumerate() {
             let is_unmatched = exact.is_some_and(|key| !labels.entries.has(key));
             let Some(logged) = is_unmatched.then(|| texts.row(row)).flatten() else { continue };
-            let fingerprint = loose(&logged);
+            let fingerprint = loose_fingerprint(&logged);
             let Some(of_label) = unknown.get(&fingerprint) else { continue };
             let mut fields = logged.iter().zip(of_label).zip(&labels.key_fields);
             let cause = fields
@@ -151,7 +151,7 @@ fn unknown_keys(labels: &LabelIndex) -> Result<FastMap<u64, Vec<String>>, RowsEr
                 && key.is_some_and(|key| labels.entries.is_unknown(key))
                 && let Some(texts) = texts.row(row)
             {
-                unknown.insert(loose(&texts), texts.into_iter().map(str::to_owned).collect());
+                unknown.insert(loose_fingerprint(&texts), texts.into_iter().map(str::to_owned).collect());
             }
         }
     }
@@ -172,13 +172,13 @@ mod tests {
             ("2025-03-01 00:00:00+00:00", "2025-03-01", Cause::Midnight),
         ] {
             assert_eq!(
-                (loose(&[one]), Cause::new(one, other, false)),
-                (loose(&[other]), Some(cause)),
+                (loose_fingerprint(&[one]), Cause::new(one, other, false)),
+                (loose_fingerprint(&[other]), Some(cause)),
                 "{one}"
             );
         }
         for (one, other) in [("2025-03-01T00:00:01", "2025-03-01"), ("4217", "42170"), ("A007", "A7")] {
-            assert_ne!(loose(&[one]), loose(&[other]), "{one}");
+            assert_ne!(loose_fingerprint(&[one]), loose_fingerprint(&[other]), "{one}");
         }
     }
 }

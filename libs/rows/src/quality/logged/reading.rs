@@ -61,7 +61,7 @@ impl Score {
 
 /// The origin of a row's predicted class.
 #[derive(Debug, Clone, Copy)]
-enum Predicted {
+enum PredictedClassSource {
     ClassOutput,
     AtLeast(f64),
     AboveZero,
@@ -71,7 +71,7 @@ enum Predicted {
 /// The meaning of the scores, inferred from one version's predictions. Callers read the scores of every
 /// version in the same way, so a version that inverts, reorders or rescales them does not get its own
 /// interpretation.
-pub(super) struct UsualReading {
+pub(super) struct ScoreInterpretation {
     version: String,
     score_name: String,
     width: usize,
@@ -92,10 +92,10 @@ pub(super) struct VersionReader {
 struct Classifier {
     classes: Arc<[String]>,
     /// The class of each of the reader's labels, of each predicted class, and of each column.
-    of_label: Vec<u16>,
-    of_output: Vec<u16>,
-    of_column: Vec<u16>,
-    predicted: Result<Predicted, String>,
+    class_by_label: Vec<u16>,
+    class_by_output: Vec<u16>,
+    class_by_column: Vec<u16>,
+    predicted: Result<PredictedClassSource, String>,
     /// The reason why the scores cannot be used.
     no_scores: Option<String>,
     not_probabilities: Option<String>,
@@ -155,7 +155,11 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    pub(super) fn usual_reading(&self, version: &str, predictions: &Predictions) -> UsualReading {
+    pub(super) fn score_interpretation(
+        &self,
+        version: &str,
+        predictions: &Predictions,
+    ) -> ScoreInterpretation {
         let labels = self.labels.as_deref().unwrap_or_default();
         let width = predictions.width;
         let is_inferred = self.query.classes.is_empty()
@@ -170,7 +174,7 @@ impl<'a> QueryReader<'a> {
         }
         let mut range = ScoreRange::new(predictions.score_name.clone());
         predictions.finite().for_each(|(scores, _)| range.add(scores));
-        UsualReading {
+        ScoreInterpretation {
             version: version.to_owned(),
             score_name: predictions.score_name.clone(),
             width,
@@ -185,7 +189,7 @@ impl<'a> QueryReader<'a> {
         &self,
         version: &str,
         predictions: &Predictions,
-        usual: Option<&UsualReading>,
+        usual: Option<&ScoreInterpretation>,
     ) -> Result<VersionReader, String> {
         let query = self.query;
         let name = &predictions.score_name;
@@ -278,11 +282,11 @@ impl<'a> QueryReader<'a> {
         }
         let labels = respelled(labels, &model.known);
         let is_one_of_many = own.as_ref().is_some_and(OwnClasses::is_one_of_many);
-        let has_many = is_one_of_many
+        let is_multiclass = is_one_of_many
             || model.columns.len() > 2
             || model.known.len() > 2
             || (width == 0 && sorted(&labels).len() > 2 && !are_indexes(&model.known, 2));
-        if has_many && !is_picked {
+        if is_multiclass && !is_picked {
             model.complete(&labels);
         }
         let spelled = |class: &String| respelled(&[plain(class)], &model.known).remove(0);
@@ -310,15 +314,16 @@ impl<'a> QueryReader<'a> {
             predictions,
             predicted,
             has_classes,
-            has_many,
+            is_multiclass,
             is_picked,
             model,
             labels,
-            is_cut_at_half: range.are_probabilities() || usual.is_some_and(|usual| usual.are_probabilities),
+            has_half_threshold: range.are_probabilities()
+                || usual.is_some_and(|usual| usual.are_probabilities),
             range,
             column,
         };
-        let mut reading = if has_many && column.is_none() && query.positive.is_none() {
+        let mut reading = if is_multiclass && column.is_none() && query.positive.is_none() {
             self.multiclass(&version)?
         } else {
             self.binary(&version)?
@@ -368,10 +373,14 @@ impl<'a> QueryReader<'a> {
         let classes = sorted(labels.iter().chain(&model.known));
         let of = |names: &[String]| names.iter().map(|name| index_in(&classes, name)).collect();
         let classifier = Classifier {
-            of_label: of(labels),
-            of_output: of(version.predicted),
-            of_column: of(&columns.unwrap_or_default()),
-            predicted: Ok(if version.has_classes { Predicted::ClassOutput } else { Predicted::Largest }),
+            class_by_label: of(labels),
+            class_by_output: of(version.predicted),
+            class_by_column: of(&columns.unwrap_or_default()),
+            predicted: Ok(if version.has_classes {
+                PredictedClassSource::ClassOutput
+            } else {
+                PredictedClassSource::Largest
+            }),
             no_scores,
             not_probabilities: (!range.are_probabilities()).then(|| range.no_probability()),
             classes: classes.into(),
@@ -381,7 +390,7 @@ impl<'a> QueryReader<'a> {
 
     /// With more than two classes, the positive class is measured against all others.
     fn binary(&self, version: &Version<'_>) -> Result<VersionReader, String> {
-        let Version { predictions, model, labels, range, has_many, .. } = version;
+        let Version { predictions, model, labels, range, is_multiclass, .. } = version;
         let mut notes = Vec::new();
         let mut frequent = Vec::new();
         for label in labels {
@@ -393,24 +402,26 @@ impl<'a> QueryReader<'a> {
         let wanted =
             self.query.positive.as_ref().and_then(|wanted| respelled(&[plain(wanted)], &spellings).pop());
         let column = version.column.or_else(|| model.column_of(wanted.as_ref()?));
-        let of_column = |column: usize| model.columns.get(column).cloned().flatten();
+        let class_by_column = |column: usize| model.columns.get(column).cloned().flatten();
         let missing = if wanted.is_none() { self.query.missing.as_deref() } else { None };
         let is_stated = version.is_picked || !self.query.classes.is_empty() || self.query.threshold.is_some();
-        let default = positive_column(of_column(1).as_deref(), if is_stated { None } else { missing });
-        let column = column.or_else(|| (!has_many).then_some(default));
+        let default = positive_column(class_by_column(1).as_deref(), if is_stated { None } else { missing });
+        let column = column.or_else(|| (!is_multiclass).then_some(default));
         // The model's name for the positive class. The labels may have another.
-        let own =
-            version.column.and_then(of_column).or_else(|| wanted.clone().filter(|wanted| model.has(wanted)));
-        let own = own.or_else(|| of_column(column?));
+        let own = version
+            .column
+            .and_then(class_by_column)
+            .or_else(|| wanted.clone().filter(|wanted| model.has(wanted)));
+        let own = own.or_else(|| class_by_column(column?));
         let own_negative = model.known.iter().find(|class| Some(*class) != own.as_ref());
         let other_label = |than: &String| frequent.iter().find(|label| *label != than).cloned();
         let positive = match (wanted.clone().or_else(|| own.clone()), own_negative, column) {
             (Some(positive), ..) => positive,
-            (None, Some(negative), _) if !has_many => {
+            (None, Some(negative), _) if !is_multiclass => {
                 other_label(negative).unwrap_or_else(|| format!("not {negative}"))
             }
-            (None, _, Some(column)) if !has_many && are_indexes(&frequent, 2) => column.to_string(),
-            (None, _, Some(column)) if !has_many => {
+            (None, _, Some(column)) if !is_multiclass && are_indexes(&frequent, 2) => column.to_string(),
+            (None, _, Some(column)) if !is_multiclass => {
                 let in_order = sorted(&frequent);
                 let positive = in_order.get(column).or_else(|| in_order.last()).cloned().unwrap_or_default();
                 notes.push(format!("High scores are taken to mean '{positive}'; `positive` sets this."));
@@ -424,7 +435,7 @@ impl<'a> QueryReader<'a> {
         let own_negative = own_negative
             .filter(|negative| wanted.is_none() || (labels.contains(negative) && **negative != positive));
         let negative =
-            if *has_many { None } else { own_negative.cloned().or_else(|| other_label(&positive)) };
+            if *is_multiclass { None } else { own_negative.cloned().or_else(|| other_label(&positive)) };
         let negative = negative.unwrap_or_else(|| format!("not {positive}"));
         let classes = [negative, positive.clone()];
         let is_foreign = |label: &String| !classes.contains(label);
@@ -437,20 +448,20 @@ impl<'a> QueryReader<'a> {
         }
         let is_unrelated =
             labels.iter().all(|label| !model.has(label) && (own.is_none() || *label != positive));
-        if *has_many && is_unrelated && !model.known.is_empty() {
+        if *is_multiclass && is_unrelated && !model.known.is_empty() {
             return Err(format!(
                 "{}; `labels.query` can rename the labels",
                 version.mismatch(&sorted(labels))
             ));
         }
-        if !has_many && frequent.iter().any(is_foreign) {
+        if !is_multiclass && frequent.iter().any(is_foreign) {
             let advice = "set `positive` to the label that a high score stands for";
             return Err(format!("{}; {advice}", version.mismatch(&sorted(labels))));
         }
         if let Some(own) = own.as_ref().filter(|own| **own != positive) {
             notes.push(format!("The label '{positive}' is taken to be the model's class '{own}'."));
         }
-        let strays = sorted(labels.iter().filter(|label| !has_many && is_foreign(label)));
+        let strays = sorted(labels.iter().filter(|label| !is_multiclass && is_foreign(label)));
         if !strays.is_empty() {
             notes.push(format!(
                 "The labels {} are neither {} and are left out.",
@@ -459,7 +470,7 @@ impl<'a> QueryReader<'a> {
             ));
         }
         let width = predictions.width;
-        let has_scores = width > 0 && (width > 2 || !has_many || version.is_picked);
+        let has_scores = width > 0 && (width > 2 || !is_multiclass || version.is_picked);
         let score_column = if has_scores { column } else { None };
         let score = score_column.map(|column| match width {
             2 if version.column.is_none() && !range.are_probabilities() => Score::Difference(column),
@@ -467,24 +478,24 @@ impl<'a> QueryReader<'a> {
             _ => Score::Column(column.min(width - 1)),
         });
         let predicted = match (self.query.threshold, score) {
-            (Some(threshold), Some(_)) => Ok(Predicted::AtLeast(threshold)),
+            (Some(threshold), Some(_)) => Ok(PredictedClassSource::AtLeast(threshold)),
             (Some(_), None) => Err(version.unnamed_scores()),
-            (None, _) if version.has_classes => Ok(Predicted::ClassOutput),
+            (None, _) if version.has_classes => Ok(PredictedClassSource::ClassOutput),
             (None, None) => Err(version.unnamed_scores()),
-            (None, _) if *has_many && version.column.is_none() => Ok(Predicted::Largest),
-            (None, Some(Score::Difference(_))) => Ok(Predicted::AboveZero),
-            (None, _) if version.is_cut_at_half => Ok(Predicted::AtLeast(0.5)),
-            (None, _) if range.are_logits() => Ok(Predicted::AboveZero),
+            (None, _) if *is_multiclass && version.column.is_none() => Ok(PredictedClassSource::Largest),
+            (None, Some(Score::Difference(_))) => Ok(PredictedClassSource::AboveZero),
+            (None, _) if version.has_half_threshold => Ok(PredictedClassSource::AtLeast(0.5)),
+            (None, _) if range.are_logits() => Ok(PredictedClassSource::AboveZero),
             (None, _) => Err(format!("{}; set `threshold`", range.no_probability())),
         };
         let own = own.unwrap_or_else(|| positive.clone());
         let label_index = |label: &String| {
-            if *has_many { u16::from(*label == positive) } else { index_in(&classes, label) }
+            if *is_multiclass { u16::from(*label == positive) } else { index_in(&classes, label) }
         };
         let classifier = Classifier {
-            of_label: labels.iter().map(label_index).collect(),
-            of_output: version.predicted.iter().map(|class| u16::from(*class == own)).collect(),
-            of_column: (0..width.max(2)).map(|index| u16::from(Some(index) == column)).collect(),
+            class_by_label: labels.iter().map(label_index).collect(),
+            class_by_output: version.predicted.iter().map(|class| u16::from(*class == own)).collect(),
+            class_by_column: (0..width.max(2)).map(|index| u16::from(Some(index) == column)).collect(),
             predicted,
             no_scores: score.is_none().then(|| version.unnamed_scores()),
             not_probabilities: (!range.are_probabilities()).then(|| range.no_probability()),
@@ -520,7 +531,7 @@ impl<'a> QueryReader<'a> {
     }
 
     fn label(&self, classifier: &Classifier, row: &LabelledRow) -> u16 {
-        classifier.of_label[usize::from(self.label_of_value[row.label as usize])]
+        classifier.class_by_label[usize::from(self.label_of_value[row.label as usize])]
     }
 
     /// The labels of all `rows` must fit. A row without a prediction gets a placeholder.
@@ -540,7 +551,7 @@ impl<'a> QueryReader<'a> {
         let by_class = |row: &LabelledRow, all: &mut Vec<f64>| {
             let start = all.len();
             all.resize(start + classifier.classes.len(), 0.0);
-            for (class, score) in classifier.of_column.iter().zip(predictions.scores(row.index)) {
+            for (class, score) in classifier.class_by_column.iter().zip(predictions.scores(row.index)) {
                 all[start + usize::from(*class)] = *score;
             }
         };
@@ -553,15 +564,17 @@ impl<'a> QueryReader<'a> {
                 Ok(all)
             }
         };
-        let predict = |by: Predicted, row: &LabelledRow| match by {
-            Predicted::ClassOutput => classifier
-                .of_output
+        let predict = |by: PredictedClassSource, row: &LabelledRow| match by {
+            PredictedClassSource::ClassOutput => classifier
+                .class_by_output
                 .get(usize::from(predictions.classes[row.index as usize]))
                 .copied()
                 .unwrap_or(0),
-            Predicted::AtLeast(threshold) => u16::from(reaches(score(row), threshold)),
-            Predicted::AboveZero => u16::from(score(row) > 0.0),
-            Predicted::Largest => classifier.of_column[largest(predictions.scores(row.index))],
+            PredictedClassSource::AtLeast(threshold) => u16::from(reaches(score(row), threshold)),
+            PredictedClassSource::AboveZero => u16::from(score(row) > 0.0),
+            PredictedClassSource::Largest => {
+                classifier.class_by_column[largest(predictions.scores(row.index))]
+            }
         };
         LabelledSample::Classes(ClassSample {
             classes: Arc::clone(&classifier.classes),
@@ -586,9 +599,9 @@ struct Version<'a> {
     /// The version has an output with the predicted class.
     has_classes: bool,
     /// The version has more than two classes.
-    has_many: bool,
+    is_multiclass: bool,
     /// The version's scores are probabilities, or its callers treat them as such.
-    is_cut_at_half: bool,
+    has_half_threshold: bool,
     model: ModelClasses,
     /// The reader's labels in the model's spelling.
     labels: Vec<String>,
@@ -620,8 +633,10 @@ impl Version<'_> {
 impl VersionReader {
     /// Whether the row has finite scores, and a class if one is needed.
     pub(super) fn has_prediction(&self, predictions: &Predictions, row: &LabelledRow) -> bool {
-        let needs_class =
-            self.classifier.as_ref().is_some_and(|it| matches!(it.predicted, Ok(Predicted::ClassOutput)));
+        let needs_class = self
+            .classifier
+            .as_ref()
+            .is_some_and(|it| matches!(it.predicted, Ok(PredictedClassSource::ClassOutput)));
         (!needs_class || predictions.classes[row.index as usize] != NONE)
             && predictions.scores(row.index).iter().all(|score| score.is_finite())
     }
@@ -650,16 +665,17 @@ impl VersionReader {
         };
         let agree = |(one, other): (&u16, &u16)| one == other || [one, other].contains(&&NONE);
         self.task() == other.task()
-            && (self.task() == Task::Multiclass || own.of_label.iter().zip(&others.of_label).all(agree))
+            && (self.task() == Task::Multiclass
+                || own.class_by_label.iter().zip(&others.class_by_label).all(agree))
     }
 
     /// The predicted class of the rows that the join has counted under this number, if that is known.
     pub(super) fn counted_class(&self, number: u16) -> Option<&str> {
         let classifier = self.classifier.as_ref()?;
         let class = match (number.checked_sub(FIRST_COLUMN), &classifier.predicted) {
-            (None, _) => classifier.of_output.get(usize::from(number)),
-            (Some(column), Ok(Predicted::AtLeast(_) | Predicted::Largest)) => {
-                classifier.of_column.get(usize::from(column))
+            (None, _) => classifier.class_by_output.get(usize::from(number)),
+            (Some(column), Ok(PredictedClassSource::AtLeast(_) | PredictedClassSource::Largest)) => {
+                classifier.class_by_column.get(usize::from(column))
             }
             (Some(_), _) => None,
         };

@@ -9,7 +9,7 @@ use super::QualityMeasurement;
 use super::codes::Dictionary;
 use super::outputs::ChosenOutputs;
 use crate::RowsError;
-use crate::inference_log::replay::{self, ChosenRow, INDEX, ReplayedModel, Skipped};
+use crate::inference_log::replay::{self, ChosenRow, INDEX, ReplayedModel, SkippedRows};
 use crate::inference_log::scan::RowGroup;
 use crate::quality::one_column_per_output;
 use crate::scoring::RowReceiver;
@@ -22,7 +22,7 @@ pub(super) async fn replay(
     chosen: &[ChosenRow],
     classes: &mut Dictionary,
     keep: impl FnMut(usize, (&str, &[f64]), u16),
-) -> Result<Skipped, RowsError> {
+) -> Result<SkippedRows, RowsError> {
     let outputs = replayed.model.outputs().iter().map(|output| output.name.clone()).collect();
     let scored = ReplayedModel { model: one_column_per_output(replayed.model, Arc::default()), ..replayed };
     let mut receiver = Receiver { measurement, outputs, classes, keep };

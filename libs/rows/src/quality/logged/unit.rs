@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use starling_statistics::UNITS_MIN;
 
 use super::keys::{combined, fingerprints, with_row};
-use super::{Draw, QualityMeasurement};
+use super::{QualityMeasurement, SplitAssignment};
 use crate::RowsError;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 
@@ -22,7 +22,7 @@ const BUCKETS: f64 = 1e6;
 pub(super) enum Unit {
     Field(LogField),
     /// The routing key is not logged, and the bucket in the prediction id substitutes for it.
-    Bucket(fn(&str) -> Option<Draw>),
+    Bucket(fn(&str) -> Option<SplitAssignment>),
     /// The key of the labels.
     JoinKey,
     /// Like `JoinKey`, chosen because there are only this many routing keys. They are probably regions and not users.
@@ -41,14 +41,14 @@ impl Unit {
 
     /// Takes the values of [`Self::field`]. A row without a unit has `None`.
     pub(super) fn for_rows(&self, types: &[ArrayRef], rows: usize) -> Result<Vec<Option<u64>>, RowsError> {
-        let (Self::Bucket(draw_of), [ids]) = (self, types) else {
+        let (Self::Bucket(assignment_of), [ids]) = (self, types) else {
             return fingerprints(types, rows, false, |unit| unit.fingerprint());
         };
         let ids = cast(ids, &DataType::Utf8)?;
         let mut last = (None, None);
         let bucket = |id| {
             if last.0 != id {
-                last = (id, id.and_then(draw_of).map(|draw| with_row(0, draw.bucket.into())));
+                last = (id, id.and_then(assignment_of).map(|draw| with_row(0, draw.bucket.into())));
             }
             last.1
         };
@@ -65,7 +65,7 @@ impl Unit {
 
 /// The different values in a sample of the log.
 #[derive(Default)]
-struct Seen {
+struct DistinctValues {
     rows: usize,
     routing_keys: HashSet<u64>,
     /// The requests that have a bucket.
@@ -74,7 +74,7 @@ struct Seen {
     join_keys: HashSet<u64>,
 }
 
-impl Seen {
+impl DistinctValues {
     /// A request without a routing key gets a random bucket, which it shares with another only by chance.
     fn has_repeated_buckets(&self) -> bool {
         let requests = self.requests.len() as f64;
@@ -95,7 +95,7 @@ pub(super) fn choose(
         return measurement.log.find("unit", name).map(Unit::Field);
     }
     let by_key = Unit::Field(LogField::column("key"));
-    let by_bucket = Unit::Bucket(measurement.draw_of);
+    let by_bucket = Unit::Bucket(measurement.assignment_of);
     let seen = sample([&by_key, &by_bucket], key, groups)?;
     // A sample of a ranker's rows has too few requests to show that users return.
     let is_ranker = query.ranking.is_some();
@@ -113,9 +113,13 @@ pub(super) fn choose(
     })
 }
 
-fn sample([by_key, by_bucket]: [&Unit; 2], key: &[LogField], groups: &[RowGroup]) -> Result<Seen, RowsError> {
+fn sample(
+    [by_key, by_bucket]: [&Unit; 2],
+    key: &[LogField],
+    groups: &[RowGroup],
+) -> Result<DistinctValues, RowsError> {
     let fields = [&[by_key.field(), by_bucket.field()], key].concat();
-    let seen = Mutex::new(Seen::default());
+    let seen = Mutex::new(DistinctValues::default());
     for group in groups.iter().rev() {
         for_each_batch(std::slice::from_ref(group), &fields, |_, batch| {
             let [routing_key, ids, key @ ..] = &batch.fields[..] else { return Ok(()) };

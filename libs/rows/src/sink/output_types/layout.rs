@@ -10,7 +10,7 @@ use starling_reason::Reason;
 
 use super::{Kind, OutputTypes, messages};
 use crate::RowsError;
-use crate::convert::{Lossy, convert_all};
+use crate::convert::{LossyConversion, convert_all};
 use crate::mapping::from_tensors::OUTPUT_PREFIX;
 
 /// The numbers are indexes of columns in the scored rows.
@@ -92,7 +92,7 @@ impl OutputLayout {
             let to = field.data_type();
             columns.push(match *origin {
                 Origin::Copied(index) => Arc::clone(values(index)?),
-                Origin::Converted(index) => convert_all(values(index)?, to).map_err(|Lossy| {
+                Origin::Converted(index) => convert_all(values(index)?, to).map_err(|LossyConversion| {
                     RowsError::file(&self.destination, messages::too_narrow(field.name(), true, to))
                 })?,
                 Origin::Rounded(index) if is_beyond_fp32(values(index)?) => {

@@ -21,7 +21,7 @@ use self::existing::ExistingColumns;
 pub use self::layout::OutputLayout;
 use super::{Destination, SinkTarget, delta};
 use crate::RowsError;
-use crate::convert::{Converted, Lossy, convert, convert_all, is_same, plain, without_padding};
+use crate::convert::{Converted, LossyConversion, convert, convert_all, is_same, plain, without_padding};
 use crate::mapping::to_tensors::InvalidRows;
 
 type Columns = IndexMap<String, DataType>;
@@ -93,7 +93,7 @@ struct Conversion {
 }
 
 impl Conversion {
-    fn apply(&self, values: &ArrayRef) -> Result<Converted, Lossy> {
+    fn apply(&self, values: &ArrayRef) -> Result<Converted, LossyConversion> {
         match &self.declared {
             Some(declared) => convert(&convert_all(values, declared)?, &self.to),
             None if self.is_partition && self.to.is_integer() => convert(&without_padding(values)?, &self.to),
@@ -132,7 +132,7 @@ impl OutputTypes {
             let name = field.name();
             let Some(conversion) = self.conversions.get(name) else { continue };
             let converted =
-                conversion.apply(values).map_err(|Lossy| self.too_narrow(name, &conversion.to))?;
+                conversion.apply(values).map_err(|LossyConversion| self.too_narrow(name, &conversion.to))?;
             for (row, reason) in converted.invalid {
                 invalid.entry(row).or_insert_with(|| (name.clone(), reason));
             }
@@ -155,7 +155,7 @@ impl OutputTypes {
         }
         let agrees = |to: &&DataType| *to == guessed || to.is_integer() && guessed.is_integer();
         let to = self.existing.get(name).filter(agrees);
-        to.map(|to| convert(cells, guessed).map_err(|Lossy| self.too_narrow(name, to))).transpose()
+        to.map(|to| convert(cells, guessed).map_err(|LossyConversion| self.too_narrow(name, to))).transpose()
     }
 
     fn too_narrow(&self, name: &String, to: &DataType) -> RowsError {

@@ -7,7 +7,7 @@ use memchr::{memchr_iter, memrchr_iter, memrchr2};
 use super::super::text::opened::ByteSource;
 use super::dialect::CsvDialect;
 use super::lone_quotes::{self, End};
-use super::rewritten::Rewritten;
+use super::rewritten::RewritingReader;
 use crate::RowsError;
 
 const BLOCK_BYTES: usize = 1 << 20;
@@ -42,7 +42,7 @@ impl CsvBlocks {
         let delimiter = dialect.delimiter;
         let style = dialect.style;
         let source: ByteSource =
-            if style.is_plain() { source } else { Box::new(Rewritten::new(source, delimiter, style)) };
+            if style.is_plain() { source } else { Box::new(RewritingReader::new(source, delimiter, style)) };
         let has_quotes = style.has_quotes;
         Self { source, delimiter, has_quotes, rest: Vec::new(), line: 1, is_first: true }
     }
@@ -115,11 +115,11 @@ fn refused(error: io::Error) -> RowsError {
 mod tests {
     use std::io::Cursor;
 
-    use super::super::CsvForm;
+    use super::super::CsvFormatOptions;
     use super::*;
 
     fn blocks(text: &str) -> CsvBlocks {
-        let dialect = CsvDialect::new("id,text\n1,a\n2,b\n", &[], &CsvForm::default()).unwrap();
+        let dialect = CsvDialect::new("id,text\n1,a\n2,b\n", &[], &CsvFormatOptions::default()).unwrap();
         CsvBlocks::new(Box::new(Cursor::new(text.to_owned())), &dialect)
     }
 

@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 
 use super::decimal_mark::{self, MarkEvidence};
-use super::form::CsvForm;
+use super::form::CsvFormatOptions;
 use super::layout::{CsvLayout, Record, has_values, has_width, records, trim_delimiter};
 use super::preamble::{self, NO_ROWS};
 use super::rewritten::{Style, are_escaped};
 use super::{header, lone_quotes};
-use crate::column::Traits;
+use crate::column::ColumnTraits;
 use crate::number_format::{DecimalMark, NumberFormat};
-use crate::typing::{ColumnType, is_missing, is_missing_number, is_name_in_digits};
+use crate::typing::{ColumnType, is_missing, is_missing_number, is_numeric_identifier};
 
 /// Groups of digits with spaces between them are an identifier if all values have the same length of this
 /// many bytes or more, as telephone numbers do.
@@ -41,13 +41,17 @@ pub(in crate::source) struct CsvColumn {
     /// A number that fits both decimal marks, if no other value of the column shows which applies.
     pub ambiguous: Option<String>,
     pub has_values: bool,
-    pub traits: Traits,
+    pub traits: ColumnTraits,
 }
 
 impl CsvDialect {
     /// Recognises the dialect from complete lines: `lines` from the beginning of the file, `further` from all
     /// over it.
-    pub(in crate::source) fn new(lines: &str, further: &[String], form: &CsvForm) -> Result<Self, String> {
+    pub(in crate::source) fn new(
+        lines: &str,
+        further: &[String],
+        form: &CsvFormatOptions,
+    ) -> Result<Self, String> {
         let layout = layout(lines, form)?;
         let read = |lines| records(lines, layout.delimiter, layout.style);
         let mut all: Vec<Record> = read(lines).collect();
@@ -84,7 +88,7 @@ impl CsvDialect {
             && preamble.has_row_names
         {
             column.kind = ColumnType::Text;
-            column.traits = Traits::default();
+            column.traits = ColumnTraits::default();
         }
         let delimiter = layout.delimiter;
         let style = layout.style;
@@ -122,13 +126,13 @@ fn assumption(column: &CsvColumn, delimiter: Option<u8>) -> Option<String> {
     Some(format!("column '{name}': {value} is read as {plain}; if that is wrong, use --csv decimal={other}"))
 }
 
-fn layout(lines: &str, form: &CsvForm) -> Result<CsvLayout, String> {
+fn layout(lines: &str, form: &CsvFormatOptions) -> Result<CsvLayout, String> {
     let has_quotes = form.quotes.unwrap_or(true);
     let style = Style { has_quotes, has_backslashes: has_quotes && are_escaped(lines)?, ..Style::PLAIN };
     let delimiter = form.delimiter.or_else(|| has_quoted_names_between_spaces(lines).then_some(b' '));
     let layout = CsvLayout::new(lines, delimiter, style).ok_or(NO_ROWS)?;
     let is_doubtful = form.quotes.is_none() && !style.has_backslashes;
-    if is_doubtful && lone_quotes::are_in(lines, layout.delimiter) {
+    if is_doubtful && lone_quotes::has_lone_quotes(lines, layout.delimiter) {
         // If quotes are part of the strings, all rows have the same width once quotes are read as plain
         // characters.
         let plain = CsvLayout::new(lines, delimiter, Style { has_quotes: false, ..style });
@@ -161,7 +165,7 @@ fn column(
     for cell in further {
         kind = match (kind, ColumnType::new(std::iter::once(&*reading.for_parsing(cell)))) {
             (ColumnType::Integer, ColumnType::Number) => ColumnType::Number,
-            (ColumnType::Integer, ColumnType::Text) if is_name_in_digits(cell) => ColumnType::Text,
+            (ColumnType::Integer, ColumnType::Text) if is_numeric_identifier(cell) => ColumnType::Text,
             _ => kind,
         };
     }
@@ -181,7 +185,7 @@ fn column(
     let odd_value = (kind == ColumnType::Text).then(|| odd_value(present(), reading)).flatten();
     let ambiguous = if kind != ColumnType::Text || odd_value.is_some() { ambiguous } else { None };
     let unclear_value = if is_undecided { ambiguous.clone() } else { None };
-    let traits = Traits { odd_value, unclear_value, ..Traits::default() };
+    let traits = ColumnTraits { odd_value, unclear_value, ..ColumnTraits::default() };
     CsvColumn { name, kind, format, ambiguous, has_values: present().next().is_some(), traits }
 }
 
@@ -191,7 +195,7 @@ fn odd_value<'a>(values: impl Iterator<Item = &'a str>, format: NumberFormat) ->
     let mut has_numbers = false;
     let mut odd = None;
     for value in values {
-        if is_name_in_digits(value) {
+        if is_numeric_identifier(value) {
             return None;
         }
         if format.for_parsing(value).trim().parse::<f64>().is_ok() {
@@ -218,7 +222,7 @@ mod tests {
     use super::*;
 
     fn dialect_of(lines: &str) -> CsvDialect {
-        CsvDialect::new(lines, &[], &CsvForm::default()).unwrap()
+        CsvDialect::new(lines, &[], &CsvFormatOptions::default()).unwrap()
     }
 
     fn detected(lines: &str) -> (char, Vec<String>, Vec<ColumnType>) {
@@ -279,7 +283,8 @@ mod tests {
             );
         }
         assert_eq!(detected("a,b\n1,5,6\n2,7,8\n").2[0], ColumnType::Text);
-        let refused = CsvDialect::new("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvForm::default()).unwrap_err();
+        let refused =
+            CsvDialect::new("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvFormatOptions::default()).unwrap_err();
         assert!(refused.starts_with("its header has 2 names and its rows have 3 values"), "{refused}");
     }
 
@@ -306,7 +311,8 @@ mod tests {
     fn fractions_further_on_are_noticed_and_nothing_else() {
         let kinds = |further: &str| {
             let detected =
-                CsvDialect::new("id,fee\n1,2\n", &[further.to_owned()], &CsvForm::default()).unwrap();
+                CsvDialect::new("id,fee\n1,2\n", &[further.to_owned()], &CsvFormatOptions::default())
+                    .unwrap();
             detected.columns.into_iter().map(|column| column.kind).collect::<Vec<_>>()
         };
         assert_eq!(kinds("2,2.5\nx,3\n"), [ColumnType::Integer, ColumnType::Number]);
@@ -343,9 +349,9 @@ mod tests {
         assert_eq!(dialect_of("1,2.5\n3,4\n").records_before_rows, 0);
         assert_eq!(detected("0,1,2\n5,6,7\n").1, ["0", "1", "2"]);
         assert_eq!(detected(",a,a\n0,1,2\n").1, ["column_1", "a", "a_2"]);
-        let unclear = CsvDialect::new("A,5,7\nB,6,8\n", &[], &CsvForm::default()).unwrap_err();
+        let unclear = CsvDialect::new("A,5,7\nB,6,8\n", &[], &CsvFormatOptions::default()).unwrap_err();
         assert!(unclear.contains("'A', '5', '7'; use --csv names=yes or --csv names=no"), "{unclear}");
-        let specified = CsvForm { names: Some(false), ..CsvForm::default() };
+        let specified = CsvFormatOptions { names: Some(false), ..CsvFormatOptions::default() };
         assert_eq!(CsvDialect::new("A,5,7\nB,6,8\n", &[], &specified).unwrap().records_before_rows, 0);
     }
 

@@ -11,7 +11,7 @@ pub(in crate::source) const NO_DELIMITER: u8 = 0;
 
 /// Format of CSV files. A field that is not set is recognised from the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CsvForm {
+pub struct CsvFormatOptions {
     pub(in crate::source) delimiter: Option<u8>,
     pub(in crate::source) decimal: Option<DecimalMark>,
     /// Whether the first line has the column names.
@@ -25,7 +25,7 @@ pub struct CsvForm {
     pub(in crate::source) sheet: Option<String>,
 }
 
-impl CsvForm {
+impl CsvFormatOptions {
     /// Reads pairs such as `delimiter` and `;`, from `--csv delimiter=';'` or from `csv:` in a job.
     pub fn new<'a>(specified: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
         let mut form = Self::default();
@@ -81,13 +81,18 @@ mod tests {
 
     #[test]
     fn each_word_is_taken_or_refused_with_those_that_are() {
-        let form = CsvForm::new([("delimiter", "tab"), ("decimal", ","), ("names", "no"), ("missing", "-9")]);
-        let expected = CsvForm {
+        let form = CsvFormatOptions::new([
+            ("delimiter", "tab"),
+            ("decimal", ","),
+            ("names", "no"),
+            ("missing", "-9"),
+        ]);
+        let expected = CsvFormatOptions {
             delimiter: Some(b'\t'),
             decimal: Some(DecimalMark::Comma),
             names: Some(false),
             missing: vec!["-9".to_owned()],
-            ..CsvForm::default()
+            ..CsvFormatOptions::default()
         };
         assert_eq!(form, Ok(expected));
         for (key, value, reason) in [
@@ -99,7 +104,7 @@ mod tests {
                 "unknown CSV option 'header'; the options are delimiter, decimal, names, quotes, encoding, missing and sheet",
             ),
         ] {
-            assert_eq!(CsvForm::new([(key, value)]), Err(reason.to_owned()));
+            assert_eq!(CsvFormatOptions::new([(key, value)]), Err(reason.to_owned()));
         }
     }
 }

@@ -6,13 +6,13 @@ use std::io::Read;
 
 use csv::ReaderBuilder;
 
-use super::rewritten::{Rewritten, Style};
+use super::rewritten::{RewritingReader, Style};
 use crate::number_format::any_number;
 use crate::typing::{is_missing, is_missing_number};
 
 const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Number of records that are read to compare delimiters.
-const RECORDS_LOOKED_AT: usize = 200;
+const SAMPLED_RECORDS: usize = 200;
 const LABEL_BYTES_MAX: usize = 40;
 
 pub(super) type Record = Vec<String>;
@@ -62,7 +62,7 @@ pub(super) fn records(lines: &str, delimiter: u8, style: Style) -> impl Iterator
     let lines: Box<dyn Read + '_> = if style.is_plain() {
         Box::new(lines.as_bytes())
     } else {
-        Box::new(Rewritten::new(lines.as_bytes(), delimiter, style))
+        Box::new(RewritingReader::new(lines.as_bytes(), delimiter, style))
     };
     let reader = ReaderBuilder::new()
         .delimiter(delimiter)
@@ -113,7 +113,7 @@ pub(super) fn is_gap(cell: &str) -> bool {
 
 fn layout(lines: &str, delimiter: u8, style: Style, is_stated: bool) -> Option<CsvLayout> {
     let first = |style| {
-        let records = records(lines, delimiter, style).take(RECORDS_LOOKED_AT);
+        let records = records(lines, delimiter, style).take(SAMPLED_RECORDS);
         let records = records.filter(|record| has_values(record));
         let (details, others): (Vec<Record>, Vec<Record>) = records.partition(|record| is_detail(record));
         if others.is_empty() { details } else { others }

@@ -77,7 +77,7 @@ pub(super) fn follow(text: &[u8], delimiter: u8, mut line: u64) -> Result<End, u
 }
 
 /// Whether the lines have quotes that do not enclose a text.
-pub(super) fn are_in(lines: &str, delimiter: u8) -> bool {
+pub(super) fn has_lone_quotes(lines: &str, delimiter: u8) -> bool {
     follow(lines.as_bytes(), delimiter, 1).is_err()
 }
 

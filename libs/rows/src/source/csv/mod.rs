@@ -23,5 +23,5 @@ mod text_lines;
 pub(super) use self::blocks::{Block, CsvBlocks};
 pub(super) use self::decimal_mark::only as agreed_mark;
 pub(super) use self::dialect::CsvDialect;
-pub use self::form::CsvForm;
+pub use self::form::CsvFormatOptions;
 pub(super) use self::reader::{ColumnSelection, CsvReader};

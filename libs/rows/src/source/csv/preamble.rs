@@ -80,7 +80,7 @@ impl<'a> Candidate<'a> {
     }
 
     /// Whether the following line is the better header.
-    fn gives_way_to(&self, next: &Candidate<'_>, kind: LineKind, rows: &[&Record]) -> bool {
+    fn is_worse_header_than(&self, next: &Candidate<'_>, kind: LineKind, rows: &[&Record]) -> bool {
         let is_one_word = self.is_short && self.columns == 2;
         match kind {
             LineKind::Labels => !header::has_known_units(&next.names, rows),
@@ -114,7 +114,7 @@ pub(super) fn find(
         let kind = header::classify(&candidate.names, &rows);
         let is_incomplete = candidate.is_sparse() || (candidate.is_ragged && candidate.has_holes);
         if !is_incomplete
-            && header.as_ref().is_some_and(|header| !header.gives_way_to(&candidate, kind, &rows))
+            && header.as_ref().is_some_and(|header| !header.is_worse_header_than(&candidate, kind, &rows))
         {
             break;
         }

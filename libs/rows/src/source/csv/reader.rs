@@ -69,7 +69,7 @@ impl<'a> CsvReader<'a> {
         Some(line)
     }
 
-    fn what_is_wrong(&self, values: RecordValues<'_>) -> Option<String> {
+    fn record_problem(&self, values: RecordValues<'_>) -> Option<String> {
         let width = values.len();
         let expected = self.dialect.columns.len();
         let has_more =
@@ -121,7 +121,7 @@ impl RowReader for CsvReader<'_> {
                 self.wanted.passed.empty_row();
                 continue;
             }
-            if let Some(reason) = self.what_is_wrong(values) {
+            if let Some(reason) = self.record_problem(values) {
                 reject(line, reason, self.by_name(values))?;
                 continue;
             }
@@ -155,7 +155,7 @@ impl RowReader for CsvReader<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::CsvForm;
+    use super::super::CsvFormatOptions;
     use super::*;
 
     fn wanted(index: usize) -> ColumnSelection {
@@ -174,7 +174,7 @@ mod tests {
         rows_max: usize,
         is_last: bool,
     ) -> (Vec<Vec<i64>>, Vec<u64>) {
-        let dialect = CsvDialect::new(text, &[], &CsvForm::default()).unwrap();
+        let dialect = CsvDialect::new(text, &[], &CsvFormatOptions::default()).unwrap();
         let block = Block { text: text.into(), line: 1, is_first: true, is_last };
         let mut reader = CsvReader::new(block, &dialect, wanted);
         let mut lines = Vec::new();

@@ -24,7 +24,7 @@ impl Style {
     }
 }
 
-pub(super) struct Rewritten<R> {
+pub(super) struct RewritingReader<R> {
     source: R,
     delimiter: u8,
     style: Style,
@@ -42,7 +42,7 @@ enum ParseState {
     AtQuote,
 }
 
-impl<R> Rewritten<R> {
+impl<R> RewritingReader<R> {
     pub(super) fn new(source: R, delimiter: u8, style: Style) -> Self {
         Self { source, delimiter, style, state: ParseState::BeforeValue, written: Cursor::default() }
     }
@@ -75,7 +75,7 @@ impl<R> Rewritten<R> {
     }
 }
 
-impl<R: Read> Read for Rewritten<R> {
+impl<R: Read> Read for RewritingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let count = self.written.read(buffer)?;
@@ -119,7 +119,7 @@ mod tests {
 
     fn rewritten(text: &str, style: Style) -> String {
         let mut read = String::new();
-        Rewritten::new(text.as_bytes(), b',', style).read_to_string(&mut read).unwrap();
+        RewritingReader::new(text.as_bytes(), b',', style).read_to_string(&mut read).unwrap();
         read
     }
 

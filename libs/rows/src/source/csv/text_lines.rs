@@ -3,18 +3,22 @@
 use std::collections::BTreeSet;
 
 use super::dialect::{CsvColumn, CsvDialect};
-use super::form::{CsvForm, NO_DELIMITER};
+use super::form::{CsvFormatOptions, NO_DELIMITER};
 use super::rewritten::Style;
-use crate::column::Traits;
+use crate::column::ColumnTraits;
 use crate::number_format::NumberFormat;
 use crate::typing::ColumnType;
 
-const LINES_LOOKED_AT: usize = 200;
+const SAMPLED_LINES: usize = 200;
 
 impl CsvDialect {
     /// Returns the dialect of such a file, if `--csv delimiter=none` requests it or a `.txt` file has
     /// sentences.
-    pub(in crate::source) fn from_text_lines(lines: &str, name: &str, form: &CsvForm) -> Option<Self> {
+    pub(in crate::source) fn from_text_lines(
+        lines: &str,
+        name: &str,
+        form: &CsvFormatOptions,
+    ) -> Option<Self> {
         let is_txt = name.trim_end_matches(".gz").trim_end_matches(".zst").ends_with(".txt");
         let is_recognised =
             is_txt && form.delimiter.is_none() && form.names.is_none() && are_sentences(lines);
@@ -27,7 +31,7 @@ impl CsvDialect {
             format: NumberFormat::Assumed(None),
             ambiguous: None,
             has_values: true,
-            traits: Traits::default(),
+            traits: ColumnTraits::default(),
         };
         let note = "each line is one text; if the first line is a header, use --csv names=yes";
         Some(Self {
@@ -44,7 +48,7 @@ impl CsvDialect {
 /// Whether the first line has several words, and most lines do not look like the rows of a table.
 fn are_sentences(lines: &str) -> bool {
     let lines: Vec<&str> =
-        lines.lines().map(str::trim).filter(|line| !line.is_empty()).take(LINES_LOOKED_AT).collect();
+        lines.lines().map(str::trim).filter(|line| !line.is_empty()).take(SAMPLED_LINES).collect();
     let Some(first) = lines.first() else { return false };
     let commas = |line: &str| line.matches(',').count();
     let is_row = |line: &str| {

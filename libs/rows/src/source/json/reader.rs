@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use crate::RowsError;
-use crate::column::Traits;
+use crate::column::ColumnTraits;
 use crate::source::json::absent_keys::{self, AbsentCells};
 use crate::source::json::key_order::{self, OrderedColumn};
 use crate::source::text::columns::TextColumn;
@@ -45,7 +45,7 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
     }
     let column = |OrderedColumn { name, is_open }: OrderedColumn| {
         let values = values.remove(&name)?;
-        let mut seen = Seen::default();
+        let mut seen = SeenKinds::default();
         values.iter().for_each(|value| seen.add(value));
         let (kind, nested) = match &type_of(&name, values) {
             DataType::Boolean => (ColumnType::Boolean, None),
@@ -54,11 +54,11 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
             DataType::Utf8 | DataType::Null => (ColumnType::Text, None),
             nested => (ColumnType::Text, Some(nested.clone())),
         };
-        let Seen { has_numbers, other } = seen;
+        let SeenKinds { has_numbers, other } = seen;
         let has_values = has_numbers || other.is_some();
         let may_be_number = kind == ColumnType::Text && nested.is_none() && (has_numbers || other.is_none());
         let odd_value = may_be_number.then(|| other.unwrap_or_default());
-        let traits = Traits { odd_value, has_open_order: is_open, ..Traits::default() };
+        let traits = ColumnTraits { odd_value, has_open_order: is_open, ..ColumnTraits::default() };
         Some(TextColumn { name, kind, nested, has_values, traits })
     };
     Ok(order.into_iter().filter_map(column).collect())
@@ -85,13 +85,13 @@ fn type_of(name: &str, values: Vec<Value>) -> DataType {
 
 /// Kinds of values seen in a column.
 #[derive(Default)]
-struct Seen {
+struct SeenKinds {
     has_numbers: bool,
     /// The first value that is neither null nor a number.
     other: Option<String>,
 }
 
-impl Seen {
+impl SeenKinds {
     fn add(&mut self, value: &Value) {
         match value {
             Value::Null => {}

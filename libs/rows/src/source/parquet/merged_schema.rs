@@ -10,7 +10,7 @@ use datafusion::logical_expr::type_coercion::binary::binary_numeric_coercion;
 use indexmap::IndexMap;
 
 use crate::RowsError;
-use crate::column::Traits;
+use crate::column::ColumnTraits;
 
 struct Column<'a> {
     field: Field,
@@ -45,8 +45,8 @@ pub(in crate::source) fn merged(files: &[(&str, Schema)]) -> Result<Schema, Rows
     for column in columns.into_values() {
         let mut field = column.field;
         if let Some((file, _)) = files.get(column.files_in_a_row) {
-            let traits = Traits { absent_in: Some((*file).to_owned()), ..Traits::default() };
-            field = traits.put_on(&field).with_nullable(true);
+            let traits = ColumnTraits { absent_in: Some((*file).to_owned()), ..ColumnTraits::default() };
+            field = traits.attach_to(&field).with_nullable(true);
         }
         fields.push(field);
     }
@@ -271,7 +271,7 @@ mod tests {
                 field.name().as_str(),
                 field.data_type().clone(),
                 field.is_nullable(),
-                Traits::new(field).absent_in,
+                ColumnTraits::new(field).absent_in,
             )
         });
         let expected = [

@@ -42,11 +42,11 @@ const COLUMN_BYTES: u64 = 32 << 10;
 /// A batch has at least this many rows, if they fit into the largest size.
 const BATCH_ROWS_MIN: usize = 64;
 /// Number of files whose metadata is read at the same time.
-const LOOKED_AT_ONCE: usize = 16;
+const CONCURRENT_METADATA_READS: usize = 16;
 
 /// Spark's old timestamps (INT96) are read as microseconds. Nanoseconds end in 2262, and the year 9999 often
 /// means "no end".
-const UNIT_OF_OLD_TIMES: &str = "us";
+const INT96_TIME_UNIT: &str = "us";
 
 /// Facts from the metadata at the end of each file.
 pub(in crate::source) struct TableSummary {
@@ -83,7 +83,8 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
         let read = ArrowReaderMetadata::try_new(read, Default::default());
         read.map_err(|error| RowsError::rejected(&file.name, error))
     });
-    let footers: Vec<_> = futures::stream::iter(footers).buffered(LOOKED_AT_ONCE).try_collect().await?;
+    let footers: Vec<_> =
+        futures::stream::iter(footers).buffered(CONCURRENT_METADATA_READS).try_collect().await?;
     let mut schemas = Vec::with_capacity(files.len());
     let mut declared = Vec::new();
     let mut rows = Vec::with_capacity(files.len());
@@ -204,7 +205,7 @@ impl TableProvider for ParquetTable {
         limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>, DataFusionError> {
         let mut options = TableParquetOptions::default();
-        options.global.coerce_int96 = Some(UNIT_OF_OLD_TIMES.to_owned());
+        options.global.coerce_int96 = Some(INT96_TIME_UNIT.to_owned());
         let store = state.runtime_env().object_store(&self.store)?;
         let readers = CountingReaders(DefaultParquetFileReaderFactory::new(store));
         let source = ParquetSource::new(self.schema.clone())
@@ -341,7 +342,8 @@ mod tests {
         assert_eq!(read(folder.path(), &["plan"]).await.1, ["", "a"]);
         let files = [first.clone(), second].map(|path| InputFile::local(path).unwrap());
         let found = inspect(&files).await.unwrap().schema;
-        let absent = found.fields().iter().filter_map(|field| crate::column::Traits::new(field).absent_in);
+        let absent =
+            found.fields().iter().filter_map(|field| crate::column::ColumnTraits::new(field).absent_in);
         assert_eq!(absent.collect::<Vec<_>>(), vec![first.display().to_string(); 2]);
     }
 

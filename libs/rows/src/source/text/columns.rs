@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
 
-use crate::column::Traits;
+use crate::column::ColumnTraits;
 use crate::number_format::DecimalMark;
 use crate::source::csv::agreed_mark;
 use crate::typing::ColumnType;
@@ -31,7 +31,7 @@ pub(in crate::source) struct TextColumn {
     pub nested: Option<DataType>,
     /// False for an empty column, whose type is unknown.
     pub has_values: bool,
-    pub traits: Traits,
+    pub traits: ColumnTraits,
 }
 
 /// The columns of one or more files, and their decimal mark.
@@ -56,7 +56,7 @@ impl TextColumn {
             DataType::Utf8 => (ColumnType::Text, None),
             nested => (ColumnType::Text, Some(nested.clone())),
         };
-        Self { name: field.name().clone(), kind, nested, has_values: true, traits: Traits::new(field) }
+        Self { name: field.name().clone(), kind, nested, has_values: true, traits: ColumnTraits::new(field) }
     }
 
     fn join(&mut self, other: Self) {
@@ -121,7 +121,7 @@ impl TextColumns {
         }
         let field = |column: TextColumn| {
             let data_type = column.nested.unwrap_or_else(|| column.kind.arrow());
-            column.traits.put_on(&Field::new(column.name, data_type, true))
+            column.traits.attach_to(&Field::new(column.name, data_type, true))
         };
         let mark =
             agreed_mark(&self.marks).map(|mark| if mark == DecimalMark::Comma { COMMA } else { POINT });

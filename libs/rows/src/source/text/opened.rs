@@ -9,7 +9,7 @@ use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
-use crate::source::csv::CsvForm;
+use crate::source::csv::CsvFormatOptions;
 use crate::source::json::objects_on_lines;
 use crate::source::text::encoding;
 use crate::source::text::workbook::{self, Workbook};
@@ -41,13 +41,13 @@ impl OpenedText {
     /// Adds the compressed bytes read to `bytes_read`. `form` may name the encoding or a sheet.
     pub(in crate::source) fn open(
         file: &FileHandle,
-        form: &CsvForm,
+        form: &CsvFormatOptions,
         bytes_read: &Arc<AtomicU64>,
     ) -> io::Result<Self> {
-        Self::new(Box::new(Counted { source: file.open()?, bytes_read: Arc::clone(bytes_read) }), form)
+        Self::new(Box::new(CountingReader { source: file.open()?, bytes_read: Arc::clone(bytes_read) }), form)
     }
 
-    pub(in crate::source) fn new(source: ByteSource, form: &CsvForm) -> io::Result<Self> {
+    pub(in crate::source) fn new(source: ByteSource, form: &CsvFormatOptions) -> io::Result<Self> {
         let (head, source) = peek(decompressed(source)?, MARK_BYTES)?;
         let is_workbook = workbook::is_workbook(&head);
         let (source, note) = match source {
@@ -178,12 +178,12 @@ impl Read for LineFeeds {
     }
 }
 
-struct Counted {
+struct CountingReader {
     source: ByteSource,
     bytes_read: Arc<AtomicU64>,
 }
 
-impl Read for Counted {
+impl Read for CountingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buffer)?;
         self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
@@ -201,7 +201,7 @@ mod tests {
 
     fn read(bytes: Vec<u8>) -> String {
         let mut text = String::new();
-        OpenedText::new(Box::new(Cursor::new(bytes)), &CsvForm::default())
+        OpenedText::new(Box::new(Cursor::new(bytes)), &CsvFormatOptions::default())
             .unwrap()
             .read()
             .read_to_string(&mut text)

@@ -25,11 +25,13 @@ use serde_json::{Map, Value};
 use starling_reason::Reason;
 use starling_tensors::categories::Cells;
 
-use crate::column::{self, Traits};
+use crate::column::{self, ColumnTraits};
 use crate::number_format::{DecimalMark, NumberFormat};
 use crate::quarantine::{BadRow, Quarantine, RowOrigin, values_of};
 use crate::sink::OutputTypes;
-use crate::source::csv::{Block, ColumnSelection, CsvBlocks, CsvDialect, CsvForm, CsvReader, agreed_mark};
+use crate::source::csv::{
+    Block, ColumnSelection, CsvBlocks, CsvDialect, CsvFormatOptions, CsvReader, agreed_mark,
+};
 use crate::source::files::InputFile;
 use crate::source::json;
 use crate::source::json::absent_keys::AbsentCells;
@@ -45,7 +47,7 @@ use crate::typing::{ColumnType, typed};
 use crate::{RowsError, cores};
 
 /// Number of files that are sampled to recognise the types of the columns.
-const FILES_LOOKED_AT: usize = 16;
+const SAMPLED_FILES: usize = 16;
 /// Number of bytes of JSON files that are searched for keys before the columns are decided.
 const KEY_SEARCH_BYTES: u64 = 256 << 20;
 const BATCHES_AHEAD: usize = 2;
@@ -63,7 +65,7 @@ pub(in crate::source) enum TextFormat {
 pub(in crate::source) struct TextOptions {
     /// Columns that are read as text even if they look like numbers, in lower case.
     pub texts: Vec<String>,
-    pub form: CsvForm,
+    pub form: CsvFormatOptions,
 }
 
 /// Rows before type conversion: plain values as text, lists and objects with their types.
@@ -95,7 +97,7 @@ struct Inner {
     /// Standard input, taken by the first scan because it can be read only once.
     stdin: Option<Mutex<Option<OpenedText>>>,
     format: TextFormat,
-    form: CsvForm,
+    form: CsvFormatOptions,
     columns: Vec<TextColumn>,
     /// Decimal mark for files that do not show one.
     mark: Option<DecimalMark>,
@@ -144,7 +146,7 @@ pub(in crate::source) fn inspect(
     let mut bytes = 0;
     let mut lines = 0;
     let mut search_bytes = KEY_SEARCH_BYTES;
-    for file in files.iter().take(FILES_LOOKED_AT) {
+    for file in files.iter().take(SAMPLED_FILES) {
         let invalid = |error| RowsError::file(&file.name, error);
         let open = || OpenedText::open(&file.file, &specified.form, &uncounted).map_err(invalid);
         let text = open()?;
@@ -157,13 +159,15 @@ pub(in crate::source) fn inspect(
                 (Vec::new(), late.ok())
             }
         };
-        found
-            .push((file.name.clone(), look_at(&text, &further, late, format, &file.name, specified, notes)?));
+        found.push((
+            file.name.clone(),
+            inspect_text(&text, &further, late, format, &file.name, specified, notes)?,
+        ));
         bytes += text.sample.len() as u64;
         lines += text.sample.iter().filter(|byte| **byte == b'\n').count() as u64;
     }
     let mut columns = TextColumns::joined(found);
-    columns.has_all_keys &= files.len() <= FILES_LOOKED_AT;
+    columns.has_all_keys &= files.len() <= SAMPLED_FILES;
     let schema = columns.into_schema(&specified.texts);
     Ok(TableSummary { schema, declared: None, rows: vec![0; files.len()], row_bytes: bytes / lines.max(1) })
 }
@@ -176,7 +180,7 @@ pub(in crate::source) fn infer_schema(
     specified: &TextOptions,
     notes: &mut Vec<String>,
 ) -> Result<SchemaRef, RowsError> {
-    Ok(look_at(text, &[], None, format, name, specified, notes)?.into_schema(&specified.texts))
+    Ok(inspect_text(text, &[], None, format, name, specified, notes)?.into_schema(&specified.texts))
 }
 
 impl TextTable {
@@ -186,7 +190,7 @@ impl TextTable {
         files: Vec<InputFile>,
         stdin: Option<OpenedText>,
         format: TextFormat,
-        form: &CsvForm,
+        form: &CsvFormatOptions,
         columns: &SchemaRef,
         partitions: &[PartitionColumn],
         quarantine: Arc<Quarantine>,
@@ -241,7 +245,7 @@ fn is_table(column: &TextColumn) -> bool {
     matches!(&column.nested, Some(DataType::List(item)) if matches!(item.data_type(), DataType::Struct(_)))
 }
 
-fn look_at(
+fn inspect_text(
     text: &OpenedText,
     further: &[String],
     late: Option<LateKeys>,
@@ -298,7 +302,7 @@ fn look_at(
 fn dialect(
     text: &OpenedText,
     further: &[String],
-    form: &CsvForm,
+    form: &CsvFormatOptions,
     name: &str,
 ) -> Result<CsvDialect, RowsError> {
     let lines = text.sampled_lines();
@@ -344,11 +348,11 @@ impl TableProvider for TextTable {
         for position in &picked {
             let field = self.schema.field(*position);
             let source = self.inner.sources[*position];
-            let unclear_value = Traits::new(field).unclear_value;
+            let unclear_value = ColumnTraits::new(field).unclear_value;
             if let (ColumnSource::Typed(_), Some(value)) = (source, unclear_value)
                 && field.data_type().is_numeric()
             {
-                return Err(unclear(field, &value).into());
+                return Err(ambiguous_number_error(field, &value).into());
             }
         }
         let schema = Arc::new(self.schema.project(&picked)?);
@@ -371,11 +375,11 @@ impl TableProvider for TextTable {
 }
 
 /// Refuses a column whose numbers can be read in two ways, and explains how to decide.
-pub(crate) fn unclear(field: &Field, value: &str) -> RowsError {
-    RowsError::Unusable(question(field.name(), value))
+pub(crate) fn ambiguous_number_error(field: &Field, value: &str) -> RowsError {
+    RowsError::Unusable(decimal_mark_advice(field.name(), value))
 }
 
-fn question(name: &str, value: &str) -> Reason {
+fn decimal_mark_advice(name: &str, value: &str) -> Reason {
     let other = value.replace(['.', ','], "");
     let advice =
         format!("--csv decimal=. or --csv decimal=, sets the decimal mark; --text {name} leaves it as it is");
@@ -514,7 +518,7 @@ impl Scan {
             }
             (first, _) => first,
         };
-        let wanted = inner.wanted_of(&dialect, current.wanted, name)?;
+        let wanted = inner.select_csv_columns(&dialect, current.wanted, name)?;
         let formats =
             self.number_formats(&dialect, current.wanted.keys().copied().zip(&wanted.indexes), name)?;
         let current = OneFile { formats: &formats, ..current };
@@ -536,7 +540,7 @@ impl Scan {
                 return Ok(true);
             }
             at_once = (2 * at_once).min(cores::count()).min(BLOCKS_AT_ONCE);
-            for batches in cores::on_all(next_blocks, read) {
+            for batches in cores::parallel_map(next_blocks, read) {
                 for batch in batches? {
                     if batch.num_rows() > 0 && !emit(batch) {
                         return Ok(false);
@@ -572,7 +576,7 @@ impl Scan {
                 && format.mark().is_none()
                 && is_parsed()
             {
-                return Err(RowsError::file(name, question(&column.name, value)));
+                return Err(RowsError::file(name, decimal_mark_advice(&column.name, value)));
             }
             formats.insert(index, format);
         }
@@ -678,7 +682,7 @@ impl Scan {
 
 impl Inner {
     /// Finds the columns in a CSV file.
-    fn wanted_of(
+    fn select_csv_columns(
         &self,
         dialect: &CsvDialect,
         wanted: &BTreeMap<usize, bool>,

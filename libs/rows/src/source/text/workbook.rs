@@ -21,10 +21,10 @@ const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
 /// First bytes of old workbooks, and of new ones with a password.
 const OLD_MAGIC: &[u8] = b"\xd0\xcf\x11\xe0";
 /// Largest workbook that is read, since it has to fit into memory.
-const MOST_BYTES: u64 = 512 << 20;
+const WORKBOOK_BYTES_MAX: u64 = 512 << 20;
 /// Maximum number of cells of a sheet, empty ones included: enough for a million rows with a thousand
 /// columns.
-const MOST_CELLS: u64 = 1 << 30;
+const SHEET_CELLS_MAX: u64 = 1 << 30;
 /// A sheet with more rows is never treated as a cover sheet.
 const COVER_ROWS_MAX: usize = 30;
 const DAY_MILLISECONDS: f64 = 86_400_000.0;
@@ -52,8 +52,8 @@ pub(in crate::source) fn is_workbook(head: &[u8]) -> bool {
 /// the kind `InvalidData` describes the workbook; any other error comes from this machine or the source.
 pub(in crate::source) fn as_csv(source: ByteSource, wanted: Option<&str>) -> io::Result<Workbook> {
     let mut bytes = Vec::new();
-    source.take(MOST_BYTES + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > MOST_BYTES {
+    source.take(WORKBOOK_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > WORKBOOK_BYTES_MAX {
         return Err(invalid("the workbook is larger than 512 MiB; save the sheet as `CSV UTF-8`"));
     }
     let mut book = opened(&bytes.into())?;
@@ -82,7 +82,7 @@ pub(in crate::source) fn as_csv(source: ByteSource, wanted: Option<&str>) -> io:
     };
     let sheet = others.remove(chosen);
     let extent = Extent::new(&mut book, &sheet)?.ok_or_else(no_rows)?;
-    let csv = written(&mut book, &sheet, extent)?;
+    let csv = write_temp_csv(&mut book, &sheet, extent)?;
     Ok(Workbook { csv: Box::new(csv), sheet, others })
 }
 
@@ -184,8 +184,8 @@ fn has_rows(book: &mut Book, sheet: &str) -> bool {
 }
 
 /// Writes the sheet as CSV to a temporary file.
-fn written(book: &mut Book, sheet: &str, extent: Extent) -> io::Result<File> {
-    if extent.rows() * extent.columns() > MOST_CELLS {
+fn write_temp_csv(book: &mut Book, sheet: &str, extent: Extent) -> io::Result<File> {
+    if extent.rows() * extent.columns() > SHEET_CELLS_MAX {
         return Err(invalid(format!(
             "sheet '{sheet}' has cells in {} rows and {} columns, too many to read; delete the cells that \
              are far from the table, or save the sheet as `CSV UTF-8`",

@@ -33,8 +33,8 @@ use self::input_schemas::{Decoded, InputSchemas};
 use self::output_schemas::{OutputError, OutputSchemas, SchemaSubmission};
 pub use self::outputs::OutputRanks;
 pub use self::selection::RowParts;
-pub(super) use self::settings::{RegistrySettings, check_name, is_of_registry};
-use super::{Incoming, MessageScorer, Outgoing};
+pub(super) use self::settings::{RegistrySettings, check_name, is_registry_property};
+use super::{IncomingMessage, MessageScorer, OutgoingMessage};
 use crate::RowsError;
 
 /// Time for which a stream's status shows a refused schema after its last dead letter.
@@ -67,22 +67,27 @@ impl<'a> Translator<'a> {
     }
 
     /// Decodes the messages that name a schema, and scores all that hold a row.
-    fn decode_and_score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<(Decoded, Outgoing)>, String> {
+    fn decode_and_score(
+        &mut self,
+        messages: &[IncomingMessage<'_>],
+    ) -> Result<Vec<(Decoded, OutgoingMessage)>, String> {
         self.inputs.set_input_fields(self.scorer.input_fields());
         let values: Vec<&[u8]> = messages.iter().map(|message| message.value).collect();
         let decoded = self.inputs.decode(&*self.registry, &values)?;
         let requests = messages.iter().zip(&decoded).filter_map(|(message, decoded)| match decoded {
-            Decoded::Plain => Some(Incoming { ..*message }),
-            Decoded::Row(_, row) => Some(Incoming { key: message.key, value: &row.inputs, is_decoded: true }),
+            Decoded::Plain => Some(IncomingMessage { ..*message }),
+            Decoded::Row(_, row) => {
+                Some(IncomingMessage { key: message.key, value: &row.inputs, is_decoded: true })
+            }
             Decoded::Deletion | Decoded::Invalid(_) => None,
         });
         let mut scored = self.scorer.score(&requests.collect::<Vec<_>>())?.into_iter();
         let with_result = |decoded: Decoded| {
             let result = match &decoded {
-                Decoded::Deletion => Outgoing::Deletion,
-                Decoded::Invalid(reason) => Outgoing::Refused(reason.clone()),
+                Decoded::Deletion => OutgoingMessage::Deletion,
+                Decoded::Invalid(reason) => OutgoingMessage::Refused(reason.clone()),
                 Decoded::Plain | Decoded::Row(..) => {
-                    scored.next().unwrap_or_else(|| Outgoing::Refused("it was not scored".to_owned()))
+                    scored.next().unwrap_or_else(|| OutgoingMessage::Refused("it was not scored".to_owned()))
                 }
             };
             (decoded, result)
@@ -91,13 +96,13 @@ impl<'a> Translator<'a> {
     }
 
     /// Encodes the predictions for rows. A refused schema turns only its own messages into dead letters.
-    fn encode(&mut self, scored: Vec<(Decoded, Outgoing)>) -> Result<Vec<Outgoing>, String> {
+    fn encode(&mut self, scored: Vec<(Decoded, OutgoingMessage)>) -> Result<Vec<OutgoingMessage>, String> {
         let mut results = Vec::with_capacity(scored.len());
         let mut encoded_records: HashSet<(SchemaId, usize)> = HashSet::new();
         let mut unregistered = Vec::new();
         for (decoded, result) in scored {
             let (id, row, outputs) = match (decoded, result) {
-                (Decoded::Row(id, row), Outgoing::Outputs(outputs)) => (id, row, outputs),
+                (Decoded::Row(id, row), OutgoingMessage::Outputs(outputs)) => (id, row, outputs),
                 (_, result) => {
                     results.push(result);
                     continue;
@@ -107,16 +112,16 @@ impl<'a> Translator<'a> {
             results.push(match self.outputs.encode(&*self.registry, (&id, codec), &row, &outputs) {
                 Ok(value) => {
                     encoded_records.insert((id, row.record));
-                    Outgoing::Message(value, outputs.headers)
+                    OutgoingMessage::Message(value, outputs.headers)
                 }
                 Err(OutputError::Unavailable(reason)) => return Err(reason),
-                Err(OutputError::Invalid(reason)) => Outgoing::Refused(reason),
+                Err(OutputError::Invalid(reason)) => OutgoingMessage::Refused(reason),
                 Err(error) => {
                     if matches!(error, OutputError::Unregistered { .. }) {
                         unregistered.push(((id, row.record), error.clone()));
                     }
                     self.refusal = Some((error.with_schema(), Instant::now()));
-                    Outgoing::Refused(error.to_string())
+                    OutgoingMessage::Refused(error.to_string())
                 }
             });
         }
@@ -133,7 +138,7 @@ impl<'a> Translator<'a> {
 }
 
 impl MessageScorer for Translator<'_> {
-    fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    fn score(&mut self, messages: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String> {
         let mut scored = self.decode_and_score(messages)?;
         // The traffic split may have moved to a version that reads fields which were not decoded.
         if self.inputs.input_fields() != self.scorer.input_fields() {

@@ -101,7 +101,7 @@ pub(in crate::stream) struct RegistrySettings {
 }
 
 /// Whether the property belongs to the registry. The client of the brokers refuses names that it does not know.
-pub(in crate::stream) fn is_of_registry(name: &str) -> bool {
+pub(in crate::stream) fn is_registry_property(name: &str) -> bool {
     name.starts_with(PREFIX) || name.starts_with("bearer.auth.") || SHORT.contains(&name)
 }
 
@@ -118,7 +118,7 @@ impl RegistrySettings {
     /// `None` if the properties name no registry.
     pub(in crate::stream) fn new(properties: &BTreeMap<String, String>) -> Result<Option<Self>, RowsError> {
         let Some(urls) = properties.get(URL) else { return Ok(None) };
-        for name in properties.keys().filter(|name| is_of_registry(name)) {
+        for name in properties.keys().filter(|name| is_registry_property(name)) {
             check_name(name).map_err(|reason| refused(name, &reason))?;
         }
         let get = |name: &str| properties.get(name).or_else(|| properties.get(&format!("{PREFIX}{name}")));
@@ -270,7 +270,7 @@ mod tests {
     fn only_the_properties_of_the_registry_are_kept_from_the_brokers_client() {
         let names =
             [URL, LOGIN, REGISTERS, "schema.registry.request.timeout.ms", "sasl.username", "ssl.ca.location"];
-        assert_eq!(names.map(is_of_registry), [true, true, true, true, false, false]);
+        assert_eq!(names.map(is_registry_property), [true, true, true, true, false, false]);
     }
 
     #[test]

@@ -157,11 +157,11 @@ struct Versions {
 }
 
 impl MessageScorer for Versions {
-    fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-        let score = |message: &Incoming<'_>| {
+    fn score(&mut self, messages: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String> {
+        let score = |message: &IncomingMessage<'_>| {
             self.rows.push(serde_json::from_slice(message.value).unwrap());
             let tensors = self.outputs[str::from_utf8(message.key.unwrap()).unwrap()].clone();
-            Outgoing::Outputs(RowOutputs {
+            OutgoingMessage::Outputs(RowOutputs {
                 tensors,
                 rows: 1,
                 ranks: Arc::clone(&self.ranks),
@@ -234,18 +234,18 @@ impl Scene {
             outputs: OutputSchemas::new("payment-scores", self.subject_names, self.submission),
             refusal: None,
         };
-        let messages = messages.iter().map(|(key, value)| Incoming {
+        let messages = messages.iter().map(|(key, value)| IncomingMessage {
             key: Some(key.as_bytes()),
             value,
             is_decoded: false,
         });
         let results = translator.score(&messages.collect::<Vec<_>>())?;
         self.warning = translator.warning();
-        let result = |outgoing: Outgoing| match outgoing {
-            Outgoing::Message(value, _) => Ok(value),
-            Outgoing::Refused(reason) => Err(reason),
-            Outgoing::Deletion => Ok(Vec::new()),
-            Outgoing::Outputs(_) | Outgoing::TooLarge => panic!("it was not encoded"),
+        let result = |outgoing: OutgoingMessage| match outgoing {
+            OutgoingMessage::Message(value, _) => Ok(value),
+            OutgoingMessage::Refused(reason) => Err(reason),
+            OutgoingMessage::Deletion => Ok(Vec::new()),
+            OutgoingMessage::Outputs(_) | OutgoingMessage::TooLarge => panic!("it was not encoded"),
         };
         Ok(results.into_iter().map(result).collect())
     }

@@ -22,7 +22,7 @@ pub(in crate::plan) struct Linear {
     weights: Vec<f64>,
     /// The weighted sums of the baseline row, which has each feature's default value. A row adds only its
     /// differences.
-    of_baseline: Vec<f64>,
+    baseline_sums: Vec<f64>,
     /// The intercepts, which are added last.
     bases: Vec<f64>,
 }
@@ -42,13 +42,13 @@ impl Linear {
         )?;
         let mut weights = Vec::with_capacity(by_score.len());
         (0..count).for_each(|feature| weights.extend(by_score[feature..].iter().step_by(count)));
-        let mut of_baseline = vec![0.0; bases.len()];
+        let mut baseline_sums = vec![0.0; bases.len()];
         for (weights, usual) in
             weights.chunks(bases.len()).zip(&features.baseline).filter(|(_, it)| **it != 0.0)
         {
-            of_baseline.iter_mut().zip(weights).for_each(|(sum, weight): (_, &f64)| *sum += weight * usual);
+            baseline_sums.iter_mut().zip(weights).for_each(|(sum, weight): (_, &f64)| *sum += weight * usual);
         }
-        Ok(Self { weights, of_baseline, bases })
+        Ok(Self { weights, baseline_sums, bases })
     }
 
     pub(in crate::plan) fn width(&self) -> usize {
@@ -56,7 +56,7 @@ impl Linear {
     }
 
     pub(in crate::plan) fn heap_bytes(&self) -> usize {
-        bytes_of(&self.weights) + bytes_of(&self.of_baseline) + bytes_of(&self.bases)
+        bytes_of(&self.weights) + bytes_of(&self.baseline_sums) + bytes_of(&self.bases)
     }
 
     pub(in crate::plan) fn score(
@@ -68,7 +68,7 @@ impl Linear {
         let width = self.width();
         features.for_each_row(chunk, |entries| {
             let start = scores.len();
-            scores.extend(&self.of_baseline);
+            scores.extend(&self.baseline_sums);
             let sums = &mut scores[start..];
             for (feature, value) in entries {
                 let change = value - features.baseline[*feature as usize];

@@ -12,7 +12,7 @@ use crate::plan::sparse::Features;
 use crate::{TreeError, invalid};
 
 /// Number of input rows that share one pass over the stored rows.
-const TOGETHER: usize = 4;
+const ROWS_PER_PASS: usize = 4;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -128,11 +128,11 @@ impl StoredRows {
         mut take: impl FnMut(&mut [f64]),
     ) -> Result<(), Refusal> {
         let (by_feature, squares) = match self {
-            Self::Dense { count, groups } if chunk.len() < TOGETHER => {
+            Self::Dense { count, groups } if chunk.len() < ROWS_PER_PASS => {
                 return in_passes::<1>(groups, *count, measure, features, chunk, take);
             }
             Self::Dense { count, groups } => {
-                return in_passes::<TOGETHER>(groups, *count, measure, features, chunk, take);
+                return in_passes::<ROWS_PER_PASS>(groups, *count, measure, features, chunk, take);
             }
             Self::Sparse { by_feature, squares } => (by_feature, squares),
         };

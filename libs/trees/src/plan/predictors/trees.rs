@@ -103,15 +103,15 @@ impl Trees {
         let mut values = Vec::with_capacity(count);
         for (feature, block) in features.computed() {
             let is_tested = self.columns[feature].is_some();
-            let as_it_is = block.as_it_is(chunk);
-            let is_changed = is_tested && as_it_is.is_none();
+            let identity_column = block.identity_column(chunk);
+            let is_changed = is_tested && identity_column.is_none();
             if is_changed || block.may_refuse() {
                 block.compute(chunk, &mut values)?;
             }
             if is_changed {
                 changed.extend(values.iter().map(|value| value.to_le_bytes()));
             }
-            unchanged.extend(is_tested.then_some(as_it_is));
+            unchanged.extend(is_tested.then_some(identity_column));
         }
         let first_sparse = changed.len();
         changed.reserve(self.baseline.len() * count);

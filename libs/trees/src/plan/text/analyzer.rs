@@ -59,18 +59,18 @@ pub(super) struct Scratch {
     classes: Vec<u8>,
     /// The offset of each character, and of the end; empty for ASCII.
     offsets: Vec<usize>,
-    units: Joined,
+    units: JoinedUnits,
 }
 
 /// Units that follow each other, so that each n-gram is a slice.
 #[derive(Default)]
-struct Joined {
+struct JoinedUnits {
     bytes: Vec<u8>,
     /// The offset of each unit.
     starts: Vec<usize>,
 }
 
-impl Joined {
+impl JoinedUnits {
     fn clear(&mut self) {
         self.bytes.clear();
         self.starts.clear();
@@ -163,7 +163,7 @@ impl Analyzer {
         pattern: &TokenPattern,
         stop_words: &HashSet<Box<[u8]>>,
         scratch: &mut Scratch,
-        mut take: impl FnMut(&[u8], &mut Joined),
+        mut take: impl FnMut(&[u8], &mut JoinedUnits),
     ) {
         let Scratch { replaced, classes, offsets, units } = scratch;
         classes.clear();

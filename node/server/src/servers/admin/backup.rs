@@ -21,7 +21,7 @@ use crate::servers::Node;
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
 /// Housekeeping waits for a backup, so a client that stops reading is disconnected after this time.
-const CLIENT_SILENT_MAX: Duration = Duration::from_mins(10);
+const CLIENT_IDLE_MAX: Duration = Duration::from_mins(10);
 /// Only the owner may read the files, since they contain the whole state of the cluster.
 const MODE: u32 = 0o600;
 
@@ -83,7 +83,7 @@ struct Chunks<'a>(&'a Sender<ChunkResult>);
 impl Write for Chunks<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = BackupResponse { part: Some(Part::Chunk(Bytes::copy_from_slice(bytes))) };
-        match Handle::current().block_on(self.0.send_timeout(Ok(chunk), CLIENT_SILENT_MAX)) {
+        match Handle::current().block_on(self.0.send_timeout(Ok(chunk), CLIENT_IDLE_MAX)) {
             Ok(()) => Ok(bytes.len()),
             Err(SendTimeoutError::Timeout(_)) => Err(io::ErrorKind::TimedOut.into()),
             Err(SendTimeoutError::Closed(_)) => Err(io::ErrorKind::BrokenPipe.into()),

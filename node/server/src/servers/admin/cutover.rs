@@ -63,7 +63,7 @@ pub(super) fn warning(
         None => {}
     }
     if schema.is_remote(live) {
-        let reasons = running.inference.underived_reasons(model.name.as_str());
+        let reasons = running.inference.signature_mismatch_reasons(model.name.as_str());
         warnings.extend(reasons.iter().map(|reason| format!("'{}': {reason}", live.label)));
     }
     (!warnings.is_empty()).then(|| warnings.join("; "))

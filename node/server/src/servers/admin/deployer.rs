@@ -41,7 +41,7 @@ use crate::servers::code_permission::CodeForbidden;
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
 
-type Sent = Result<PushVersionRequest, Status>;
+type PushMessage = Result<PushVersionRequest, Status>;
 
 pub struct Deployer {
     /// Weak, because the node holds the automations.
@@ -187,7 +187,7 @@ fn request_by<T>(automation: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
         .extensions_mut()
-        .insert(AuthContext { role: Role::Deployer, ..AuthContext::everywhere(principal) });
+        .insert(AuthContext { role: Role::Deployer, ..AuthContext::unrestricted(principal) });
     request
 }
 
@@ -251,7 +251,8 @@ async fn confirmed(
         let new = inspect::own_classes(node, caller, bare.clone(), live.settings, settings)
             .await
             .map_err(step_error)?;
-        let followed = picked_classes::follow(options, label, &old, &new).map_err(StepError::permanent)?;
+        let followed =
+            picked_classes::remap_positions(options, label, &old, &new).map_err(StepError::permanent)?;
         followed.notes.iter().for_each(|note| tracing::warn!(model = %model.name, "{note}"));
         options = followed.options;
     }
@@ -306,7 +307,7 @@ fn step_error(status: Status) -> StepError {
 }
 
 /// Sends a file as it is, and anything else as a tar. Blocks.
-fn send(package: &Package, header: Header, sender: &Sender<Sent>) {
+fn send(package: &Package, header: Header, sender: &Sender<PushMessage>) {
     if sender.blocking_send(Ok(PushVersionRequest { part: Some(Part::Header(header)) })).is_err() {
         return;
     }
@@ -333,7 +334,7 @@ fn io_error(path: &Path, source: io::Error) -> BundleError {
 }
 
 /// Sends each write as one chunk.
-struct Chunks<'a>(&'a Sender<Sent>);
+struct Chunks<'a>(&'a Sender<PushMessage>);
 
 impl Write for Chunks<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

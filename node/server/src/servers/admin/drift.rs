@@ -9,7 +9,7 @@ use starling_control::inference_log::drift_reference::DriftReference;
 use starling_control::inference_log::logged_outputs::LoggedOutputs;
 use starling_control::inference_log::node_log::InferenceLogError;
 use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion};
-use starling_control::periods::{self, Every};
+use starling_control::periods::{self, PeriodLength};
 use starling_control::resources::Kind;
 use starling_domain::State;
 use starling_proto::admin::{DriftRequest, DriftResponse};
@@ -55,7 +55,7 @@ pub(super) async fn compare(
     let until_unix_us = Some(request.until_unix_us).filter(|until| *until != 0);
     let zone = periods::time_zone(&request.time_zone).map_err(invalid)?;
     let end = until_unix_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
-    let every = Every::from_wire(request.every_ms, request.calendar).map_err(invalid)?;
+    let every = PeriodLength::from_wire(request.every_ms, request.calendar).map_err(invalid)?;
     let parts = every.map(|every| every.for_drift(last, end, &zone)).transpose().map_err(invalid)?;
     let question = DriftQuestion {
         last,

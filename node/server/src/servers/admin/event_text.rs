@@ -219,7 +219,9 @@ fn describe_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(O
         RouteEvent::RouteSet { model, weights }
         | RouteEvent::Fence(FenceEvent::RouteActivated { model, weights, .. }) => {
             let before = before.filter(|before| *before != weights);
-            let before = before.map(|before| format!(", before {}", had(before, label))).unwrap_or_default();
+            let before = before
+                .map(|before| format!(", before {}", format_weights(before, label)))
+                .unwrap_or_default();
             format!("{model}: {}{before}", get(weights, "gets", label))
         }
         RouteEvent::RouteDeclared { model, weights } => {
@@ -248,7 +250,7 @@ fn describe_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(O
         }
         RouteEvent::Fence(FenceEvent::RouteDelayed { model, waits_for }) => {
             let waits = waits_for.iter().map(|awaited| format!("node {}: {}", awaited.node, awaited.why));
-            format!("{model}: the new route waits for {}", some(waits))
+            format!("{model}: the new route waits for {}", join_first_few(waits))
         }
     }
 }
@@ -310,7 +312,7 @@ fn describe_resource(event: &ResourceEvent) -> String {
         ResourceEvent::ResourceStatusesSet { statuses } => {
             let status =
                 |update: &StatusUpdate| format!("{}: {}", named(&update.key, ' '), state(&update.status));
-            some(statuses.iter().map(status))
+            join_first_few(statuses.iter().map(status))
         }
         ResourceEvent::ResourceDetailsSet { details } => {
             let detail = |update: &DetailUpdate| {
@@ -319,7 +321,7 @@ fn describe_resource(event: &ResourceEvent) -> String {
             let visible: Vec<String> = details.iter().filter(|update| !is_note(update)).map(detail).collect();
             match (visible.is_empty(), details.first()) {
                 (true, Some(update)) => format!("{}: notes of its controller", named(&update.key, ' ')),
-                _ => some(visible.into_iter()),
+                _ => join_first_few(visible.into_iter()),
             }
         }
         ResourceEvent::ResourceGoing { key } => format!("{} is being deleted", named(key, ' ')),
@@ -358,7 +360,7 @@ fn after_colon(reason: &str) -> String {
 }
 
 /// Joins the first few parts, and counts the others.
-fn some(parts: impl ExactSizeIterator<Item = String>) -> String {
+fn join_first_few(parts: impl ExactSizeIterator<Item = String>) -> String {
     let more = parts.len().saturating_sub(NAMED_MAX);
     let named = parts.take(NAMED_MAX).collect::<Vec<_>>().join("; ");
     if more == 0 { named } else { format!("{named}; and {more} more") }
@@ -379,7 +381,7 @@ fn get(weights: &Weights, gets: &str, label: &dyn Fn(Ordinal) -> String) -> Stri
 }
 
 /// Returns a text such as `v4`, or `v4 90%, v5 10%`.
-fn had(weights: &Weights, label: &dyn Fn(Ordinal) -> String) -> String {
+fn format_weights(weights: &Weights, label: &dyn Fn(Ordinal) -> String) -> String {
     if let [(only, _)] = weights.as_slice() {
         return label(*only);
     }

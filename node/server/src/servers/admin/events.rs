@@ -38,7 +38,7 @@ pub(super) fn stream(
     timeout: Duration,
 ) -> Result<ResponseStream<EventRecord>, Status> {
     streams::stream(node, WAITING_MAX, move |node, sender| async move {
-        check_about(&request.about)?;
+        check_subject_filter(&request.about)?;
         match request.newest {
             0 => send_history(&node, &request, &models, timeout, &sender).await,
             _ => send_newest(&node, &request, &models, timeout, &sender).await,
@@ -47,7 +47,7 @@ pub(super) fn stream(
 }
 
 /// Refuses a name without its kind, which would find nothing.
-fn check_about(about: &str) -> Result<(), Status> {
+fn check_subject_filter(about: &str) -> Result<(), Status> {
     if about.is_empty() || about.contains('/') || about == "cluster" {
         return Ok(());
     }

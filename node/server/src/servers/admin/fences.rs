@@ -72,8 +72,8 @@ async fn write_until_in_force(
         _ => return propose(node, caller, write).await,
     };
     let accepted = propose(node, caller, write).await?;
-    let settled = settled(node, caller, &model, accepted.log_index).await?;
-    let Some((known, route)) = for_model(&settled, &model) else { return Ok(accepted) };
+    let wait_until_settled = wait_until_settled(node, caller, &model, accepted.log_index).await?;
+    let Some((known, route)) = for_model(&wait_until_settled, &model) else { return Ok(accepted) };
     if !accepted.changed {
         // An earlier entry already set this route, so its epoch is returned.
         return Ok(Accepted { log_index: LogIndex::new(route.epoch.get()), ..accepted });
@@ -94,7 +94,7 @@ async fn write_until_in_force(
 }
 
 /// Waits until no change of the model's route is pending, and returns the state.
-async fn settled(
+async fn wait_until_settled(
     node: &Node,
     caller: &Caller,
     model: &ModelName,
@@ -104,19 +104,20 @@ async fn settled(
     let is_settled = |applied: &AppliedState| {
         applied.index >= from && for_model(applied, model).is_none_or(|(_, route)| route.is_settled())
     };
-    let settled = async { applied.wait_for(is_settled).await.map(|applied| applied.clone()) };
-    if let Ok(settled) = tokio::time::timeout(caller.timeout, settled).await {
-        return settled.map_err(|_| Status::unavailable("this node is stopping; try another one"));
+    let wait_until_settled = async { applied.wait_for(is_settled).await.map(|applied| applied.clone()) };
+    if let Ok(wait_until_settled) = tokio::time::timeout(caller.timeout, wait_until_settled).await {
+        return wait_until_settled.map_err(|_| Status::unavailable("this node is stopping; try another one"));
     }
-    let held_up = for_model(&applied.borrow(), model).map(|(_, route)| held_up(route)).unwrap_or_default();
+    let describe_fence_wait =
+        for_model(&applied.borrow(), model).map(|(_, route)| describe_fence_wait(route)).unwrap_or_default();
     Err(Status::deadline_exceeded(format!(
-        "the route of model '{model}' is written, and not in force on every node after {:?}{held_up}; \
+        "the route of model '{model}' is written, and not in force on every node after {:?}{describe_fence_wait}; \
          the switch continues in the background: `starling route show {model}` shows its status",
         caller.timeout
     )))
 }
 
-fn held_up(route: &Route) -> String {
+fn describe_fence_wait(route: &Route) -> String {
     let waits_for = route.fence.as_ref().map(|fence| &fence.waits_for[..]).unwrap_or_default();
     let nodes: Vec<String> =
         waits_for.iter().map(|PendingNode { node, why: reason }| format!("node {node} ({reason})")).collect();

@@ -49,7 +49,7 @@ pub(super) async fn inspect(
     let mut response = InspectVersionResponse {
         signature: serde_json::to_string(&signature).map_err(|error| Status::internal(error.to_string()))?,
         feature_names: feature_names(&signature),
-        classes: output_classes::to_wire(&output_classes::to_keep(&classes)),
+        classes: output_classes::to_wire(&output_classes::entries_to_store(&classes)),
         next_label: state.models.next_label(&announced.model).to_string(),
         ..InspectVersionResponse::default()
     };

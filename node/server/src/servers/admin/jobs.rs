@@ -1,12 +1,12 @@
 //! Starts, cancels and resumes the runs of a job.
 
 use jiff::Timestamp;
-use starling_control::jobs::run::{CANCELLED_IT, RunStage, StoredRun, active_run, next_id, runs_of};
+use starling_control::jobs::run::{CANCELLED_SUFFIX, RunStage, StoredRun, active_run, next_id, runs_of};
 use starling_control::jobs::start::{self, RunRequest, StartError};
 use starling_control::jobs::{Job, cancel_run, new_run};
 use starling_control::resources::Kind;
 use starling_control::resources::document::spec_of;
-use starling_domain::resources::TOGETHER_SINCE;
+use starling_domain::resources::ATOMIC_DETAILS_SINCE;
 use starling_domain::{Command, Rejection, Resource, ResourceCommand, State};
 use starling_proto::admin::steer_job_request::Action;
 use starling_proto::admin::{
@@ -68,7 +68,7 @@ pub(super) async fn start(
     let request = RunRequest { time: time.as_deref(), run_id: run_id.as_deref() };
     let decide = |resource: &Resource, state: &State| {
         // Older nodes would drop the new fields of the run.
-        let needed = TOGETHER_SINCE;
+        let needed = ATOMIC_DETAILS_SINCE;
         let current = state.cluster.feature_level;
         if current < needed {
             return Err(propose_status(&Rejection::FeatureNotEnabled { needed, current }.into()));
@@ -99,7 +99,7 @@ pub(super) async fn cancel(
         let known = runs_of(job).into_iter().rfind(|known| known.run.is_named(&known.id, &request.run));
         let known = known.ok_or_else(|| Status::not_found(format!("{} has no such run", job.key)))?;
         match known.run.state {
-            RunStage::Cancelled if known.run.is_waived() || !known.run.replaced_by.is_empty() => {
+            RunStage::Cancelled if known.run.is_cancelled_by_user() || !known.run.replaced_by.is_empty() => {
                 Ok((known.id, None))
             }
             // The date of a run that has ended then no longer counts as missing.
@@ -121,7 +121,7 @@ pub(super) async fn cancel(
 }
 
 fn cancellation(caller: &Caller, job: &Resource, run: &StoredRun) -> ResourceCommand {
-    let reason = format!("{}{CANCELLED_IT}", caller.principal.as_str());
+    let reason = format!("{}{CANCELLED_SUFFIX}", caller.principal.as_str());
     ResourceCommand::SetDetails { details: vec![cancel_run(job, run, &reason)] }
 }
 

@@ -294,7 +294,7 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         sha256: version.digest.to_string(),
         size_bytes: version.size_bytes,
         memory_bytes: version.memory_bytes().unwrap_or(0),
-        standing: version.traffic_loss().map_or("", starling_api::standing::word).to_owned(),
+        standing: version.traffic_loss().map_or("", starling_api::standing::loss_name).to_owned(),
         objection: model.objection(version).map(|it| it.label.to_string()).unwrap_or_default(),
         awaited: running
             .inference

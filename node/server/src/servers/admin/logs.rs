@@ -12,7 +12,7 @@ use tokio::sync::mpsc::Sender;
 use tonic::Status;
 use tracing::Level;
 
-use super::other_nodes::{NODE_TIMEOUT, another, client, others, silent_node};
+use super::other_nodes::{NODE_TIMEOUT, client, others, requested_peer, unresponsive_node};
 use super::{ResponseStream, streams};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
@@ -32,7 +32,7 @@ pub(super) fn stream(
         wanted_level(&request.level)?;
         let running = node.running()?;
         let this = running.consensus.node_id();
-        let nodes = match (request.all_nodes, another(running, request.node_id)) {
+        let nodes = match (request.all_nodes, requested_peer(running, request.node_id)) {
             (true, _) => [vec![this], others(running)].concat(),
             (false, Some(other)) => vec![other],
             (false, None) if models.are_all() => return send(this, &request, false, &sender).await,
@@ -167,7 +167,7 @@ async fn open(
         let running = node.running()?;
         let described =
             move |line: Result<LogsResponse, Status>| line.unwrap_or_else(|status| problem(node_id, &status));
-        let mut lines: Lines = match another(running, node_id.get()) {
+        let mut lines: Lines = match requested_peer(running, node_id.get()) {
             None => Box::pin(own(node, request, true)?.map(described)),
             Some(_) => Box::pin(client(running, node_id)?.logs(request).await?.into_inner().map(described)),
         };
@@ -185,7 +185,7 @@ async fn open(
 }
 
 fn problem(node_id: NodeId, status: &Status) -> LogsResponse {
-    let SilentNode { node_id, why: reason } = silent_node(node_id, status);
+    let SilentNode { node_id, why: reason } = unresponsive_node(node_id, status);
     LogsResponse { node_id, problem: reason, ..LogsResponse::default() }
 }
 

@@ -163,11 +163,11 @@ async fn require_unsent(
         return Ok(());
     }
     let recent = recent_fields::gather(running, key.name.as_str(), timeout).await?;
-    match newly_forbidden.into_iter().find(|input| recent.sending(input) > 0) {
+    match newly_forbidden.into_iter().find(|input| recent.requests_with(input) > 0) {
         None => Ok(()),
         Some(input) => Err(Status::failed_precondition(format!(
             "{} of {} requests in {WINDOW_TEXT} had the input '{input}', and would be refused from now on; set `override: true` for it until its callers have stopped sending it",
-            recent.sending(input),
+            recent.requests_with(input),
             recent.requests()
         ))),
     }

@@ -268,7 +268,7 @@ impl AdminService {
     async fn delete_version(&self, caller: Caller, request: DeleteVersionRequest) -> Result<WriteResponse> {
         let node = self.node.clone();
         let write = writes::delete_version(request)?;
-        self.on_control(self.time_to_write(&caller), async move {
+        self.on_control(self.write_timeout(&caller), async move {
             new_inputs::check_deletion(node.running()?, &caller, &write.command).await?;
             Ok(writes::answer(&writes::propose(&node, &caller, write).await?))
         })
@@ -313,7 +313,7 @@ impl AdminService {
     }
 
     async fn remove_node(&self, caller: Caller, request: RemoveNodeRequest) -> Result<WriteResponse> {
-        self.on_control(self.time_to_write(&caller), removal::remove(self.node.clone(), caller, request))
+        self.on_control(self.write_timeout(&caller), removal::remove(self.node.clone(), caller, request))
             .await
     }
 

@@ -103,7 +103,7 @@ impl<'a> CallerChanges<'a> {
         let label = &self.version.label;
         let all = recent.drawn.requests;
         let tolerated = all * percent / 100;
-        let lacking = self.sent.iter().chain(&self.keys).map(|name| (name, recent.drawn_without(name)));
+        let lacking = self.sent.iter().chain(&self.keys).map(|name| (name, recent.routed_without(name)));
         let lacking: Vec<String> = lacking
             .filter(|(_, count)| *count > tolerated)
             .map(|(name, count)| format!("{count} of {all} requests lacked '{name}'"))
@@ -115,7 +115,7 @@ impl<'a> CallerChanges<'a> {
             ));
         }
         let matrix = self.reordered?;
-        let count = recent.drawn_with(matrix);
+        let count = recent.routed_with(matrix);
         (count > tolerated).then(|| {
             format!(
                 "version '{label}' has other columns in the matrix '{matrix}', which {count} of {all} requests in {WINDOW_TEXT} sent in place of the named columns"
@@ -267,13 +267,13 @@ pub(super) async fn check_deletion(
     }
     let recent = recent_fields::gather(running, model.name.as_str(), caller.timeout).await?;
     // Otherwise the recent requests are from before a switch to a version that needs other ones.
-    let fit_the_route = required.iter().all(|name| recent.drawn_without(name) == 0);
-    match lost.iter().find(|name| fit_the_route && recent.drawn_with(name) > 0) {
+    let fit_the_route = required.iter().all(|name| recent.routed_without(name) == 0);
+    match lost.iter().find(|name| fit_the_route && recent.routed_with(name) > 0) {
         None => Ok(()),
         Some(name) => Err(Status::failed_precondition(format!(
             "version '{}' is the last one that takes '{name}', which {} requests in {WINDOW_TEXT} sent; without it they would be refused. Remove the field from the callers first, or add it to `passThrough` of the model",
             version.label,
-            recent.drawn_with(name)
+            recent.routed_with(name)
         ))),
     }
 }

@@ -33,7 +33,7 @@ use crate::servers::{Node, handover};
 
 /// Longest wait for another node.
 pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 pub(super) type OtherNode = PeerAdminClient<PeerChannel>;
 
@@ -51,12 +51,15 @@ where
     if all_nodes {
         return Ok(query_all(running, timeout, own()?, query).await);
     }
-    let answer = match another(running, node_id) {
+    let answer = match requested_peer(running, node_id) {
         None => own()?,
         Some(node_id) => {
             let answer = query_one(running, node_id, timeout, &query).await;
             answer.map_err(|status| {
-                Status::new(status.code(), format!("node {node_id}: {}", silent_node(node_id, &status).why))
+                Status::new(
+                    status.code(),
+                    format!("node {node_id}: {}", unresponsive_node(node_id, &status).why),
+                )
             })?
         }
     };
@@ -64,7 +67,7 @@ where
 }
 
 /// Returns the node that a request names, unless it is this one.
-pub(super) fn another(running: &RunningNode, node_id: u64) -> Option<NodeId> {
+pub(super) fn requested_peer(running: &RunningNode, node_id: u64) -> Option<NodeId> {
     let named = NodeId::new(node_id);
     (node_id != 0 && named != running.consensus.node_id()).then_some(named)
 }
@@ -88,7 +91,7 @@ where
     for (node_id, answer) in others.iter().zip(calls) {
         match answer {
             Ok(answer) => answers.push(answer),
-            Err(status) => silent.push(silent_node(*node_id, &status)),
+            Err(status) => silent.push(unresponsive_node(*node_id, &status)),
         }
     }
     (answers, silent)
@@ -124,10 +127,10 @@ pub(super) fn client(running: &RunningNode, node_id: NodeId) -> Result<OtherNode
         return Err(Status::unavailable("it is unreachable"));
     }
     let channel = running.peers.channel(node_id).map_err(|error| Status::unavailable(error.to_string()))?;
-    Ok(PeerAdminClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(PeerAdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
-pub(super) fn silent_node(node_id: NodeId, status: &Status) -> SilentNode {
+pub(super) fn unresponsive_node(node_id: NodeId, status: &Status) -> SilentNode {
     let reason = match status.code() {
         Code::Unimplemented => "it runs an earlier version of Starling",
         _ => status.message(),

@@ -117,9 +117,9 @@ async fn survey(
 }
 
 /// The models that a caller may see, and the one that it asks about, if any.
-type Wanted<'a> = (&'a ModelPatterns, Option<&'a Model>);
+type ModelSelection<'a> = (&'a ModelPatterns, Option<&'a Model>);
 
-fn wanted_models<'a>(state: &'a State, (allowed_models, only): Wanted<'a>) -> Vec<&'a Model> {
+fn wanted_models<'a>(state: &'a State, (allowed_models, only): ModelSelection<'a>) -> Vec<&'a Model> {
     let all = || {
         state.models.iter().map(|model| &**model).filter(|it| allowed_models.have(it.name.as_str())).collect()
     };
@@ -143,7 +143,7 @@ fn without_quorum(running: &RunningNode, models: &ModelPatterns, only: Option<&s
     let state = running.consensus.applied().state;
     let live = live(running);
     let only = only.and_then(|name| state.models.get(name)).map(|model| &**model);
-    let mut problems = vec![cut_off(advice)];
+    let mut problems = vec![no_quorum_finding(advice)];
     problems.extend(with_context_of(running, &state, &live, &[], (models, only), |mut context| {
         findings(&mut context)
     }));
@@ -155,7 +155,7 @@ async fn lost_targets(
     running: &RunningNode,
     state: &State,
     reports: &[NodeReport],
-    wanted: Wanted<'_>,
+    wanted: ModelSelection<'_>,
 ) -> Vec<Problem> {
     let models = wanted_models(state, wanted);
     let incompatible = rollback::incompatible_targets(running, state, &models).await;
@@ -243,7 +243,7 @@ fn with_context_of<T>(
     state: &State,
     live: &BTreeSet<NodeId>,
     reports: &[NodeReport],
-    (models, only): Wanted<'_>,
+    (models, only): ModelSelection<'_>,
     evaluate: impl FnOnce(EvaluationContext<'_>) -> T,
 ) -> T {
     let health = running.peers.health().borrow().clone();
@@ -257,7 +257,7 @@ fn with_context_of<T>(
 }
 
 /// Finding for a node without a quorum.
-fn cut_off(advice: &str) -> Problem {
+fn no_quorum_finding(advice: &str) -> Problem {
     let reason = format!("writes are refused, but predictions are still served. {advice}");
     let command = "starling cluster status".to_owned();
     Problem::new("quorumLost", ObjectRef::Cluster, reason, command).with_severity(Severity::Critical)
@@ -275,7 +275,7 @@ fn counted(
     state: &State,
     live: &BTreeSet<NodeId>,
     reports: Option<&[NodeReport]>,
-    (allowed_models, only): Wanted<'_>,
+    (allowed_models, only): ModelSelection<'_>,
 ) -> OverviewResponse {
     let models: BTreeSet<u64> =
         wanted_models(state, (allowed_models, only)).iter().map(|model| model.id).collect();

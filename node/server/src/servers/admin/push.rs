@@ -41,7 +41,7 @@ use crate::servers::node::RunningNode;
 
 /// The checked first message of the stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Announcement {
+pub(super) struct PushMetadata {
     pub(super) model: ModelName,
     pub(super) label: Option<VersionLabel>,
     pub(super) settings: VersionSettings,
@@ -56,12 +56,12 @@ pub(super) async fn receive_artifact(
     node: &Node,
     caller: &Caller,
     mut parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
-) -> Result<(Announcement, Upload), Status> {
+) -> Result<(PushMetadata, Upload), Status> {
     let first = parts.try_next().await?.and_then(|message| message.part);
     let Some(Part::Header(header)) = first else {
         return Err(Status::invalid_argument("the first message of a push must be its header"));
     };
-    let announced = announcement(header, node.settings.max_artefact_bytes)?;
+    let announced = push_metadata(header, node.settings.max_artefact_bytes)?;
     caller.models.check(announced.model.as_str())?;
     let mut upload = node
         .running()?
@@ -87,7 +87,7 @@ pub(super) async fn push(
     let state = running.consensus.applied().state;
     // Below this feature level, the nodes rank without knowing the classes.
     let classes = if state.cluster.feature_level >= CLASSES_SINCE {
-        output_classes::to_keep(&classes)
+        output_classes::entries_to_store(&classes)
     } else {
         Vec::new()
     };
@@ -218,13 +218,13 @@ pub(super) fn lack_of_memory(
 async fn replace_failed(
     running: &RunningNode,
     caller: &Caller,
-    announced: &Announcement,
+    announced: &PushMetadata,
     digest: ArtifactDigest,
 ) -> Result<Option<String>, Status> {
     let Some(label) = &announced.label else { return Ok(None) };
     let consensus = &running.consensus;
     let applied = consensus.linearize(caller.timeout).await.map_err(|error| read_status(&error))?;
-    let failed = failed_under(&applied.state, &announced.model, label, digest, &announced.settings);
+    let failed = failed_with_label(&applied.state, &announced.model, label, digest, &announced.settings);
     let Some(ordinal) = failed else { return Ok(None) };
     let delete =
         ModelCommand::DeleteVersion { model: announced.model.clone(), version: VersionRef::Ordinal(ordinal) };
@@ -239,7 +239,7 @@ async fn replace_failed(
 }
 
 /// Returns a different version that has the label and could not be loaded.
-fn failed_under(
+fn failed_with_label(
     state: &State,
     model: &ModelName,
     label: &VersionLabel,
@@ -251,7 +251,7 @@ fn failed_under(
     (is_another && matches!(version.phase, Phase::Failed(_))).then_some(version.ordinal)
 }
 
-fn announcement(header: Header, max_artefact_bytes: u64) -> Result<Announcement, Status> {
+fn push_metadata(header: Header, max_artefact_bytes: u64) -> Result<PushMetadata, Status> {
     if header.size_bytes > max_artefact_bytes {
         let error = ArtifactError::TooLarge { limit_bytes: max_artefact_bytes };
         return Err(artifact_status(&error));
@@ -259,7 +259,7 @@ fn announcement(header: Header, max_artefact_bytes: u64) -> Result<Announcement,
     let optional = |text: String| Some(text).filter(|text| !text.is_empty());
     let wanted = header.settings.unwrap_or_default();
     version_settings::check_new(&wanted).map_err(invalid)?;
-    Ok(Announcement {
+    Ok(PushMetadata {
         model: header.model.parse().map_err(invalid)?,
         label: optional(header.label).map(|label| label.parse()).transpose().map_err(invalid)?,
         settings: version_settings::to_stored(wanted),
@@ -390,10 +390,10 @@ struct Contents {
 async fn register(
     running: &RunningNode,
     caller: &Caller,
-    announced: Announcement,
+    announced: PushMetadata,
     Contents { digest, size_bytes, signature, packages, contract }: Contents,
 ) -> Result<PushVersionResponse, Status> {
-    let Announcement { model, label, settings, request_id, .. } = announced;
+    let PushMetadata { model, label, settings, request_id, .. } = announced;
     let register = ModelCommand::RegisterVersion {
         model: model.clone(),
         label: label.clone(),
@@ -453,7 +453,7 @@ mod tests {
 
     #[test]
     fn a_file_over_the_limit_is_refused_before_it_comes() {
-        let error = announcement(header(), 9).unwrap_err();
+        let error = push_metadata(header(), 9).unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument);
         assert!(error.message().contains("max_artefact_bytes"), "{error}");
     }
@@ -467,7 +467,7 @@ mod tests {
         let bad_settings = Header { settings: Some(impossible), ..header() };
         for header in [bad_label, bad_digest, bad_model, bad_settings] {
             assert_eq!(
-                announcement(header.clone(), 10).unwrap_err().code(),
+                push_metadata(header.clone(), 10).unwrap_err().code(),
                 Code::InvalidArgument,
                 "{header:?}"
             );

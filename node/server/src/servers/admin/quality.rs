@@ -206,7 +206,7 @@ async fn recent_state(running: &RunningNode) -> Arc<State> {
 
 fn quality_of(state: &State, model: &str) -> Result<Quality, Status> {
     factors::named(state, model)?;
-    Quality::to_measure(state, model).map_err(status)
+    Quality::measurable_settings(state, model).map_err(status)
 }
 
 fn status(error: QualityError) -> Status {

@@ -14,7 +14,7 @@ use super::series::{STREAM_RATE, line, per_second};
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::scope::Scope;
 
-const THINGS_MAX: usize = 100;
+const OBJECTS_MAX: usize = 100;
 
 /// The id of an object in the nodes' time buckets.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -25,15 +25,15 @@ pub(super) enum SeriesId {
 }
 
 /// Finds objects such as `model/eta`. Objects that are gone, or that the token may not see, are left out.
-pub(super) fn found(
+pub(super) fn find_objects(
     objects: &[String],
     state: &State,
     models: &ModelPatterns,
 ) -> Result<Vec<(String, SeriesId)>, Status> {
-    if objects.len() > THINGS_MAX {
-        return Err(Status::invalid_argument(format!("rates_of has more than {THINGS_MAX} entries")));
+    if objects.len() > OBJECTS_MAX {
+        return Err(Status::invalid_argument(format!("rates_of has more than {OBJECTS_MAX} entries")));
     }
-    let mut found = Vec::with_capacity(objects.len());
+    let mut find_objects = Vec::with_capacity(objects.len());
     for object_name in objects {
         let id = match object_name.split_once('/') {
             Some(("model", name)) => state.models.get(name).map(|model| SeriesId::Model(model.id)),
@@ -51,10 +51,10 @@ pub(super) fn found(
         if let Some(id) = id
             && object_name.parse().is_ok_and(|object| Scope { state, models }.shows(&object))
         {
-            found.push((object_name.clone(), id));
+            find_objects.push((object_name.clone(), id));
         }
     }
-    Ok(found)
+    Ok(find_objects)
 }
 
 fn job(name: &str, state: &State) -> Option<SeriesId> {
@@ -137,13 +137,16 @@ mod tests {
 
     #[test]
     fn what_is_gone_has_no_line_and_what_is_no_thing_is_refused() {
-        let found = |things: &[&str]| {
+        let find_objects = |things: &[&str]| {
             let things: Vec<String> = things.iter().map(|thing| (*thing).to_owned()).collect();
-            found(&things, &State::default(), &ModelPatterns::default())
+            find_objects(&things, &State::default(), &ModelPatterns::default())
         };
-        assert!(found(&["model/eta", "node/7", "node/x", "job/a b"]).is_ok_and(|found| found.is_empty()));
+        assert!(
+            find_objects(&["model/eta", "node/7", "node/x", "job/a b"])
+                .is_ok_and(|find_objects| find_objects.is_empty())
+        );
         for invalid in [&["eta"][..], &["alert/errors"], &["model/eta"; 101]] {
-            assert!(found(invalid).is_err(), "{invalid:?}");
+            assert!(find_objects(invalid).is_err(), "{invalid:?}");
         }
     }
 }

@@ -18,9 +18,9 @@ use super::pages::{EventFilter, index_after, page, page_back};
 use crate::servers::node::RunningNode;
 
 /// A change may be the cause if it happened at most this long before the problem.
-const BEFORE_MAX: Duration = Duration::from_mins(10);
+const CAUSE_WINDOW: Duration = Duration::from_mins(10);
 /// Start times have a resolution of one second.
-const ROUNDED: Duration = Duration::from_secs(1);
+const START_TIME_RESOLUTION: Duration = Duration::from_secs(1);
 /// Number of files that are searched for one change.
 const FILES_MAX: usize = 2;
 /// Time budget of one overview for finding changes. The next overview finds the remaining ones.
@@ -47,7 +47,7 @@ pub(super) async fn add(
             finding.since_unix_us = held_since(running, state, &finding.name).await;
         }
         let Some(since) = finding.since_unix_us else { continue };
-        let key = (thing(subject), since);
+        let key = (changed_object(subject), since);
         let found = cache.0.lock().get(&key).cloned();
         finding.change = match found {
             Some(change) => change,
@@ -82,7 +82,7 @@ async fn held_since(running: &RunningNode, state: &State, rollout: &str) -> Opti
 }
 
 /// Names the object whose changes matter. Changes of a version are those of its model.
-fn thing(subject: &ObjectRef) -> String {
+fn changed_object(subject: &ObjectRef) -> String {
     match subject.model_name() {
         Some(model) => format!("model/{model}"),
         None => format!("{}/{}", subject.kind(), subject.name()),
@@ -92,21 +92,22 @@ fn thing(subject: &ObjectRef) -> String {
 async fn change_before(
     running: &RunningNode,
     state: &Arc<State>,
-    thing: &str,
+    changed_object: &str,
     since: u64,
 ) -> Result<Option<Change>, Status> {
     let micros = |time: Duration| starling_timing::as_micros(time);
-    let times = since.saturating_sub(micros(BEFORE_MAX))..since.saturating_add(micros(ROUNDED));
+    let times =
+        since.saturating_sub(micros(CAUSE_WINDOW))..since.saturating_add(micros(START_TIME_RESOLUTION));
     let mut next = Some(index_after(running, WallTime::from_unix_micros(times.end)).await?);
     for _ in 0..FILES_MAX {
         let Some(before) = next else { break };
         let past = Arc::clone(state);
-        let thing = thing.to_owned();
+        let changed_object = changed_object.to_owned();
         let times = times.clone();
         let is_wanted = move |record: &HistoryRecord| {
             times.contains(&record.wall_time.as_unix_micros())
                 && is_change(&record.event)
-                && about(&record.event, &past).contains(&thing)
+                && about(&record.event, &past).contains(&changed_object)
         };
         let older = page_back(running, LogIndex::default()..before, 1, Duration::ZERO, is_wanted).await?;
         let newest = older.records.get(..1).unwrap_or_default();
@@ -136,8 +137,8 @@ mod tests {
 
     #[test]
     fn a_version_changes_with_its_model_and_what_is_held_is_no_cause() {
-        assert_eq!(thing(&ObjectRef::version("eta", "v5")), "model/eta");
-        assert_eq!(thing(&ObjectRef::Node(starling_domain::NodeId::new(1003))), "node/1003");
+        assert_eq!(changed_object(&ObjectRef::version("eta", "v5")), "model/eta");
+        assert_eq!(changed_object(&ObjectRef::Node(starling_domain::NodeId::new(1003))), "node/1003");
         let name = || "eta-v5".parse().unwrap();
         let held = RolloutEvent::RolloutHeld { name: name(), why: String::new(), evidence: Vec::new() };
         assert!(!is_change(&Event::Rollout(held)));

@@ -28,18 +28,18 @@ impl ClusterFieldCounts {
     }
 
     /// Number of requests that had the field, or a matrix with such a column.
-    pub(super) fn sending(&self, field: &str) -> u64 {
+    pub(super) fn requests_with(&self, field: &str) -> u64 {
         with_field(&self.drawn, field) + with_field(&self.directed, field)
     }
 
-    /// Like [`Self::sending`], for the requests that follow the traffic split.
-    pub(super) fn drawn_with(&self, field: &str) -> u64 {
+    /// Like [`Self::requests_with`], for the requests that follow the traffic split.
+    pub(super) fn routed_with(&self, field: &str) -> u64 {
         with_field(&self.drawn, field)
     }
 
     /// Number of requests that follow the traffic split and lacked the field.
-    pub(super) fn drawn_without(&self, field: &str) -> u64 {
-        self.drawn.requests.saturating_sub(self.drawn_with(field))
+    pub(super) fn routed_without(&self, field: &str) -> u64 {
+        self.drawn.requests.saturating_sub(self.routed_with(field))
     }
 }
 

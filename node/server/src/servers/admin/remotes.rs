@@ -8,7 +8,7 @@ use starling_control::remotes::Remote;
 use starling_control::remotes::through_node::{self, RemoteAccess};
 use starling_control::resources::document;
 use starling_domain::State;
-use starling_engine::remote::{CallTerms, REMOTE_FILE, RemoteCall, RemoteLink};
+use starling_engine::remote::{CallMetadata, REMOTE_FILE, RemoteCall, RemoteLink};
 use starling_engine::run_stop::RunStop;
 use starling_proto::admin::{CallRemoteRequest, CallRemoteResponse};
 use starling_serving::request_schema::RequestSchema;
@@ -44,7 +44,7 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
             inputs: &inputs,
             expected: &expected,
             outputs: &outputs,
-            terms: &CallTerms::default(),
+            terms: &CallMetadata::default(),
             stop: &stop,
         };
         service.infer(&call).map(|answer| answer.outputs).map_err(|error| through_node::to_status(&error))

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_api::protocol::{REMOVAL, REMOVAL_GOES_ON, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG};
+use starling_api::protocol::{REMOVAL, REMOVAL_IN_PROGRESS, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG};
 use starling_control::inference_log::LogHoldings;
-use starling_control::peer_health::{obstacle, staying, while_healthy};
+use starling_control::peer_health::{staying, unreachable_reason, while_healthy};
 use starling_domain::handover::HANDOVER_SINCE;
 use starling_domain::members::check_removal;
 use starling_domain::{NodeId, Rejection};
@@ -82,17 +82,17 @@ pub(super) async fn remove(
             return Err(refuse(Rejection::FeatureNotEnabled { needed, current }));
         }
     }
-    let start = || tokio::spawn(carry_out(node.clone(), caller, key, request.if_safe));
+    let start = || tokio::spawn(execute_removal(node.clone(), caller, key, request.if_safe));
     tokio::time::timeout_at(deadline, node.removals.join(key, start)).await.unwrap_or_else(|_| {
         let text = format!(
             "node {member} is still handing over its data; its removal continues, and `starling get nodes` \
          shows when it is done"
         );
-        Err(marked(Status::deadline_exceeded(text), REMOVAL_GOES_ON))
+        Err(marked(Status::deadline_exceeded(text), REMOVAL_IN_PROGRESS))
     })
 }
 
-async fn carry_out(
+async fn execute_removal(
     node: Arc<Node>,
     caller: Caller,
     (request_id, member): RemovalKey,
@@ -118,7 +118,7 @@ async fn carry_out(
     if !matches!(handed_over, Some(Ok(()))) {
         let health = running.peers.health().borrow().clone();
         let lacked =
-            copies.files_lacked_by(&staying(&state, &health, running.consensus.node_id(), member)).await;
+            copies.files_missing_from(&staying(&state, &health, running.consensus.node_id(), member)).await;
         let versions =
             state.models.iter().flat_map(|model| model.versions.values().map(move |it| (model, it)));
         let lacking = versions.filter(|(_, version)| lacked.contains(&version.digest));
@@ -165,7 +165,7 @@ async fn carry_out(
 async fn hand_over(node: &Arc<Node>, member: NodeId, if_safe: bool) -> Option<Result<(), String>> {
     let running = node.running().ok()?;
     let is_reachable =
-        obstacle(&running.peers.health().borrow(), running.consensus.node_id(), member).is_none();
+        unreachable_reason(&running.peers.health().borrow(), running.consensus.node_id(), member).is_none();
     if !is_reachable || running.consensus.applied().state.cluster.feature_level < HANDOVER_SINCE {
         return None;
     }

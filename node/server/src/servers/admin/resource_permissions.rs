@@ -106,7 +106,7 @@ fn pushes_code(document: &str) -> bool {
 fn allows_code(document: &str) -> bool {
     let document: Value = serde_json::from_str(document).unwrap_or_default();
     match serde_json::from_value::<Token>(document["spec"].clone()) {
-        Ok(token) => token.brings_code(),
+        Ok(token) => token.may_push_code(),
         Err(_) => true,
     }
 }

@@ -33,21 +33,21 @@ const PEERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Versions that have lines of their own, those with the most requests.
 const VERSIONS_MAX: usize = 10;
 
-const OF_REQUESTS: [Signal; 5] = [
+const REQUEST_SIGNALS: [Signal; 5] = [
     Signal::RequestRate,
     Signal::ErrorRatio,
     Signal::TurnedAwayRatio,
     Signal::LatencyP50,
     Signal::LatencyP99,
 ];
-const OF_MACHINES: [Signal; 5] =
+const MACHINE_SIGNALS: [Signal; 5] =
     [Signal::Cpu, Signal::Memory, Signal::DiskFree, Signal::GpuUtilization, Signal::GpuMemory];
 /// Messages that a stream scores per second. No alert watches them, so they are not a signal.
 pub(super) const STREAM_RATE: &str = "streamRate";
 
 /// Counts of all nodes in one step.
 #[derive(Debug, Clone, Default)]
-struct Counted {
+struct StepCounts {
     per_second: f64,
     recent: WindowCounts,
 }
@@ -77,7 +77,7 @@ pub(super) async fn series(
     let nothing_named = || Status::invalid_argument("name a model, a node or a job");
     let (lines, missing) = match request.about {
         None if !request.rates_of.is_empty() => {
-            let objects = rates::found(&request.rates_of, &state, &models)?;
+            let objects = rates::find_objects(&request.rates_of, &state, &models)?;
             let model_id =
                 |(_, id): &(String, SeriesId)| if let SeriesId::Model(id) = id { Some(*id) } else { None };
             let model_ids = objects.iter().filter_map(model_id).collect();
@@ -88,11 +88,11 @@ pub(super) async fn series(
             (objects.into_iter().map(|(thing, id)| rates::rate(&steps, &nodes, thing, id)).collect(), missing)
         }
         Some(About::Model(name)) => {
-            let found = lists::selected(&state, &name, &models)?;
+            let find_objects = lists::selected(&state, &name, &models)?;
             if name.is_empty() {
                 return Err(nothing_named());
             }
-            let model = found.first().ok_or_else(nothing_named)?;
+            let model = find_objects.first().ok_or_else(nothing_named)?;
             let wanted = PiecesRequest { model_id: model.id, ..wanted };
             let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
             let label = |ordinal: Ordinal| Some(model.versions.get(&ordinal)?.label.to_string());
@@ -126,7 +126,7 @@ pub(super) async fn series(
     })
 }
 
-impl Counted {
+impl StepCounts {
     fn add(&mut self, bucket: &Piece, recent: &WindowCounts) {
         self.per_second += per_second(recent.requests, bucket);
         self.recent.merge(recent);
@@ -154,19 +154,19 @@ fn for_model(
     nodes: &[Vec<Piece>],
     label: impl Fn(Ordinal) -> Option<String>,
 ) -> Vec<Line> {
-    let mut overall: Vec<Option<Counted>> = vec![None; steps.count];
-    let mut by_version: BTreeMap<Ordinal, Vec<Counted>> = BTreeMap::new();
-    for (index, bucket) in placed(steps, nodes) {
+    let mut overall: Vec<Option<StepCounts>> = vec![None; steps.count];
+    let mut by_version: BTreeMap<Ordinal, Vec<StepCounts>> = BTreeMap::new();
+    for (index, bucket) in indexed_buckets(steps, nodes) {
         let overall = overall[index].get_or_insert_default();
         for (version, recent) in bucket.versions.iter().map(counted) {
             overall.add(bucket, &recent);
             let version_entry = by_version.entry(version.ordinal);
-            version_entry.or_insert_with(|| vec![Counted::default(); steps.count])[index]
+            version_entry.or_insert_with(|| vec![StepCounts::default(); steps.count])[index]
                 .add(bucket, &recent);
         }
     }
-    let requests = |counted: &[Counted]| counted.iter().map(|step| step.recent.requests).sum::<u64>();
-    let mut busiest: Vec<(Ordinal, Vec<Counted>)> = by_version.into_iter().collect();
+    let requests = |counted: &[StepCounts]| counted.iter().map(|step| step.recent.requests).sum::<u64>();
+    let mut busiest: Vec<(Ordinal, Vec<StepCounts>)> = by_version.into_iter().collect();
     busiest.sort_by_key(|(_, counted)| Reverse(requests(counted)));
     busiest.truncate(VERSIONS_MAX);
     busiest.sort_by_key(|(ordinal, _)| *ordinal);
@@ -179,19 +179,19 @@ fn for_model(
     lines
 }
 
-fn for_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a Counted>>) -> Vec<Line> {
+fn for_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a StepCounts>>) -> Vec<Line> {
     let steps: Vec<_> = steps.collect();
     let to_line = |signal: Signal| {
         let values = steps.iter().map(|counted| counted.and_then(|counted| counted.value(signal)));
         Line { version: version.to_owned(), ..line(signal.name(), signal.unit(), values) }
     };
-    OF_REQUESTS.into_iter().map(to_line).collect()
+    REQUEST_SIGNALS.into_iter().map(to_line).collect()
 }
 
 /// GPU series exist only for nodes with GPUs.
 fn from_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     let mut buckets: Vec<Option<&Piece>> = vec![None; steps.count];
-    placed(steps, nodes).for_each(|(index, bucket)| buckets[index] = Some(bucket));
+    indexed_buckets(steps, nodes).for_each(|(index, bucket)| buckets[index] = Some(bucket));
     let to_line = |signal: Signal| {
         let value = |bucket: &Option<&Piece>| {
             let machine = (*bucket)?.machine?;
@@ -205,7 +205,7 @@ fn from_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
         };
         line(signal.name(), signal.unit(), buckets.iter().map(value))
     };
-    let mut lines: Vec<Line> = OF_MACHINES.into_iter().map(to_line).collect();
+    let mut lines: Vec<Line> = MACHINE_SIGNALS.into_iter().map(to_line).collect();
     lines.retain(|line| !line.signal.starts_with("gpu") || line.values.iter().any(|value| !value.is_nan()));
     let rates = buckets.iter().map(|bucket| bucket.map(|bucket| per_second(bucket.requests, bucket)));
     lines.push(line(Signal::RequestRate.name(), Unit::Rate, rates));
@@ -214,7 +214,7 @@ fn from_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
 
 fn for_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     let mut sums: Vec<Option<(f64, f64)>> = vec![None; steps.count];
-    for (index, bucket) in placed(steps, nodes) {
+    for (index, bucket) in indexed_buckets(steps, nodes) {
         for stream in &bucket.streams {
             let (per_second, lag) = sums[index].get_or_insert_default();
             *per_second += stream.per_second;
@@ -228,7 +228,10 @@ fn for_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
 }
 
 /// All time buckets with the index of their step.
-fn placed<'a>(steps: &PlotSteps, nodes: &'a [Vec<Piece>]) -> impl Iterator<Item = (usize, &'a Piece)> {
+fn indexed_buckets<'a>(
+    steps: &PlotSteps,
+    nodes: &'a [Vec<Piece>],
+) -> impl Iterator<Item = (usize, &'a Piece)> {
     nodes.iter().flatten().filter_map(move |bucket| Some((steps.index_of(bucket.start_s)?, bucket)))
 }
 

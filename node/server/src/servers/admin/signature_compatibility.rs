@@ -23,7 +23,7 @@ use super::recent_fields::{self, WINDOW_TEXT};
 use super::{consumers, cutover};
 use crate::servers::node::RunningNode;
 
-const WAY_OUT: &str =
+const INCOMPATIBILITY_ADVICE: &str =
     "give all requests to one of them, or set the weights with --force if callers are prepared for both";
 
 /// Refuses a change of a route if a version would get requests that it does not accept, by weight or as a
@@ -74,7 +74,7 @@ pub(super) async fn check(
             for (index, shadow) in shadows.iter().enumerate() {
                 let Some(version) = model.version(&shadow.version) else { continue };
                 let path = format!("shadows[{index}]");
-                require_stand_in(live, version, level)
+                require_substitutable(live, version, level)
                     .map_err(|status| at(&format!("{path}.version"), &status))?;
                 require_outputs(live, Some(&**version), &shadow.comparison)
                     .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))?;
@@ -126,7 +126,7 @@ async fn require_ready_callers(
         let unproven = || format!("no request in {WINDOW_TEXT} shows that callers send the new inputs");
         if let Some(reason) = changes.obstacle(&recent).or_else(|| is_unproven.then(unproven)) {
             return Err(Status::failed_precondition(format!(
-                "version '{}' cannot serve the requests of '{}': {}; {reason}; {WAY_OUT}",
+                "version '{}' cannot serve the requests of '{}': {}; {reason}; {INCOMPATIBILITY_ADVICE}",
                 version.label,
                 live.label,
                 differences(&live.signature, &version.signature)
@@ -200,7 +200,7 @@ fn undone_before(state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String
     let loss = objection
         .traffic_loss()
         .filter(|loss| *loss == TrafficLoss::Refused || objection.ordinal > stable.ordinal)?;
-    Some(standing::objection(candidate.label.as_str(), objection.label.as_str(), standing::word(loss)))
+    Some(standing::objection(candidate.label.as_str(), objection.label.as_str(), standing::loss_name(loss)))
 }
 
 pub(super) fn joined(notice: String, warning: Option<String>) -> String {
@@ -231,7 +231,7 @@ fn weighted<'a>(model: &'a Model, weights: impl Iterator<Item = (&'a VersionRef,
 fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), Status> {
     let Some((heaviest, others)) = versions.split_first() else { return Ok(()) };
     let refused = |one: &Version, others: &[&Version]| {
-        others.iter().find_map(|other| require_stand_in(one, other, level).err())
+        others.iter().find_map(|other| require_substitutable(one, other, level).err())
     };
     // The heaviest version may accept the requests of two others that do not accept each other's.
     let is_accepted_by_all =
@@ -242,8 +242,9 @@ fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), 
         }
         found => found,
     };
-    refused
-        .map_or(Ok(()), |status| Err(Status::new(status.code(), format!("{}; {WAY_OUT}", status.message()))))
+    refused.map_or(Ok(()), |status| {
+        Err(Status::new(status.code(), format!("{}; {INCOMPATIBILITY_ADVICE}", status.message())))
+    })
 }
 
 /// Describes how the first incompatible version differs from the live one.
@@ -333,7 +334,7 @@ pub(super) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
     }
 }
 
-fn require_stand_in(one: &Version, other: &Version, level: FeatureLevel) -> Result<(), Status> {
+fn require_substitutable(one: &Version, other: &Version, level: FeatureLevel) -> Result<(), Status> {
     // One version may accept more than the other. Then requests for the other are accepted by both.
     let conflicts = |old: &Version, new: &Version| conflict_at(level, old, new).is_some();
     if !conflicts(one, other) || !conflicts(other, one) {

@@ -147,7 +147,8 @@ async fn check_on_any_node(node: &Node, request: CheckStreamSchemasRequest) -> C
                 Ok(checked) => return checked.into_inner(),
                 Err(status) if status.code() == Code::FailedPrecondition => {}
                 Err(status) => {
-                    reason = format!("node {node_id}: {}", other_nodes::silent_node(node_id, &status).why)
+                    reason =
+                        format!("node {node_id}: {}", other_nodes::unresponsive_node(node_id, &status).why)
                 }
             }
         }
@@ -248,7 +249,7 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
         quiet: true,
         // This group is never committed, so the request is not counted.
         group: Some(Uuid::now_v7().to_string().into()),
-        is_own: true,
+        is_self_test: true,
         ..RequestContext::new(Principal::node(running.consensus.node_id()))
     };
     let predicted = Box::pin(running.inference.predict(Box::new(request), &context));

@@ -10,7 +10,7 @@ use starling_domain::{
     Accepted, Command, Epoch, Model, ModelCommand, ModelName, NodeId, Ordinal, Rejection, RolloutCommand,
     RouteCommand, State, VersionRef,
 };
-use starling_serving::placement::availability::{Availability, PlacementView, TrafficChange, coming_weight};
+use starling_serving::placement::availability::{Availability, PlacementView, TrafficChange, pending_weight};
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
 use tokio::time::Instant;
@@ -23,7 +23,7 @@ use crate::servers::Node;
 use crate::servers::node::RunningNode;
 
 /// How long to wait for the other nodes after the first has loaded a version, so that it does not get all requests.
-pub(super) const STRAGGLERS_AWAITED: Duration = Duration::from_secs(10);
+pub(super) const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The health of the nodes is read again after this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const OVERRIDE: &str = "`--allow-unavailable` moves the traffic anyway";
@@ -39,11 +39,11 @@ pub(super) async fn propose(
     }
     let running = node.running()?;
     let mut state = current_state(running, caller).await;
-    if state.requests.answer_to(write.request_id).is_some() {
+    if state.requests.response_to(write.request_id).is_some() {
         return submit(node, caller, write).await;
     }
-    while let Some((model, ordinal)) = retired_in_the_way(&state, &write.command) {
-        state = recall(node, caller, model, ordinal).await?;
+    while let Some((model, ordinal)) = blocking_retired_version(&state, &write.command) {
+        state = unretire(node, caller, model, ordinal).await?;
     }
     if !write.allows_unavailable && !write.ignores_callers {
         check_callers(running, caller, &state, &write.command).await?;
@@ -140,7 +140,7 @@ async fn check_callers(
     caller.models.check(model.name.as_str())?;
     for ordinal in change.gaining {
         let gets_weight =
-            after.routes.get(model.name.as_str()).is_some_and(|route| coming_weight(route, ordinal) > 0);
+            after.routes.get(model.name.as_str()).is_some_and(|route| pending_weight(route, ordinal) > 0);
         if gets_weight && let Some(counts) = incompatible_callers(running, state, &model, ordinal).await {
             return Err(refusal(&model, ordinal, &counts));
         }
@@ -240,7 +240,7 @@ async fn wait_for_attempts(
             return;
         }
         if is_settled {
-            deadline = deadline.min(Instant::now() + STRAGGLERS_AWAITED);
+            deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
         }
         if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, views.changed()).await {
             return;
@@ -287,21 +287,21 @@ fn expect_epoch(command: &mut Command, seen: &State) {
 }
 
 /// Returns the retired version for which the log would reject the command.
-fn retired_in_the_way(state: &State, command: &Command) -> Option<(ModelName, Ordinal)> {
+fn blocking_retired_version(state: &State, command: &Command) -> Option<(ModelName, Ordinal)> {
     let Err(Rejection::VersionNotReady { model, label }) = state.after(command) else { return None };
     let version = state.models.get(model.as_str())?.version(&VersionRef::Label(label))?;
     (version.phase == Phase::Retired).then_some((model, version.ordinal))
 }
 
 /// Makes a retired version ready again without loading it, so that a failure to load does not mark it as failed.
-async fn recall(
+async fn unretire(
     node: &Node,
     caller: &Caller,
     model: ModelName,
     ordinal: Ordinal,
 ) -> Result<Arc<State>, Status> {
-    let recall = ModelCommand::Recall { model: model.clone(), version: VersionRef::Ordinal(ordinal) };
-    submit(node, caller, AdminWrite::new("", Command::Model(recall))?).await?;
+    let unretire = ModelCommand::Recall { model: model.clone(), version: VersionRef::Ordinal(ordinal) };
+    submit(node, caller, AdminWrite::new("", Command::Model(unretire))?).await?;
     let ready = AdminWrite::new("", Command::Model(ModelCommand::MarkReady { model, ordinal }))?;
     let index = submit(node, caller, ready).await?.log_index;
     let mut applied = node.running()?.consensus.watch_applied();

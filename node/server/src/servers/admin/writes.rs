@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::fences::write_route;
 use super::rollouts::unknown;
-use super::traffic_rule::STRAGGLERS_AWAITED;
+use super::traffic_rule::STRAGGLER_TIMEOUT;
 pub(super) use super::traffic_rule::propose;
 use super::{AdminService, Caller, invalid, request_id};
 use crate::servers::Node;
@@ -42,7 +42,7 @@ impl AdminWrite {
 impl AdminService {
     pub(super) async fn write(&self, caller: Caller, write: AdminWrite) -> Result<WriteResponse, Status> {
         let node = self.node.clone();
-        let timeout = self.time_to_write(&caller);
+        let timeout = self.write_timeout(&caller);
         let call = async move { Ok(answer(&propose(&node, &caller, write).await?)) };
         self.on_control(timeout, call).await
     }
@@ -55,14 +55,14 @@ impl AdminService {
     ) -> Result<WriteResponse, Status> {
         let node = self.node.clone();
         // Deciding the write and bringing it into force may each take the caller's time.
-        let timeout = self.time_to_write(&caller) + caller.timeout;
+        let timeout = self.write_timeout(&caller) + caller.timeout;
         let call = async move { write_route(&node, &caller, write, force).await };
         self.on_control(timeout, call).await
     }
 
     /// Timeout for a write. It allows two attempts to load a version: next to the live one, and then in its place.
-    pub(super) fn time_to_write(&self, caller: &Caller) -> Duration {
-        (caller.timeout + self.node.settings.load_timeout + STRAGGLERS_AWAITED) * 2
+    pub(super) fn write_timeout(&self, caller: &Caller) -> Duration {
+        (caller.timeout + self.node.settings.load_timeout + STRAGGLER_TIMEOUT) * 2
     }
 }
 

@@ -76,8 +76,8 @@ impl<B> CallBody<B> {
     /// name the setting to change. If the message follows a good one in the same frame, the frame must reach
     /// the decoder, and the decoder refuses the message.
     fn too_long(&self, good_before: u64) -> Option<Status> {
-        let Messages { longest_bytes: longest, good, max_bytes: max, .. } = self.messages;
-        (longest > max && good == good_before).then(|| {
+        let Messages { longest_bytes: longest, valid_count, max_bytes: max, .. } = self.messages;
+        (longest > max && valid_count == good_before).then(|| {
             Status::out_of_range(format!(
                 "a message of {longest} bytes is larger than {max} bytes (config key `max_request_bytes`)"
             ))
@@ -112,7 +112,7 @@ where
         }
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(context) {
             if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
-                let good_before = this.messages.good;
+                let good_before = this.messages.valid_count;
                 this.record(data);
                 if let Some(too_long) = this.too_long(good_before) {
                     return Poll::Ready(Some(Err(too_long.into())));
@@ -154,7 +154,7 @@ struct Messages {
     /// Largest allowed length of a message.
     max_bytes: u64,
     /// Number of complete messages of an allowed length.
-    good: u64,
+    valid_count: u64,
 }
 
 impl Messages {
@@ -177,7 +177,7 @@ impl Messages {
                 self.longest_bytes = self.longest_bytes.max(payload_bytes);
                 if self.started_bytes == self.complete_bytes() {
                     self.started_bytes = 0;
-                    self.good += u64::from(payload_bytes <= self.max_bytes);
+                    self.valid_count += u64::from(payload_bytes <= self.max_bytes);
                     is_complete = true;
                 }
             }

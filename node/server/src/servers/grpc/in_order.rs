@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 /// Number of requests that run at the same time until the first response shows how large the responses are.
-const AT_ONCE_AT_FIRST: usize = 8;
+const INITIAL_CONCURRENCY: usize = 8;
 
 /// Runs `answer` for each request, and returns the outcomes in the order of the requests. `at_once` computes
 /// from the latest outcome how many requests may run or wait for their turn. Until there is capacity, no
@@ -27,7 +27,7 @@ where
 {
     let mut requests = Box::pin(requests.fuse());
     let mut running = VecDeque::new();
-    let mut running_max = AT_ONCE_AT_FIRST;
+    let mut running_max = INITIAL_CONCURRENCY;
     futures::stream::poll_fn(move |context| {
         while running.len() < running_max.max(1) {
             let Poll::Ready(Some(request)) = requests.as_mut().poll_next(context) else { break };
@@ -121,7 +121,7 @@ mod tests {
         };
         let mut answers = Box::pin(in_order(numbers(100), answer, |()| 64));
         assert!(answers.next().now_or_never().is_none());
-        assert_eq!(started.load(SeqCst), AT_ONCE_AT_FIRST);
+        assert_eq!(started.load(SeqCst), INITIAL_CONCURRENCY);
         may_end.add_permits(1);
         answers.next().await.unwrap().unwrap();
         assert!(answers.next().now_or_never().is_none());

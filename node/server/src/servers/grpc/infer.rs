@@ -79,21 +79,21 @@ async fn predict(
         ..context
     };
     let as_metadata = starling_headers::metadata_is_wanted(headers);
-    let Prediction { response, decided, mut account, copies, .. } =
+    let Prediction { response, decision_params, mut account, copies, .. } =
         inference.predict(request, &context).await?;
     let mut answer = Response::new(ResponseBody::Nothing);
     answer.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
-    if let Some(decided) = decided.as_ref()
+    if let Some(decision_params) = decision_params.as_ref()
         && as_metadata
     {
-        let list = decided.list();
+        let list = decision_params.list();
         starling_headers::response_headers(
             list.iter().map(|(name, choice)| (*name, choice)),
             answer.headers_mut(),
         );
     }
     RequestTimer::stop_clock(&mut account);
-    let message = encode(&response, decided.as_ref());
+    let message = encode(&response, decision_params.as_ref());
     RequestTimer::close(account, caller.peer.unsent.check_budget(message.len()))?;
     *answer.body_mut() = ResponseBody::Message(message, copies.map(Box::new));
     Ok(answer)
@@ -107,7 +107,7 @@ fn is_plain(request: &Request<RequestBody>) -> bool {
 }
 
 /// Whether the message is large, or may be large once it is decompressed.
-pub(super) fn takes_long(headers: &HeaderMap, read: &[u8]) -> bool {
+pub(super) fn is_large_message(headers: &HeaderMap, read: &[u8]) -> bool {
     is_compressed(headers) || announced_bytes(read).is_none_or(|bytes| bytes > MESSAGE_BYTES_MAX)
 }
 
@@ -162,13 +162,13 @@ fn decode(read: &Bytes) -> Option<ModelInferRequest> {
     ModelInferRequest::decode(read.slice(PREFIX_BYTES..)).ok()
 }
 
-fn encode(response: &ModelInferResponse, decided: Option<&DecisionParameters>) -> Bytes {
+fn encode(response: &ModelInferResponse, decision_params: Option<&DecisionParameters>) -> Bytes {
     let mut message =
         BytesMut::with_capacity(PREFIX_BYTES + response.encoded_len() + DecisionParameters::ENCODED_BYTES);
     message.put_bytes(0, PREFIX_BYTES);
     response.encode_raw(&mut message);
-    if let Some(decided) = decided {
-        decided.append_to_encoded(&mut message);
+    if let Some(decision_params) = decision_params {
+        decision_params.append_to_encoded(&mut message);
     }
     let length = u32::try_from(message.len() - PREFIX_BYTES).unwrap_or(u32::MAX);
     message[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
@@ -177,12 +177,12 @@ fn encode(response: &ModelInferResponse, decided: Option<&DecisionParameters>) -
 
 /// A body with the bytes that were already read put back in front.
 #[derive(Debug)]
-pub(super) struct Replayed<B> {
+pub(super) struct ReplayedBody<B> {
     pub(super) read: Bytes,
     pub(super) rest: B,
 }
 
-impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for Replayed<B> {
+impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for ReplayedBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -231,7 +231,7 @@ mod tests {
         match read_message(&mut body, limit_bytes, WAIT_TIMEOUT.into()).await {
             Ok(message) => Ok(*message),
             Err(NoMessage::NotTaken(Fallback { read })) => {
-                Err(Replayed { read, rest: body }.collect().await.unwrap().to_bytes())
+                Err(ReplayedBody { read, rest: body }.collect().await.unwrap().to_bytes())
             }
             Err(NoMessage::GivenUp(given_up)) => panic!("{given_up}"),
         }
@@ -280,7 +280,7 @@ mod tests {
         let mut body = body(chunks);
         let read = not_taken(&mut body, 100).await;
         assert_eq!(read.len(), 10);
-        assert_eq!(Replayed { read, rest: body }.collect().await.unwrap().to_bytes(), complete);
+        assert_eq!(ReplayedBody { read, rest: body }.collect().await.unwrap().to_bytes(), complete);
     }
 
     #[tokio::test]

@@ -44,32 +44,32 @@ impl LongStream {
 }
 
 /// Middleware that lets the response side of a stream move to another thread.
-pub(super) async fn let_move(mut request: Request, next: Next) -> Response {
+pub(super) async fn allow_offload(mut request: Request, next: Next) -> Response {
     let stream = request.extensions_mut().remove::<LongStream>();
     let response = next.run(request).await;
     match stream {
-        Some(stream) => response.map(|body| Body::new(Answers { stream, body, moved: None })),
+        Some(stream) => response.map(|body| Body::new(StreamResponses { stream, body, moved: None })),
         None => response,
     }
 }
 
 /// The responses to a stream. The body is polled here until it has moved.
-struct Answers {
+struct StreamResponses {
     stream: LongStream,
     body: Body,
-    moved: Option<Moved>,
+    moved: Option<OffloadedResponses>,
 }
 
 /// Responses that are made on another thread. Each one is made only when it is requested, so that no response
 /// waits for a client without being counted.
-struct Moved {
+struct OffloadedResponses {
     wanted: Arc<Notify>,
     is_requested: bool,
     frames: Receiver<Result<Frame<Bytes>, axum::Error>>,
     _running: AbortOnDropHandle<()>,
 }
 
-impl Moved {
+impl OffloadedResponses {
     fn to(large_messages: &LargeMessageThreads, mut body: Body) -> Self {
         let (sender, frames) = mpsc::channel(1);
         let wanted = Arc::new(Notify::new());
@@ -97,7 +97,7 @@ impl Moved {
     }
 }
 
-impl HttpBody for Answers {
+impl HttpBody for StreamResponses {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -112,7 +112,8 @@ impl HttpBody for Answers {
                 return frame;
             }
         }
-        let moved = moved.get_or_insert_with(|| Moved::to(&stream.large_messages, std::mem::take(body)));
+        let moved =
+            moved.get_or_insert_with(|| OffloadedResponses::to(&stream.large_messages, std::mem::take(body)));
         moved.poll(context)
     }
 
@@ -150,7 +151,7 @@ mod tests {
             })
         });
         let body = Body::new(StreamBody::new(made_by));
-        let mut answers = Answers { stream, body, moved: None };
+        let mut answers = StreamResponses { stream, body, moved: None };
         let here = Builder::new_current_thread().build().unwrap();
         let thread = std::thread::current().name().unwrap().to_owned();
         here.block_on(async {
@@ -171,8 +172,10 @@ mod tests {
             count.fetch_add(1, Relaxed);
             Ok::<_, axum::Error>(Frame::data(Bytes::from_static(b"x")))
         });
-        let mut moved =
-            Moved::to(&LargeMessageThreads(threads.handle().clone()), Body::new(StreamBody::new(frames)));
+        let mut moved = OffloadedResponses::to(
+            &LargeMessageThreads(threads.handle().clone()),
+            Body::new(StreamBody::new(frames)),
+        );
         let here = Builder::new_current_thread().build().unwrap();
         for requested in 1..=20 {
             here.block_on(std::future::poll_fn(|context| moved.poll(context))).unwrap().unwrap();
@@ -184,6 +187,6 @@ mod tests {
     fn an_answer_without_a_body_stays_one() {
         let threads = large_message_runtime(1).unwrap();
         let stream = LongStream::new(false, LargeMessageThreads(threads.handle().clone()));
-        assert!(Answers { stream, body: Body::empty(), moved: None }.is_end_stream());
+        assert!(StreamResponses { stream, body: Body::empty(), moved: None }.is_end_stream());
     }
 }

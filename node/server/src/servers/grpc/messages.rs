@@ -27,21 +27,24 @@ pub(super) struct MessagesService {
     node: Arc<Node>,
 }
 
-type AnswerStream = Pin<Box<dyn Stream<Item = Result<InferAllResponse, Status>> + Send>>;
+type MessageResponseStream = Pin<Box<dyn Stream<Item = Result<InferAllResponse, Status>> + Send>>;
 type RowsStream = Pin<Box<dyn Stream<Item = Result<InferRowsResponse, Status>> + Send>>;
 
 grpc_calls! {
     impl Messages for MessagesService {
-        type InferAllStream = AnswerStream;
+        type InferAllStream = MessageResponseStream;
         type InferRowsStream = RowsStream;
 
-        fn infer_all(InferAllRequest) -> AnswerStream;
+        fn infer_all(InferAllRequest) -> MessageResponseStream;
         fn infer_rows(InferRowsRequest) -> RowsStream;
     }
 }
 
 impl MessagesService {
-    async fn infer_all(&self, request: Request<InferAllRequest>) -> Result<Response<AnswerStream>, Status> {
+    async fn infer_all(
+        &self,
+        request: Request<InferAllRequest>,
+    ) -> Result<Response<MessageResponseStream>, Status> {
         let (metadata, extensions, InferAllRequest { requests }) = request.into_parts();
         if requests.len() > CALL_REQUESTS_MAX {
             return Err(Status::invalid_argument(format!(
@@ -59,7 +62,7 @@ impl MessagesService {
             }
         };
         let answers = Outcomes::new(requests, STREAM_CONCURRENCY, answer).map(in_one_message);
-        let answers: AnswerStream = Box::pin(answers);
+        let answers: MessageResponseStream = Box::pin(answers);
         Ok(Response::new(answers))
     }
 
@@ -80,7 +83,7 @@ impl MessagesService {
         let (sender, mut ready) = mpsc::channel(keys.len() + 1);
         let running = AbortOnDropHandle::new(tokio::spawn(async move {
             let send = |response, answer| drop(sender.try_send(Ok((response, answer))));
-            if let Err(status) = caller.answer_rows(&rows, &keys, send).await {
+            if let Err(status) = caller.serve_rows(&rows, &keys, send).await {
                 drop(sender.try_send(Err(status)));
             }
         }));

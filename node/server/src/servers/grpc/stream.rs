@@ -16,7 +16,7 @@ use starling_engine::error::bounded;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::*;
 use starling_proto::messages::InferRowsResponse;
-use starling_serving::request::rows::{AnsweredRows, RowsOutcome, set_routing_key};
+use starling_serving::request::rows::{RowsOutcome, ServedRows, set_routing_key};
 use starling_serving::scheduling::local::core::ReadRequest;
 use starling_serving::spans::{OpenSpan, SpanWork};
 use starling_serving::{Inference, Prediction, RequestContext, RequestTimer};
@@ -54,11 +54,11 @@ pub(super) struct StreamCaller {
     traced: Option<Arc<OpenSpan>>,
     request_id: Option<RequestId>,
     /// Whether the requests are Kafka messages of a stream job. The rows of such requests are never ranked.
-    is_of_messages: bool,
+    is_stream_job: bool,
 }
 
 /// Handles the requests of a stream, until it ends or the node stops.
-pub(super) fn answers(
+pub(super) fn serve_stream(
     caller: StreamCaller,
     requests: Streaming<ModelInferRequest>,
     stopping: CancellationToken,
@@ -76,15 +76,15 @@ pub(super) fn answers(
         }
     };
     let requests = requests.take_until(stopping.clone().cancelled_owned());
-    let answers = in_order(requests, answer, move |answer| answer.at_once(answer_bytes_max))
+    let serve_stream = in_order(requests, answer, move |answer| answer.concurrency_for(answer_bytes_max))
         .map(move |answer| in_stream_form(answer, status_wanted));
     let shutdown_error = futures::stream::once(async move {
         stopping
             .is_cancelled()
             .then(|| Err(Status::unavailable("this node is stopping; open the stream on another one")))
     });
-    let answers = answers.chain(shutdown_error.filter_map(std::future::ready));
-    Box::pin(end_at_first_error(answers))
+    let serve_stream = serve_stream.chain(shutdown_error.filter_map(std::future::ready));
+    Box::pin(end_at_first_error(serve_stream))
 }
 
 /// Outcome of one request of a stream, which waits for its turn and then for its client.
@@ -103,7 +103,7 @@ struct Failed {
 
 impl StreamResponse {
     /// Number of responses of this size that fit into `max_bytes`.
-    fn at_once(&self, max_bytes: u64) -> usize {
+    fn concurrency_for(&self, max_bytes: u64) -> usize {
         usize::try_from(max_bytes / self.bytes.max(1) as u64)
             .map_or(STREAM_CONCURRENCY, |fit| fit.min(STREAM_CONCURRENCY))
     }
@@ -127,17 +127,17 @@ impl StreamCaller {
             peer: extensions.get::<Peer>().cloned(),
             traced: extensions.get::<Arc<OpenSpan>>().cloned(),
             request_id: extensions.get::<RequestId>().cloned(),
-            is_of_messages: false,
+            is_stream_job: false,
         })
     }
 
     pub(super) fn for_messages(self) -> Self {
-        Self { is_of_messages: true, ..self }
+        Self { is_stream_job: true, ..self }
     }
 
     fn context_of(&self, request: &ModelInferRequest) -> Result<RequestContext<'_>, InferError> {
         let context = starling_headers::request_context(&self.headers, request, &self.auth)?;
-        let is_ranked = if self.is_of_messages { Some(false) } else { context.is_ranked };
+        let is_ranked = if self.is_stream_job { Some(false) } else { context.is_ranked };
         Ok(RequestContext { request_id: self.request_id(), is_ranked, ..context })
     }
 
@@ -172,7 +172,7 @@ impl StreamCaller {
 
     /// Handles the rows of `InferRows`, and passes each response to `send`. It ends early if the caller's
     /// token stops being valid.
-    pub(super) async fn answer_rows(
+    pub(super) async fn serve_rows(
         &self,
         request: &RequestRows,
         keys: &[String],
@@ -191,7 +191,7 @@ impl StreamCaller {
         let emit = |outcome| {
             let (rows, answer, decisions, defaults) = match outcome {
                 RowsOutcome::Alone(row, answer) => (vec![row], answer, Vec::new(), Vec::new()),
-                RowsOutcome::Together(AnsweredRows { rows, response, decisions, defaults }) => {
+                RowsOutcome::Together(ServedRows { rows, response, decisions, defaults }) => {
                     (rows, Ok(Prediction { response, ..Prediction::default() }), decisions, defaults)
                 }
             };
@@ -302,9 +302,9 @@ mod tests {
     #[test]
     fn the_larger_the_answers_of_a_stream_the_fewer_requests_are_read_ahead() {
         for (bytes, expected) in [(0, 64), (100, 64), (10 << 20, 12), (1 << 30, 0)] {
-            assert_eq!(answer_of(bytes).at_once(128 << 20), expected, "{bytes} bytes");
+            assert_eq!(answer_of(bytes).concurrency_for(128 << 20), expected, "{bytes} bytes");
         }
-        assert_eq!(failed_answer().unwrap().at_once(128 << 20), 64);
+        assert_eq!(failed_answer().unwrap().concurrency_for(128 << 20), 64);
     }
 
     #[tokio::test]

@@ -129,7 +129,7 @@ impl From<BodyError> for RestError {
 
 impl RestError {
     /// Converts to the response. Internal errors are logged.
-    pub(in crate::servers) fn into_answer(self) -> Response<Bytes> {
+    pub(in crate::servers) fn into_http_response(self) -> Response<Bytes> {
         if let Some(reply) = self.reply {
             return relayed(*reply, HeaderMap::new());
         }
@@ -168,6 +168,6 @@ pub(super) fn relayed(reply: RawReply, mut headers: HeaderMap) -> Response<Bytes
 
 impl IntoResponse for RestError {
     fn into_response(self) -> Response {
-        self.into_answer().map(Body::from)
+        self.into_http_response().map(Body::from)
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct FeedbackParams {
 }
 
 /// Content of a body.
-enum Sent {
+enum FeedbackPayload {
     One(Box<Result<ParsedFeedback, Receipt>>),
     Many(Vec<Result<ParsedFeedback, Receipt>>),
 }
@@ -61,15 +61,16 @@ pub(super) async fn record(
     };
     limits::check_head(&headers, BODY_MAX)?;
     let body = limits::read(body, BODY_MAX, ReadLimits::new(&node, &node.running()?.inference)).await?;
-    let sent = if has_lines(&headers) { Sent::Many(from_lines(&body)?) } else { from_document(&body)? };
+    let sent =
+        if has_lines(&headers) { FeedbackPayload::Many(from_lines(&body)?) } else { from_document(&body)? };
     let timeout = node.settings.admin_timeout;
     match sent {
-        Sent::One(item) => {
+        FeedbackPayload::One(item) => {
             let answers = feedback::record(&node, &auth.models, vec![*item], wait_counted, timeout).await?;
             let answer = answers.first().ok_or_else(|| RestError::bad_request("there is no feedback"))?;
             Ok(json_response(status_of(answer.verdict), &render(answer)))
         }
-        Sent::Many(mut items) => {
+        FeedbackPayload::Many(mut items) => {
             let mut results = Vec::with_capacity(items.len());
             while !items.is_empty() {
                 let rest = items.split_off(items.len().min(ITEMS_MAX));
@@ -102,7 +103,7 @@ fn check_count(items: usize) -> Result<(), RestError> {
     if items > REST_ITEMS_MAX { Err(RestError::bad_request(too_many)) } else { Ok(()) }
 }
 
-fn from_document(body: &[u8]) -> Result<Sent, RestError> {
+fn from_document(body: &[u8]) -> Result<FeedbackPayload, RestError> {
     // Each item is read from its own text, so that an id keeps all its digits.
     let document = Json::parse(body)
         .map_err(|error| RestError::bad_request(format!("the body is not JSON: {error}")))?;
@@ -110,9 +111,9 @@ fn from_document(body: &[u8]) -> Result<Sent, RestError> {
     match document.kind() {
         JsonKind::List => {
             check_count(document.elements().count())?;
-            Ok(Sent::Many(document.elements().map(item).collect()))
+            Ok(FeedbackPayload::Many(document.elements().map(item).collect()))
         }
-        JsonKind::Object => Ok(Sent::One(Box::new(item(document)))),
+        JsonKind::Object => Ok(FeedbackPayload::One(Box::new(item(document)))),
         _ => Err(RestError::bad_request(
             "the body must be an object such as {\"decision\": \"…\", \"value\": 1}, or an array of such",
         )),
@@ -120,7 +121,7 @@ fn from_document(body: &[u8]) -> Result<Sent, RestError> {
 }
 
 fn parsed(item: Result<FeedbackItem, RequestError>) -> Result<ParsedFeedback, Receipt> {
-    item.map_err(|reason| Receipt::because(Disposition::Invalid, reason.to_string()))
+    item.map_err(|reason| Receipt::with_reason(Disposition::Invalid, reason.to_string()))
         .and_then(ParsedFeedback::from_wire)
 }
 
@@ -151,8 +152,9 @@ mod tests {
 
     #[test]
     fn bodies_are_an_object_an_array_or_lines() {
-        assert!(matches!(from_document(b"{\"decision\": \"A\", \"value\": 1}"), Ok(Sent::One(_))));
-        let Ok(Sent::Many(items)) = from_document(b"[{\"decision\": \"A\", \"value\": 1}, 7]") else {
+        assert!(matches!(from_document(b"{\"decision\": \"A\", \"value\": 1}"), Ok(FeedbackPayload::One(_))));
+        let Ok(FeedbackPayload::Many(items)) = from_document(b"[{\"decision\": \"A\", \"value\": 1}, 7]")
+        else {
             panic!("an array is many");
         };
         assert_eq!(items.len(), 2);

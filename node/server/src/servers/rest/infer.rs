@@ -41,7 +41,7 @@ const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream")
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const IMAGE: &[u8] = b"image/";
 /// Usual number of response headers: the content type, the routing details and the request id.
-const ANSWER_HEADERS: usize = 12;
+const RESPONSE_HEADER_COUNT: usize = 12;
 
 /// Handles a plain prediction. Returns the request if the router has to handle it.
 pub(in crate::servers) async fn answer<B>(
@@ -53,7 +53,7 @@ where
     B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Display + Into<axum::BoxError>,
 {
-    if takes_long(&request, node.settings.max_request_bytes) {
+    if is_large_json(&request, node.settings.max_request_bytes) {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(node.large_messages.clone());
         return Err(Box::new(request));
@@ -96,7 +96,7 @@ pub(super) async fn finish(
 ) -> Response<ResponseBody> {
     let answer = answer.unwrap_or_else(|error| {
         let request_id = caller.request_id.as_str();
-        tracing::error_span!("request", request_id).in_scope(|| error.into_answer())
+        tracing::error_span!("request", request_id).in_scope(|| error.into_http_response())
     });
     negotiate(headers, answer).await
 }
@@ -174,22 +174,22 @@ pub(super) async fn run_inference(
     let traced = caller.traced.map(Arc::as_ref);
     let request_id = caller.request_id.as_str();
     let context = RequestContext { traced, request_id, as_sent: form.as_sent(), ..context };
-    let Prediction { response: answer, reply, decided, list, mut account, copies } =
+    let Prediction { response: answer, reply, decision_params, list, mut account, copies } =
         inference.predict(request, &context).await.map_err(RestError::from_prediction)?;
     RequestTimer::stop_clock(&mut account);
     if let Some(list) = list {
         form.keep_rows(&list);
     }
-    let decided = decided.map(|decided| decided.list()).unwrap_or_default();
+    let decision_params = decision_params.map(|decision_params| decision_params.list()).unwrap_or_default();
     // An explanation is too long for a header.
     let notes =
         starling_headers::choices(&answer.parameters).filter(|(name, _)| ![FACTORS, MISSING].contains(name));
-    let mut answer_headers = HeaderMap::with_capacity(ANSWER_HEADERS);
+    let mut answer_headers = HeaderMap::with_capacity(RESPONSE_HEADER_COUNT);
     starling_headers::response_headers(notes, &mut answer_headers);
     starling_headers::add_classes(headers, &answer, &mut answer_headers);
     let finish_headers = |answer_headers: &mut HeaderMap| {
         starling_headers::response_headers(
-            decided.iter().map(|(name, choice)| (*name, choice)),
+            decision_params.iter().map(|(name, choice)| (*name, choice)),
             answer_headers,
         );
         if let Some(format) = LoadFormat::new(headers) {
@@ -204,11 +204,11 @@ pub(super) async fn run_inference(
     }
     let is_plain_text = form.is_plain_text(&answer);
     let encoded = if form.json_contents(&answer) > JSON_BYTES_MAX {
-        let decided = decided.to_vec();
-        let encoded = node.large_messages.work(move || form.encode(&answer, &decided)).await;
+        let decision_params = decision_params.to_vec();
+        let encoded = node.large_messages.work(move || form.encode(&answer, &decision_params)).await;
         encoded.unwrap_or_else(|error| Err(error.to_string()))
     } else {
-        form.encode(&answer, &decided)
+        form.encode(&answer, &decision_params)
     };
     let encoded = encoded.map_err(InferError::InvalidArgument);
     drop(copies);
@@ -251,7 +251,7 @@ fn json_bytes(headers: &HeaderMap) -> Result<Option<usize>, RestError> {
 
 /// Whether the JSON is large, or may be large once it is decompressed. Binary data after the JSON does not
 /// count, since it is not parsed, and nothing beyond the limit is read.
-fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
+fn is_large_json<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
     let headers = request.headers();
     let json_bytes = headers.get(JSON_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
     let json_bytes = json_bytes.or_else(|| is_image(headers).then_some(0));
@@ -289,7 +289,7 @@ mod tests {
             let request = headers
                 .iter()
                 .fold(Request::post("/"), |request, (name, value)| request.header(*name, *value));
-            takes_long(&request.body(json(bytes)).unwrap(), 1_000_000)
+            is_large_json(&request.body(json(bytes)).unwrap(), 1_000_000)
         };
         assert!(!post(&[], 65_536) && post(&[], 65_537) && !post(&[], 1_000_001));
         assert!(post(&[("content-encoding", "gzip")], 10), "it may become more");
@@ -297,7 +297,7 @@ mod tests {
         assert!(post(&[("inference-header-content-length", "70000")], 1_000_000));
         assert!(!post(&[("content-type", "Image/JPEG")], 1_000_000));
         let get = Request::get("/").body(json(100_000)).unwrap();
-        assert!(!takes_long(&get, 1_000_000));
+        assert!(!is_large_json(&get, 1_000_000));
     }
 
     #[test]

@@ -98,7 +98,7 @@ pub(super) fn router(node: &Arc<Node>) -> Router {
         .route("/v2/cudasharedmemory/{*rest}", any(no_shared_memory))
         .method_not_allowed_fallback(wrong_method)
         .layer(decompression)
-        .layer(map_request(name_encoding_as_decompression_does))
+        .layer(map_request(normalize_encoding_name))
         .with_state(node.clone())
 }
 
@@ -113,7 +113,7 @@ async fn root(headers: HeaderMap) -> Response {
 
 /// Writes the name of the encoding in the form that the decompression layer expects. HTTP allows any case,
 /// and `x-gzip` for gzip.
-async fn name_encoding_as_decompression_does(mut request: Request) -> Request {
+async fn normalize_encoding_name(mut request: Request) -> Request {
     if let Some(encoding) = request.headers_mut().get_mut(header::CONTENT_ENCODING) {
         let name = encoding.as_bytes();
         if name.eq_ignore_ascii_case(b"gzip") || name.eq_ignore_ascii_case(b"x-gzip") {

@@ -1,15 +1,15 @@
 //! The interface through which the REST port writes a prediction in each of its formats.
 
-use starling_api::rest::decode::OutputForm;
+use starling_api::rest::decode::OutputEncoding;
 use starling_api::rest::encode::{DecisionFields, Encoded, encode};
 use starling_proto::inference::ModelInferResponse;
-use starling_serving::context::AsSent;
+use starling_serving::context::SentDetails;
 use starling_serving::request_schema::ranking::ServedList;
 
 pub(super) trait ResponseFormat: Send + 'static {
     /// Details of how the client sent the request that its tensors do not show. Empty by default.
-    fn as_sent(&self) -> AsSent {
-        AsSent::default()
+    fn as_sent(&self) -> SentDetails {
+        SentDetails::default()
     }
 
     /// Called after ranking: the response has only the rows that the list returns, in the list's order.
@@ -27,7 +27,7 @@ pub(super) trait ResponseFormat: Send + 'static {
     fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String>;
 }
 
-impl ResponseFormat for OutputForm {
+impl ResponseFormat for OutputEncoding {
     fn json_contents(&self, answer: &ModelInferResponse) -> usize {
         let outputs = answer.outputs.iter().zip(&answer.raw_output_contents);
         outputs.filter(|(output, _)| !self.is_binary(&output.name)).map(|(_, raw)| raw.len()).sum()

@@ -23,10 +23,10 @@ const ATTEMPTS_MAX: u32 = 5;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// Upper limit for a retry delay that the Collector requests.
-const NAMED_PAUSE_MAX: Duration = Duration::from_secs(300);
+const REQUESTED_DELAY_MAX: Duration = Duration::from_secs(300);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Minimum interval between log lines about failed exports.
-const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The sender for one export target.
 pub(super) struct OtlpSender {
@@ -38,8 +38,8 @@ pub(super) struct OtlpSender {
     /// Cancelled when the node stops. Then each message is sent only once.
     end: CancellationToken,
     /// Whether the last attempt to send failed.
-    is_away: bool,
-    complained_at: Option<Instant>,
+    is_failing: bool,
+    failure_logged_at: Option<Instant>,
 }
 
 impl OtlpSender {
@@ -54,7 +54,7 @@ impl OtlpSender {
         let headers = target.headers.iter().filter(|(name, _)| **name != header::CONTENT_TYPE);
         let credentials =
             Credentials::headers(&target.url, headers.map(|(name, value)| (name.clone(), value.clone())));
-        Self { target, client, credentials, dropped, end, is_away: false, complained_at: None }
+        Self { target, client, credentials, dropped, end, is_failing: false, failure_logged_at: None }
     }
 
     /// Returns whether the message, which has this number of items, has arrived.
@@ -62,7 +62,7 @@ impl OtlpSender {
         let has_arrived = match encoded(message, &self.target) {
             Ok(body) => self.send(&body).await,
             Err(reason) => {
-                self.complain(&reason);
+                self.log_failure(&reason);
                 false
             }
         };
@@ -82,14 +82,14 @@ impl OtlpSender {
                 }
                 Err(failure) => failure,
             };
-            self.is_away = true;
-            self.complain(&failure.reason);
+            self.is_failing = true;
+            self.log_failure(&failure.reason);
             if !failure.is_transient || attempt == ATTEMPTS_MAX || self.end.is_cancelled() {
                 break;
             }
             let requested_pause = failure.pause.filter(|pause| !pause.is_zero());
             let pause =
-                requested_pause.map_or_else(|| backoff.next_wait(), |pause| pause.min(NAMED_PAUSE_MAX));
+                requested_pause.map_or_else(|| backoff.next_wait(), |pause| pause.min(REQUESTED_DELAY_MAX));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.end.cancelled() => {}
@@ -122,21 +122,21 @@ impl OtlpSender {
     }
 
     fn note_arrival(&mut self, partial_success: Option<PartialSuccess>) {
-        if std::mem::take(&mut self.is_away) {
-            self.complained_at = None;
+        if std::mem::take(&mut self.is_failing) {
+            self.failure_logged_at = None;
             tracing::info!(signal = self.target.signal.name(), "the telemetry export has recovered");
         }
         if let Some(PartialSuccess { items, reason }) = partial_success {
             self.dropped.inc_by(items);
-            self.complain(&format!("the collector rejected {items} items of a message: {reason}"));
+            self.log_failure(&format!("the collector rejected {items} items of a message: {reason}"));
         }
     }
 
-    fn complain(&mut self, reason: &str) {
-        if self.complained_at.is_some_and(|at| at.elapsed() < COMPLAIN_EVERY) {
+    fn log_failure(&mut self, reason: &str) {
+        if self.failure_logged_at.is_some_and(|at| at.elapsed() < FAILURE_LOG_INTERVAL) {
             return;
         }
-        self.complained_at = Some(Instant::now());
+        self.failure_logged_at = Some(Instant::now());
         tracing::warn!(
             signal = self.target.signal.name(),
             to = self.target.server(),

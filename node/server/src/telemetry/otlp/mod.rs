@@ -39,7 +39,7 @@ use settings::{Batching, ExportTarget, OtlpSettings, TelemetrySignal};
 use splitting::{split, split_metrics};
 
 /// Time for the last messages when the node stops.
-const FAREWELL_MAX: Duration = Duration::from_secs(2);
+const FINAL_EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of spans, log lines and metrics since the start that were not exported.
 pub(super) static DROPPED: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -102,8 +102,8 @@ impl Exporter {
             let resource = resource.clone();
             let messages = move |batch: Vec<Span>| {
                 let clock = Clock::read();
-                let described = batch.into_iter().map(|span| spans::described(span, clock)).collect();
-                split(described)
+                let otlp_span = batch.into_iter().map(|span| spans::otlp_span(span, clock)).collect();
+                split(otlp_span)
                     .into_iter()
                     .map(|part| (part.len(), spans::message(part, &resource)))
                     .collect::<Vec<_>>()
@@ -161,7 +161,7 @@ impl ExportTasks {
     pub async fn finish(self) {
         self.end.cancel();
         self.tasks.close();
-        let _ = tokio::time::timeout(FAREWELL_MAX, self.tasks.wait()).await;
+        let _ = tokio::time::timeout(FINAL_EXPORT_TIMEOUT, self.tasks.wait()).await;
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) struct Sampler {
     /// Whether a request with a `traceparent` is traced if its caller is.
     follows_caller: bool,
     /// Sampling threshold for the other requests, out of [`ALL`].
-    taken: u64,
+    sample_threshold: u64,
 }
 
 impl Default for Sampler {
@@ -30,11 +30,11 @@ impl Default for Sampler {
 impl Sampler {
     /// `share` is between 0 and 1.
     pub(super) fn new(follows_caller: bool, share: f64) -> Self {
-        Self { follows_caller, taken: (share * ALL as f64) as u64 }
+        Self { follows_caller, sample_threshold: (share * ALL as f64) as u64 }
     }
 
-    pub(super) fn takes_nothing(self) -> bool {
-        !self.follows_caller && self.taken == 0
+    pub(super) fn samples_nothing(self) -> bool {
+        !self.follows_caller && self.sample_threshold == 0
     }
 
     /// Returns the parent context for the request's first span, if the request is traced.
@@ -45,14 +45,16 @@ impl Sampler {
     ) -> Option<Traceparent> {
         match caller {
             Some(caller) if self.follows_caller => Some(caller).filter(|caller| caller.is_sampled),
-            None if self.taken == 0 => None,
-            caller => Some(caller.unwrap_or_else(new_trace)).filter(|trace| self.takes(trace.trace_id)),
+            None if self.sample_threshold == 0 => None,
+            caller => {
+                Some(caller.unwrap_or_else(new_trace)).filter(|trace| self.samples_trace(trace.trace_id))
+            }
         }
     }
 
     /// Whether this trace is sampled.
-    fn takes(self, trace_id: u128) -> bool {
-        (trace_id as u64) >> 1 < self.taken
+    fn samples_trace(self, trace_id: u128) -> bool {
+        (trace_id as u64) >> 1 < self.sample_threshold
     }
 }
 
@@ -110,9 +112,10 @@ mod tests {
         ] {
             let of_caller = |caller| sampler.choose(Some(caller), || trace(0, true)).is_some();
             let own = |trace_id| sampler.choose(None, || trace(trace_id, true)).is_some();
-            let taken = [of_caller(trace(high, true)), of_caller(trace(low, false)), own(low), own(high)];
-            assert_eq!(taken, expected, "{sampler:?}");
+            let sample_threshold =
+                [of_caller(trace(high, true)), of_caller(trace(low, false)), own(low), own(high)];
+            assert_eq!(sample_threshold, expected, "{sampler:?}");
         }
-        assert!(Sampler::new(false, 0.0).takes_nothing() && !Sampler::default().takes_nothing());
+        assert!(Sampler::new(false, 0.0).samples_nothing() && !Sampler::default().samples_nothing());
     }
 }

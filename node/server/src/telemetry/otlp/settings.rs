@@ -157,7 +157,7 @@ impl OtlpSettings {
             }
         });
         let settings = Self {
-            traces: if sampler.takes_nothing() { None } else { traces },
+            traces: if sampler.samples_nothing() { None } else { traces },
             metrics,
             logs,
             sampler,

@@ -27,14 +27,14 @@ pub(super) fn message(spans: Vec<Message>, resource: &Resource) -> ExportTraceSe
 }
 
 /// Converts a span to its OTLP message.
-pub(super) fn described(span: Span, clock: Clock) -> Message {
+pub(super) fn otlp_span(span: Span, clock: Clock) -> Message {
     let mut attributes = Vec::new();
     if let Some(routed) = &span.routed {
         attributes.push(text("starling.model", routed.version.key.model.as_str()));
         attributes.push(text("starling.version", routed.version.version.label.to_string()));
         attributes.push(text("starling.decision", routed.decision.to_string()));
     }
-    let outcome = Ending::new(&span.work, span.code);
+    let outcome = SpanOutcome::new(&span.work, span.code);
     attributes.extend(outcome.code);
     attributes.extend(outcome.error.as_deref().map(|error| text("error.type", error)));
     let status = if outcome.error.is_some() { StatusCode::Error } else { StatusCode::Unset };
@@ -85,14 +85,14 @@ pub(super) fn described(span: Span, clock: Clock) -> Message {
 
 /// The outcome of a span.
 #[derive(Default)]
-struct Ending {
+struct SpanOutcome {
     /// The status code as an attribute.
     code: Option<KeyValue>,
     /// The status code, if it counts as an error.
     error: Option<String>,
 }
 
-impl Ending {
+impl SpanOutcome {
     fn new(work: &SpanWork, code: Option<i32>) -> Self {
         let Some(code) = code else { return Self::default() };
         match work {
@@ -103,7 +103,7 @@ impl Ending {
             },
             SpanWork::Call { .. } | SpanWork::Message | SpanWork::Forward { .. } | SpanWork::Forwarded => {
                 let name = grpc_name(code);
-                let error = is_own_fault(Code::from_i32(code)).then(|| name.clone());
+                let error = is_server_fault(Code::from_i32(code)).then(|| name.clone());
                 Self { code: Some(text("rpc.status_code", name)), error }
             }
         }
@@ -111,7 +111,7 @@ impl Ending {
 }
 
 /// Whether a server is to blame for this status.
-fn is_own_fault(code: Code) -> bool {
+fn is_server_fault(code: Code) -> bool {
     use Code::{DataLoss, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown};
     matches!(code, Unknown | DeadlineExceeded | Unimplemented | Internal | Unavailable | DataLoss)
 }
@@ -185,7 +185,7 @@ mod tests {
             ],
             "status": {}
         }"#;
-        assert_eq!(described(span, clock), serde_json::from_str::<Message>(recorded).unwrap());
+        assert_eq!(otlp_span(span, clock), serde_json::from_str::<Message>(recorded).unwrap());
     }
 
     #[test]
@@ -210,7 +210,7 @@ mod tests {
             (call(8), false, "rpc.status_code=RESOURCE_EXHAUSTED"),
             (call(4), true, "rpc.status_code=DEADLINE_EXCEEDED"),
         ] {
-            let message = described(span, Clock::read());
+            let message = otlp_span(span, Clock::read());
             let attributes = attributes(&message);
             assert_eq!(attributes[0], expected);
             let has_type = attributes.iter().any(|attribute| attribute.starts_with("error.type="));
@@ -221,7 +221,7 @@ mod tests {
                 "{expected}"
             );
         }
-        let message = described(http(200), Clock::read());
+        let message = otlp_span(http(200), Clock::read());
         assert_eq!(message.name, "POST /v2/models/{model}/infer");
         assert!(attributes(&message).contains(&"url.scheme=https".to_owned()));
     }

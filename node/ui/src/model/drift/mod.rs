@@ -10,13 +10,13 @@ use http::HeaderMap;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_control::inference_log::drift_reference::DriftReference;
-use starling_control::periods::Every;
+use starling_control::periods::PeriodLength;
 use starling_control::resources::Kind;
 use starling_proto::admin::{ColumnDrift, DriftRequest, DriftResponse, DriftShare, Model, Resource};
 use tonic::{Code, Status};
 
 use super::super::background::CallProgress;
-use super::super::formatting::{count, percent, several};
+use super::super::formatting::{count, count_with_noun, percent};
 use super::super::frame::{Page, PageRequest};
 use super::super::parts::{Tone, bar, command, state};
 use super::super::view::PageContext;
@@ -32,11 +32,11 @@ const REFERENCE: &str = "reference";
 const EARLIER: &str = "earlier";
 
 /// The comparison that the URL selects.
-struct Question<'a> {
+struct DriftSelection<'a> {
     model: &'a str,
     last: Duration,
     until: Option<Timestamp>,
-    every: Every,
+    every: PeriodLength,
     /// The name of the page's time zone.
     zone: &'a str,
     /// The versions that have a reference, each with the revision of its resource.
@@ -48,7 +48,7 @@ struct Question<'a> {
     problem: Option<String>,
 }
 
-impl<'a> Question<'a> {
+impl<'a> DriftSelection<'a> {
     fn new(model: &'a Model, stored: &[Resource], view: &'a PageContext) -> Self {
         let reference = |label: &'a str| {
             let name = DriftReference::name_of(&model.name, label);
@@ -87,7 +87,7 @@ impl<'a> Question<'a> {
 
     fn request(&self) -> DriftRequest {
         let last_ms = self.last.as_millis() as u64;
-        let (every_ms, calendar) = Every::to_wire(Some(self.every));
+        let (every_ms, calendar) = PeriodLength::to_wire(Some(self.every));
         DriftRequest {
             every_ms,
             calendar,
@@ -114,12 +114,12 @@ impl<'a> Question<'a> {
 }
 
 fn show(
-    question: &Question<'_>,
+    question: &DriftSelection<'_>,
     is_recorded: bool,
     found: &CallProgress<DriftResponse>,
     view: &PageContext,
 ) -> Markup {
-    let Question { model, version, uses_reference, .. } = *question;
+    let DriftSelection { model, version, uses_reference, .. } = *question;
     let baselines = [(REFERENCE, "training data"), (EARLIER, "the period before")];
     let mut versions: Vec<&str> = question.references.iter().map(|(label, _)| *label).collect();
     let has_reference = versions.contains(&version);
@@ -153,7 +153,7 @@ fn show(
     }
 }
 
-fn distributions(found: &DriftResponse, every: Every, view: &PageContext) -> Markup {
+fn distributions(found: &DriftResponse, every: PeriodLength, view: &PageContext) -> Markup {
     let drifted = found.columns.iter().filter(|column| column.drifted).count();
     let baseline = if found.version.is_empty() { "before" } else { "training" };
     html! {
@@ -161,7 +161,7 @@ fn distributions(found: &DriftResponse, every: Every, view: &PageContext) -> Mar
         section {
             header { h2 {
                 @if found.columns.is_empty() { "No column could be compared" }
-                @else { (drifted) " of " (several(found.columns.len(), "column")) (if drifted == 1 { " has" } else { " have" }) " drifted" }
+                @else { (drifted) " of " (count_with_noun(found.columns.len(), "column")) (if drifted == 1 { " has" } else { " have" }) " drifted" }
             } }
             p.soft.long {
                 (count(found.rows)) " logged rows "
@@ -298,7 +298,7 @@ pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, he
     let (model, stored, is_recorded) =
         tokio::join!(find(api, &name), api.all_resources(DriftReference::NAME), is_recorded(api, &name));
     let model = model?;
-    let question = Question::new(&model, &stored?, view);
+    let question = DriftSelection::new(&model, &stored?, view);
     // A link from another site must not start a query of the inference log.
     let found = if question.problem.is_none() && query::is_own(&headers) {
         let request = question.request();

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use starling_control::periods::Every;
+use starling_control::periods::PeriodLength;
 use starling_proto::admin::DriftPeriod;
 
 use super::super::super::plot::{COLOURS, Plot, PlotLine, colour};
 use super::super::super::view::PageContext;
 use super::super::report::TimeAxis;
 
-pub(super) fn show(periods: &[DriftPeriod], every: Every, view: &PageContext) -> Markup {
+pub(super) fn show(periods: &[DriftPeriod], every: PeriodLength, view: &PageContext) -> Markup {
     let compared = periods.iter().filter(|period| !period.columns.is_empty()).count();
     if compared < 2 {
         return html! {};
@@ -46,10 +46,10 @@ pub(super) fn show(periods: &[DriftPeriod], every: Every, view: &PageContext) ->
             .then(|| period.columns.iter().filter(|column| column.drifted).count() as f64)
     };
     let counts: Vec<Option<f64>> = periods.iter().map(drifted).collect();
-    let plot = |title: &str, sentence: &str, lines: &[PlotLine<'_>]| {
+    let plot = |title: &str, alt_text: &str, lines: &[PlotLine<'_>]| {
         Plot {
             title,
-            sentence,
+            alt_text,
             from: axis.first_point,
             step: axis.step,
             lines,

@@ -14,9 +14,9 @@ use http::HeaderMap;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_control::metric_names::named_metrics;
-use starling_control::periods::{Every, Period};
+use starling_control::periods::{Period, PeriodLength};
 use starling_control::quality::Quality;
-use starling_control::quality::response::label_account;
+use starling_control::quality::response::label_summary;
 use starling_control::resources::Kind;
 use starling_proto::admin::{
     GetResourceRequest, Model, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
@@ -52,7 +52,7 @@ pub(crate) struct QualityPanel {
 struct Range {
     last: Duration,
     until: Option<Timestamp>,
-    every: Every,
+    every: PeriodLength,
     zone: String,
 }
 
@@ -79,7 +79,7 @@ async fn declared(api: &AdminApi, model: &str) -> Option<u64> {
 }
 
 async fn gather(api: AdminApi, model: Model, range: Range) -> Result<QualityPanel, Status> {
-    let (every_ms, calendar) = Every::to_wire(Some(range.every));
+    let (every_ms, calendar) = PeriodLength::to_wire(Some(range.every));
     let request = QualityRequest {
         model: model.name.clone(),
         last_ms: range.last.as_millis() as u64,
@@ -217,7 +217,7 @@ fn set_up(model: &str, view: &PageContext) -> Markup {
     }
 }
 
-fn results(found: &QualityPanel, every: Every, view: &PageContext) -> Markup {
+fn results(found: &QualityPanel, every: PeriodLength, view: &PageContext) -> Markup {
     let measured = &found.measured;
     let range = Period { from_us: measured.from_unix_us, until_us: measured.until_unix_us };
     let periods = every.divide(range, &view.zone, POINTS_MAX).unwrap_or_default();
@@ -240,7 +240,7 @@ fn results(found: &QualityPanel, every: Every, view: &PageContext) -> Markup {
             "Predictions from " (view.time(time(measured.from_unix_us))) " to " (view.time(time(measured.until_unix_us)))
             ". Ranges and shaded bands are 95% confidence intervals."
             @if !measured.positive.is_empty() { " The positive class is " span.long { (measured.positive) } "." }
-            @if let Some(account) = label_account(measured, |count| count.to_string()) { " Labels: " (account) "." }
+            @if let Some(account) = label_summary(measured, |count| count.to_string()) { " Labels: " (account) "." }
         }
         (report::notes(&measured.notes))
         @if versions.iter().all(|group| group.rows == 0) {

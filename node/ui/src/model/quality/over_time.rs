@@ -87,7 +87,7 @@ fn plot(
     }
     let plot = Plot {
         title: title(metric),
-        sentence: &format!("{} over time: {}", title(metric), trends.join(", ")),
+        alt_text: &format!("{} over time: {}", title(metric), trends.join(", ")),
         from: grid.first_point,
         step: grid.step,
         lines: &lines,

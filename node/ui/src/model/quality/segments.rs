@@ -6,7 +6,7 @@ use starling_control::metric_names::find_metric;
 use starling_proto::admin::{QualityGroup, QualityResponse};
 use starling_statistics::quality::{Ideal, Metric};
 
-use super::super::super::formatting::{count, several};
+use super::super::super::formatting::{count, count_with_noun};
 use super::super::super::parts::{Tone, state};
 use super::super::super::plot::{Plot, PlotLine};
 use super::super::super::view::PageContext;
@@ -68,7 +68,7 @@ fn histories(worst: &[&Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageCo
         let changes = Vec::from_iter(decline.map(|decline| (time(axis.periods[decline.since].0), "")));
         let plot = Plot {
             title: &name,
-            sentence: &format!("{} over time where {name}", title(metric)),
+            alt_text: &format!("{} over time where {name}", title(metric)),
             from: axis.first_point,
             step: axis.step,
             lines: &[PlotLine { name: &segment.version, class: "new", values: &values, band: &band }],
@@ -136,7 +136,7 @@ pub(super) fn show(measured: &QualityResponse, metric: &str, axis: &TimeAxis, vi
                     @if worst.is_empty() && !ranked.is_empty() { "No segment is worse than its version as a whole. " }
                     @if ranked.iter().any(|ranked| ranked.decline.is_some()) { "A segment got worse if its later periods are clearly worse than its earlier ones, including those of earlier versions. " }
                     @if ranked.iter().any(|ranked| ranked.is_clearly_worse) { "A segment is marked as worse if its interval and that of the whole version do not overlap. " }
-                    @if unknown > 0 { "This metric is unknown for " (several(unknown, "segment")) " with too few labels; a longer time range has more." }
+                    @if unknown > 0 { "This metric is unknown for " (count_with_noun(unknown, "segment")) " with too few labels; a longer time range has more." }
                 }
             }
         }
@@ -180,7 +180,7 @@ mod tests {
             let ranked = rank(
                 &measured,
                 metric,
-                &TimeAxis::new(Vec::new(), starling_control::periods::Every::parse("day").unwrap()),
+                &TimeAxis::new(Vec::new(), starling_control::periods::PeriodLength::parse("day").unwrap()),
             );
             let found = ranked.iter().map(|one| (one.segment.segment_value.as_str(), one.is_clearly_worse));
             assert_eq!(found.collect::<Vec<_>>(), expected, "{metric}");

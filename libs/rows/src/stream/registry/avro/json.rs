@@ -15,7 +15,8 @@ use crate::stream::registry::codec::bytes_as_json;
 /// The rows, each as a JSON object. They may have `NaN` and `Infinity`, as Python writes them.
 pub(super) fn rows(batch: &RecordBatch) -> Result<Vec<Vec<u8>>, ArrowError> {
     let mut text = Vec::new();
-    let builder = WriterBuilder::new().with_explicit_nulls(true).with_encoder_factory(Arc::new(OfAvro));
+    let builder =
+        WriterBuilder::new().with_explicit_nulls(true).with_encoder_factory(Arc::new(AvroEncoderFactory));
     let mut writer = builder.build::<_, LineDelimited>(&mut text);
     writer.write(batch)?;
     writer.finish()?;
@@ -24,9 +25,9 @@ pub(super) fn rows(batch: &RecordBatch) -> Result<Vec<Vec<u8>>, ArrowError> {
 
 /// Writes types for which the usual encoder has no representation, or one that changes their meaning.
 #[derive(Debug)]
-struct OfAvro;
+struct AvroEncoderFactory;
 
-impl EncoderFactory for OfAvro {
+impl EncoderFactory for AvroEncoderFactory {
     fn make_default_encoder<'a>(
         &self,
         _field: &'a FieldRef,

@@ -95,7 +95,7 @@ impl Record {
         let namespace = schema::namespace_of(definition);
         let mut done = BTreeSet::new();
         let input = |field: &usize| {
-            let field_type = schema::spelled_out(&fields[*field]["type"], namespace, known, &mut done);
+            let field_type = schema::inline_named_types(&fields[*field]["type"], namespace, known, &mut done);
             json!({ "name": names[*field], "type": field_type })
         };
         let input_fields: Vec<Value> = inputs.iter().map(input).collect();
@@ -199,7 +199,7 @@ impl Codec for Avro {
         let mut recodings = Vec::new();
         for (_, field) in schema::fields(definition).enumerate().filter(|(index, _)| kept.contains(index)) {
             let mut field = field.clone();
-            field["type"] = schema::spelled_out(&field["type"], namespace, &self.known, &mut done);
+            field["type"] = schema::inline_named_types(&field["type"], namespace, &self.known, &mut done);
             // A field with a default may follow a schema that does not have it, such as that of another kind
             // of event.
             let is_relaxed = variant.relaxed_for.is_some();

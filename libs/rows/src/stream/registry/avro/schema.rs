@@ -12,7 +12,7 @@ pub(super) type Definitions = BTreeMap<String, Definition>;
 
 const NAMED: [&str; 4] = ["record", "error", "enum", "fixed"];
 /// Keywords that do not refer to named types.
-const WORDS: [&str; 14] = [
+const TYPE_KEYWORDS: [&str; 14] = [
     "null", "boolean", "int", "long", "float", "double", "bytes", "string", "array", "map", "record",
     "error", "enum", "fixed",
 ];
@@ -85,31 +85,31 @@ fn resolved(name: &str, namespace: &str, known: &Definitions) -> String {
 
 /// The schema with the definition of each named type where the type is used first. `done` holds the types that
 /// were defined before.
-pub(super) fn spelled_out(
+pub(super) fn inline_named_types(
     schema: &Value,
     namespace: &str,
     known: &Definitions,
     done: &mut BTreeSet<String>,
 ) -> Value {
     match schema {
-        Value::String(name) if !WORDS.contains(&name.as_str()) => {
+        Value::String(name) if !TYPE_KEYWORDS.contains(&name.as_str()) => {
             let name = resolved(name, namespace, known);
             match known.get(&name) {
                 Some(definition) if !done.contains(&name) => {
-                    spelled_out(&Value::Object(definition.clone()), namespace, known, done)
+                    inline_named_types(&Value::Object(definition.clone()), namespace, known, done)
                 }
                 _ => Value::String(name),
             }
         }
         Value::Array(branches) => {
-            branches.iter().map(|branch| spelled_out(branch, namespace, known, done)).collect()
+            branches.iter().map(|branch| inline_named_types(branch, namespace, known, done)).collect()
         }
         Value::Object(object) => {
             // `{"type": {"type": "int"}}` is the type within.
             if let Some(kind) = object.get("type")
-                && kind.as_str().is_none_or(|word| !WORDS.contains(&word))
+                && kind.as_str().is_none_or(|word| !TYPE_KEYWORDS.contains(&word))
             {
-                return spelled_out(kind, namespace, known, done);
+                return inline_named_types(kind, namespace, known, done);
             }
             let named = name_of(object, namespace);
             let name = named.as_ref().map(Name::full);
@@ -122,12 +122,12 @@ pub(super) fn spelled_out(
             let mut object = name.and_then(|name| known.get(&name)).unwrap_or(object).clone();
             for part in ["items", "values"] {
                 if let Some(part) = object.get_mut(part) {
-                    *part = spelled_out(part, namespace, known, done);
+                    *part = inline_named_types(part, namespace, known, done);
                 }
             }
             let fields = object.get_mut("fields").and_then(Value::as_array_mut).into_iter().flatten();
             for kind in fields.filter_map(|field| field.get_mut("type")) {
-                *kind = spelled_out(kind, namespace, known, done);
+                *kind = inline_named_types(kind, namespace, known, done);
             }
             Value::Object(object)
         }
@@ -142,7 +142,7 @@ pub(super) fn named<'a>(
     known: &'a Definitions,
 ) -> Option<(String, &'a Definition)> {
     let name = match schema {
-        Value::String(name) if !WORDS.contains(&name.as_str()) => resolved(name, namespace, known),
+        Value::String(name) if !TYPE_KEYWORDS.contains(&name.as_str()) => resolved(name, namespace, known),
         Value::Object(one) => name_of(one, namespace)?.full(),
         _ => return None,
     };
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn each_named_type_is_defined_where_it_is_used_first() {
-        let spelled = spelled_out(&payment(), "", &known(), &mut BTreeSet::new());
+        let spelled = inline_named_types(&payment(), "", &known(), &mut BTreeSet::new());
         let land = json!({ "type": "enum", "name": "Land", "namespace": "shop", "symbols": ["DE", "FR"] });
         let address = json!({ "type": "record", "name": "Address", "namespace": "shop",
             "fields": [{ "name": "land", "type": land }] });

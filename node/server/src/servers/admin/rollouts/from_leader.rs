@@ -67,7 +67,7 @@ impl PeerRolloutService {
 
 /// Returns the leader's report of a rollout, or the reason why there is none.
 pub(super) async fn report(running: &RunningNode, name: &str, timeout: Duration) -> Result<Rollout, String> {
-    let call = until(timeout, || async {
+    let call = retry_until(timeout, || async {
         let leader = leader(running)?;
         if leader == running.consensus.node_id() {
             return own_report(running, name);
@@ -88,7 +88,7 @@ pub(super) async fn dry_run(
     request: DryRunRolloutRequest,
     timeout: Duration,
 ) -> Result<DryRunRolloutResponse, Status> {
-    until(timeout, || async {
+    retry_until(timeout, || async {
         let leader = leader(running)?;
         if leader == running.consensus.node_id() {
             return own_dry_run(running, &request);
@@ -105,7 +105,7 @@ fn leader(running: &RunningNode) -> Result<starling_domain::NodeId, Status> {
 }
 
 /// Retries the request, also across an election, until there is a response or the time is up.
-async fn until<T, F: Future<Output = Result<T, Status>>>(
+async fn retry_until<T, F: Future<Output = Result<T, Status>>>(
     timeout: Duration,
     query: impl Fn() -> F,
 ) -> Result<T, Status> {

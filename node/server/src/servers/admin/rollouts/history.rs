@@ -10,7 +10,7 @@ use starling_proto::admin::{RolloutHappening, RolloutHistoryRequest};
 use starling_raft::log::history::{HistoryPage, HistoryRecord};
 use tonic::Status;
 
-use super::to_wire::{VersionLabels, ending_wire};
+use super::to_wire::{VersionLabels, outcome_wire};
 use super::unknown;
 use crate::servers::Node;
 use crate::servers::admin::pages::{EventFilter, HISTORY_LOST, lost_text, lost_time_us, page, page_back};
@@ -68,13 +68,13 @@ pub(super) fn stream(
                     continue;
                 }
                 let labels = VersionLabels::from_model(&applied.state, &model);
-                found.push(happening(&record, event, labels));
+                found.push(event_wire(&record, event, labels));
                 sent += 1;
             }
-            found.sort_by_key(|happening| happening.log_index);
-            for happening in found {
-                has_lost |= happening.kind == HISTORY_LOST;
-                if sender.send(Ok(happening)).await.is_err() {
+            found.sort_by_key(|event_wire| event_wire.log_index);
+            for event_wire in found {
+                has_lost |= event_wire.kind == HISTORY_LOST;
+                if sender.send(Ok(event_wire)).await.is_err() {
                     return Ok(());
                 }
             }
@@ -115,7 +115,7 @@ async fn start_of_newest(
     Ok(within.start)
 }
 
-fn happening(record: &HistoryRecord, event: &RolloutEvent, labels: VersionLabels<'_>) -> RolloutHappening {
+fn event_wire(record: &HistoryRecord, event: &RolloutEvent, labels: VersionLabels<'_>) -> RolloutHappening {
     let base = RolloutHappening {
         log_index: record.log_index.get(),
         log_time_us: record.log_time.as_micros(),
@@ -146,7 +146,7 @@ fn happening(record: &HistoryRecord, event: &RolloutEvent, labels: VersionLabels
             ..base
         },
         RolloutEvent::RolloutFinished { ending, weights, why: reason, evidence, .. } => RolloutHappening {
-            ending: ending_wire(*ending).into(),
+            ending: outcome_wire(*ending).into(),
             weights: labels.weights(weights),
             why: reason.clone(),
             evidence: labels.measures(evidence),

@@ -67,7 +67,7 @@ pub(super) async fn for_window(
 }
 
 async fn log_time(running: &RunningNode, mut search: Search, timeout: Duration) -> Result<LogTime, Status> {
-    while let Some(index) = search.wants() {
+    while let Some(index) = search.next_read_index() {
         // Lost events only put the neighbours of the moment further apart.
         let page = page(running, EventFilter::All, index, 1, timeout).await?.records;
         search.learn(page.first().map(|record| {
@@ -95,14 +95,14 @@ impl Search {
     }
 
     /// Index from which the next event has to be read; `None` if the search is complete.
-    fn wants(&self) -> Option<u64> {
+    fn next_read_index(&self) -> Option<u64> {
         let (first, last) = self.indexes;
         (first < last).then(|| first + (last - first) / 2 + 1)
     }
 
     /// Takes the event that was found, with its index; `None` if there is none.
     fn learn(&mut self, event: Option<(u64, Moment)>) {
-        let Some(wanted) = self.wants() else { return };
+        let Some(wanted) = self.next_read_index() else { return };
         match event.filter(|(index, _)| *index <= self.indexes.1) {
             Some((index, found)) if found.wall_us <= self.wall_us => {
                 self.before = found;
@@ -155,7 +155,7 @@ mod tests {
         ] {
             let mut search = Search::new(start, (10, 7_100), wall_us);
             let mut reads = 0;
-            while let Some(index) = search.wants() {
+            while let Some(index) = search.next_read_index() {
                 search.learn(first_event_from(index));
                 reads += 1;
             }

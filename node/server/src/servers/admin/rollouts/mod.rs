@@ -14,8 +14,8 @@ mod watch;
 
 use std::sync::Arc;
 
-use starling_domain::rollouts::commands::Steering;
-use starling_domain::rollouts::{RolloutCommand, STEERING_SINCE};
+use starling_domain::rollouts::commands::UserAction;
+use starling_domain::rollouts::{RolloutCommand, USER_ACTIONS_SINCE};
 use starling_domain::{Command, LogIndex, Rejection, State};
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::*;
@@ -39,12 +39,12 @@ impl AdminService {
         &self,
         caller: Caller,
         RolloutRequest { name, request_id, expected_revision, allow_unavailable }: RolloutRequest,
-        act: Steering,
+        act: UserAction,
     ) -> Result<WriteResponse> {
         let name = name.parse().map_err(invalid)?;
         let feature_level = self.node.running()?.consensus.applied().state.cluster.feature_level;
         let command = match expected_revision {
-            seen if seen > 0 && feature_level >= STEERING_SINCE => {
+            seen if seen > 0 && feature_level >= USER_ACTIONS_SINCE => {
                 RolloutCommand::Steer { name, expected_revision: LogIndex::new(seen), act }
             }
             _ => act.command(name),
@@ -80,7 +80,7 @@ grpc_calls! {
 impl AdminService {
     async fn start_rollout(&self, caller: Caller, request: StartRolloutRequest) -> Result<WriteResponse> {
         let node = self.node.clone();
-        self.on_control(self.time_to_write(&caller), async move {
+        self.on_control(self.write_timeout(&caller), async move {
             let write = commands::start(&node, &caller, request).await?;
             propose_new_versions(&node, &caller, write).await
         })
@@ -108,11 +108,11 @@ impl AdminService {
     }
 
     async fn pause_rollout(&self, caller: Caller, request: RolloutRequest) -> Result<WriteResponse> {
-        self.steer(caller, request, Steering::Pause).await
+        self.steer(caller, request, UserAction::Pause).await
     }
 
     async fn resume_rollout(&self, caller: Caller, request: RolloutRequest) -> Result<WriteResponse> {
-        self.steer(caller, request, Steering::Resume).await
+        self.steer(caller, request, UserAction::Resume).await
     }
 
     async fn promote_rollout(&self, caller: Caller, request: PromoteRolloutRequest) -> Result<WriteResponse> {
@@ -123,18 +123,18 @@ impl AdminService {
             winner => Some(winner.parse().map_err(invalid)?),
         };
         let request = RolloutRequest { name, request_id, expected_revision, allow_unavailable };
-        self.steer(caller, request, Steering::Promote { full, winner }).await
+        self.steer(caller, request, UserAction::Promote { full, winner }).await
     }
 
     async fn abort_rollout(&self, caller: Caller, request: AbortRolloutRequest) -> Result<WriteResponse> {
         let AbortRolloutRequest { name, why: reason, request_id, expected_revision, allow_unavailable } =
             request;
         let request = RolloutRequest { name, request_id, expected_revision, allow_unavailable };
-        self.steer(caller, request, Steering::Abort { why: reason }).await
+        self.steer(caller, request, UserAction::Abort { why: reason }).await
     }
 
     async fn undo_rollout(&self, caller: Caller, request: RolloutRequest) -> Result<WriteResponse> {
-        self.steer(caller, request, Steering::Undo).await
+        self.steer(caller, request, UserAction::Undo).await
     }
 
     async fn rollout_history(
@@ -156,7 +156,7 @@ impl AdminService {
         request: SetRolloutArmsRequest,
     ) -> Result<WriteResponse> {
         let node = self.node.clone();
-        self.on_control(self.time_to_write(&caller), async move {
+        self.on_control(self.write_timeout(&caller), async move {
             let write = commands::set_arms(&node, &caller, request).await?;
             propose_new_versions(&node, &caller, write).await
         })

@@ -17,7 +17,7 @@ use crate::servers::Node;
 use crate::servers::admin::{factors, remotes};
 
 use super::super::signature_compatibility::{at, require_outputs, require_successor};
-use super::soundness::check_soundness;
+use super::soundness::validate_plan;
 use crate::servers::errors::propose_status;
 
 pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>) -> Result<(), Status> {
@@ -59,12 +59,12 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
         ));
     }
     if spec.gates().any(|gate| matches!(gate.test, GateTest::Quality { .. })) {
-        let measurable = Quality::to_measure(state, spec.model.as_str());
+        let measurable = Quality::measurable_settings(state, spec.model.as_str());
         measurable
             .map_err(|error| at("the gate `quality`", &Status::failed_precondition(error.to_string())))?;
     }
     let unsound = |problem| Status::invalid_argument(format!("rollout '{name}': {problem}"));
-    check_soundness(spec).map_err(unsound)?;
+    validate_plan(spec).map_err(unsound)?;
     match unused_gate(spec) {
         None => Ok(()),
         Some(index) => {

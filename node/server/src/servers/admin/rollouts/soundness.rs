@@ -6,7 +6,7 @@ use starling_domain::rollouts::spec::{GateTest, Guardrail, Micro, Reward, Reward
 
 /// A mistake in a plan, with the path of its field in the manifest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum UnsoundPlan {
+pub(super) enum InvalidPlan {
     /// The reward is outside the allowed range, so it would never be accepted.
     #[error("{field}: counts for {value}, which is not a valid reward here: {allowed}")]
     LabelBeyondReward {
@@ -25,7 +25,7 @@ pub(super) enum UnsoundPlan {
 }
 
 /// Refuses a plan with such a mistake.
-pub(super) fn check_soundness<V>(spec: &RolloutSpec<V>) -> Result<(), UnsoundPlan> {
+pub(super) fn validate_plan<V>(spec: &RolloutSpec<V>) -> Result<(), InvalidPlan> {
     match &spec.strategy {
         Strategy::AbTest(experiment) => {
             let path = "spec.strategy.abTest";
@@ -40,12 +40,12 @@ pub(super) fn check_soundness<V>(spec: &RolloutSpec<V>) -> Result<(), UnsoundPla
     let counts_errors =
         |test: &GateTest| matches!(test, GateTest::ErrorRate { .. } | GateTest::ErrorRateDifference { .. });
     if spec.retry_on_stable && !spec.gates.iter().any(|gate| counts_errors(&gate.test)) {
-        return Err(UnsoundPlan::RewardsOfOthers);
+        return Err(InvalidPlan::RewardsOfOthers);
     }
     Ok(())
 }
 
-fn check_labels(path: &str, reward: &Reward) -> Result<(), UnsoundPlan> {
+fn check_labels(path: &str, reward: &Reward) -> Result<(), InvalidPlan> {
     let in_units = |micro: Micro| micro.0 as f64 / 1e6;
     let (is_reward, allowed): (&dyn Fn(Micro) -> bool, String) = match reward.kind {
         RewardKind::Conversion => {
@@ -62,7 +62,7 @@ fn check_labels(path: &str, reward: &Reward) -> Result<(), UnsoundPlan> {
         Some((label, value)) => {
             let field = format!("{path}.labels.{label}");
             let value = in_units(*value).to_string();
-            Err(UnsoundPlan::LabelBeyondReward { field, value, allowed })
+            Err(InvalidPlan::LabelBeyondReward { field, value, allowed })
         }
     }
 }
@@ -120,7 +120,7 @@ mod tests {
         ];
         for (kind, value, refused) in rows {
             let message =
-                check_soundness(&bandit(kind, &[("no", 0), ("click", value)])).map_err(|e| e.to_string());
+                validate_plan(&bandit(kind, &[("no", 0), ("click", value)])).map_err(|e| e.to_string());
             let expected =
                 refused.map(|reason| format!("spec.strategy.bandit.reward.labels.click: {reason}"));
             assert_eq!(message.err(), expected, "{kind:?} {value}");
@@ -130,10 +130,10 @@ mod tests {
     #[test]
     fn whoever_is_answered_for_has_its_failures_looked_at() {
         let mut spec = RolloutSpec { retry_on_stable: true, ..bandit(RewardKind::Conversion, &[]) };
-        assert_eq!(check_soundness(&spec), Err(UnsoundPlan::RewardsOfOthers));
+        assert_eq!(validate_plan(&spec), Err(InvalidPlan::RewardsOfOthers));
         let test = GateTest::ErrorRate { max: PartsPerMillion::new(10_000).unwrap() };
         let alpha = PartsPerMillion::new(50_000).unwrap();
         spec.gates = vec![Gate { test, min_samples: 100, alpha, window: GATE_WINDOW }];
-        assert_eq!(check_soundness(&spec), Ok(()));
+        assert_eq!(validate_plan(&spec), Ok(()));
     }
 }

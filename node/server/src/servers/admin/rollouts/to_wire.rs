@@ -64,7 +64,7 @@ pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
         RolloutPhase::Finished { why: reason, .. } => (wire::RolloutPhase::Finished, reason.clone()),
     };
     let (ending, finished_unix_us) = match &rollout.phase {
-        RolloutPhase::Finished { ending, at, .. } => (ending_wire(*ending), at.as_unix_micros()),
+        RolloutPhase::Finished { ending, at, .. } => (outcome_wire(*ending), at.as_unix_micros()),
         _ => (wire::RolloutEnding::None, 0),
     };
     wire::Rollout {
@@ -118,7 +118,7 @@ pub(super) fn dry_run(state: &State, dry_run: &DryRun) -> wire::DryRunRolloutRes
     }
 }
 
-pub(super) fn ending_wire(ending: RolloutOutcome) -> wire::RolloutEnding {
+pub(super) fn outcome_wire(ending: RolloutOutcome) -> wire::RolloutEnding {
     match ending {
         RolloutOutcome::Promoted => wire::RolloutEnding::Promoted,
         RolloutOutcome::RolledBack => wire::RolloutEnding::RolledBack,

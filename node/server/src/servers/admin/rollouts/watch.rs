@@ -12,10 +12,10 @@ use crate::servers::Node;
 use crate::servers::admin::{ResponseStream, streams};
 use crate::servers::auth_context::ModelPatterns;
 
-const EVERY: Duration = Duration::from_secs(1);
-const EVERY_LEAST: Duration = Duration::from_millis(100);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// After this time without a response of the leader, only the state from the log is sent.
-const LEADER_LIMIT: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn stream(
     node: &Arc<Node>,
@@ -26,11 +26,11 @@ pub(super) fn stream(
     streams::stream(node, 1, move |node, sender| async move {
         let running = node.running()?;
         let interval = match request.every_ms {
-            0 => EVERY,
-            millis => Duration::from_millis(millis).max(EVERY_LEAST),
+            0 => WATCH_INTERVAL,
+            millis => Duration::from_millis(millis).max(WATCH_INTERVAL_MIN),
         };
         loop {
-            let reported = from_leader::report(running, &request.name, LEADER_LIMIT).await;
+            let reported = from_leader::report(running, &request.name, LEADER_TIMEOUT).await;
             let state = running.consensus.applied().state;
             let known = state.rollouts.get(&request.name);
             models.check(known.map_or("", |rollout| rollout.spec.model.as_str()))?;

@@ -67,7 +67,7 @@ fn build() -> Result<Value, String> {
             let path = path.as_str().unwrap_or_default();
             let endpoint =
                 endpoints.at(&example_path(path)).ok_or_else(|| format!("{path} is not served"))?;
-            paths[path][&operation.method] = operation.at(id, path, endpoint.least, &api.components);
+            paths[path][&operation.method] = operation.at(id, path, endpoint.min_role, &api.components);
         }
     }
     Ok(json!({
@@ -84,7 +84,7 @@ fn build() -> Result<Value, String> {
 }
 
 impl Operation {
-    fn at(&self, id: &str, path: &str, least: Role, components: &Value) -> Value {
+    fn at(&self, id: &str, path: &str, min_role: Role, components: &Value) -> Value {
         let content =
             |schema: &str| json!({ "application/json": { "schema": reference("schemas", schema) } });
         let in_path = path.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
@@ -96,8 +96,8 @@ impl Operation {
             "parameters": names.map(|name| reference("parameters", name)).collect::<Vec<_>>(),
             "responses": { "200": { "description": "Success" }, "default": reference("responses", "Error") },
         });
-        if least > Role::Anyone {
-            let role = format!("{least:?}").to_lowercase();
+        if min_role > Role::Anyone {
+            let role = format!("{min_role:?}").to_lowercase();
             described["description"] =
                 json!(format!("Requires the role `{role}`, unless the node needs no token."));
             described["security"] = json!([{ "token": [] }, {}]);

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
-use starling_api::json_rows::{AnswerForm, Dialect, PassThroughJson, push_key, shape_answer, wrap_answer};
+use starling_api::json_rows::{
+    AnswerForm, Dialect, PassThroughJson, push_key, shape_response, wrap_response_rows,
+};
 use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_domain::Ordinal;
 use starling_domain::models::DataType;
@@ -18,7 +20,7 @@ use starling_engine::tensor::respond::{MLFLOW_FORM_PARAMETER, marked_contents};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
-use starling_serving::context::AsSent;
+use starling_serving::context::SentDetails;
 use starling_serving::explanations::{FACTORS, MISSING};
 use starling_serving::request::pass_through::KEPT_PARAMETER;
 use starling_serving::request_schema::RequestSchema;
@@ -35,12 +37,12 @@ const JSON_BYTES_USUAL: usize = 128;
 /// Name of the output of a Python model whose `predict` returns values without names.
 const UNNAMED_OUTPUT: &str = "output";
 
-pub(super) struct RowsAnswer {
+pub(super) struct RowsResponse {
     pub(super) form: AnswerForm,
     pub(super) dialect: Dialect,
     pub(super) rows: usize,
     pub(super) kept: Vec<PassThroughJson>,
-    pub(super) as_sent: AsSent,
+    pub(super) as_sent: SentDetails,
     /// The model's wrapper keys, if the caller has used them.
     pub(super) envelope: Option<Arc<Envelope>>,
     /// Set if some version has the contract of a service.
@@ -62,8 +64,8 @@ enum Layout {
     Columns,
 }
 
-impl ResponseFormat for RowsAnswer {
-    fn as_sent(&self) -> AsSent {
+impl ResponseFormat for RowsResponse {
+    fn as_sent(&self) -> SentDetails {
         self.as_sent.clone()
     }
 
@@ -102,7 +104,7 @@ impl ResponseFormat for RowsAnswer {
             }
             // The headers have the notes.
             self.write_records(&mut fields, &Notes::default(), &mut json)?;
-            json = shape_answer(layout, self.envelope.is_some(), &json);
+            json = shape_response(layout, self.envelope.is_some(), &json);
             if self.is_plain_text(answer) {
                 json = serde_json::from_str::<String>(&json).unwrap_or(json);
             } else if let Some(envelope) = &self.envelope {
@@ -130,13 +132,13 @@ impl ResponseFormat for RowsAnswer {
             }
         }
         if let Some(envelope) = &self.envelope {
-            json = wrap_answer(envelope, self.form, json);
+            json = wrap_response_rows(envelope, self.form, json);
         }
         Ok(Encoded { body: json.into_bytes(), json_bytes: None })
     }
 }
 
-impl RowsAnswer {
+impl RowsResponse {
     /// `None` unless the version that has answered replaces a service, and the request had that service's form.
     fn service_shape(&self, answer: &ModelInferResponse) -> Option<&ResponseShape> {
         let schema = self.contracts.as_ref()?;

@@ -25,11 +25,11 @@ use starling_engine::remote::RawBody;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
-use starling_serving::explanations::WANTED;
+use starling_serving::explanations::FACTORS_REQUEST_PARAMETER;
 use starling_serving::request_schema::RequestSchema;
 use starling_serving::spans::OpenSpan;
 
-use self::answer::RowsAnswer;
+use self::answer::RowsResponse;
 pub(super) use self::path::RowsPath;
 pub(in crate::servers) use self::path::{Verb, split_verb};
 use super::error::RestError;
@@ -100,7 +100,7 @@ where
         Box::new(ModelInferRequest { model_name: target.model, model_version: target.version, ..request });
     add_query(&head.uri, &mut request)?;
     if verb == Verb::Explain {
-        request.parameters.entry(WANTED.to_owned()).or_insert(InferParameter::TRUE);
+        request.parameters.entry(FACTORS_REQUEST_PARAMETER.to_owned()).or_insert(InferParameter::TRUE);
     }
     run_inference(node, request, caller, &head.headers, answer).await
 }
@@ -124,13 +124,13 @@ fn split(
     read: RowsRequest,
     schema: &Arc<RequestSchema>,
     dialect: Dialect,
-) -> (ModelInferRequest, RowsAnswer) {
+) -> (ModelInferRequest, RowsResponse) {
     let RowsRequest { request, form, rows, mut kept, as_sent, is_wrapped } = read;
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
     let envelope = if is_wrapped { schema.envelope.clone() } else { None };
     let contracts = schema.has_contracts().then(|| Arc::clone(schema));
-    (request, RowsAnswer { form, dialect, rows, kept, as_sent, envelope, contracts })
+    (request, RowsResponse { form, dialect, rows, kept, as_sent, envelope, contracts })
 }
 
 fn without_body(head: &Parts) -> RawBody {

@@ -82,7 +82,7 @@ mod tests {
             let parts = found.as_ref().map(|path| (&*path.target.model, &*path.target.version, path.verb));
             assert_eq!(parts, expected, "{path}");
             let needs_predictor =
-                endpoints.at(path).is_some_and(|endpoint| endpoint.least == Role::Predictor);
+                endpoints.at(path).is_some_and(|endpoint| endpoint.min_role == Role::Predictor);
             assert_eq!(needs_predictor, expected.is_some(), "{path}");
         }
     }

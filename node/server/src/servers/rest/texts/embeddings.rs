@@ -60,7 +60,7 @@ enum Encoding {
 }
 
 /// Options for the response format.
-struct EmbeddingsForm {
+struct EmbeddingsOptions {
     model: String,
     encoding: Encoding,
     /// Length of the vectors, if the client wants shorter ones than the model gives.
@@ -79,7 +79,7 @@ fn read(
     node: &Node,
     models: &ModelPatterns,
     body: &[u8],
-) -> Result<(ModelInferRequest, EmbeddingsForm), RestError> {
+) -> Result<(ModelInferRequest, EmbeddingsOptions), RestError> {
     let mut fields: EmbeddingsRequest<'_> = serde_json::from_slice(body).map_err(|error| {
         RestError::bad_request(format!(
             "the body is not a valid embeddings request: {}",
@@ -106,7 +106,7 @@ fn read(
     let request = request(&fields, &metadata, request_limit(node))?;
     let encoding = fields.encoding_format.unwrap_or_default();
     let dimensions = fields.dimensions.map(NonZeroUsize::get);
-    Ok((request, EmbeddingsForm { model: fields.model, encoding, dimensions }))
+    Ok((request, EmbeddingsOptions { model: fields.model, encoding, dimensions }))
 }
 
 /// Returns the request for a model with this signature.
@@ -136,7 +136,7 @@ fn request(
     Ok(request)
 }
 
-impl ResponseFormat for EmbeddingsForm {
+impl ResponseFormat for EmbeddingsOptions {
     fn json_contents(&self, answer: &ModelInferResponse) -> usize {
         answer.raw_output_contents.iter().map(Bytes::len).sum()
     }
@@ -214,7 +214,7 @@ mod tests {
         ModelMetadataResponse { name: "search".into(), inputs, outputs, ..ModelMetadataResponse::default() }
     }
 
-    fn embeddings(form: &EmbeddingsForm) -> Result<Value, String> {
+    fn embeddings(form: &EmbeddingsOptions) -> Result<Value, String> {
         let numbers = [3_f32, 4.0, 12.0, 0.0, 0.0, 1.0];
         let answer = ModelInferResponse {
             outputs: vec![InferOutputTensor { shape: vec![2, 3], ..InferOutputTensor::default() }],
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn vectors_come_in_order_in_the_form_that_was_asked_for() {
-        let form = |encoding, dimensions| EmbeddingsForm { model: "search".into(), encoding, dimensions };
+        let form = |encoding, dimensions| EmbeddingsOptions { model: "search".into(), encoding, dimensions };
         let usage = json!({"prompt_tokens": 0, "total_tokens": 0});
         let vector = |index: usize, embedding: Value| json!({"object": "embedding", "index": index, "embedding": embedding});
         let list =

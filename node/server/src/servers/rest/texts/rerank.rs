@@ -44,7 +44,7 @@ struct RerankRequest<'a> {
 }
 
 /// Options for the response format.
-struct RankingForm {
+struct RankingOptions {
     top_n: usize,
     /// Texts of the documents, if the client wants them back.
     documents: Option<Vec<String>>,
@@ -81,14 +81,14 @@ fn read(
     node: &Node,
     models: &ModelPatterns,
     body: &[u8],
-) -> Result<(ModelInferRequest, RankingForm), RestError> {
+) -> Result<(ModelInferRequest, RankingOptions), RestError> {
     let fields: RerankRequest<'_> = serde_json::from_slice(body).map_err(|error| {
         RestError::bad_request(format!("the body is not a valid rerank request: {}", without_value(&error)))
     })?;
     let request = request(&fields, &metadata(node, models, &fields.model)?, request_limit(node))?;
     let wants_documents = fields.return_documents == Some(true);
     let documents = wants_documents.then(|| fields.documents.iter().map(str::to_owned).collect());
-    Ok((request, RankingForm { top_n: fields.top_n.unwrap_or(usize::MAX), documents }))
+    Ok((request, RankingOptions { top_n: fields.top_n.unwrap_or(usize::MAX), documents }))
 }
 
 /// Returns the request for a model with this signature. Each document is a row with the same query.
@@ -144,7 +144,7 @@ fn request(
     Ok(request)
 }
 
-impl ResponseFormat for RankingForm {
+impl ResponseFormat for RankingOptions {
     fn json_contents(&self, answer: &ModelInferResponse) -> usize {
         answer.raw_output_contents.iter().map(Bytes::len).sum()
     }
@@ -208,7 +208,7 @@ mod tests {
             ..ModelInferResponse::default()
         };
         let ranked = |top_n, documents| {
-            let encoded = RankingForm { top_n, documents }.encode(&answer, &[]).unwrap();
+            let encoded = RankingOptions { top_n, documents }.encode(&answer, &[]).unwrap();
             String::from_utf8(encoded.body).unwrap()
         };
         assert_eq!(
