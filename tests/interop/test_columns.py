@@ -133,7 +133,7 @@ class WhatIsNotSeenIsAsked(unittest.TestCase):
         answers, _ = rows("fee", saved, *[word for one in said for word in ("--csv", one)])
         self.assertEqual([(row["y"], row["town"]) for row in answers], [(1.5, "M\u00fcnchen"), (None, '"x')])
         _, remarks = run("fee", saved, "--csv", "delimeter=^", code=2)
-        self.assertIn("there are delimiter, decimal, names", remarks)
+        self.assertIn("the options are delimiter, decimal, names", remarks)
 
 
 class FilesOfOtherPrograms(unittest.TestCase):

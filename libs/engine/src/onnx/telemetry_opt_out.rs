@@ -42,7 +42,7 @@ mod tests {
     fn a_process_begins_with_reports_forbidden_unless_the_user_has_chosen() {
         for (given, found) in [(None, "1"), (Some(""), "1"), (Some("0"), "0"), (Some("1"), "1")] {
             let mut process = Command::new(std::env::current_exe().unwrap());
-            process.args(["--ignored", "--nocapture", "telemetry_opt_out::tests::says_what_it_finds"]);
+            process.args(["--ignored", "--nocapture", "telemetry_opt_out::tests::reports_what_it_finds"]);
             process.env_remove(SWITCH).envs(given.map(|value| (SWITCH, value)));
             let message = String::from_utf8(process.output().unwrap().stdout).unwrap();
             assert!(message.contains(&format!("{MARK}Ok({found:?})")), "given {given:?}: {message}");

@@ -298,6 +298,6 @@ mod tests {
         assert_eq!(other_number(1, 1), None);
         let warning = other_number(3, 2).unwrap_or_default();
         assert!(warning.starts_with("version 3 has number 2 here"), "{warning}");
-        assert!(warning.contains("model_version \"3\" must request\"v3\" instead"), "{warning}");
+        assert!(warning.contains("model_version \"3\" must request \"v3\" instead"), "{warning}");
     }
 }

@@ -397,7 +397,7 @@ mod tests {
             ("dead_after = \"1ms\"", "key 'dead_after' is '1ms', must be between 1s and"),
             ("durability = \"none\"", "must be one of power-loss, process-crash"),
             ("join = [1]", "key 'join' is a list"),
-            ("max_queue = 0", "key 'max_queue' is '0', must be whole number, 1 to"),
+            ("max_queue = 0", "key 'max_queue' is '0', must be integer, 1 to"),
             ("rest_port =", "is not TOML: line 1"),
         ];
         for (file, expected) in cases {
