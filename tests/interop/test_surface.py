@@ -27,7 +27,7 @@ QUESTIONS += [["get", "versions", "digits"], ["get", "decisions", "digits"], ["d
 def commands(path=()):
     """Flags by command, and those of all commands below it."""
     said = subprocess.run([BINARY, *path, "--help"], capture_output=True, text=True).stdout
-    found = {" ".join(path): sorted(set(re.findall(r"^\s+(?:-\w, )?(--[a-z][a-z-]+)", said, re.MULTILINE)))}
+    found = {" ".join(path): sorted(set(re.findall(r"^ {2,6}(?:-\w, )?(--[a-z][a-z-]+)", said, re.MULTILINE)))}
     listed = re.search(r"^Commands:\n((?:  .*\n|\n(?=  ))+)", said, re.MULTILINE)
     for name in re.findall(r"^  ([a-z][a-z-]*)(?:  |$)", listed[1] if listed else "", re.MULTILINE):
         if name != "help":
