@@ -28,6 +28,7 @@ pub fn with_short_help(starling: Command) -> Command {
 fn shorten(mut command: Command, parents: &str) -> Command {
     let path = format!("{parents}{}", command.get_name());
     let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let after_help = after_help.replace("Example: ", "Examples:\n  ");
     let (notes, examples) = after_help.split_once(EXAMPLES_HEADING).unwrap_or((&after_help, ""));
     if !examples.is_empty() {
         let header = *command.get_styles().get_header();

@@ -32,6 +32,10 @@ as a reward.";
 /// Feedback for one prediction, or a file with feedback for many.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true, after_help = EXAMPLES)]
+#[command(
+    override_usage = "starling feedback [OPTIONS] [DECISION] <--value|--label|--success|--failure|--retract>
+       starling feedback <COMMAND>"
+)]
 pub struct FeedbackArgs {
     #[command(subcommand)]
     command: Option<FeedbackCommand>,
