@@ -87,7 +87,7 @@ mod tests {
         let find = |name: &str| helps.iter().find(|(path, ..)| path == name).unwrap();
         for (name, flags) in COMMON_FLAGS {
             let (_, short, _) = find(name);
-            assert!(flags.iter().all(|flag| short.contains(&format!("  --{flag}"))), "{short}");
+            assert!(flags.iter().all(|flag| short.contains(&format!(" --{flag} "))), "{short}");
         }
         let (_, short, long) = find("model push");
         for rare in ["--spinning", "--from mlflow:churn@champion", "The first version of a model"] {
