@@ -37,8 +37,8 @@ pub struct EventFields {
     #[serde(default)]
     pub ending: Option<String>,
     /// Reason, for users.
-    #[serde(default)]
-    pub why: String,
+    #[serde(rename = "why", default)]
+    pub reason: String,
     /// Ordinals of the versions with their parts per million.
     #[serde(default)]
     pub weights: Vec<(u64, u32)>,

@@ -89,7 +89,8 @@ pub struct RoutedVersions {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeployEvent {
     pub version: String,
-    pub began_ns: u64,
+    #[serde(rename = "began_ns")]
+    pub started_ns: u64,
     /// Time at which the version was seen to have all traffic.
     pub promoted_ns: Option<u64>,
     /// The current step of the deploy, or its outcome.

@@ -14,7 +14,8 @@ pub struct FaultEvent {
     /// Name as in `starling-chaos run --faults`.
     pub kind: String,
     pub description: String,
-    pub began_ns: u64,
+    #[serde(rename = "began_ns")]
+    pub started_ns: u64,
     /// From this time on, the fault is fully in effect.
     pub applied_ns: Option<u64>,
     /// Time at which the repair began.

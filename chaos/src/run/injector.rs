@@ -62,7 +62,7 @@ impl<'a> Injector<'a> {
             self.wait(self.recorder.now_ns() + VOTES_LIMIT_NS, |history| self.are_votes_in_place(history))
                 .await;
             let fault =
-                FaultEvent { number, began_ns: self.recorder.now_ns(), ..fault_of(step, &self.roles()) };
+                FaultEvent { number, started_ns: self.recorder.now_ns(), ..fault_of(step, &self.roles()) };
             on_event(&fault);
             match self.inject_and_repair(step, fault).await {
                 Ok(true) => {}

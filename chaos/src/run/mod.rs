@@ -144,7 +144,7 @@ pub async fn run(
 
     let mut injector = Injector::new(&mut testbed, &mut workload, &recorder);
     let has_recovered = Box::pin(injector.run(&schedule.steps, options.duration, |fault| {
-        on_event(&format!("{:>6.1} s  {}: {}", seconds(fault.began_ns), fault.kind, fault.description));
+        on_event(&format!("{:>6.1} s  {}: {}", seconds(fault.started_ns), fault.kind, fault.description));
     }))
     .await?;
     workload.stop().await;

@@ -200,7 +200,7 @@ fn describe_events(outcome: &Outcome) -> String {
         let at = (event.log_time_us - since) as f64 / 1e6;
         let evidence: Vec<String> = event.fields.evidence.iter().map(ToString::to_string).collect();
         let numbers = if evidence.is_empty() { String::new() } else { format!(" [{}]", evidence.join("; ")) };
-        lines.push(format!("  {at:6.1} s  {:<22} {}{numbers}", event.kind, event.fields.why));
+        lines.push(format!("  {at:6.1} s  {:<22} {}{numbers}", event.kind, event.fields.reason));
     }
     lines.join("\n")
 }
@@ -211,7 +211,7 @@ fn table(outcomes: &[Outcome]) -> String {
     for outcome in outcomes {
         let last = outcome.observed_events.iter().rev().find(|event| event.kind == "RolloutFinished");
         let (ending, reason) = last
-            .map(|last| (last.fields.ending.clone().unwrap_or_default(), last.fields.why.clone()))
+            .map(|last| (last.fields.ending.clone().unwrap_or_default(), last.fields.reason.clone()))
             .unwrap_or_default();
         table.add_row([
             outcome.rollout_case.strategy.to_owned(),

@@ -61,7 +61,7 @@ async fn a_candidate_that_breaks_after_thousands_of_good_answers_is_judged_by_it
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
     let rate = last.fields.evidence.iter().find(|measure| measure.what == "errorRate").context("a number")?;
     assert!(rate.samples < GOOD, "the good answers of before are not among them: {rate}");
-    assert!(last.fields.why.contains("in the last 3s"), "{}", last.fields.why);
+    assert!(last.fields.reason.contains("in the last 3s"), "{}", last.fields.reason);
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
 }
@@ -77,7 +77,7 @@ async fn one_broken_arm_is_taken_out_and_the_others_go_on() -> Result<()> {
         let happenings =
             wait_for_events(&mut cluster, strategy, "RolloutArmsQuarantined", 1, HANG_LIMIT).await?;
         let taken_out = happenings.last().context("an event")?;
-        assert!(taken_out.fields.why.starts_with("error rate: bad is at "), "{}", taken_out.fields.why);
+        assert!(taken_out.fields.reason.starts_with("error rate: bad is at "), "{}", taken_out.fields.reason);
         let shares: Vec<u32> = taken_out.fields.weights.iter().map(|(_, weight)| *weight).collect();
         assert_eq!(shares, [500_000, 500_000], "{strategy}");
 

@@ -100,7 +100,7 @@ async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_
     };
     let last = end_of(&mut cluster, "waits", seconds).await?;
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
-    let reason = &last.fields.why;
+    let reason = &last.fields.reason;
     assert!(
         reason.starts_with("guardrail wait: v3 is ") && reason.contains(" worse than the control ("),
         "{reason}"

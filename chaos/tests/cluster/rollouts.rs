@@ -229,7 +229,11 @@ async fn a_candidate_that_kills_the_node_it_runs_on_is_rolled_back_and_nobody_no
     let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
-    assert!(last.fields.why.starts_with("no live node has crashing loaded any more"), "{}", last.fields.why);
+    assert!(
+        last.fields.reason.starts_with("no live node has crashing loaded any more"),
+        "{}",
+        last.fields.reason
+    );
     assert_eq!(weights(&mut cluster).await?, [("v2".to_owned(), 1_000_000)]);
     wait_for_responses(&load, 100).await?;
     let ledger = load.stop().await?;
@@ -262,7 +266,7 @@ async fn a_candidate_that_cannot_be_loaded_again_is_rolled_back_with_the_reason(
     let happenings = wait_until_finished(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.fields.ending.as_deref(), Some("rolledBack"));
-    assert!(last.fields.why.contains("CrashOnLight"), "the operator is named: {}", last.fields.why);
+    assert!(last.fields.reason.contains("CrashOnLight"), "the operator is named: {}", last.fields.reason);
     assert_eq!(weights(&mut cluster).await?, [("v2".to_owned(), 1_000_000)]);
     Ok(())
 }

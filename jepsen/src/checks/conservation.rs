@@ -20,7 +20,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
             let until = healed_ns(history, fault).unwrap_or(u64::MAX);
             // A killed node counts again as soon as it is back.
             let until = if fault.removed.is_empty() { fault.ended_ns.unwrap_or(until) } else { until };
-            (nodes_without_last_report(fault), fault.began_ns.saturating_sub(LOSS_NS), until)
+            (nodes_without_last_report(fault), fault.started_ns.saturating_sub(LOSS_NS), until)
         })
         .collect();
     let may_be_lost = |request: &CountedRequest| {
@@ -99,7 +99,7 @@ mod tests {
         };
         let fault = FaultEvent {
             kind: kind.to_owned(),
-            began_ns: 10 * SECOND_NS,
+            started_ns: 10 * SECOND_NS,
             members: vec![0, 1, 2],
             down: vec![0],
             ..FaultEvent::default()

@@ -18,7 +18,7 @@ pub(crate) fn good() -> RunHistory {
     let isolation = FaultEvent {
         kind: "isolation".to_owned(),
         description: "node 1 is isolated".to_owned(),
-        began_ns: at(10),
+        started_ns: at(10),
         applied_ns: Some(at(10)),
         ended_ns: Some(at(50)),
         members: vec![0, 1, 2],
@@ -31,7 +31,11 @@ pub(crate) fn good() -> RunHistory {
         run: Some(RunHeader { has_schedule: true, ..RunHeader::default() }),
         operations: vec![operation(0, (0, 1), Call::Read, CallResult::Value { epoch: 1, value: 0 })],
         routes: vec![RoutedVersions { model: "m".to_owned(), from_epoch: 1, versions: vec!["a".to_owned()] }],
-        deploys: vec![DeployEvent { began_ns: at(20), promoted_ns: Some(at(25)), ..DeployEvent::default() }],
+        deploys: vec![DeployEvent {
+            started_ns: at(20),
+            promoted_ns: Some(at(25)),
+            ..DeployEvent::default()
+        }],
         views: (0..3).map(|node| view(node, 0, 1)).collect(),
         verifications: vec![Verification {
             called_ns: at(53),

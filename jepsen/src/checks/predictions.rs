@@ -73,12 +73,12 @@ struct Exemption<'a> {
 
 impl<'a> Exemption<'a> {
     fn new(history: &RunHistory, fault: &'a FaultEvent) -> Self {
-        let span =
-            fault.began_ns.saturating_sub(HOLDER_MEMORY_NS)..fault.began_ns.saturating_add(HOLDER_MEMORY_NS);
+        let span = fault.started_ns.saturating_sub(HOLDER_MEMORY_NS)
+            ..fault.started_ns.saturating_add(HOLDER_MEMORY_NS);
         // A node that is partitioned may load the model for itself, which does not make it the holder.
         let holders = history.predictions.iter().filter(|prediction| {
             let is_cut_off =
-                prediction.returned_ns >= fault.began_ns && fault.touched.contains(&prediction.node);
+                prediction.returned_ns >= fault.started_ns && fault.touched.contains(&prediction.node);
             prediction.role == ModelRole::OneReplica && span.contains(&prediction.returned_ns) && !is_cut_off
         });
         let mut holders =
@@ -89,7 +89,7 @@ impl<'a> Exemption<'a> {
 
     fn covers(&self, prediction: &PredictionEvent) -> bool {
         let Self { fault, healed_ns, has_lost_holder } = *self;
-        if prediction.returned_ns < fault.began_ns || prediction.called_ns > healed_ns {
+        if prediction.returned_ns < fault.started_ns || prediction.called_ns > healed_ns {
             return false;
         }
         let is_touched = fault.touched.contains(&prediction.node);
@@ -98,7 +98,7 @@ impl<'a> Exemption<'a> {
             ModelRole::Everywhere | ModelRole::Bandit => is_touched && !fault.is_working(prediction.node),
             ModelRole::Deployed => is_touched,
             ModelRole::OneReplica => {
-                let is_reloading = prediction.called_ns < fault.began_ns.saturating_add(RELOAD_BOUND_NS);
+                let is_reloading = prediction.called_ns < fault.started_ns.saturating_add(RELOAD_BOUND_NS);
                 is_touched || (has_lost_holder && is_reloading)
             }
         }

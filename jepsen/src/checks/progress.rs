@@ -33,7 +33,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         let has_deployed = has_deployed(history, fault);
         judged += usize::from(has_deployed || lasted_ns >= DEPLOY_BOUND_NS);
         let stalled = (!has_deployed && lasted_ns >= DEPLOY_BOUND_NS).then(|| {
-            let last = history.deploys.iter().rfind(|deploy| deploy.began_ns < until_ns);
+            let last = history.deploys.iter().rfind(|deploy| deploy.started_ns < until_ns);
             let last =
                 last.map(|deploy| format!(" (the last one was {})", deploy.version)).unwrap_or_default();
             (from_ns, format!("no deploy finished in {:.0} s{last}", seconds(lasted_ns)))
@@ -65,8 +65,8 @@ pub fn leaves_a_majority(history: &RunHistory, fault: &FaultEvent) -> bool {
     if fault.is_graceful && voting.count() >= 3 {
         return true;
     }
-    let leader = history.leader_at(&fault.members, fault.began_ns);
-    let sets = voter_sets(history, fault, fault.began_ns);
+    let leader = history.leader_at(&fault.members, fault.started_ns);
+    let sets = voter_sets(history, fault, fault.started_ns);
     !sets.is_empty() && sets.iter().all(|voters| has_connected_majority(history, fault, voters, leader))
 }
 
@@ -74,14 +74,14 @@ pub fn leaves_a_majority(history: &RunHistory, fault: &FaultEvent) -> bool {
 pub fn has_deployed(history: &RunHistory, fault: &FaultEvent) -> bool {
     let from_ns = fault.applied_ns.unwrap_or(u64::MAX);
     let until_ns = fault.ended_ns.unwrap_or(u64::MAX);
-    let mut deploys = history.deploys.iter().filter(|deploy| deploy.began_ns >= from_ns);
+    let mut deploys = history.deploys.iter().filter(|deploy| deploy.started_ns >= from_ns);
     deploys.any(|deploy| deploy.promoted_ns.is_some_and(|promoted_ns| promoted_ns <= until_ns))
 }
 
 /// The sets of voters that the nodes reported from the beginning of the fault until a time.
 fn voter_sets<'a>(history: &'a RunHistory, fault: &FaultEvent, until_ns: u64) -> BTreeSet<&'a [u64]> {
-    let later = history.views.iter().filter(|view| (fault.began_ns..until_ns).contains(&view.at_ns));
-    let views = history.views_at(&fault.members, fault.began_ns).into_iter().chain(later);
+    let later = history.views.iter().filter(|view| (fault.started_ns..until_ns).contains(&view.at_ns));
+    let views = history.views_at(&fault.members, fault.started_ns).into_iter().chain(later);
     views.map(|view| view.voter_ids.as_slice()).filter(|ids| (1..=VOTERS_MAX).contains(&ids.len())).collect()
 }
 

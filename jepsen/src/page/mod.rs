@@ -77,10 +77,10 @@ fn fault_row(history: &RunHistory, fault: &FaultEvent) -> Markup {
     };
     html! {
         tr {
-            td.number { (between(Some(0), Some(fault.began_ns))) }
+            td.number { (between(Some(0), Some(fault.started_ns))) }
             td.number { (fault.kind) }
             td { (fault.description) }
-            td.number { (between(Some(fault.began_ns), fault.ended_ns)) }
+            td.number { (between(Some(fault.started_ns), fault.ended_ns)) }
             td.number { (between(fault.ended_ns, healed_ns(history, fault))) }
         }
     }

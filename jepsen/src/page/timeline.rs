@@ -99,7 +99,7 @@ impl Timeline<'_> {
                 text x=(x) y=(height + 13.0) text-anchor="middle" { (second) " s" }
             }
             @for fault in &self.history.faults {
-                @let span_ns = (fault.began_ns, fault.ended_ns.unwrap_or(self.end_ns));
+                @let span_ns = (fault.started_ns, fault.ended_ns.unwrap_or(self.end_ns));
                 (self.bar("warn faint", span_ns, (0.0, height), &fault.description))
             }
         }
@@ -110,13 +110,13 @@ impl Timeline<'_> {
         html! {
             @for (index, fault) in faults.iter().enumerate() {
                 @let ended_ns = fault.ended_ns.unwrap_or(self.end_ns);
-                (self.bar("warn light", (fault.began_ns, ended_ns), (2.0, 17.0), &fault.description))
+                (self.bar("warn light", (fault.started_ns, ended_ns), (2.0, 17.0), &fault.description))
                 @if let Some(healed_ns) = healed_ns(self.history, fault) {
                     (self.bar("good light", (ended_ns, healed_ns), (2.0, 17.0), "healing"))
                 }
-                @let capacity = faults.get(index + 1).map_or(WIDTH, |next| self.x(next.began_ns)) - self.x(fault.began_ns);
+                @let capacity = faults.get(index + 1).map_or(WIDTH, |next| self.x(next.started_ns)) - self.x(fault.started_ns);
                 @if capacity > fault.kind.len() as f64 * CHARACTER_WIDTH {
-                    text.strong x=(self.x(fault.began_ns) + 3.0) y="14" pointer-events="none" { (fault.kind) }
+                    text.strong x=(self.x(fault.started_ns) + 3.0) y="14" pointer-events="none" { (fault.kind) }
                 }
             }
         }
@@ -136,9 +136,9 @@ impl Timeline<'_> {
         let deploys = &self.history.deploys;
         html! {
             @for (index, deploy) in deploys.iter().enumerate() {
-                @let next_ns = deploys.get(index + 1).map_or(self.end_ns, |next| next.began_ns);
+                @let next_ns = deploys.get(index + 1).map_or(self.end_ns, |next| next.started_ns);
                 @let class = if deploy.promoted_ns.is_some() { "good" } else { "muted light" };
-                @let span_ns = (deploy.began_ns, deploy.promoted_ns.unwrap_or(next_ns));
+                @let span_ns = (deploy.started_ns, deploy.promoted_ns.unwrap_or(next_ns));
                 (self.bar(class, span_ns, (7.0, 8.0), &format!("{}: {}", deploy.version, deploy.state)))
             }
         }
@@ -150,7 +150,7 @@ impl Timeline<'_> {
         let statuses: Vec<&StatusEvent> =
             history.statuses.iter().filter(|status| status.node == node).collect();
         let removal = history.faults.iter().find(|fault| fault.removed.contains(&node));
-        let gone_ns = removal.map_or(self.end_ns, |fault| fault.applied_ns.unwrap_or(fault.began_ns));
+        let gone_ns = removal.map_or(self.end_ns, |fault| fault.applied_ns.unwrap_or(fault.started_ns));
         let colour = |status: &StatusEvent| match (status.is_clean(), status.error.is_empty()) {
             (true, _) => "good",
             (false, true) => "warn",
@@ -170,7 +170,7 @@ impl Timeline<'_> {
             }
             @for fault in history.faults.iter().filter(|fault| fault.touched.contains(&node)) {
                 @if !fault.added.contains(&node) {
-                    @let span_ns = (fault.began_ns, fault.ended_ns.unwrap_or(self.end_ns).min(gone_ns));
+                    @let span_ns = (fault.started_ns, fault.ended_ns.unwrap_or(self.end_ns).min(gone_ns));
                     // A stopped node reports no change, so its last role is covered completely.
                     @let height = if fault.is_running(node) { 4.0 } else { 11.0 };
                     (self.bar("bad", span_ns, (3.0, height), &fault.description))

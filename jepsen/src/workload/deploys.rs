@@ -24,8 +24,7 @@ const VERSIONS_KEPT: usize = 2;
 pub(super) async fn run(shared: Arc<Shared>) {
     for number in 1_u64.. {
         let started_ns = shared.recorder.now_ns();
-        let mut deploy =
-            DeployEvent { version: format!("d{number}"), began_ns: started_ns, ..DeployEvent::default() };
+        let mut deploy = DeployEvent { version: format!("d{number}"), started_ns, ..DeployEvent::default() };
         if let Err(error) = Box::pin(deploy_version(&shared, &mut deploy)).await {
             record(&shared, &mut deploy, format!("failed: {error:#}"));
         }

@@ -35,7 +35,7 @@ pub struct Loss {
     pub node_id: NodeId,
     pub is_non_voting: bool,
     /// Time of the member's handover, or else the time at which it was last reachable.
-    pub last_heard: WallTime,
+    pub last_seen: WallTime,
     /// Time of the last change that the older disk has. `None` for a removal.
     pub restored_to: Option<WallTime>,
     /// Time of the latest earlier handover, whose rows the node may have kept; the default if there was none.
@@ -108,7 +108,7 @@ impl Handovers {
             && let Some(next) = losses.front_mut()
         {
             next.merged = next.merged.saturating_add(oldest.merged).saturating_add(1);
-            next.last_heard = next.last_heard.max(oldest.last_heard);
+            next.last_seen = next.last_seen.max(oldest.last_seen);
         }
     }
 }

@@ -105,7 +105,7 @@ pub enum MemberCommand {
     RemoveLost {
         node_id: NodeId,
         is_non_voting: bool,
-        last_heard: WallTime,
+        last_seen: WallTime,
     },
     /// Remembers that a member has started from a disk that does not have the changes to its inference log in
     /// this period.
@@ -158,7 +158,8 @@ pub enum MemberEvent {
     NodeLost {
         node_id: NodeId,
         is_non_voting: bool,
-        last_heard: WallTime,
+        #[serde(rename = "last_heard")]
+        last_seen: WallTime,
     },
     NodeDiskRestored {
         node_id: NodeId,
@@ -334,10 +335,10 @@ pub(super) fn decide(
             check_removal(state, *node_id)?;
             vec![MemberEvent::NodeRemoved { node_id: *node_id }]
         }
-        &MemberCommand::RemoveLost { node_id, is_non_voting, last_heard: last_seen } => {
+        &MemberCommand::RemoveLost { node_id, is_non_voting, last_seen } => {
             check_removal(state, node_id)?;
             vec![
-                MemberEvent::NodeLost { node_id, is_non_voting, last_heard: last_seen },
+                MemberEvent::NodeLost { node_id, is_non_voting, last_seen },
                 MemberEvent::NodeRemoved { node_id },
             ]
         }
@@ -350,7 +351,7 @@ pub(super) fn decide(
         }
         &MemberCommand::NoteRestoredDisk { node_id, since, until } => {
             members.get(node_id).ok_or(Rejection::UnknownNode(node_id))?;
-            let is_same = |loss: &Loss| loss.node_id == node_id && loss.last_heard == until;
+            let is_same = |loss: &Loss| loss.node_id == node_id && loss.last_seen == until;
             if members.handovers.losses().any(is_same) {
                 return Ok(vec![]);
             }
@@ -401,7 +402,7 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &MemberEv
             members.update(*node_id, |member| member.labels = labels.clone());
         }
         MemberEvent::NodeHandedOver { node_id, stamp } => members.handovers.set_stamp(*node_id, *stamp),
-        &MemberEvent::NodeLost { node_id, is_non_voting, last_heard: last_seen } => {
+        &MemberEvent::NodeLost { node_id, is_non_voting, last_seen } => {
             add_loss(state, context, node_id, is_non_voting, (None, last_seen));
         }
         &MemberEvent::NodeDiskRestored { node_id, since, until } => {
@@ -430,8 +431,7 @@ fn add_loss(
 ) {
     let last_handover = state.members.last_handover(|member| member != node_id);
     let index = context.log_index;
-    let loss =
-        Loss { node_id, is_non_voting, last_heard: last_seen, restored_to, last_handover, index, merged: 0 };
+    let loss = Loss { node_id, is_non_voting, last_seen, restored_to, last_handover, index, merged: 0 };
     state.members.handovers.note_logging_models(&state.resources);
     state.members.handovers.add_loss(loss);
 }

@@ -46,7 +46,7 @@ impl Deliveries {
             }
             match answer {
                 Some(delivery) if delivery.state == DeliveryResult::Told => {}
-                Some(delivery) => not_notified.push(format!("{name} ({})", delivery.why)),
+                Some(delivery) => not_notified.push(format!("{name} ({})", delivery.reason)),
                 None if declared.contains(&name) => {
                     not_notified.push(format!("{name} (no result was recorded)"))
                 }

@@ -55,7 +55,7 @@ impl RunView {
             return Vec::new();
         };
         let missing = periods::missing(&spec, runs.iter().map(|view| (view.id.as_str(), &view.run)));
-        missing.iter().map(|it| [it.period.clone(), it.run.why.clone(), it.command(&job.name)]).collect()
+        missing.iter().map(|it| [it.period.clone(), it.run.reason.clone(), it.command(&job.name)]).collect()
     }
 
     /// Returns the newest run that has this name as its generated id, or as the id that its caller chose.
@@ -78,8 +78,8 @@ impl RunView {
             "expectedRows": run.expected_rows,
             "version": text(&run.version),
             "output": text(&run.to),
-            "error": run.has_failed().then_some(&run.why),
-            "began": text(&run.began),
+            "error": run.has_failed().then_some(&run.reason),
+            "began": text(&run.started),
             "ended": text(&run.ended),
         });
         for (key, value) in [("replacedBy", &run.replaced_by), ("warning", &run.warning)] {
@@ -114,7 +114,7 @@ impl RunView {
 
     /// Time since the run started, or its total duration once it has ended.
     pub fn seconds(&self, now: Timestamp) -> Option<f64> {
-        let started: Timestamp = self.run.began.parse().ok()?;
+        let started: Timestamp = self.run.started.parse().ok()?;
         let ended = self.run.ended.parse().unwrap_or(now);
         Some(ended.duration_since(started).as_secs_f64().max(0.001))
     }

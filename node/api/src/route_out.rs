@@ -112,7 +112,7 @@ fn fence_wire(model: &Model, route: &Route) -> Option<RouteFence> {
             })
             .collect(),
         waits_for: waits_for
-            .map(|awaited| AwaitedNode { node_id: awaited.node.get(), why: awaited.why.clone() })
+            .map(|awaited| AwaitedNode { node_id: awaited.node.get(), why: awaited.reason.clone() })
             .collect(),
     })
 }

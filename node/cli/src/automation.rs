@@ -84,7 +84,7 @@ async fn history(server: &str, name: String) -> Result<(), CliError> {
 fn row(run: AutomationRun) -> Vec<String> {
     let state = run.state.name().to_owned();
     let version = if run.version.is_empty() { "-".to_owned() } else { run.version };
-    vec![run.began, run.cause, version, state, run.why]
+    vec![run.started, run.cause, version, state, run.reason]
 }
 
 #[cfg(test)]

@@ -148,7 +148,7 @@ async fn fetch_run(server: &str, name: &str, id: &str, wait: bool) -> Result<Run
             )));
         };
         if wait && !view.run.replaced_by.is_empty() {
-            bar.suspend(|| output::note(&format!("job {name}: {}", view.run.why)));
+            bar.suspend(|| output::note(&format!("job {name}: {}", view.run.reason)));
             id = view.run.replaced_by;
             continue;
         }

@@ -32,7 +32,7 @@ pub fn left_out() -> CliError {
 /// request. If the process only exited, users would see an exit status, and the node would quarantine the log's
 /// journal files.
 pub fn record_work() -> Result<(), CliError> {
-    let reply = LogWorkReply::Failed { why: left_out().to_string(), is_mistake: false };
+    let reply = LogWorkReply::Failed { reason: left_out().to_string(), is_mistake: false };
     output::print_line(&serde_json::json!(reply).to_string())
 }
 

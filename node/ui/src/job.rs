@@ -57,7 +57,7 @@ const COLUMNS: [ColumnDef<RunView>; 7] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |seen, view| {
-            let started = [&seen.run.began, &seen.run.at].into_iter().find_map(|time| time.parse().ok())?;
+            let started = [&seen.run.started, &seen.run.at].into_iter().find_map(|time| time.parse().ok())?;
             Some(view.time(started))
         },
     },
@@ -114,7 +114,7 @@ fn stage(run: &Run) -> Markup {
             RunStage::Planning | RunStage::Scoring | RunStage::Committing => (state(Tone::Moves, word)),
             RunStage::Done | RunStage::Cancelled => span.soft { (word) },
         }
-        @if !run.why.is_empty() { br; span.small.soft.long { (run.why) } }
+        @if !run.reason.is_empty() { br; span.small.soft.long { (run.reason) } }
     }
 }
 
@@ -138,7 +138,7 @@ impl Job {
         }
         let can_resume = |seen: &RunView| {
             let run = &seen.run;
-            let is_same = run.began.is_empty() || run.revision == self.revision;
+            let is_same = run.started.is_empty() || run.revision == self.revision;
             matches!(run.state, RunStage::Failed | RunStage::Cancelled) && is_same
         };
         if self.runs.last().is_some_and(can_resume) {
@@ -383,7 +383,7 @@ mod tests {
     }
 
     fn run(id: &str, state: RunStage) -> RunView {
-        let run = Run { state, began: "2026-12-22T03:00:00Z".to_owned(), revision: 7, ..Run::default() };
+        let run = Run { state, started: "2026-12-22T03:00:00Z".to_owned(), revision: 7, ..Run::default() };
         RunView { id: id.to_owned(), run, parts: Vec::new() }
     }
 
@@ -414,7 +414,7 @@ mod tests {
     #[test]
     fn a_job_shows_its_runs_and_where_bad_rows_lie() {
         let mut failed = run("a", RunStage::Failed);
-        failed.run.why = "no file matches <b>&\"".to_owned();
+        failed.run.reason = "no file matches <b>&\"".to_owned();
         let mut done = run("b", RunStage::Done);
         done.run = Run {
             ended: "2026-12-22T03:06:00Z".to_owned(),

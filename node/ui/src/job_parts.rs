@@ -48,7 +48,7 @@ const PART_COLUMNS: [ColumnDef<NumberedPart>; 5] = [
         title: "Reason",
         class: "wide",
         key: |_| SortKey::Nothing,
-        cell: |(_, part), _| (!part.why.is_empty()).then(|| html! { span.long { (part.why) } }),
+        cell: |(_, part), _| (!part.reason.is_empty()).then(|| html! { span.long { (part.reason) } }),
     },
     ColumnDef {
         title: "Rows so far",
@@ -106,8 +106,8 @@ const NODE_COLUMNS: [ColumnDef<NumberedPart>; 7] = [
         cell: |(_, part), _| {
             // `part.why` is the reason why the last process ended. It does not apply to a running process.
             let reason = match (&part.on, &part.stream) {
-                (None, _) => &part.why,
-                (Some(_), stream) => &stream.as_ref()?.why,
+                (None, _) => &part.reason,
+                (Some(_), stream) => &stream.as_ref()?.reason,
             };
             (!reason.is_empty()).then(|| html! { span.long { (reason) } })
         },
@@ -234,14 +234,15 @@ mod tests {
     fn each_part_is_a_square_and_those_that_are_not_done_are_listed() {
         let run = Run {
             state: RunStage::Scoring,
-            began: "2026-12-22T14:30:07Z".to_owned(),
+            started: "2026-12-22T14:30:07Z".to_owned(),
             parts: 5,
             expected_rows: Some(48_000),
             ..Run::default()
         };
         let done =
             Partition { pieces: vec!["a".to_owned()], rows: 11_990, bad_rows: 10, ..Partition::default() };
-        let again = Partition { tries: 1, why: "node 1004 was <b>silent".to_owned(), ..Partition::default() };
+        let again =
+            Partition { tries: 1, reason: "node 1004 was <b>silent".to_owned(), ..Partition::default() };
         let parts = [
             ("0000".to_owned(), done),
             ("0001".to_owned(), held(1003, again.clone())),
@@ -283,10 +284,10 @@ mod tests {
             partitions: vec![0, 5, 10],
             ..StreamReport::default()
         };
-        let waits = StreamReport { why: "the brokers <b>refuse".to_owned(), ..StreamReport::default() };
+        let waits = StreamReport { reason: "the brokers <b>refuse".to_owned(), ..StreamReport::default() };
         let part = |stream| Partition {
             stream: Some(stream),
-            why: "it was restarted".to_owned(),
+            reason: "it was restarted".to_owned(),
             ..Partition::default()
         };
         let parts =

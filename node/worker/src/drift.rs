@@ -102,7 +102,7 @@ pub(super) async fn compare(
             }
         }
         (Err(ScoringError::TooFewRows(reason)), _) => {
-            return Ok(LogWorkReply::NothingRecorded { why: reason });
+            return Ok(LogWorkReply::NothingRecorded { reason });
         }
         (Err(error), _) => return Err(RowsError::Refused(error.to_string())),
     };

@@ -45,9 +45,11 @@ pub fn run() -> Result<(), ScoringError> {
     let runtime = runtime.map_err(ScoringError::setup)?;
     emit(&match runtime.block_on(execute(request)) {
         Ok(reply) => reply,
-        Err(error @ RowsError::NothingRecorded) => LogWorkReply::NothingRecorded { why: error.to_string() },
+        Err(error @ RowsError::NothingRecorded) => {
+            LogWorkReply::NothingRecorded { reason: error.to_string() }
+        }
         Err(error) => LogWorkReply::Failed {
-            why: if may_quote { error.to_string() } else { logged(&error.reason()) },
+            reason: if may_quote { error.to_string() } else { logged(&error.reason()) },
             is_mistake: !matches!(error, RowsError::Storage { .. }),
         },
     });

@@ -275,8 +275,8 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
         if let Some(now) = now.filter(|now| started.as_ref() != Some(now)) {
             emit(&WorkerEvent::StreamBegun(started.insert(now).clone()));
         }
-        if status.is_warning && report.why != warned {
-            warned.clone_from(&report.why);
+        if status.is_warning && report.reason != warned {
+            warned.clone_from(&report.reason);
             crate::log(&warned);
         }
         emit(&WorkerEvent::StreamProgress(report));

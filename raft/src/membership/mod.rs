@@ -82,7 +82,7 @@ pub fn removal(state: &State, node_id: NodeId, rows: LoggedRows) -> Command {
     Command::Member(match rows {
         LoggedRows::LostUntil(last_seen) if state.cluster.feature_level >= HANDOVER_SINCE => {
             let is_non_voting = state.members.get(node_id).is_some_and(|member| is_non_voting(member));
-            MemberCommand::RemoveLost { node_id, is_non_voting, last_heard: last_seen }
+            MemberCommand::RemoveLost { node_id, is_non_voting, last_seen }
         }
         _ => MemberCommand::Remove { node_id },
     })

@@ -26,15 +26,15 @@ pub struct Episode {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runbook: Option<String>,
     /// The message that this log entry sends to the contacts; `None` for no message.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tell: Option<AlertNotice>,
+    #[serde(rename = "tell", default, skip_serializing_if = "Option::is_none")]
+    pub notice: Option<AlertNotice>,
     /// The log entry that first notified the contacts, if it was an earlier one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<u64>,
     /// Time at which the contacts were last notified, in microseconds of the log's time, if it was before
     /// this entry.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub told_last: Option<u64>,
+    #[serde(rename = "toldLast", default, skip_serializing_if = "Option::is_none")]
+    pub notified_last: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,12 +93,12 @@ impl Episode {
 
     /// The log entry that first notified the contacts. Alerts that were reported together share it.
     pub fn notified_at(&self, index: LogIndex) -> Option<u64> {
-        self.told.or_else(|| (self.tell == Some(AlertNotice::Fires)).then_some(index.get()))
+        self.told.or_else(|| (self.notice == Some(AlertNotice::Fires)).then_some(index.get()))
     }
 
     /// Time at which the contacts were last notified, in microseconds of the log's time.
     pub(super) fn last_notified(&self, detail: &Detail) -> u64 {
-        self.told_last.unwrap_or(detail.at.as_micros())
+        self.notified_last.unwrap_or(detail.at.as_micros())
     }
 }
 

@@ -141,7 +141,7 @@ impl ParsedAlert {
         let notified_at = known_value.zip(episode.as_ref()).and_then(|(detail, episode)| {
             // The alert was handed over to other contacts, which have not been notified yet.
             let is_handed_over =
-                episode.state == AlertState::Firing && episode.tell == Some(AlertNotice::IsOver);
+                episode.state == AlertState::Firing && episode.notice == Some(AlertNotice::IsOver);
             if is_handed_over { None } else { episode.notified_at(detail.index) }
         });
         let passed = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
@@ -191,9 +191,9 @@ impl ParsedAlert {
             severity,
             notify,
             runbook,
-            tell: notice,
+            notice,
             told: notified_at,
-            told_last: notified_last,
+            notified_last,
         };
         Some(AlertEvaluation { of: self, about: about.into(), episode, is_last })
     }
@@ -210,9 +210,9 @@ impl ParsedAlert {
             severity: known_value.as_ref().map_or(alert.severity, |known_value| known_value.severity),
             notify: known_value.map(|known_value| known_value.notify).unwrap_or_default(),
             runbook: None,
-            tell: notified_at.map(|_| AlertNotice::IsOver),
+            notice: notified_at.map(|_| AlertNotice::IsOver),
             told: notified_at,
-            told_last: None,
+            notified_last: None,
         };
         AlertEvaluation { of: self, about: Arc::clone(about), episode, is_last: true }
     }
@@ -233,7 +233,7 @@ pub(super) fn seconds(at: Timestamp) -> String {
 
 /// If several alerts were reported together, only the last one to end sends a message.
 fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [AlertEvaluation<'_>]) {
-    if !updates.iter().any(|updates| updates.episode.tell == Some(AlertNotice::IsOver)) {
+    if !updates.iter().any(|updates| updates.episode.notice == Some(AlertNotice::IsOver)) {
         return;
     }
     let mut open: HashMap<(u64, Vec<String>), i64> = HashMap::new();
@@ -247,16 +247,17 @@ fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [AlertEvaluatio
         }
     }
     let key = |episode: &Episode| Some((episode.told?, episode.notify.clone()));
-    for ended in
-        updates.iter().filter(|updates| updates.is_last || updates.episode.tell == Some(AlertNotice::IsOver))
+    for ended in updates
+        .iter()
+        .filter(|updates| updates.is_last || updates.episode.notice == Some(AlertNotice::IsOver))
     {
         if let Some(left) = key(&ended.episode).and_then(|key| open.get_mut(&key)) {
             *left -= 1;
         }
     }
-    for ended in updates.iter_mut().filter(|updates| updates.episode.tell == Some(AlertNotice::IsOver)) {
+    for ended in updates.iter_mut().filter(|updates| updates.episode.notice == Some(AlertNotice::IsOver)) {
         if key(&ended.episode).is_some_and(|key| open.get(&key).is_some_and(|left| *left > 0)) {
-            ended.episode.tell = None;
+            ended.episode.notice = None;
         }
     }
 }

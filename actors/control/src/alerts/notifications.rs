@@ -42,7 +42,8 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
     {
         let detail = Detail { text: text.clone(), index: record.log_index, at: record.log_time };
         let Some(episode) = Episode::read(&detail) else { continue };
-        let (Some(notice), Some(notified_at)) = (episode.tell, episode.notified_at(record.log_index)) else {
+        let (Some(notice), Some(notified_at)) = (episode.notice, episode.notified_at(record.log_index))
+        else {
             continue;
         };
         let group = (notice, notified_at, episode.notify.clone());
@@ -59,7 +60,7 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
 /// `json` is the detail that the entry has set. Returns `None` if nobody was notified.
 pub fn notified(json: &str, entry: u64) -> Option<(Vec<String>, String)> {
     let episode: Episode = serde_json::from_str(json).ok()?;
-    episode.tell?;
+    episode.notice?;
     let thread = thread(episode.notified_at(LogIndex::new(entry))?, &episode.notify);
     Some((episode.notify, thread))
 }

@@ -285,7 +285,7 @@ fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
     let running = approvals::reported(state, reports);
     let reported = state.rollouts.active().filter_map(|rollout| {
         let reason = match &rollout.phase {
-            RolloutPhase::Held { why: reason } => format!("held until a person decides: {reason}"),
+            RolloutPhase::Held { reason } => format!("held until a person decides: {reason}"),
             RolloutPhase::Paused { by, .. } => format!("paused by {}", by.as_str()),
             _ => running.get(rollout.name.as_str())?.why.clone(),
         };

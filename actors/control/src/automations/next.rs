@@ -213,7 +213,7 @@ fn pause(current: &AutomationState, run: &RunRecord, now: StepTime) -> Option<St
     let passed = now.log_micros.saturating_sub(run.changed_at);
     let requested = Duration::from_secs(run.run.retry_after_seconds.into());
     if u128::from(passed) < retry_delay(run.run.tries).max(requested).as_micros() {
-        return Some(format!("it will be tried again: {}", run.run.why));
+        return Some(format!("it will be tried again: {}", run.run.reason));
     }
     let every = current.automation.every();
     let last = last_start(current, run, every)?;
@@ -226,7 +226,7 @@ fn pause(current: &AutomationState, run: &RunRecord, now: StepTime) -> Option<St
 /// Returns the time at which the run before this one could take its first step. A run that had to wait began earlier.
 fn last_start(current: &AutomationState, run: &RunRecord, every: Duration) -> Option<Timestamp> {
     let mut last: Option<(Timestamp, Timestamp)> = None;
-    for AutomationRun { began: started, ended, again, .. } in
+    for AutomationRun { started, ended, again, .. } in
         current.runs.iter().filter(|known| known.id < run.id).map(|known| &known.run)
     {
         let (Ok(started), Ok(ended)) = (started.parse::<Timestamp>(), ended.parse::<Timestamp>()) else {
@@ -307,8 +307,8 @@ fn step_for_rollout(rollout: &Rollout) -> RunStep {
     match &rollout.phase {
         RolloutPhase::Running => RunStep::Wait(format!("rollout {name} is under way")),
         RolloutPhase::Paused { .. } => RunStep::Wait(format!("rollout {name} is paused")),
-        RolloutPhase::Held { why: reason } => RunStep::Wait(format!("rollout {name} is held: {reason}")),
-        RolloutPhase::Finished { ending, why: reason, .. } => {
+        RolloutPhase::Held { reason } => RunStep::Wait(format!("rollout {name} is held: {reason}")),
+        RolloutPhase::Finished { ending, reason, .. } => {
             let stage = match ending {
                 RolloutOutcome::Promoted | RolloutOutcome::Completed => RunState::Done,
                 RolloutOutcome::RolledBack | RolloutOutcome::Aborted | RolloutOutcome::Undone => {
@@ -349,7 +349,7 @@ pub(super) fn end_run(
     let spec = current.spec.clone();
     let run_now = AutomationRun {
         state: stage,
-        why: reason,
+        reason,
         ended,
         rollout,
         notification,
@@ -368,7 +368,7 @@ fn is_known(current: &AutomationState, run: &RunRecord, reason: &str) -> bool {
     let mut has_worked = false;
     current.before(run).any(|before| {
         has_worked |= before.run.state == RunState::Done;
-        let is_same = if version.is_empty() { !has_worked } else { before.run.why == reason };
+        let is_same = if version.is_empty() { !has_worked } else { before.run.reason == reason };
         is_same && before.run.state == RunState::Failed && before.run.version == *version
     })
 }
@@ -390,7 +390,7 @@ pub(super) fn record_failure(
     update_run(
         &current.resource,
         run,
-        &AutomationRun { tries, why: reason, retry_after_seconds, ..run.run.clone() },
+        &AutomationRun { tries, reason, retry_after_seconds, ..run.run.clone() },
     )
 }
 

@@ -18,11 +18,12 @@ use crate::resources::Kind;
 /// The notification fields that the details of runs and of failing sources have in common.
 #[derive(Debug, Deserialize)]
 struct NotifyingDetail {
-    tell: RunNotification,
+    #[serde(rename = "tell")]
+    notice: RunNotification,
     #[serde(default)]
     notify: Vec<String>,
-    #[serde(default)]
-    why: String,
+    #[serde(rename = "why", default)]
+    reason: String,
     #[serde(default)]
     version: String,
 }
@@ -44,9 +45,7 @@ fn from_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Me
         // An old run is removed, with the notification that was sent when it ended.
         return Vec::new();
     }
-    let Ok(NotifyingDetail { tell: notice, notify, why: reason, version }) =
-        serde_json::from_str(&update.text)
-    else {
+    let Ok(NotifyingDetail { notice, notify, reason, version }) = serde_json::from_str(&update.text) else {
         return Vec::new();
     };
     let name = update.key.name.as_str();

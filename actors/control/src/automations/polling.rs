@@ -27,11 +27,12 @@ pub(super) struct PollFailure {
     state: String,
     /// Time of the first failure, in RFC 3339.
     pub since: String,
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     failures: u32,
     /// The message that this log entry sends to the contacts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    tell: Option<RunNotification>,
+    #[serde(rename = "tell", default, skip_serializing_if = "Option::is_none")]
+    notice: Option<RunNotification>,
     /// Contacts that were notified, or will be.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     notify: Vec<String>,
@@ -136,7 +137,7 @@ fn end_like(
     now: StepTime,
 ) -> DetailUpdate {
     let reason = match last.state {
-        RunState::Failed => last.why.clone(),
+        RunState::Failed => last.reason.clone(),
         _ => format!("nothing new: {} is still {}", current.automation.format_source(), last.version),
     };
     end_run(
@@ -152,23 +153,22 @@ pub(super) fn on_failure(current: &AutomationState, reason: &str, now: StepTime)
     let known = PollFailure::new(&current.resource).unwrap_or_default();
     let reason = shortened(reason, REASON_CHARACTERS_MAX);
     if known.failures >= FAILURES_BEFORE_NOTIFYING {
-        if reason == known.why {
+        if reason == known.reason {
             return None;
         }
         let detail = current.resource.details.get(SOURCE)?;
         let is_old = now.log_micros.saturating_sub(detail.at.as_micros()) > REASON_AGE_MAX_MICROS;
         let is_outdated = is_old || detail.index < current.resource.revision;
-        return is_outdated
-            .then(|| update_failure(current, &PollFailure { why: reason, tell: None, ..known }));
+        return is_outdated.then(|| update_failure(current, &PollFailure { reason, notice: None, ..known }));
     }
     let failures = known.failures + 1;
     let notifies = failures == FAILURES_BEFORE_NOTIFYING;
     let failure = PollFailure {
         state: "failing".to_owned(),
         since: if known.since.is_empty() { format_time(now.wall) } else { known.since },
-        why: reason,
+        reason,
         failures,
-        tell: notifies.then_some(RunNotification::Fails),
+        notice: notifies.then_some(RunNotification::Fails),
         notify: if notifies { current.automation.notify.clone() } else { Vec::new() },
     };
     Some(update_failure(current, &failure))
@@ -178,7 +178,7 @@ pub(super) fn on_failure(current: &AutomationState, reason: &str, now: StepTime)
 pub(super) fn on_recovery(current: &AutomationState) -> Option<DetailUpdate> {
     let known = PollFailure::new(&current.resource)?;
     let notice = (known.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);
-    let failure = PollFailure { state: "ok".to_owned(), why: String::new(), tell: notice, ..known };
+    let failure = PollFailure { state: "ok".to_owned(), reason: String::new(), notice, ..known };
     Some(DetailUpdate { is_last: true, ..update_failure(current, &failure) })
 }
 

@@ -19,7 +19,8 @@ pub struct AutomationRun {
     /// Describes the cause of the run.
     pub cause: String,
     /// Time at which the run began, in RFC 3339.
-    pub began: String,
+    #[serde(rename = "began")]
+    pub started: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub ended: String,
     /// Label of the version that the run is about; empty until the source has named it, and if there is none.
@@ -38,8 +39,8 @@ pub struct AutomationRun {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub rollout: String,
     /// Result of the run, or reason of the last failure.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub why: String,
+    #[serde(rename = "why", default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
     /// Index of the log when the run began. Rollouts that started later belong to the run.
     pub after: u64,
     /// Whether a user started the run. Such a run also restarts a rollout that has already ended.
@@ -152,7 +153,7 @@ pub fn begin_run(
     at: Timestamp,
 ) -> (String, DetailUpdate) {
     let id = id_after(runs.last().map(|last| last.id.as_str()), at);
-    let run = AutomationRun { began: format_time(at), ..run };
+    let run = AutomationRun { started: format_time(at), ..run };
     let update = set_detail(automation, run_name(&id), LogIndex::default(), &run);
     (id, update)
 }

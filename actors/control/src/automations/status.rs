@@ -47,15 +47,15 @@ pub(super) fn status(current: &AutomationState, state: &State, now: StepTime) ->
             // The end of the run is written in the same round.
             RunStep::End(_) => return None,
         };
-        ("running", run.run.began.clone(), reason)
+        ("running", run.run.started.clone(), reason)
     } else if let Some(trouble) = PollFailure::new(resource)
         && current.automation.when.source().is_some()
     {
-        ("failing", trouble.since, trouble.why)
+        ("failing", trouble.since, trouble.reason)
     } else if let Some(missing) = missing(current, state) {
         ("waiting", String::new(), missing)
     } else if let Some(last) = current.runs.last() {
-        (last.run.state.name(), last.run.ended.clone(), last.run.why.clone())
+        (last.run.state.name(), last.run.ended.clone(), last.run.reason.clone())
     } else {
         ("ready", String::new(), String::new())
     };

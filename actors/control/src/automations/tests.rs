@@ -200,7 +200,7 @@ fn a_moved_alias_becomes_a_version_and_then_a_rollout_that_is_never_repeated() {
     assert_eq!(world.runs(), [("v2".to_owned(), "done")]);
     let run = world.one().runs[0].run.clone();
     assert_eq!((run.cause.as_str(), run.rollout.as_str()), ("mlflow:churn@champion is v2", "champion-v2"));
-    assert!(run.why.starts_with("rollout champion-v2 was promoted"), "{}", run.why);
+    assert!(run.reason.starts_with("rollout champion-v2 was promoted"), "{}", run.reason);
     assert_eq!(world.take_messages(), [""; 0], "the rollout tells how it ends");
 }
 

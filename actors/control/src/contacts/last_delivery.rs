@@ -45,8 +45,8 @@ pub fn state_text(state: &str) -> &str {
 pub struct LastDelivery {
     pub state: DeliveryResult,
     /// Reason why not everybody was notified.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub why: String,
+    #[serde(rename = "why", default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
     /// Revision of the contact's document that the message was sent with.
     pub revision: u64,
     /// Index of the log entry that the message was about; `None` for tests and reminders.
@@ -80,7 +80,7 @@ impl LastDelivery {
         let reason = shortened(&reason, REASON_CHARACTERS_MAX);
         let revision = recipient.revision.get();
         let after_status = ContactStatus::new(now).map(|status| status.since).unwrap_or_default();
-        Self { state, why: reason, revision, entry: message.entry, thread, after_status }
+        Self { state, reason, revision, entry: message.entry, thread, after_status }
     }
 
     /// Returns `None` if no message was sent, or if a newer binary has written the result.
@@ -98,7 +98,7 @@ impl LastDelivery {
             _ if is_older || self.revision != contact.revision.get() => None,
             DeliveryResult::SecretMissing => None,
             DeliveryResult::Told => Some(Ok(())),
-            DeliveryResult::PartlyTold | DeliveryResult::NotTold => Some(Err(&self.why)),
+            DeliveryResult::PartlyTold | DeliveryResult::NotTold => Some(Err(&self.reason)),
         }
     }
 }

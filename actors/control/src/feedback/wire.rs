@@ -1,7 +1,7 @@
 //! Converts feedback between protobuf messages and its own types. Messages are parsed only here.
 
 use starling_proto::feedback as wire;
-use starling_proto::feedback::feedback_item::Said as SaidWire;
+use starling_proto::feedback::feedback_item::Said as WireReward;
 
 use super::item::{Disposition, Feedback, Receipt, RewardInput, TEXT_BYTES_MAX};
 
@@ -26,19 +26,19 @@ pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
 }
 
 pub(super) fn reward_from_wire(
-    reward_input: Option<SaidWire>,
+    reward_input: Option<WireReward>,
     is_retraction: bool,
 ) -> Result<RewardInput, Receipt> {
     let invalid = |reason: String| Err(Receipt::with_reason(Disposition::Invalid, reason));
     match reward_input {
         None if !is_retraction => invalid("there is no value, label or flag".to_owned()),
         None => Ok(RewardInput::Nothing),
-        Some(SaidWire::Value(number)) if !number.is_finite() => {
+        Some(WireReward::Value(number)) if !number.is_finite() => {
             invalid(format!("{number} is not a finite number"))
         }
-        Some(SaidWire::Value(number)) => Ok(RewardInput::Number(number)),
-        Some(SaidWire::Flag(flag)) => Ok(RewardInput::Flag(flag)),
-        Some(SaidWire::Label(label)) => bounded_text("label", label).map(RewardInput::Label),
+        Some(WireReward::Value(number)) => Ok(RewardInput::Number(number)),
+        Some(WireReward::Flag(flag)) => Ok(RewardInput::Flag(flag)),
+        Some(WireReward::Label(label)) => bounded_text("label", label).map(RewardInput::Label),
     }
 }
 
@@ -48,9 +48,9 @@ pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
         metric: feedback.metric.map(|metric| metric.to_string()).unwrap_or_default(),
         said: match feedback.reward_input {
             RewardInput::Nothing => None,
-            RewardInput::Number(number) => Some(SaidWire::Value(number)),
-            RewardInput::Flag(flag) => Some(SaidWire::Flag(flag)),
-            RewardInput::Label(label) => Some(SaidWire::Label(label)),
+            RewardInput::Number(number) => Some(WireReward::Value(number)),
+            RewardInput::Flag(flag) => Some(WireReward::Flag(flag)),
+            RewardInput::Label(label) => Some(WireReward::Label(label)),
         },
         unit: feedback.unit.unwrap_or_default(),
         retract: feedback.retract,
@@ -139,7 +139,10 @@ mod tests {
             answer.reason
         };
         assert_eq!(reason(|item| item.said = None), "there is no value, label or flag");
-        assert_eq!(reason(|item| item.said = Some(SaidWire::Value(f64::NAN))), "NaN is not a finite number");
+        assert_eq!(
+            reason(|item| item.said = Some(WireReward::Value(f64::NAN))),
+            "NaN is not a finite number"
+        );
         assert!(reason(|item| item.decision = "AAAA".into()).contains("'AAAA' is not a decision id"));
         assert!(reason(|item| item.metric = "a b".into()).starts_with("metric name 'a b' must have"));
         assert_eq!(reason(|item| item.unit = "u".repeat(257)), "the unit has 257 bytes, and 256 are allowed");

@@ -58,7 +58,7 @@ pub(super) fn has_diverged(last_change: CopyStamp, copy: CopyStamp, loss: &Loss,
     now.as_unix_micros().saturating_sub(changed) > as_micros(shortened(COMMITS_KEPT))
         && copy.boot > last_change.boot
         && loss.restored_to.is_some_and(|restored_to| restored_to < last_change.at)
-        && changed < loss.last_heard.as_unix_micros().saturating_add(as_micros(OVERLAP_MAX))
+        && changed < loss.last_seen.as_unix_micros().saturating_add(as_micros(OVERLAP_MAX))
 }
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
         let loss = Loss {
             node_id: NodeId::new(1),
             is_non_voting: false,
-            last_heard: time(200),
+            last_seen: time(200),
             restored_to: Some(time(100)),
             last_handover: time(0),
             index: LogIndex::new(1),

@@ -87,18 +87,18 @@ pub(super) fn micros(span: Duration) -> i64 {
 fn lost_table_rows(loss: &Loss, copy: Option<CopyStamp>) -> LostRows {
     let copied = copy.filter(|stamp| *stamp > UNSTAMPED).map(|stamp| stamp.at);
     // Rows that another node has handed over since then may be of any age.
-    let from = loss.restored_to.or(copied).filter(|from| *from >= loss.last_handover.min(loss.last_heard));
+    let from = loss.restored_to.or(copied).filter(|from| *from >= loss.last_handover.min(loss.last_seen));
     lost_rows_since(loss, from.map_or(i64::MIN, |at| at.as_unix_micros().cast_signed()))
 }
 
 /// For a node that wrote its rows elsewhere: only its journal is lost.
 fn lost_journal_rows(loss: &Loss, duration: Duration) -> LostRows {
-    lost_rows_since(loss, loss.last_heard.as_unix_micros().cast_signed().saturating_sub(micros(duration)))
+    lost_rows_since(loss, loss.last_seen.as_unix_micros().cast_signed().saturating_sub(micros(duration)))
 }
 
 fn lost_rows_since(loss: &Loss, from: i64) -> LostRows {
     let from = if loss.merged > 0 { i64::MIN } else { from };
-    let period = from..loss.last_heard.as_unix_micros().cast_signed();
+    let period = from..loss.last_seen.as_unix_micros().cast_signed();
     LostRows {
         node: loss.node_id,
         nodes: u64::from(loss.merged) + 1,
@@ -172,7 +172,7 @@ mod tests {
         Loss {
             node_id: NodeId::new(node),
             is_non_voting: false,
-            last_heard: at(30),
+            last_seen: at(30),
             restored_to: None,
             last_handover: at(10),
             index: LogIndex::new(100),

@@ -484,15 +484,9 @@ pub(super) async fn call_worker(task: &LogWork) -> Result<LogWorkReply, Inferenc
     let on_line = |line: &str| reply = serde_json::from_str(line).ok();
     worker_process::run(COMMAND, task.model(), task, task.secret_file(), OUTPUT_TIMEOUT, on_line).await?;
     match reply {
-        Some(LogWorkReply::NothingRecorded { why: reason }) => {
-            Err(InferenceLogError::NothingRecorded(reason))
-        }
-        Some(LogWorkReply::Failed { why: reason, is_mistake: true }) => {
-            Err(InferenceLogError::Mistake(reason))
-        }
-        Some(LogWorkReply::Failed { why: reason, is_mistake: false }) => {
-            Err(InferenceLogError::Failed(reason))
-        }
+        Some(LogWorkReply::NothingRecorded { reason }) => Err(InferenceLogError::NothingRecorded(reason)),
+        Some(LogWorkReply::Failed { reason, is_mistake: true }) => Err(InferenceLogError::Mistake(reason)),
+        Some(LogWorkReply::Failed { reason, is_mistake: false }) => Err(InferenceLogError::Failed(reason)),
         Some(LogWorkReply::Working) | None => {
             Err(InferenceLogError::Failed("the worker process exited without a reply".to_owned()))
         }

@@ -339,11 +339,13 @@ pub enum LogWorkReply {
     /// There is no table to query.
     NothingRecorded {
         /// Explains how a table is created.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     /// The work cannot be done.
     Failed {
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// Whether the caller made a mistake, and not the disk or the bucket.
         is_mistake: bool,
     },

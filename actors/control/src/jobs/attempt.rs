@@ -126,16 +126,16 @@ impl Attempt {
         let Assignment { job, run, kind, .. } = &*self.assignment;
         match kind {
             AssignmentKind::Consume(_) if self.started.elapsed() >= CONSUMER_STABLE_AFTER => {
-                self.update(&Partition { tries: 1, is_permanent, why: reason, ..self.partition() })
+                self.update(&Partition { tries: 1, is_permanent, reason, ..self.partition() })
             }
             AssignmentKind::Score(_) | AssignmentKind::Consume(_) => {
                 let part = self.partition();
-                self.update(&Partition { tries: part.tries + 1, is_permanent, why: reason, ..part })
+                self.update(&Partition { tries: part.tries + 1, is_permanent, reason, ..part })
             }
             _ if is_permanent => end_run(job, run, RunStage::Failed, &reason, Timestamp::now()),
             _ => {
                 let has_died = run.run.has_died || matches!(error, WorkError::Crashed(_));
-                self.update(&Run { tries: run.run.tries + 1, has_died, why: reason, ..self.run() })
+                self.update(&Run { tries: run.run.tries + 1, has_died, reason, ..self.run() })
             }
         }
     }

@@ -159,11 +159,11 @@ fn status(
         (Some(run), _) => {
             let problem = if all_reported { access_problem(workers, job) } else { None };
             match problem {
-                None if !run.run.began.is_empty() => ("running", run.run.began.clone(), String::new()),
+                None if !run.run.started.is_empty() => ("running", run.run.started.clone(), String::new()),
                 problem => ("waiting", run.run.due_since().to_owned(), problem.unwrap_or_default()),
             }
         }
-        (None, Some(run)) => (run.run.state.name(), run.run.ended.clone(), run.run.why.clone()),
+        (None, Some(run)) => (run.run.state.name(), run.run.ended.clone(), run.run.reason.clone()),
         (None, None) => ("ready", String::new(), String::new()),
     };
     let next = next.flatten().map(|next| next.to_string());

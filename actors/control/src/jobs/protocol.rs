@@ -147,7 +147,8 @@ pub struct StreamReport {
     /// Partitions that this node reads.
     pub partitions: Vec<i32>,
     /// The reason why the stream waits; empty if it does not.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// A message from a worker process to its actor.

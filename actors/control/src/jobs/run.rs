@@ -62,11 +62,11 @@ pub struct Run {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub to: String,
     /// Whether the run has ended while it committed, so that its rows may be visible although it is not done.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_begun_commit: bool,
+    #[serde(rename = "hasBegunCommit", default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_started_commit: bool,
     /// Time at which a node began to work on the run; empty before.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub began: String,
+    #[serde(rename = "began", default, skip_serializing_if = "String::is_empty")]
+    pub started: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub ended: String,
     /// Revision of the document that the run carries out.
@@ -117,8 +117,8 @@ pub struct Run {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub logged: Option<u64>,
     /// Reason why the run failed or had to be tried again.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub why: String,
+    #[serde(rename = "why", default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
 }
 
 impl Run {
@@ -133,12 +133,12 @@ impl Run {
     }
 
     pub(super) fn is_skipped(&self) -> bool {
-        self.state == RunStage::Cancelled && self.why.starts_with(SKIPPED)
+        self.state == RunStage::Cancelled && self.reason.starts_with(SKIPPED)
     }
 
     /// Whether a user has cancelled the run.
     pub fn is_cancelled_by_user(&self) -> bool {
-        self.state == RunStage::Cancelled && self.why.ends_with(CANCELLED_SUFFIX)
+        self.state == RunStage::Cancelled && self.reason.ends_with(CANCELLED_SUFFIX)
     }
 
     /// Whether this is the run's own id or its caller's.
@@ -220,8 +220,8 @@ pub struct Partition {
     #[serde(default)]
     pub node_seconds: u64,
     /// Reason of the last failure.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub why: String,
+    #[serde(rename = "why", default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
     /// Progress of a stream. Nodes report it to the leader; the log never has it.
     #[serde(default, skip_serializing)]
     pub stream: Option<StreamReport>,

@@ -237,7 +237,7 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
             at: format_time(time),
             is_dated: true,
             ended: format_time(now.wall),
-            why: format!("{SKIPPED}, because {cause}"),
+            reason: format!("{SKIPPED}, because {cause}"),
             ..Run::default()
         }
     };
@@ -263,7 +263,7 @@ pub fn new_run(job: &Resource, id: &str, at: Timestamp) -> DetailUpdate {
 /// Cancels a run at a user's request.
 pub fn cancel_run(job: &Resource, stored: &StoredRun, reason: &str) -> DetailUpdate {
     if stored.run.state.is_over() {
-        let run = Run { state: RunStage::Cancelled, why: reason.to_owned(), ..stored.run.clone() };
+        let run = Run { state: RunStage::Cancelled, reason: reason.to_owned(), ..stored.run.clone() };
         return set_detail(job, run_name(&stored.id), stored.index, &run);
     }
     end_run(job, stored, RunStage::Cancelled, reason, Timestamp::now())
@@ -281,14 +281,14 @@ pub(super) fn end_run(
         state,
         on: None,
         ended: format_time(at),
-        has_begun_commit: stored.run.has_begun_commit || stored.run.state == RunStage::Committing,
+        has_started_commit: stored.run.has_started_commit || stored.run.state == RunStage::Committing,
         rows: sum(|part| part.rows),
         bad_rows: sum(|part| part.bad_rows),
         unknown_categories: UnknownCategories::sum(
             stored.parts.values().map(|it| &it.part.unknown_categories),
         ),
         node_seconds: stored.run.node_seconds + sum(|part| part.node_seconds),
-        why: reason.to_owned(),
+        reason: reason.to_owned(),
         ..stored.run.clone()
     };
     set_detail(job, run_name(&stored.id), stored.index, &run)
@@ -321,11 +321,11 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
     }
     let job = parsed.job.as_ref()?;
     if run.tries >= TRIES_MAX {
-        return end(RunStage::Failed, &run.why);
+        return end(RunStage::Failed, &run.reason);
     }
     let parts = || stored.parts.values().map(|stored| &stored.part);
     if let Some(part) = parts().find(|part| part.is_permanent || part.tries >= TRIES_MAX) {
-        return end(RunStage::Failed, &part.why);
+        return end(RunStage::Failed, &part.reason);
     }
     let bad_rows: u64 = parts().map(|part| part.bad_rows).sum();
     if run.state == RunStage::Scoring && has_only_bad_rows(stored) {
@@ -363,7 +363,7 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
         let goes_on = runs.last().is_none_or(|last| {
             let is_mended =
                 last.run.state == RunStage::Failed && last.run.revision != resource.revision.get();
-            last.run.why == CHANGED || is_mended
+            last.run.reason == CHANGED || is_mended
         });
         let begins = goes_on && !resource.is_terminating;
         return begins.then(|| new_run(resource, &next_id(runs, now.wall), now.wall)).into_iter().collect();
@@ -373,13 +373,13 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
         return end(RunStage::Cancelled, reason);
     }
     if let Some(failed) = stored.parts.values().find(|stored| stored.part.is_permanent) {
-        return end(RunStage::Failed, &failed.part.why);
+        return end(RunStage::Failed, &failed.part.reason);
     }
     if stored.run.state == RunStage::Waiting {
         let state = RunStage::Scoring;
         let started = format_time(now.wall);
         let revision = resource.revision.get();
-        let run = Run { state, began: started, revision, ..stored.run.clone() };
+        let run = Run { state, started, revision, ..stored.run.clone() };
         return vec![set_detail(resource, run_name(&stored.id), stored.index, &run)];
     }
     let mut updates = Vec::new();
@@ -494,14 +494,14 @@ fn assign(
                 (Ok((label, digest)), true) => (label.clone(), digest.clone()),
                 _ => (run.version.clone(), run.digest.clone()),
             };
-            let started = if run.began.is_empty() { format_time(now.wall) } else { run.began.clone() };
+            let started = if run.started.is_empty() { format_time(now.wall) } else { run.started.clone() };
             let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
             let revision = job.revision.get();
             let to = parsed.job.as_ref().map(|job| job.fill(&job.to, &run));
             let to = to.filter(|to| to.len() <= OUTPUT_ADDRESS_BYTES_MAX).unwrap_or_default();
             let period = parsed.job.as_ref().map(|job| periods::period_of(job, &run)).unwrap_or_default();
             let state = RunStage::Planning;
-            let run = Run { state, on, version, digest, began: started, nodes, revision, to, period, ..run };
+            let run = Run { state, on, version, digest, started, nodes, revision, to, period, ..run };
             set_detail(job, run_name(&stored.id), stored.index, &run)
         }
         Work::Commit => {

@@ -55,7 +55,7 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let is_failure =
             |(at, run): &(usize, &&Run)| run.state == RunStage::Failed && still_counts(run, &ended[at + 1..]);
         let (_, run) = ended.iter().enumerate().rfind(is_failure)?;
-        Some(Reading { since: run.ended.parse().ok(), ..Reading::fact(subject(job), run.why.clone()) })
+        Some(Reading { since: run.ended.parse().ok(), ..Reading::fact(subject(job), run.reason.clone()) })
     };
     all_of::<Job>(cluster.state).filter_map(failed).collect()
 }
@@ -70,7 +70,7 @@ fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         }
         let open = stored.parts.values().map(|it| &it.part).filter(|part| part.pieces.is_empty());
         let mut failures =
-            [(stored.run.tries, &stored.run.why)].into_iter().chain(open.map(|it| (it.tries, &it.why)));
+            [(stored.run.tries, &stored.run.reason)].into_iter().chain(open.map(|it| (it.tries, &it.reason)));
         let (tries, reason) =
             failures.find(|(tries, reason)| *tries >= FAILURES_MIN && !reason.is_empty())?;
         Some(Reading::fact(subject(job), format!("its run is tried again after {tries} failures: {reason}")))
@@ -129,7 +129,7 @@ fn consumer_reports(cluster: &ClusterView<'_>) -> BTreeMap<u64, (u64, String)> {
         let (lag, reason) = streams.entry(progress.uid).or_default();
         *lag += report.lag;
         if reason.is_empty() {
-            *reason = report.why;
+            *reason = report.reason;
         }
     }
     streams
@@ -167,6 +167,6 @@ pub(super) fn blocker(stream: &Resource, job: &Job, workers: &[WorkerNode]) -> O
     // A node that has not reported may be working well.
     let is_known =
         |part: &&Partition| part.on.is_none_or(|on| workers.iter().any(|worker| worker.assignee == on));
-    let mut failed = consumers.filter(|part| part.tries >= FAILURES_MIN && !part.why.is_empty());
-    access_problem(workers, job).or_else(|| failed.find(is_known).map(|part| part.why.clone()))
+    let mut failed = consumers.filter(|part| part.tries >= FAILURES_MIN && !part.reason.is_empty());
+    access_problem(workers, job).or_else(|| failed.find(is_known).map(|part| part.reason.clone()))
 }

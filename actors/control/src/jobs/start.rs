@@ -94,11 +94,11 @@ pub fn decide(
             || has_only_bad_rows(known)
             || known.parts.values().any(|part| part.part.is_permanent);
         // An earlier release would resume without checking the input.
-        if can_resume && !would_fail_again && (level >= PARTITIONS_SINCE || earlier.has_begun_commit) {
+        if can_resume && !would_fail_again && (level >= PARTITIONS_SINCE || earlier.has_started_commit) {
             let requested = StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..known.clone() };
             return start(&known.id, resume(resource, &requested, level));
         }
-        if earlier.has_begun_commit
+        if earlier.has_started_commit
             && earlier.rows > 0
             && !matches!(job.write, Some(Write::Replace | Write::Fail))
         {
@@ -189,7 +189,7 @@ fn is_run_id(id: &str) -> bool {
 pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a StoredRun, &'static str> {
     let last = runs.last().filter(|run| run.run.has_failed());
     let last = last.ok_or("has no run to resume: the last one must have failed or been cancelled")?;
-    if last.run.began.is_empty() || last.run.revision == job.revision.get() {
+    if last.run.started.is_empty() || last.run.revision == job.revision.get() {
         Ok(last)
     } else {
         Err("was changed since that run began; `starling job run` starts another")
@@ -200,7 +200,7 @@ pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a Stored
 /// with their full number of attempts.
 pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<DetailUpdate> {
     let replaces = spec_of::<Job>(job).is_some_and(|job| job.write == Some(Write::Replace));
-    let must_finish = known.run.has_begun_commit && !replaces;
+    let must_finish = known.run.has_started_commit && !replaces;
     let state = match known.run.plan {
         None => RunStage::Waiting,
         Some(_) if must_finish || level < PARTITIONS_SINCE => RunStage::Scoring,
@@ -216,8 +216,7 @@ pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<Det
     let node_seconds = known.run.node_seconds.saturating_sub(partition_seconds);
     let ended = String::new();
     let reason = String::new();
-    let run =
-        Run { state, on: None, tries: 0, node_seconds, ended, why: reason, warning, ..known.run.clone() };
+    let run = Run { state, on: None, tries: 0, node_seconds, ended, reason, warning, ..known.run.clone() };
     let mut updates = vec![set_detail(job, run_name(&known.id), known.index, &run)];
     for (number, part) in known.parts.iter().filter(|(_, part)| !part.part.is_done()) {
         let again = Partition { node_seconds: part.part.node_seconds, ..Partition::default() };

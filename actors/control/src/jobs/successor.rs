@@ -25,7 +25,7 @@ pub(super) fn is_needed(parsed: &ParsedJob, job: &Job, stored: &StoredRun) -> bo
             !parsed.runs.iter().any(has_same_output)
         } else {
             // The rows may be in the output already.
-            !run.has_begun_commit && run.state != RunStage::Committing
+            !run.has_started_commit && run.state != RunStage::Committing
         }
 }
 

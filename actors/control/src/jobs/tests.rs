@@ -289,13 +289,13 @@ fn what_fails_is_tried_again_later_and_later_and_then_given_up() {
         }
         pauses.push(log.seconds - started - 1);
         let reason = "the bucket says: slow down".to_owned();
-        let reported = log.report("A", 0, |part| Partition { on: None, tries, why: reason, ..part });
+        let reported = log.report("A", 0, |part| Partition { on: None, tries, reason, ..part });
         log.take(vec![reported]);
     }
     assert_eq!(pauses, [0, 5, 20, 80, 320]);
     log.look();
     let run = log.run("A");
-    assert_eq!((run.state, run.why.as_str()), (RunStage::Failed, "the bucket says: slow down"));
+    assert_eq!((run.state, run.reason.as_str()), (RunStage::Failed, "the bucket says: slow down"));
 }
 
 #[test]
@@ -342,7 +342,7 @@ fn a_stream_that_cannot_begin_says_why() {
     let reason = "there is no model 'froud'";
     for (tries, expected) in [(1, None), (2, Some(reason))] {
         let reported =
-            log.report(&id, 1, |part| Partition { on: None, tries, why: reason.to_owned(), ..part });
+            log.report(&id, 1, |part| Partition { on: None, tries, reason: reason.to_owned(), ..part });
         log.take(vec![reported]);
         assert_eq!(log.blocker().as_deref(), expected);
         log.seconds += 5;
@@ -391,7 +391,7 @@ fn nodes_without_access_or_memory_are_not_asked_and_too_many_bad_rows_end_a_run(
     log.take(vec![reported]);
     log.look();
     let run = log.run("A");
-    assert_eq!(run.why, "1001 rows could not be scored; maxErrors allows 1000");
+    assert_eq!(run.reason, "1001 rows could not be scored; maxErrors allows 1000");
     assert_eq!((run.state, run.bad_rows), (RunStage::Failed, 1_001));
 }
 

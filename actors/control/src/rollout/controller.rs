@@ -257,7 +257,7 @@ impl RolloutController {
         let request_id = RequestId::new(Uuid::now_v7());
         let (step, details) = step_of(&command);
         let (rollout, cause) =
-            details.map_or(("", ""), |details| (details.name.as_str(), details.why.as_str()));
+            details.map_or(("", ""), |details| (details.name.as_str(), details.reason.as_str()));
         tracing::info!(rollout, step, why = cause, "proposing the next step of a rollout");
         let command = Command::Rollout(command);
         let outcome = match self.consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await {

@@ -278,7 +278,7 @@ mod tests {
         let mut world = World::start(canary(vec![]));
         assert_eq!(weights(&mut world), [(STABLE, 900_000), (CANDIDATE, 100_000)]);
         let name = world.rollout().name.clone();
-        world.apply(RolloutCommand::Abort { name, why: String::new() }).unwrap();
+        world.apply(RolloutCommand::Abort { name, reason: String::new() }).unwrap();
         assert_eq!(weights(&mut world), [(STABLE, 1_000_000), (CANDIDATE, 0)]);
     }
 }

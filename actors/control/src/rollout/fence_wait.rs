@@ -13,5 +13,5 @@ pub fn pending_conditions(route: Option<&Route>) -> Vec<String> {
     if fence.waits_for.is_empty() {
         return vec!["every node to go by the weights of this stage".to_owned()];
     }
-    fence.waits_for.iter().map(|awaited| format!("node {}: {}", awaited.node, awaited.why)).collect()
+    fence.waits_for.iter().map(|awaited| format!("node {}: {}", awaited.node, awaited.reason)).collect()
 }

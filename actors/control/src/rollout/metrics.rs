@@ -389,7 +389,7 @@ mod tests {
         assert_eq!(metrics.stage.with_label_values(&["digits", "digits-v2"]).get(), 2);
 
         let name = world.rollout().name.clone();
-        world.apply(RolloutCommand::Abort { name, why: String::new() }).unwrap();
+        world.apply(RolloutCommand::Abort { name, reason: String::new() }).unwrap();
         metrics.observe(&world.cluster.state, &ledger(&world));
         let left = registry.gather().into_iter().filter(|family| {
             family
@@ -431,7 +431,7 @@ mod tests {
             let step = StepHeader {
                 name: rollout.name.clone(),
                 expected_revision: rollout.revision,
-                why: String::new(),
+                reason: String::new(),
                 evidence: vec![],
             };
             let weights = vec![(STABLE, ppm(1_000_000 - candidate)), (CANDIDATE, ppm(candidate))];

@@ -24,17 +24,17 @@ pub(crate) async fn messages(
 ) -> std::io::Result<Vec<(String, Message)>> {
     let Event::Rollout(event) = &record.event else { return Ok(Vec::new()) };
     let (name, happened, reason, evidence, condition) = match event {
-        RolloutEvent::RolloutFinished { name, ending, why: reason, evidence, .. } => {
+        RolloutEvent::RolloutFinished { name, ending, reason, evidence, .. } => {
             let condition = match ending {
                 RolloutOutcome::RolledBack => SubjectState::Problem,
                 _ => SubjectState::Over,
             };
             (name, outcome_name(*ending), reason, evidence, condition)
         }
-        RolloutEvent::RolloutHeld { name, why: reason, evidence } => {
+        RolloutEvent::RolloutHeld { name, reason, evidence } => {
             (name, "held", reason, evidence, SubjectState::Problem)
         }
-        RolloutEvent::RolloutArmsQuarantined { name, why: reason, evidence, .. } => {
+        RolloutEvent::RolloutArmsQuarantined { name, reason, evidence, .. } => {
             (name, "arms taken out", reason, evidence, SubjectState::Problem)
         }
         _ => return Ok(Vec::new()),
@@ -198,7 +198,7 @@ mod tests {
         ] {
             let mut world = World::start(spec.clone());
             let name = world.rollout().name.clone();
-            world.apply(RolloutCommand::Abort { name, why: reason.to_owned() }).unwrap();
+            world.apply(RolloutCommand::Abort { name, reason: reason.to_owned() }).unwrap();
             let messages = sent(&world);
             assert_eq!(messages[0].1.details["text"], expected);
             assert_eq!(messages[1].0, "contact:ops");
@@ -219,7 +219,7 @@ mod tests {
             world.apply(RolloutCommand::Pause { name: name.clone() }).unwrap();
             world.apply(RolloutCommand::Resume { name: name.clone() }).unwrap();
         }
-        world.apply(RolloutCommand::Abort { name: name.clone(), why: "slow".to_owned() }).unwrap();
+        world.apply(RolloutCommand::Abort { name: name.clone(), reason: "slow".to_owned() }).unwrap();
         let aborted = world.cluster.index;
         let spec = Box::new(plan("http://second.example/hook"));
         world.apply(RolloutCommand::Start { name, spec, again: true }).unwrap();

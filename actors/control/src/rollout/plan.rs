@@ -182,7 +182,7 @@ fn decide(
     declines_are_known: bool,
 ) -> StepDecision {
     let rollout = input.rollout;
-    if let RolloutPhase::Finished { ending, why: reason, .. } = &rollout.phase {
+    if let RolloutPhase::Finished { ending, reason, .. } = &rollout.phase {
         return StepDecision::waiting(format!("nothing: {} ({reason})", outcome_name(*ending)), Vec::new());
     }
     let unservable = unservable(input);
@@ -202,7 +202,7 @@ fn decide(
             let resume = format!("`starling rollout resume {}`", rollout.name);
             StepDecision::waiting(format!("nothing: paused by {}", by.as_str()), vec![resume])
         }
-        RolloutPhase::Held { why: reason } => {
+        RolloutPhase::Held { reason } => {
             let name = &rollout.name;
             // A gate that has decided would only hold the rollout again.
             let is_final = rollout.verdicts.iter().any(|(stage, verdict)| {
@@ -327,7 +327,7 @@ impl PlanInput<'_> {
         StepHeader {
             name: self.rollout.name.clone(),
             expected_revision: self.rollout.revision,
-            why: reason,
+            reason,
             evidence,
         }
     }

@@ -117,7 +117,7 @@ fn plan_step(input: &FenceInput<'_>, due: PendingStep<'_>, steps: &mut FenceStep
             NodeStatus::Acknowledged => witnesses.acknowledged.push(node),
             NodeStatus::CutOff => witnesses.cut_off.push(node),
             NodeStatus::Awaited { reason, lease_ends } => {
-                waits_for.push(PendingNode { node, why: reason });
+                waits_for.push(PendingNode { node, reason });
                 lease_ends.into_iter().for_each(&mut schedule_recheck);
             }
         }

@@ -199,7 +199,7 @@ impl TestState {
     pub(crate) fn abort_rollout(&mut self, name: &str) {
         let name = name.parse().unwrap();
         let reason = String::new();
-        self.apply(Command::Rollout(RolloutCommand::Abort { name, why: reason }));
+        self.apply(Command::Rollout(RolloutCommand::Abort { name, reason }));
     }
 
     /// Raises the feature level, which allows the commands introduced up to it.

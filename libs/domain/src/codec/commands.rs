@@ -42,7 +42,7 @@ numbered! {
         0x0204 Remove { node_id },
         0x0205 SetLabels { node_id, labels },
         0x0206 SetHandedOver { node_id, stamp },
-        0x0207 RemoveLost { node_id, is_non_voting, last_heard },
+        0x0207 RemoveLost { node_id, is_non_voting, last_seen },
         0x0208 NoteRestoredDisk { node_id, since, until },
     }
 }
@@ -119,7 +119,7 @@ numbered! {
         0x0702 Pause { name },
         0x0703 Resume { name },
         0x0704 Promote { name, full, winner },
-        0x0705 Abort { name, why },
+        0x0705 Abort { name, reason },
         0x0706 Undo { name },
         0x0707 SetArms { name, arms },
         0x0708 DropLearning { name, from, to },

@@ -42,7 +42,7 @@ numbered! {
         0x8205 NodeRemoved { node_id },
         0x8206 NodeLabelsSet { node_id, labels },
         0x8207 NodeHandedOver { node_id, stamp },
-        0x8208 NodeLost { node_id, is_non_voting, last_heard },
+        0x8208 NodeLost { node_id, is_non_voting, last_seen },
         0x8209 NodeDiskRestored { node_id, since, until },
     }
 }
@@ -103,10 +103,10 @@ numbered! {
         0x8701 RolloutStarted { name, spec, weights } adds spec: RolloutSpec,
         0x8702 RolloutPaused { name },
         0x8703 RolloutResumed { name },
-        0x8704 RolloutAdvanced { name, stage, weights, why, evidence } adds evidence: Vec<Measure>,
-        0x8705 RolloutHeld { name, why, evidence } adds evidence: Vec<Measure>,
-        0x8706 RolloutPublished { name, weights, why, evidence } adds evidence: Vec<Measure>,
-        0x8707 RolloutFinished { name, ending, weights, why, evidence } adds evidence: Vec<Measure>,
+        0x8704 RolloutAdvanced { name, stage, weights, reason, evidence } adds evidence: Vec<Measure>,
+        0x8705 RolloutHeld { name, reason, evidence } adds evidence: Vec<Measure>,
+        0x8706 RolloutPublished { name, weights, reason, evidence } adds evidence: Vec<Measure>,
+        0x8707 RolloutFinished { name, ending, weights, reason, evidence } adds evidence: Vec<Measure>,
         0x8708 RolloutArmsSet { name, arms, weights },
         0x8709 RolloutLearningDropped { name, first_slice, last_slice, rewards },
         0x870b RolloutApproved { name },
@@ -117,8 +117,8 @@ numbered! {
         Self::FeedbackRecorded { node, sequence, sums, credits, previous } => {
             store_rewards(0x870a, (node, sequence), sums, credits, previous)
         }
-        Self::RolloutArmsQuarantined { name, arms, weights, why, evidence } => {
-            stored(0x870c, 1, &(name, arms, weights, why, evidence, evidence.more().unwrap_or_default()))
+        Self::RolloutArmsQuarantined { name, arms, weights, reason, evidence } => {
+            stored(0x870c, 1, &(name, arms, weights, reason, evidence, evidence.more().unwrap_or_default()))
         }
     }
     restore(found) {
@@ -128,9 +128,9 @@ numbered! {
             Some(Self::FeedbackRecorded { node, sequence, sums, credits, previous })
         }
         (0x870c, 1) => {
-            let (name, arms, weights, why, evidence): (_, _, _, _, Vec<Measure>) = found.next()?;
+            let (name, arms, weights, reason, evidence): (_, _, _, _, Vec<Measure>) = found.next()?;
             let evidence = evidence.with_additions(Some(found.next()?));
-            Some(Self::RolloutArmsQuarantined { name, arms, weights, why, evidence })
+            Some(Self::RolloutArmsQuarantined { name, arms, weights, reason, evidence })
         }
     }
 }

@@ -44,7 +44,7 @@ pub enum RolloutCommand {
     Abort {
         name: RolloutName,
         /// Reason for the event history.
-        why: String,
+        reason: String,
     },
     /// Restores the weights from before the rollout. Aborts the rollout if it is not over.
     Undo {
@@ -120,7 +120,7 @@ pub enum UserAction {
     Pause,
     Resume,
     Promote { full: bool, winner: Option<VersionRef> },
-    Abort { why: String },
+    Abort { reason: String },
     Undo,
 }
 
@@ -131,7 +131,7 @@ impl UserAction {
             Self::Pause => RolloutCommand::Pause { name },
             Self::Resume => RolloutCommand::Resume { name },
             Self::Promote { full, winner } => RolloutCommand::Promote { name, full, winner },
-            Self::Abort { why: reason } => RolloutCommand::Abort { name, why: reason },
+            Self::Abort { reason } => RolloutCommand::Abort { name, reason },
             Self::Undo => RolloutCommand::Undo { name },
         }
     }
@@ -145,7 +145,7 @@ pub struct StepHeader {
     /// happens once even if the leader changes.
     pub expected_revision: LogIndex,
     /// Human-readable reason.
-    pub why: String,
+    pub reason: String,
     /// Measurements that caused the step.
     pub evidence: Vec<Measure>,
 }
@@ -197,7 +197,8 @@ pub enum RolloutEvent {
         stage: u32,
         weights: Weights,
         /// Human-readable reason.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// Measurements that caused the step; empty if a user took it.
         evidence: Vec<Measure>,
     },
@@ -205,7 +206,8 @@ pub enum RolloutEvent {
     RolloutHeld {
         name: RolloutName,
         /// Human-readable reason.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// Measurements that caused the step.
         evidence: Vec<Measure>,
     },
@@ -214,7 +216,8 @@ pub enum RolloutEvent {
         name: RolloutName,
         weights: Weights,
         /// Human-readable reason.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// Measurements that caused the step.
         evidence: Vec<Measure>,
     },
@@ -224,7 +227,8 @@ pub enum RolloutEvent {
         /// New weights of the route.
         weights: Weights,
         /// Human-readable reason.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// Measurements that caused the step; empty if a user took it.
         evidence: Vec<Measure>,
     },
@@ -242,7 +246,8 @@ pub enum RolloutEvent {
         /// New weights of the route.
         weights: Weights,
         /// Human-readable reason.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// Measurements that caused the step.
         evidence: Vec<Measure>,
     },

@@ -31,7 +31,7 @@ pub(in super::super) fn decide(
         RolloutCommand::Pause { name } => pause(state, name),
         RolloutCommand::Resume { name } => resume(state, name),
         RolloutCommand::Promote { name, full, winner } => promote(state, name, *full, winner.as_ref()),
-        RolloutCommand::Abort { name, why: reason } => abort(state, name, reason),
+        RolloutCommand::Abort { name, reason } => abort(state, name, reason),
         RolloutCommand::Undo { name } => undo(state, context, name),
         RolloutCommand::SetArms { name, arms } => set_arms(state, name, arms),
         RolloutCommand::DropLearning { name, from, to } => drop_learning(state, name, *from, *to),
@@ -228,7 +228,7 @@ fn advance(state: &State, step: &StepHeader, stage: u32) -> DecideResult {
         return Err(Rejection::StageNotOver { rollout: step.name.clone(), stage: rollout.stage });
     }
     let weights = stages.into_iter().nth(next as usize).map(|stage| stage.weights).unwrap_or_default();
-    Ok(advanced(&step.name, next, weights, &step.why, &step.evidence))
+    Ok(advanced(&step.name, next, weights, &step.reason, &step.evidence))
 }
 
 pub(super) fn roll_back(state: &State, step: &StepHeader) -> DecideResult {
@@ -237,7 +237,7 @@ pub(super) fn roll_back(state: &State, step: &StepHeader) -> DecideResult {
         &step.name,
         RolloutOutcome::RolledBack,
         all_traffic_to(rollout.stable()),
-        &step.why,
+        &step.reason,
         &step.evidence,
     ))
 }
@@ -247,7 +247,7 @@ fn hold(state: &State, step: &StepHeader) -> DecideResult {
     require_running(rollout)?;
     Ok(event(RolloutEvent::RolloutHeld {
         name: step.name.clone(),
-        why: shortened(&step.why),
+        reason: shortened(&step.reason),
         evidence: bounded(&step.evidence),
     }))
 }
@@ -272,9 +272,9 @@ fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult 
     }
     require_floor(rollout, bandit, &weights)?;
     let name = step.name.clone();
-    let reason = shortened(&step.why);
+    let reason = shortened(&step.reason);
     let evidence = bounded(&step.evidence);
-    Ok(event(RolloutEvent::RolloutPublished { name, weights, why: reason, evidence }))
+    Ok(event(RolloutEvent::RolloutPublished { name, weights, reason, evidence }))
 }
 
 fn conclude(state: &State, step: &StepHeader, winner: Option<Ordinal>) -> DecideResult {
@@ -284,12 +284,12 @@ fn conclude(state: &State, step: &StepHeader, winner: Option<Ordinal>) -> Decide
         if (rollout.stage as usize) + 1 < rollout.spec.stages().len() {
             return Err(Rejection::StageNotOver { rollout: step.name.clone(), stage: rollout.stage });
         }
-        return Ok(last_stage_over(state, rollout, &step.why, &step.evidence));
+        return Ok(last_stage_over(state, rollout, &step.reason, &step.evidence));
     }
     require_running(rollout)?;
     let winner = winner.unwrap_or_else(|| rollout.stable());
     require_arm(rollout, winner)?;
-    Ok(finish_with_winner(rollout, winner, &step.why, &step.evidence))
+    Ok(finish_with_winner(rollout, winner, &step.reason, &step.evidence))
 }
 
 fn record_feedback(state: &State, delta: &FeedbackDelta) -> DecideResult {
@@ -513,7 +513,7 @@ fn advanced(
     let name = name.clone();
     let reason = shortened(reason);
     let evidence = bounded(evidence);
-    event(RolloutEvent::RolloutAdvanced { name, stage, weights, why: reason, evidence })
+    event(RolloutEvent::RolloutAdvanced { name, stage, weights, reason, evidence })
 }
 
 fn finished(
@@ -526,7 +526,7 @@ fn finished(
     let name = name.clone();
     let reason = shortened(reason);
     let evidence = bounded(evidence);
-    event(RolloutEvent::RolloutFinished { name, ending, weights, why: reason, evidence })
+    event(RolloutEvent::RolloutFinished { name, ending, weights, reason, evidence })
 }
 
 pub(super) fn event(event: RolloutEvent) -> Vec<Event> {

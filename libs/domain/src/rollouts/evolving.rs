@@ -39,7 +39,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 rollout.stage_since = now;
             });
         }
-        RolloutEvent::RolloutAdvanced { name, stage, weights, why: _, evidence } => {
+        RolloutEvent::RolloutAdvanced { name, stage, weights, reason: _, evidence } => {
             let now = state.cluster.log_time;
             touch(state, context, name, |rollout| {
                 rollout.stage = *stage;
@@ -50,20 +50,20 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             });
             enter_stage(state, context, name, weights);
         }
-        RolloutEvent::RolloutHeld { name, why: reason, evidence } => {
+        RolloutEvent::RolloutHeld { name, reason, evidence } => {
             touch(state, context, name, |rollout| {
-                rollout.phase = RolloutPhase::Held { why: reason.clone() };
+                rollout.phase = RolloutPhase::Held { reason: reason.clone() };
                 rollout.evidence.clone_from(evidence);
             });
         }
-        RolloutEvent::RolloutPublished { name, weights, why: _, evidence } => {
+        RolloutEvent::RolloutPublished { name, weights, reason: _, evidence } => {
             touch(state, context, name, |rollout| rollout.evidence.clone_from(evidence));
             reweigh(state, context, name, weights);
             let now = state.cluster.log_time;
             let level = state.cluster.feature_level;
             touch(state, context, name, |rollout| cut_if_moved(rollout, now, level));
         }
-        RolloutEvent::RolloutFinished { name, ending, weights, why: reason, evidence } => {
+        RolloutEvent::RolloutFinished { name, ending, weights, reason, evidence } => {
             let now = state.cluster.log_time;
             let by_decision = is_by_decision(state);
             touch(state, context, name, |rollout| {
@@ -75,7 +75,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 let ending = *ending;
                 let reason = reason.clone();
                 let at = context.wall_time;
-                rollout.phase = RolloutPhase::Finished { ending, why: reason, at };
+                rollout.phase = RolloutPhase::Finished { ending, reason, at };
                 rollout.after.clone_from(weights);
                 rollout.evidence.clone_from(evidence);
             });
@@ -99,7 +99,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             });
             reweigh(state, context, name, weights);
         }
-        RolloutEvent::RolloutArmsQuarantined { name, arms, weights, why: _, evidence } => {
+        RolloutEvent::RolloutArmsQuarantined { name, arms, weights, reason: _, evidence } => {
             touch(state, context, name, |rollout| {
                 rollout.quarantined.extend(arms);
                 rollout.evidence.clone_from(evidence);

@@ -147,13 +147,15 @@ pub enum RolloutPhase {
     },
     /// The rollout waits for a user, because its gates are inconclusive or its plan requires it.
     Held {
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     /// The rollout is over, and no longer owns the route.
     Finished {
         ending: RolloutOutcome,
         /// Reason, as given by the user or controller that ended the rollout.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// End by the leader's wall clock.
         at: WallTime,
     },

@@ -30,7 +30,7 @@ pub(super) fn quarantine(state: &State, step: &StepHeader, arms: &[Ordinal]) -> 
         name: step.name.clone(),
         weights: shared_among(&remaining, rollout, state),
         arms: arms.into_iter().collect(),
-        why: shortened(&step.why),
+        reason: shortened(&step.reason),
         evidence: bounded(&step.evidence),
     }))
 }

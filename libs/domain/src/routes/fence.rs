@@ -58,7 +58,8 @@ pub struct PreparedWeights {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct PendingNode {
     pub node: NodeId,
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// Nodes whose state allowed a step. Every member is in one of the two lists.
@@ -328,6 +329,6 @@ fn heaviest(weights: &[(Ordinal, PartsPerMillion)]) -> Ordinal {
 
 impl PendingNode {
     fn shortened(&self) -> Self {
-        Self { node: self.node, why: self.why.chars().take(REASON_CHARACTERS_MAX).collect() }
+        Self { node: self.node, reason: self.reason.chars().take(REASON_CHARACTERS_MAX).collect() }
     }
 }

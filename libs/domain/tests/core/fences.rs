@@ -32,7 +32,7 @@ pub fn settle(name: &str, at: u64) -> Command {
 }
 
 pub fn delay(name: &str, node: u64) -> Command {
-    let waits_for = vec![PendingNode { node: NodeId::new(node), why: "it is slow".to_owned() }];
+    let waits_for = vec![PendingNode { node: NodeId::new(node), reason: "it is slow".to_owned() }];
     command(FenceCommand::Delay { model: model(name), waits_for })
 }
 

@@ -83,7 +83,7 @@ fn full_step() -> StepHeader {
     StepHeader {
         name: name(),
         expected_revision: LogIndex::new(41),
-        why: "numbers".to_owned(),
+        reason: "numbers".to_owned(),
         evidence: evidence(),
     }
 }
@@ -135,27 +135,27 @@ pub fn events() -> Vec<(String, Event)> {
         name: name(),
         stage: 2,
         weights: weights(),
-        why: reason(),
+        reason: reason(),
         evidence: evidence(),
     };
     let published = RolloutEvent::RolloutPublished {
         name: name(),
         weights: weights(),
-        why: reason(),
+        reason: reason(),
         evidence: evidence(),
     };
     let finished = RolloutEvent::RolloutFinished {
         name: name(),
         ending: RolloutOutcome::RolledBack,
         weights: weights(),
-        why: reason(),
+        reason: reason(),
         evidence: evidence(),
     };
     let quarantined = RolloutEvent::RolloutArmsQuarantined {
         name: name(),
         arms: vec![Ordinal::new(3)],
         weights: weights(),
-        why: reason(),
+        reason: reason(),
         evidence: evidence(),
     };
     let recorded = RolloutEvent::FeedbackRecorded {
@@ -167,7 +167,7 @@ pub fn events() -> Vec<(String, Event)> {
     };
     let others = [
         ("event-8704-v2", advanced),
-        ("event-8705-v2", RolloutEvent::RolloutHeld { name: name(), why: reason(), evidence: evidence() }),
+        ("event-8705-v2", RolloutEvent::RolloutHeld { name: name(), reason: reason(), evidence: evidence() }),
         ("event-8706-v2", published),
         ("event-8707-v2", finished),
         ("event-870a-v2", recorded),

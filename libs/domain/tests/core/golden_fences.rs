@@ -15,7 +15,7 @@ fn witnesses() -> FenceAcks {
 }
 
 fn waits_for() -> Vec<PendingNode> {
-    vec![PendingNode { node: NodeId::new(1_003), why: "it knows no node that has v2 loaded".to_owned() }]
+    vec![PendingNode { node: NodeId::new(1_003), reason: "it knows no node that has v2 loaded".to_owned() }]
 }
 
 fn weights() -> Weights {

@@ -188,7 +188,7 @@ fn full_step() -> StepHeader {
     StepHeader {
         name: name(),
         expected_revision: LogIndex::new(41),
-        why: "numbers".to_owned(),
+        reason: "numbers".to_owned(),
         evidence: measures(),
     }
 }
@@ -225,7 +225,7 @@ pub fn commands() -> Vec<(String, Command)> {
         ("command-0703-v1", RolloutCommand::Resume { name: name() }),
         ("command-0704-v1", promote(true, Some(version("v2")))),
         ("command-0704-v1-one-step", promote(false, None)),
-        ("command-0705-v1", RolloutCommand::Abort { name: name(), why: "it smells".to_owned() }),
+        ("command-0705-v1", RolloutCommand::Abort { name: name(), reason: "it smells".to_owned() }),
         ("command-0706-v1", RolloutCommand::Undo { name: name() }),
         (
             "command-0707-v1",
@@ -276,7 +276,7 @@ pub fn events() -> Vec<(String, Event)> {
         let reason = "numbers".to_owned();
         let evidence = measures();
         let finished =
-            RolloutEvent::RolloutFinished { name: name(), ending, weights: weights(), why: reason, evidence };
+            RolloutEvent::RolloutFinished { name: name(), ending, weights: weights(), reason, evidence };
         (format!("event-8707-v1{suffix}"), finished)
     });
     let reason = || "numbers".to_owned();
@@ -294,17 +294,17 @@ pub fn events() -> Vec<(String, Event)> {
                 name: name(),
                 stage: 2,
                 weights: weights(),
-                why: reason(),
+                reason: reason(),
                 evidence: evidence(),
             },
         ),
-        ("event-8705-v1", RolloutEvent::RolloutHeld { name: name(), why: reason(), evidence: evidence() }),
+        ("event-8705-v1", RolloutEvent::RolloutHeld { name: name(), reason: reason(), evidence: evidence() }),
         (
             "event-8706-v1",
             RolloutEvent::RolloutPublished {
                 name: name(),
                 weights: weights(),
-                why: reason(),
+                reason: reason(),
                 evidence: evidence(),
             },
         ),

@@ -19,7 +19,7 @@ fn set(node_id: NodeId, stamp: Option<CopyStamp>) -> Command {
 
 fn lose(node_id: NodeId, last_seen: u64) -> Command {
     let last_seen = WallTime::from_unix_micros(last_seen);
-    Command::Member(MemberCommand::RemoveLost { node_id, is_non_voting: true, last_heard: last_seen })
+    Command::Member(MemberCommand::RemoveLost { node_id, is_non_voting: true, last_seen })
 }
 
 fn restore(node_id: NodeId) -> Command {
@@ -40,7 +40,7 @@ pub fn commands() -> Vec<(String, Command)> {
 
 pub fn events() -> Vec<(String, Event)> {
     let handed_over = MemberEvent::NodeHandedOver { node_id: FOUNDER, stamp: Some(STAMP) };
-    let lost = MemberEvent::NodeLost { node_id: FOUNDER, is_non_voting: true, last_heard: STAMP.at };
+    let lost = MemberEvent::NodeLost { node_id: FOUNDER, is_non_voting: true, last_seen: STAMP.at };
     let restored = MemberEvent::NodeDiskRestored {
         node_id: FOUNDER,
         since: WallTime::from_unix_micros(77),
@@ -138,7 +138,7 @@ fn the_oldest_losses_are_merged_and_still_cover_their_time() {
     assert_eq!(state.members, log.state.members);
     let losses = Vec::from_iter(state.members.handovers.losses());
     assert_eq!(
-        (losses.len(), losses[0].merged, losses[0].last_heard.as_unix_micros()),
+        (losses.len(), losses[0].merged, losses[0].last_seen.as_unix_micros()),
         (LOSSES_MAX, 2, 1_000)
     );
 }

@@ -222,7 +222,7 @@ pub fn promote_winner(name: &str, winner: &str) -> Command {
 }
 
 pub fn abort(name: &str) -> Command {
-    rollout(RolloutCommand::Abort { name: name.parse().unwrap(), why: String::new() })
+    rollout(RolloutCommand::Abort { name: name.parse().unwrap(), reason: String::new() })
 }
 
 pub fn undo(name: &str) -> Command {
@@ -244,7 +244,7 @@ pub fn step(name: &str, revision: u64) -> StepHeader {
     StepHeader {
         name: name.parse().unwrap(),
         expected_revision: LogIndex::new(revision),
-        why: "the numbers say so".to_owned(),
+        reason: "the numbers say so".to_owned(),
         evidence: vec![evidence()],
     }
 }

@@ -70,7 +70,7 @@ impl Limit {
             value: Some(found),
             found: format!("{found:.4}"),
             wanted: format!("{word} {}", self.value),
-            says: format!("on {} rows{unlabelled}{notes}", quality.rows),
+            description: format!("on {} rows{unlabelled}{notes}", quality.rows),
             ..Check::new(self.name, Some(passed))
         }
     }

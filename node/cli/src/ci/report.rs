@@ -26,25 +26,26 @@ pub(super) struct Check {
     pub found: String,
     pub wanted: String,
     /// An explanation of one or two sentences.
-    pub says: String,
+    #[serde(rename = "says")]
+    pub description: String,
 }
 
 impl Check {
     pub(super) fn new(name: &'static str, passed: Option<bool>) -> Self {
         let (found, wanted, description) = Default::default();
-        Self { name, passed, value: None, found, wanted, says: description }
+        Self { name, passed, value: None, found, wanted, description }
     }
 
     pub(super) fn passed(name: &'static str, description: String) -> Self {
-        Self { says: description, ..Self::new(name, Some(true)) }
+        Self { description, ..Self::new(name, Some(true)) }
     }
 
     pub(super) fn failed(name: &'static str, description: String) -> Self {
-        Self { says: description, ..Self::new(name, Some(false)) }
+        Self { description, ..Self::new(name, Some(false)) }
     }
 
     pub(super) fn informational(name: &'static str, description: String) -> Self {
-        Self { says: description, ..Self::new(name, None) }
+        Self { description, ..Self::new(name, None) }
     }
 
     /// The name in tables. JSON has `name`, which scripts rely on.
@@ -83,7 +84,7 @@ impl Report {
         let row = |check: &Check| {
             [check.title(), check.result(), &check.found, &check.wanted].map(str::to_owned).to_vec()
         };
-        let description: Vec<String> = self.checks.iter().map(|check| check.says.clone()).collect();
+        let description: Vec<String> = self.checks.iter().map(|check| check.description.clone()).collect();
         let columns = ["check", "result", "found", "wanted"];
         output::lines_with_reasons(&columns, self.checks.iter().map(row).collect(), &description)
     }
@@ -94,7 +95,7 @@ impl Report {
         text += "| check | result | found | wanted | |\n|---|---|---|---|---|\n";
         for check in &self.checks {
             let cells =
-                [check.title(), check.result(), &check.found, &check.wanted, &check.says].map(in_cell);
+                [check.title(), check.result(), &check.found, &check.wanted, &check.description].map(in_cell);
             text += &format!("| {} |\n", cells.join(" | "));
         }
         text += &format!("\nSHA-256 of what a push sends: `{}`\n", self.digest);

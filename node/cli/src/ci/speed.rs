@@ -96,7 +96,7 @@ fn latency(times: &Times, limit: u64) -> Check {
         value: Some(p99.as_secs_f64()),
         found: format_time(p99),
         wanted: format!("at most {}", duration::from_micros(limit)),
-        says: format!("p99 latency of single rows; the median is {median}"),
+        description: format!("p99 latency of single rows; the median is {median}"),
         ..Check::new("latency", Some(p99 <= Duration::from_micros(limit)))
     }
 }
@@ -113,7 +113,7 @@ fn compare_with_live(candidate: &Times, live: &Times, allowed: Percent) -> Check
         value: Some(slowdown),
         found: format!("{:+.1}%", slowdown * 100.0),
         wanted: format!("at most +{allowed}"),
-        says: format!(
+        description: format!(
             "median latency of single rows: {candidate_median}, and {live_median} for the live version"
         ),
         ..Check::new("time beside live", Some(is_allowed))
@@ -141,7 +141,7 @@ mod tests {
         for (limit, passes) in [(9_900, true), (9_899, false)] {
             let check = latency(&times, limit);
             assert_eq!((check.found.as_str(), check.passed), ("9.9ms", Some(passes)));
-            assert!(check.says.ends_with("the median is 5.0ms"), "{}", check.says);
+            assert!(check.description.ends_with("the median is 5.0ms"), "{}", check.description);
         }
     }
 

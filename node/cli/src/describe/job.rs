@@ -46,8 +46,8 @@ pub fn summary(view: &RunView, now: Timestamp) -> String {
     if let Some(remaining_seconds) = view.remaining_seconds(now) {
         message.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(remaining_seconds))));
     }
-    if !run.why.is_empty() {
-        message.push(run.why.clone());
+    if !run.reason.is_empty() {
+        message.push(run.reason.clone());
     }
     if !run.warning.is_empty() {
         message.push(format!("warning: {}", run.warning));
@@ -82,7 +82,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
             HumanCount(view.bad_rows()).to_string(),
             HumanCount(view.rate(now) as u64).to_string(),
             view.node_seconds().to_string(),
-            run.why.clone(),
+            run.reason.clone(),
         ];
         if are_requested {
             cells.splice(1..1, [run.run_id.clone(), run.at.clone()]);
@@ -123,7 +123,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
                 on,
                 HumanCount(part.rows).to_string(),
                 part.tries.to_string(),
-                part.why.clone(),
+                part.reason.clone(),
             ]
         };
         let rows: Vec<_> = open.take(PARTS_DISPLAYED).map(row).collect();
@@ -141,7 +141,7 @@ fn stream_row((node, part): &(String, Partition)) -> Vec<String> {
     let stream = part.stream.clone().unwrap_or_default();
     let partitions: Vec<String> = stream.partitions.iter().map(ToString::to_string).collect();
     // `part.why` is the reason why the last process ended. It does not apply to a running process.
-    let reason = if part.on.is_none() { part.why.clone() } else { stream.why };
+    let reason = if part.on.is_none() { part.reason.clone() } else { stream.reason };
     vec![
         node.clone(),
         partitions.join(", "),

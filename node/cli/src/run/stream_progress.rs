@@ -39,7 +39,7 @@ impl StreamProgress {
         if !self.bar.is_hidden() {
             self.bar.set_message(progress_line(report, is_warning));
             self.bar.tick();
-        } else if let Some(line) = self.reported.next(&report.why, is_warning, Instant::now()) {
+        } else if let Some(line) = self.reported.next(&report.reason, is_warning, Instant::now()) {
             output::note(&line);
         }
     }
@@ -62,7 +62,7 @@ impl LastReport {
 
 /// Describes the progress of a stream in one line.
 fn progress_line(report: &StreamReport, is_warning: bool) -> String {
-    let StreamReport { messages, dead, per_second, lag, latency_ms, why: reason, .. } = report;
+    let StreamReport { messages, dead, per_second, lag, latency_ms, reason, .. } = report;
     let mut line = format!("{messages} messages, {per_second} per second, {lag} behind, {latency_ms} ms old");
     if *dead > 0 {
         line += &format!(", {dead} dead letters");

@@ -31,10 +31,7 @@ pub async fn run(
             let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref reason, .. } = *status;
             let partitions = partitions.clone();
             let reason = reason.clone();
-            report(
-                StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why: reason },
-                status,
-            );
+            report(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, reason }, status);
         };
         let parts = RowParts { part: scorer.row_path.clone(), keep: scorer.options.keep.clone() };
         let parts = (scorer.values == Values::Json).then_some(&parts);

@@ -31,12 +31,12 @@ pub(super) fn defer(input: &PlanInput<'_>, decided: StepDecision) -> StepDecisio
     if nothing_answers || absent.iter().all(|(_, availability)| **availability == Availability::InPlace) {
         return decided;
     }
-    let reason = format!("{}; the rollback waits for {}", step.why, loads.join(" and "));
+    let reason = format!("{}; the rollback waits for {}", step.reason, loads.join(" and "));
     match input.rollout.phase {
         RolloutPhase::Running => {
             let what = format!("a person is asked: {reason}");
             StepDecision::with_command(
-                RolloutCommand::Hold { step: StepHeader { why: reason, ..step.clone() } },
+                RolloutCommand::Hold { step: StepHeader { reason, ..step.clone() } },
                 what,
             )
         }
@@ -93,7 +93,7 @@ mod tests {
                 Some(RolloutCommand::RollBack { .. }) => assert!(rolls_back, "{absent:?}"),
                 Some(RolloutCommand::Hold { step }) => {
                     assert!(
-                        !rolls_back && step.why.contains("the rollback waits for a node to load v1"),
+                        !rolls_back && step.reason.contains("the rollback waits for a node to load v1"),
                         "{absent:?}"
                     );
                 }

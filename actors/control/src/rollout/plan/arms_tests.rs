@@ -177,9 +177,7 @@ fn without_a_difference_time_ends_the_test() {
     assert_eq!(world.step().next.not_before, Some(MINUTE));
     world.pass(MINUTE);
     world.step();
-    let RolloutPhase::Finished { ending, why: reason, .. } = world.rollout().phase.clone() else {
-        panic!("over")
-    };
+    let RolloutPhase::Finished { ending, reason, .. } = world.rollout().phase.clone() else { panic!("over") };
     assert_eq!(
         (ending, reason.as_str()),
         (RolloutOutcome::Completed, "time is up after 3600 s without a winner")

@@ -20,7 +20,7 @@ const HOLD_REASON_PREFIX: &str = "declined requests: ";
 
 /// Whether the rollout is held for this reason. A user who resumes it has accepted the declined requests.
 pub(super) fn are_reported(rollout: &Rollout) -> bool {
-    matches!(&rollout.phase, RolloutPhase::Held { why: reason } if reason.starts_with(HOLD_REASON_PREFIX))
+    matches!(&rollout.phase, RolloutPhase::Held { reason } if reason.starts_with(HOLD_REASON_PREFIX))
 }
 
 pub(super) fn hold(input: &PlanInput<'_>) -> Option<StepDecision> {

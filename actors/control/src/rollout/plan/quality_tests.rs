@@ -38,6 +38,6 @@ fn only_labels_are_awaited_for_ever_and_a_lasting_obstacle_ends_or_holds_the_rol
             | (Some(RolloutCommand::Hold { step }), OnInconclusive::Hold | OnInconclusive::Promote) => step,
             other => panic!("{other:?}"),
         };
-        assert!(step.why.ends_with("because the table is gone"), "{}", step.why);
+        assert!(step.reason.ends_with("because the table is gone"), "{}", step.reason);
     }
 }

@@ -35,7 +35,7 @@ fn reason(plan: &RolloutPlan) -> String {
             | RolloutCommand::RollBack { step }
             | RolloutCommand::Hold { step }
             | RolloutCommand::Conclude { step, .. },
-        ) => step.why.clone(),
+        ) => step.reason.clone(),
         _ => String::new(),
     }
 }

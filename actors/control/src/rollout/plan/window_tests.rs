@@ -42,7 +42,7 @@ fn a_candidate_that_breaks_after_many_good_requests_is_taken_back_by_its_last_on
     world.minutes(50, 4_000, 0);
     let plan = world.minutes(1, 4_000, 400);
     let Some(RolloutCommand::RollBack { step }) = plan.command else { panic!("{:?}", plan.next) };
-    assert!(step.why.contains("requests in the last 5m): failed"), "{}", step.why);
+    assert!(step.reason.contains("requests in the last 5m): failed"), "{}", step.reason);
     assert!(step.evidence[0].samples < 30_000, "{} of 204000", step.evidence[0].samples);
 
     let complete = Gate { window: WAIT_MAX, ..max_error_rate(10_000) };

@@ -72,7 +72,7 @@ impl Leader {
     fn delay(&mut self) -> Option<(NodeId, String)> {
         match self.steps().commands.pop()? {
             FenceCommand::Delay { waits_for, .. } => {
-                waits_for.into_iter().next().map(|PendingNode { node, why: reason }| (node, reason))
+                waits_for.into_iter().next().map(|PendingNode { node, reason }| (node, reason))
             }
             other => panic!("{other:?}"),
         }

@@ -67,10 +67,8 @@ fn to_promote_any_other_stage_ends_it_at_once() {
     let mut log = Log::running(canary());
     let events = log.accept(promote("trial"));
     assert_eq!(kinds(&events), ["RolloutAdvanced"]);
-    assert!(
-        matches!(&events[..], [Event::Rollout(RolloutEvent::RolloutAdvanced { why: reason, evidence, .. })]
-            if reason == "promoted by a person" && evidence.is_empty())
-    );
+    assert!(matches!(&events[..], [Event::Rollout(RolloutEvent::RolloutAdvanced { reason, evidence, .. })]
+            if reason == "promoted by a person" && evidence.is_empty()));
     assert_eq!(log.weights(), [(1, 75 * PERCENT), (2, 25 * PERCENT)]);
     log.accept(promote_fully("trial"));
     assert_eq!((log.weights(), log.trial().stage), (vec![(2, TOTAL_PPM)], 2));

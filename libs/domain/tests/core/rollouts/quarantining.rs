@@ -28,7 +28,7 @@ fn an_arm_in_quarantine_gets_nothing_and_the_others_share_its_part() {
         let step = log.step();
         let events = log.accept(quarantine(step, &[3]));
         assert!(
-            matches!(&events[..], [Event::Rollout(RolloutEvent::RolloutArmsQuarantined { arms, why: reason, evidence, .. })]
+            matches!(&events[..], [Event::Rollout(RolloutEvent::RolloutArmsQuarantined { arms, reason, evidence, .. })]
             if *arms == [Ordinal::new(3)] && reason == "the numbers say so" && evidence.len() == 1)
         );
         assert_eq!(log.weights(), [(1, 40 * PERCENT), (2, 60 * PERCENT)]);

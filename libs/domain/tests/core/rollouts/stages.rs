@@ -114,7 +114,7 @@ fn a_hold_keeps_the_weights_and_begins_the_time_of_its_stage_anew() {
     log.wait(9);
     let step = log.step();
     log.accept(hold(step));
-    assert_eq!(log.trial().phase, RolloutPhase::Held { why: "the numbers say so".to_owned() });
+    assert_eq!(log.trial().phase, RolloutPhase::Held { reason: "the numbers say so".to_owned() });
     assert_eq!(log.weights(), [(1, 95 * PERCENT), (2, 5 * PERCENT)]);
     log.find_unchanged(pause("trial"));
     let step = log.step();
@@ -207,11 +207,11 @@ fn a_shadow_answers_nobody_and_leaves_the_route_as_it_was() {
 fn reasons_and_numbers_of_a_step_are_bounded() {
     let mut log = Log::running(canary());
     let mut long = log.step();
-    long.why = "ß".repeat(REASON_CHARACTERS_MAX + 1);
+    long.reason = "ß".repeat(REASON_CHARACTERS_MAX + 1);
     long.evidence = vec![evidence(); EVIDENCE_MAX + 1];
     long.evidence[0].what = "x".repeat(1_000);
     let events = log.accept(hold(long));
-    let [Event::Rollout(RolloutEvent::RolloutHeld { why: reason, evidence, .. })] = &events[..] else {
+    let [Event::Rollout(RolloutEvent::RolloutHeld { reason, evidence, .. })] = &events[..] else {
         panic!("{events:?}")
     };
     assert_eq!((reason.chars().count(), evidence.len()), (REASON_CHARACTERS_MAX, EVIDENCE_MAX));

@@ -41,7 +41,7 @@ fn of_two_people_who_promote_the_same_stage_one_does() {
     let refused = log.refuse(steer(seen, promote()));
     assert_eq!(refused, Rejection::RevisionMismatch { rollout, expected, found });
     assert_eq!((stage, log.trial().stage), (1, 1));
-    log.accept(steer(found.get(), UserAction::Abort { why: "late".to_owned() }));
+    log.accept(steer(found.get(), UserAction::Abort { reason: "late".to_owned() }));
 }
 
 #[test]

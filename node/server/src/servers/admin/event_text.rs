@@ -249,7 +249,7 @@ fn describe_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(O
             format!("{model}: every node goes by the new route")
         }
         RouteEvent::Fence(FenceEvent::RouteDelayed { model, waits_for }) => {
-            let waits = waits_for.iter().map(|awaited| format!("node {}: {}", awaited.node, awaited.why));
+            let waits = waits_for.iter().map(|awaited| format!("node {}: {}", awaited.node, awaited.reason));
             format!("{model}: the new route waits for {}", join_first_few(waits))
         }
     }
@@ -262,17 +262,17 @@ fn describe_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> 
         RolloutEvent::RolloutPaused { .. } => ("paused".into(), ""),
         RolloutEvent::RolloutResumed { .. } => ("resumed".into(), ""),
         RolloutEvent::RolloutApproved { .. } => ("approved".into(), ""),
-        RolloutEvent::RolloutAdvanced { stage, why: reason, .. } => {
+        RolloutEvent::RolloutAdvanced { stage, reason, .. } => {
             (format!("stage {}", stage + 1).into(), reason)
         }
-        RolloutEvent::RolloutHeld { why: reason, .. } => ("held".into(), reason),
-        RolloutEvent::RolloutPublished { why: reason, .. } => ("published".into(), reason),
-        RolloutEvent::RolloutFinished { ending, why: reason, .. } => (outcome_name(*ending).into(), reason),
+        RolloutEvent::RolloutHeld { reason, .. } => ("held".into(), reason),
+        RolloutEvent::RolloutPublished { reason, .. } => ("published".into(), reason),
+        RolloutEvent::RolloutFinished { ending, reason, .. } => (outcome_name(*ending).into(), reason),
         RolloutEvent::RolloutMeasured { verdict, .. } => {
             (format!("measured: {}", verdict_text(verdict)).into(), "")
         }
         RolloutEvent::RolloutArmsSet { .. } => ("arms set".into(), ""),
-        RolloutEvent::RolloutArmsQuarantined { why: reason, .. } => ("arms taken out".into(), reason),
+        RolloutEvent::RolloutArmsQuarantined { reason, .. } => ("arms taken out".into(), reason),
         RolloutEvent::RolloutLearningDropped { rewards, .. } => {
             (format!("{rewards} rewards forgotten").into(), "")
         }
@@ -505,7 +505,7 @@ mod tests {
         let model = || "eta".parse().unwrap();
         let of = |event, words| (Event::Route(event), words);
         let fence = |event, words| (Event::Route(RouteEvent::Fence(event)), words);
-        let waits_for = vec![PendingNode { node: NodeId::new(1_003), why: "v5 is not loaded".to_owned() }];
+        let waits_for = vec![PendingNode { node: NodeId::new(1_003), reason: "v5 is not loaded".to_owned() }];
         let all = weights(&[(5, 1_000_000)]);
         let witnesses = FenceAcks::default();
         vec![
@@ -571,20 +571,20 @@ mod tests {
                     name: name(),
                     stage: 1,
                     weights: half(),
-                    why: String::new(),
+                    reason: String::new(),
                     evidence: evidence(),
                 },
                 "rollout eta-v5: stage 2, v4 gets 50%, v5 50%",
             ),
             of(
-                RolloutEvent::RolloutHeld { name: name(), why: reason(), evidence: evidence() },
+                RolloutEvent::RolloutHeld { name: name(), reason: reason(), evidence: evidence() },
                 "rollout eta-v5: held: too slow",
             ),
             of(
                 RolloutEvent::RolloutPublished {
                     name: name(),
                     weights: half(),
-                    why: reason(),
+                    reason: reason(),
                     evidence: evidence(),
                 },
                 "rollout eta-v5: published, v4 gets 50%, v5 50%: too slow",
@@ -594,7 +594,7 @@ mod tests {
                     name: name(),
                     ending: RolloutOutcome::RolledBack,
                     weights: all(),
-                    why: reason(),
+                    reason: reason(),
                     evidence: evidence(),
                 },
                 "rollout eta-v5: rolled back, v4 gets 100%: too slow",
@@ -608,7 +608,7 @@ mod tests {
                     name: name(),
                     arms: vec![Ordinal::new(5)],
                     weights: all(),
-                    why: reason(),
+                    reason: reason(),
                     evidence: evidence(),
                 },
                 "rollout eta-v5: arms taken out, v4 gets 100%: too slow",

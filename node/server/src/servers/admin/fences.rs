@@ -120,7 +120,7 @@ async fn wait_until_settled(
 fn describe_fence_wait(route: &Route) -> String {
     let waits_for = route.fence.as_ref().map(|fence| &fence.waits_for[..]).unwrap_or_default();
     let nodes: Vec<String> =
-        waits_for.iter().map(|PendingNode { node, why: reason }| format!("node {node} ({reason})")).collect();
+        waits_for.iter().map(|PendingNode { node, reason }| format!("node {node} ({reason})")).collect();
     if nodes.is_empty() { String::new() } else { format!(": it waits for {}", nodes.join(", ")) }
 }
 

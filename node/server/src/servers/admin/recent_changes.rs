@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(changed_object(&ObjectRef::version("eta", "v5")), "model/eta");
         assert_eq!(changed_object(&ObjectRef::Node(starling_domain::NodeId::new(1003))), "node/1003");
         let name = || "eta-v5".parse().unwrap();
-        let held = RolloutEvent::RolloutHeld { name: name(), why: String::new(), evidence: Vec::new() };
+        let held = RolloutEvent::RolloutHeld { name: name(), reason: String::new(), evidence: Vec::new() };
         assert!(!is_change(&Event::Rollout(held)));
         assert!(is_change(&Event::Rollout(RolloutEvent::RolloutResumed { name: name() })));
     }

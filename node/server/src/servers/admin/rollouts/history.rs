@@ -128,24 +128,24 @@ fn event_wire(record: &HistoryRecord, event: &RolloutEvent, labels: VersionLabel
         RolloutEvent::RolloutStarted { weights, .. } => {
             RolloutHappening { stage: Some(0), weights: labels.weights(weights), ..base }
         }
-        RolloutEvent::RolloutAdvanced { stage, weights, why: reason, evidence, .. } => RolloutHappening {
+        RolloutEvent::RolloutAdvanced { stage, weights, reason, evidence, .. } => RolloutHappening {
             stage: Some(*stage),
             weights: labels.weights(weights),
             why: reason.clone(),
             evidence: labels.measures(evidence),
             ..base
         },
-        RolloutEvent::RolloutHeld { why: reason, evidence, .. } => {
+        RolloutEvent::RolloutHeld { reason, evidence, .. } => {
             RolloutHappening { why: reason.clone(), evidence: labels.measures(evidence), ..base }
         }
-        RolloutEvent::RolloutPublished { weights, why: reason, evidence, .. }
-        | RolloutEvent::RolloutArmsQuarantined { weights, why: reason, evidence, .. } => RolloutHappening {
+        RolloutEvent::RolloutPublished { weights, reason, evidence, .. }
+        | RolloutEvent::RolloutArmsQuarantined { weights, reason, evidence, .. } => RolloutHappening {
             weights: labels.weights(weights),
             why: reason.clone(),
             evidence: labels.measures(evidence),
             ..base
         },
-        RolloutEvent::RolloutFinished { ending, weights, why: reason, evidence, .. } => RolloutHappening {
+        RolloutEvent::RolloutFinished { ending, weights, reason, evidence, .. } => RolloutHappening {
             ending: outcome_wire(*ending).into(),
             weights: labels.weights(weights),
             why: reason.clone(),

@@ -130,7 +130,7 @@ impl AdminService {
         let AbortRolloutRequest { name, why: reason, request_id, expected_revision, allow_unavailable } =
             request;
         let request = RolloutRequest { name, request_id, expected_revision, allow_unavailable };
-        self.steer(caller, request, UserAction::Abort { why: reason }).await
+        self.steer(caller, request, UserAction::Abort { reason }).await
     }
 
     async fn undo_rollout(&self, caller: Caller, request: RolloutRequest) -> Result<WriteResponse> {

@@ -60,8 +60,8 @@ pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
     let (phase, reason) = match &rollout.phase {
         RolloutPhase::Running => (wire::RolloutPhase::Running, String::new()),
         RolloutPhase::Paused { by, .. } => (wire::RolloutPhase::Paused, format!("paused by {}", by.as_str())),
-        RolloutPhase::Held { why: reason } => (wire::RolloutPhase::Held, reason.clone()),
-        RolloutPhase::Finished { why: reason, .. } => (wire::RolloutPhase::Finished, reason.clone()),
+        RolloutPhase::Held { reason } => (wire::RolloutPhase::Held, reason.clone()),
+        RolloutPhase::Finished { reason, .. } => (wire::RolloutPhase::Finished, reason.clone()),
     };
     let (ending, finished_unix_us) = match &rollout.phase {
         RolloutPhase::Finished { ending, at, .. } => (outcome_wire(*ending), at.as_unix_micros()),
