@@ -10,7 +10,6 @@ use starling_domain::{KindName, LogIndex, NodeId, Resource, ResourceCommand, Res
 use starling_proto::peer::node_report::MissingSecret;
 use starling_raft::consensus::Consensus;
 use starling_serving::node_reports::NodeReports;
-use tokio::sync::Notify;
 use uuid::Uuid;
 
 use super::cluster_link::ClusterLink;
@@ -45,17 +44,15 @@ pub struct NotificationDispatcher {
     node_url: String,
     /// Contacts whose secrets this node cannot read, by revision, with the reason.
     missing: Arc<Mutex<BTreeMap<LogIndex, String>>>,
-    update: Notify,
 }
 
 impl NotificationDispatcher {
     pub fn new(consensus: Consensus, reports: Arc<NodeReports>, node_url: String) -> Self {
         let posts = Webhooks::default();
-        let update = Notify::new();
         let missing: Arc<Mutex<BTreeMap<LogIndex, String>>> = Arc::default();
         let reported = Arc::clone(&missing);
         reports.add_section(move |report| report.missing_secrets = missing_secrets(&reported));
-        Self { consensus, reports, posts, node_url, missing, update }
+        Self { consensus, reports, posts, node_url, missing }
     }
 
     /// The cluster as a contact knows it. Webhooks that a rollout names by their URL have no `contact`.
@@ -299,10 +296,6 @@ impl Controller for NotificationDispatcher {
         set_statuses(&contact_status::changes(all_of::<Contact>(state), &facts))
             .chain(obsolete_deliveries)
             .collect()
-    }
-
-    async fn wakeup(&self) {
-        self.update.notified().await;
     }
 }
 
