@@ -106,7 +106,8 @@ pub(crate) fn declared(path: &Path) -> Result<BTreeMap<String, Vec<String>>, Loa
     let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
     let Some(option) = options.get(CLASSES_OPTION) else { return Ok(BTreeMap::new()) };
     let lists = BTreeMap::<String, Vec<Value>>::deserialize(option).map_err(|_| {
-        "classes must give outputs each a list of classes, such as probabilities=fraud,ok".to_owned()
+        "the option classes must map each output to a list of classes, such as probabilities=fraud,ok"
+            .to_owned()
     })?;
     Ok(lists
         .into_iter()

@@ -36,7 +36,7 @@ fn schema(only: Option<&str>) -> Result<Value, CliError> {
     if let (true, Some(name)) = (wanted.is_empty(), only) {
         let suggestion = did_you_mean(name, known.iter().copied());
         return Err(CliError::Local(format!(
-            "there is no kind '{name}'; known are {}{suggestion}",
+            "there is no kind '{name}'; expected one of {}{suggestion}",
             known.join(", ")
         )));
     }
@@ -108,7 +108,7 @@ mod tests {
         let refused = schema(Some("Contract")).unwrap_err().to_string();
         assert_eq!(
             refused,
-            "there is no kind 'Contract'; known are Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention, Envelope; did you mean 'Contact'?"
+            "there is no kind 'Contract'; expected one of Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention, Envelope; did you mean 'Contact'?"
         );
     }
 }

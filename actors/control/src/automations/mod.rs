@@ -305,7 +305,7 @@ impl Kind for Automation {
             let suggestion = did_you_mean(name, VARIABLES);
             return Err(invalid(
                 &format!("secrets.{name}"),
-                format!("is not known here; known are {known}{suggestion}"),
+                format!("is not known here; expected one of {known}{suggestion}"),
             ));
         }
         Ok(())

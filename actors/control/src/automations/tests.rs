@@ -533,7 +533,7 @@ fn mistakes_are_named_with_their_path() {
     });
     let refused = Document::read(document, KINDS).unwrap_err().to_string();
     assert!(
-        refused.starts_with("spec.secrets.MLFLOW_TRACKING_TOKN: is not known here; known are "),
+        refused.starts_with("spec.secrets.MLFLOW_TRACKING_TOKN: is not known here; expected one of "),
         "{refused}"
     );
     assert!(refused.ends_with("; did you mean 'MLFLOW_TRACKING_TOKEN'?"), "{refused}");

@@ -150,11 +150,11 @@ mod tests {
             (refusal(|document| document["spec"] = Value::Null), "spec: is missing"),
             (
                 refusal(|document| document["metadata"]["nmae"] = json!("x")),
-                "metadata.nmae: is not known here; known are name, labels; did you mean 'name'?",
+                "metadata.nmae: is not known here; expected one of name, labels; did you mean 'name'?",
             ),
             (
                 refusal(|document| document["spec"] = json!({ "slak": {} })),
-                "spec: 'slak' is not known; known are slack, webhook, pagerduty, email, alertmanager, github; did you mean 'slack'?",
+                "spec: 'slak' is not known; expected one of slack, webhook, pagerduty, email, alertmanager, github; did you mean 'slack'?",
             ),
             (refusal(|document| document["spec"] = json!({ "slack": {} })), "spec.slack.url: is missing"),
             (

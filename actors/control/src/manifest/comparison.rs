@@ -118,11 +118,11 @@ mod tests {
     fn mistakes_are_named_with_their_path() {
         assert_eq!(
             read(json!("exct")).unwrap_err(),
-            "comparison: 'exct' is not known; known are exact, topOne, tolerance, distance, ignore; did you mean 'exact'?"
+            "comparison: 'exct' is not known; expected one of exact, topOne, tolerance, distance, ignore; did you mean 'exact'?"
         );
         assert_eq!(
             read(json!({ "tolerance": { "absolut": 1 } })).unwrap_err(),
-            "comparison.tolerance.absolut: is not known here; known are absolute, relative; did you mean 'absolute'?"
+            "comparison.tolerance.absolut: is not known here; expected one of absolute, relative; did you mean 'absolute'?"
         );
         assert_eq!(
             read(json!({ "outputs": { "y": 5 } })).unwrap_err(),

@@ -109,7 +109,7 @@ mod tests {
             ),
             (
                 json!([{ "parameter": "a", "equal": "DE" }]),
-                "when[0].equal: is not known here; known are parameter, metadata, equals, in, matches; did you mean 'equals'?",
+                "when[0].equal: is not known here; expected one of parameter, metadata, equals, in, matches; did you mean 'equals'?",
             ),
             (json!({}), "when: is an object and must be a list"),
         ];

@@ -68,7 +68,7 @@ mod tests {
             ),
             (
                 json!({ "whenCutoff": "refuse" }),
-                "spec.fence.whenCutoff: is not known here; known are whenCutOff; did you mean 'whenCutOff'?",
+                "spec.fence.whenCutoff: is not known here; expected one of whenCutOff; did you mean 'whenCutOff'?",
             ),
         ] {
             assert_eq!(read(&value), Err(expected.to_owned()));

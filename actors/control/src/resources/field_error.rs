@@ -39,7 +39,7 @@ impl FieldError {
             return Self::new(path, "is not known here: this object has no fields");
         }
         let suggestion = did_you_mean_if_similar(name, known.iter().copied()).unwrap_or_default();
-        Self::new(path, format!("is not known here; known are {}{suggestion}", known.join(", ")))
+        Self::new(path, format!("is not known here; expected one of {}{suggestion}", known.join(", ")))
     }
 
     /// The error for an object that has a field twice, which only an alias makes possible.

@@ -131,7 +131,7 @@ impl<'a> Field<'a> {
         };
         if !known.contains(&word) {
             let suggestion = did_you_mean_if_similar(word, known.iter().copied()).unwrap_or_default();
-            let problem = format!("'{word}' is not known; known are {}{suggestion}", known.join(", "));
+            let problem = format!("'{word}' is not known; expected one of {}{suggestion}", known.join(", "));
             return Err(FieldError::custom(problem));
         }
         Ok(Choice { variant: word, path: word, content })

@@ -5,9 +5,9 @@ pub(super) fn as_written(field: &str, number: i64) -> String {
     let name = name.split('[').next().unwrap_or(name);
     match name {
         _ if field.starts_with("weights.") => percent(number),
-        "floor" | "weight" | "alpha" | "enrolment" | "quantile" => percent(number),
+        "floor" | "weight" | "alpha" | "enrolment" | "quantile" | "portion" => percent(number),
         "interval" | "inconclusiveAfter" | "every" | "keepBlueWarm" | "pause" | "window" | "publishEvery"
-        | "halfLife" | "maxDuration" | "after" | "hold" => {
+        | "halfLife" | "maxDuration" | "after" | "hold" | "shadow" => {
             if number % 1_000 == 0 {
                 format!("{}s", number / 1_000)
             } else {
@@ -40,6 +40,8 @@ mod tests {
     fn each_field_has_its_unit() {
         for (field, number, expected) in [
             ("spec.strategy.bandit.floor", 333_333, "33.3333%"),
+            ("spec.strategy.shadow.portion", 1_000_000, "100%"),
+            ("spec.strategy.blueGreen.validation.shadow", 1_000, "1s"),
             ("weights.new", 50_000, "5%"),
             ("spec.interval", 100, "100ms"),
             ("spec.gates[0].window", 31_622_400_000, "31622400s"),

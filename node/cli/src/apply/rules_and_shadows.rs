@@ -152,7 +152,7 @@ mod tests {
             ),
             (
                 json!([{ "name": "a", "version": "v2", "wen": [] }]),
-                "spec.rules[0].wen: is not known here; known are name, when, portion, version; did you mean 'when'?",
+                "spec.rules[0].wen: is not known here; expected one of name, when, portion, version; did you mean 'when'?",
             ),
             (
                 json!([{ "name": "a", "version": "v2", "when": [{ "parameter": "x", "matches": "a(" }] }]),

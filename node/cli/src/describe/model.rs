@@ -267,7 +267,7 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
         format!("sha256     {}", version.sha256),
     ];
     if !version.standing.is_empty() {
-        facts.push(format!("traffic    {}", version.standing));
+        facts.push(format!("history    {}", version.standing));
     }
     if version.memory_bytes > 0 {
         facts.push(format!("memory     {}", indicatif::HumanBytes(version.memory_bytes)));

@@ -144,9 +144,6 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
              --label-only",
         );
     }
-    if summary.by_verdict.contains_key(name(FeedbackVerdict::NotInExperiment)) {
-        output::note("not_in_experiment: the feedback is stored, and no A/B test or bandit uses it");
-    }
     let totals: Vec<String> =
         summary.by_verdict.iter().map(|(name, count)| format!("{name} {count}")).collect();
     let totals = if totals.is_empty() { "the file has no feedback".to_owned() } else { totals.join(", ") };

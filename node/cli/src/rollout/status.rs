@@ -94,6 +94,7 @@ async fn poll(
                     print(server, &rollout, &args, response_timeout(args.wait, remaining())).await?;
                     return if args.wait { outcome(&rollout) } else { Ok(()) };
                 }
+                last_failure = None;
                 while_running(&rollout);
             }
             // While the command waits, a node may restart or a leader may be elected.

@@ -473,7 +473,7 @@ fn mistakes_in_the_head_are_named() {
     assert_eq!(message(spec), "metadata: is missing; write `metadata: { name: digits }`");
     assert_eq!(
         message("metadata: { name: r }\nspc: {}"),
-        "spc: is not known here; known are apiVersion, kind, metadata, spec; did you mean 'spec'?"
+        "spc: is not known here; expected one of apiVersion, kind, metadata, spec; did you mean 'spec'?"
     );
     assert_eq!(
         message(&format!("metadata: {{}}\n{spec}")),
@@ -494,7 +494,7 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ("  to: v2\n".to_owned(), "spec.model: is missing; write `model: digits`"),
         (
             "  modl: digits\n  to: v2\n".to_owned(),
-            "spec.modl: is not known here; known are model, from, to, strategy, gates, onFailure, onInconclusive, inconclusiveAfter, retryOnStable, interval, notify, fence, description, newInputs; did you mean 'model'?",
+            "spec.modl: is not known here; expected one of model, from, to, strategy, gates, onFailure, onInconclusive, inconclusiveAfter, retryOnStable, interval, notify, fence, description, newInputs; did you mean 'model'?",
         ),
         (
             "  model: digits\n  strategy: shadow\n".to_owned(),
@@ -502,7 +502,7 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ),
         (
             strategy("{ canry: {} }"),
-            "spec.strategy: 'canry' is not known; known are blueGreen, canary, shadow, abTest, bandit; did you mean 'canary'?",
+            "spec.strategy: 'canry' is not known; expected one of blueGreen, canary, shadow, abTest, bandit; did you mean 'canary'?",
         ),
         (
             strategy("{ canary: {}, shadow: {} }"),
@@ -526,11 +526,11 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ),
         (
             strategy("{ shadow: { shadow: 10m } }"),
-            "spec.strategy.shadow.shadow: is not known here; known are for, minRequests, portion, when, comparison",
+            "spec.strategy.shadow.shadow: is not known here; expected one of for, minRequests, portion, when, comparison",
         ),
         (
             with("gates: [{ f1: { min: 90% } }]"),
-            "spec.gates[0]: 'f1' is not known; known are errorRate, errorRateDifference, latencyP50, latencyP90, latencyP95, latencyP99, agreement, rewardDifference, quality",
+            "spec.gates[0]: 'f1' is not known; expected one of errorRate, errorRateDifference, latencyP50, latencyP90, latencyP95, latencyP99, agreement, rewardDifference, quality",
         ),
         (
             with("gates: [{ errorRate: { max: 0.01 } }]"),
@@ -539,7 +539,7 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         (with("gates: [errorRate]"), "spec.gates[0].errorRate.max: is missing; write `max: 1%`"),
         (
             with("gates: [{ errorRate: { min: 1% } }]"),
-            "spec.gates[0].errorRate.min: is not known here; known are max, minSamples, alpha, window; did you mean 'minSamples'?",
+            "spec.gates[0].errorRate.min: is not known here; expected one of max, minSamples, alpha, window; did you mean 'minSamples'?",
         ),
         (
             with("gates: [{ latencyP99: { maxRatio: fast } }]"),
@@ -555,7 +555,7 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ),
         (
             with("gates: [{ rewardDifference: { maxDrop: 1, window: 5m } }]"),
-            "spec.gates[0].rewardDifference.window: is not known here; known are maxDrop, minSamples, alpha",
+            "spec.gates[0].rewardDifference.window: is not known here; expected one of maxDrop, minSamples, alpha",
         ),
         (with("gates: { errorRate: { max: 1% } }"), "spec.gates: is an object and must be a list"),
         (
@@ -613,7 +613,7 @@ fn mistakes_are_named_with_the_path_and_what_would_be_right() {
         ),
         (
             experiment("{ bandit: { arms: { v1: 50%, v2: 50% }, policy: { thomson: {} } } }"),
-            "spec.strategy.bandit.policy: 'thomson' is not known; known are thompson, epsilonGreedy, ucb1, topTwoThompson; did you mean 'thompson'?",
+            "spec.strategy.bandit.policy: 'thomson' is not known; expected one of thompson, epsilonGreedy, ucb1, topTwoThompson; did you mean 'thompson'?",
         ),
         (
             experiment("{ bandit: { arms: { v1: 50%, v2: 50% }, policy: { ucb1: { floor: 1% } } } }"),

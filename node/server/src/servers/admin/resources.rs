@@ -343,7 +343,7 @@ fn kind(name: &str) -> Result<KindName> {
         let known: Vec<&str> = KINDS.iter().map(|kind| kind.plural).collect();
         let suggestion = did_you_mean(name, known.iter().copied());
         Status::invalid_argument(format!(
-            "there is no kind '{name}'; known are {}{suggestion}",
+            "there is no kind '{name}'; expected one of {}{suggestion}",
             known.join(", ")
         ))
     })?;
