@@ -291,6 +291,30 @@ class Cases(unittest.TestCase):
         found = postgres.ask(f"SELECT {', '.join(f'{name}::text' for name in names)} FROM kinds ORDER BY id")
         self.assertEqual(found, [tuple(cells.values()), (None,) * len(cells)])
 
+    def test_postgresql_neither_rounds_nor_shifts_a_kept_value(self):
+        local = INSTANT.replace(tzinfo=None)
+        cases = [
+            ("numeric(5,2)", 1.25, "1.25", 1.255),
+            ("money", 1.25, "1.25", 1.255),
+            ("float8", 7, "7", 2**53 + 1),
+            ("date", datetime.datetime(2026, 11, 30), "2026-11-30", local),
+            ("time(0)", "03:04:05", "03:04:05", "03:04:05.6"),
+            ("timestamp(0)", INSTANT, local, local.replace(microsecond=600_000)),
+            ("timestamptz", local, INSTANT, None),
+        ]
+        for number, (kind, fitting, stored, rounded) in enumerate(cases):
+            with self.subTest(kind):
+                postgres.ask(f"CREATE TABLE exact{number} (v {kind}, score numeric(3,2))")
+                command = (lake / "exact.parquet", f"db://pg/exact{number}", "--write", "append")
+                pq.write_table(pa.table({"a": [0.123], "v": [fitting]}), command[0])
+                self.score(*command)
+                if rounded:
+                    pq.write_table(pa.table({"a": [0.123], "v": [rounded]}), command[0])
+                    self.assertRegex(self.score(*command, fails=True), "column 'v' .* cannot hold")
+                self.assertEqual(
+                    postgres.ask(f"SELECT v = '{stored}', score::text FROM exact{number}"), [(True, "0.12")]
+                )
+
     def test_the_bad_rows_in_a_database_go_with_their_date(self):
         lite = sqlite3.connect(lake / "lite.db")
         self.addCleanup(lite.close)

@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 use adbc_core::{Connection as _, Statement as _};
 use adbc_driver_manager::ManagedStatement;
 use datafusion::arrow::array::{ArrayRef, AsArray as _};
-use datafusion::arrow::datatypes::{Int64Type, Schema, SchemaRef};
+use datafusion::arrow::datatypes::{DataType, Int64Type, Schema, SchemaRef};
 
 use self::open::{DbSession, Vendor};
 use self::pgvector::VectorType;
@@ -48,6 +48,8 @@ pub(crate) struct TableColumns {
     pub schema: SchemaRef,
     /// Whether the output follows the types. SQLite's driver only guesses them from the first rows.
     pub has_types: bool,
+    /// The values that a column stores unchanged, for the columns in which the server would round or shift others.
+    pub exact_types: BTreeMap<String, DataType>,
 }
 
 impl DatabaseAddress {
@@ -181,11 +183,7 @@ impl DatabaseAddress {
         path: &Path,
     ) -> Result<(), RowsError> {
         // This request comes first: a connection returns the rows of only one query at a time.
-        let cents = match session.vendor {
-            Vendor::PostgreSql => self.numbers(session, postgresql::CENTS).unwrap_or_default(),
-            _ => Vec::new(),
-        };
-        let cents = cents.first().map_or(100.0, |cents| *cents as f64);
+        let cents = self.cents(session) as f64;
         let mut statement = self.statement(session, query)?;
         let rows = statement.execute().map_err(|error| self.error(&error))?;
         let schema = postgresql::plain_schema(&rows.schema());
@@ -279,10 +277,35 @@ impl DatabaseAddress {
 
     /// `None` if the table does not exist.
     pub(crate) fn columns(&self) -> Result<Option<TableColumns>, RowsError> {
-        let session = self.connect()?;
+        let mut session = self.connect()?;
         let has_types = session.vendor == Vendor::PostgreSql;
-        let schema = self.schema(&session, &self.table).ok();
-        Ok(schema.map(|it| TableColumns { schema: postgresql::plain_schema(&it), has_types }))
+        let Ok(schema) = self.schema(&session, &self.table) else { return Ok(None) };
+        let exact_types = if has_types { self.exact_types(&mut session)? } else { BTreeMap::new() };
+        Ok(Some(TableColumns { schema: postgresql::plain_schema(&schema), has_types, exact_types }))
+    }
+
+    /// The schema from PostgreSQL's driver has no precisions.
+    fn exact_types(&self, session: &mut DbSession) -> Result<BTreeMap<String, DataType>, RowsError> {
+        let cents = self.cents(session);
+        let query = format!(
+            "SELECT attname::text, format_type(atttypid, atttypmod) FROM pg_attribute \
+             WHERE attrelid = to_regclass('{}') AND attnum > 0",
+            session.name(&self.table)
+        );
+        let column = |row: Vec<String>| {
+            let [name, sql_type] = <[String; 2]>::try_from(row).ok()?;
+            Some((name, postgresql::exact_type(&sql_type, cents)?))
+        };
+        Ok(self.texts(session, &query)?.into_iter().filter_map(column).collect())
+    }
+
+    /// The number that the driver returns for one unit of MONEY.
+    fn cents(&self, session: &mut DbSession) -> i64 {
+        let cents = match session.vendor {
+            Vendor::PostgreSql => self.numbers(session, postgresql::CENTS).unwrap_or_default(),
+            _ => Vec::new(),
+        };
+        cents.first().copied().unwrap_or(100)
     }
 
     /// Whether the table has rows in the partition.

@@ -7,7 +7,9 @@ use datafusion::arrow::array::{
     Array as _, ArrayRef, AsArray as _, FixedSizeBinaryBuilder, ListArray, RecordBatch, StringArray,
 };
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Int64Type, Schema, SchemaRef};
+use datafusion::arrow::datatypes::{
+    DECIMAL128_MAX_PRECISION, DataType, Field, FieldRef, Float64Type, Int64Type, Schema, SchemaRef, TimeUnit,
+};
 use datafusion::arrow::error::ArrowError;
 use starling_reason::Reason;
 
@@ -61,6 +63,35 @@ fn plain_type(field: &Field) -> DataType {
         DataType::List(item) if is_uuid(item) || is_money(item) => DataType::new_list(plain_type(item), true),
         other => other.clone(),
     }
+}
+
+/// The values that a column stores unchanged, if PostgreSQL would round or shift others without an error.
+/// `sql_type` is as `format_type` writes it.
+pub(super) fn exact_type(sql_type: &str, cents: i64) -> Option<DataType> {
+    let mut parts = sql_type.split(['(', ',', ')', ' ']);
+    let name = parts.next()?;
+    let precision: Option<u8> = parts.next().and_then(|it| it.parse().ok());
+    let scale: Option<i8> = parts.next().and_then(|it| it.parse().ok());
+    let has_zone = sql_type.ends_with("with time zone");
+    let unit = match precision {
+        Some(0) => TimeUnit::Second,
+        Some(1..=3) => TimeUnit::Millisecond,
+        _ => TimeUnit::Microsecond,
+    };
+    Some(match name {
+        _ if sql_type.ends_with("[]") => return None,
+        "real" => DataType::Float32,
+        "double" => DataType::Float64,
+        "numeric" => {
+            let precision = precision.filter(|it| *it <= DECIMAL128_MAX_PRECISION)?;
+            DataType::Decimal128(precision, scale.filter(|it| (0..=precision as i8).contains(it))?)
+        }
+        "money" => DataType::Decimal128(DECIMAL128_MAX_PRECISION, cents.checked_ilog10()? as i8),
+        "date" => DataType::Date32,
+        "timestamp" => DataType::Timestamp(unit, has_zone.then(|| "UTC".into())),
+        "time" if !has_zone && unit != TimeUnit::Microsecond => DataType::Time32(unit),
+        _ => return None,
+    })
 }
 
 /// `cents` is the number that the driver returns for one unit of MONEY.

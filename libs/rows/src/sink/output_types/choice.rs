@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::DataType;
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use starling_reason::Reason;
 
 use super::existing::ExistingColumns;
 use super::{Columns, Conversion, Kind, OutputTypes, messages};
 use crate::RowsError;
-use crate::convert::{always_converts, is_same};
+use crate::convert::{always_converts, is_same, plain};
 use crate::sink::{Destination, SinkTarget};
 use crate::source::{Source, SourceColumn};
 
@@ -74,12 +74,16 @@ impl TypeChoice {
             if is_folder && !existing.types.is_empty() {
                 own.insert(name.clone(), column.data_type.clone());
             }
+            let is_partition = column.is_partition || existing.partitions.contains(name);
+            if let Some(to) = exact_type(&existing, &column) {
+                types.conversions.insert(name.clone(), Conversion { declared: None, to, is_partition });
+                continue;
+            }
             let known = existing.types.get(name);
             if known.is_some_and(|it| is_same(column.data_type, it)) && kind != Kind::NewDelta {
                 continue;
             }
             let declared = declared_type(&existing, &column);
-            let is_partition = column.is_partition || existing.partitions.contains(name);
             if let Some(to) = declared.clone() {
                 types.conversions.insert(name.clone(), Conversion { declared: None, to, is_partition });
             }
@@ -145,6 +149,26 @@ impl TypeChoice {
         warnings.extend(messages::disputed(&Vec::from_iter(&disputed), types.are_named));
         (Arc::new(types), warnings)
     }
+}
+
+/// The type that the column must get here, because the database would round its values or move them to its own zone.
+fn exact_type(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Option<DataType> {
+    let exact = existing.exact_types.get(column.name)?;
+    let own = plain(column.data_type);
+    let to = match (&own, exact) {
+        // Nanoseconds are dropped, as in a Delta table.
+        (DataType::Timestamp(unit, _), DataType::Timestamp(TimeUnit::Microsecond, zone)) => {
+            DataType::Timestamp(*unit, zone.clone())
+        }
+        // Hardly any FP64 fraction is exact in FP32.
+        _ if own.is_floating() && exact.is_floating() => return None,
+        (DataType::Utf8, _) => exact.clone(),
+        _ if own.is_numeric() && exact.is_numeric() || own.is_temporal() && exact.is_temporal() => {
+            exact.clone()
+        }
+        _ => return None,
+    };
+    (!is_same(&own, &to)).then_some(to)
 }
 
 /// Whether the column is converted to `to`, its type in the destination.

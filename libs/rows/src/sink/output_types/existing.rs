@@ -1,5 +1,7 @@
 //! Reads the columns that a destination has before a run.
 
+use std::collections::BTreeMap;
+
 use datafusion::arrow::datatypes::{DataType, Fields};
 use datafusion::parquet::arrow::parquet_to_arrow_schema;
 use indexmap::IndexMap;
@@ -22,6 +24,8 @@ const FOLDERS_COMPARED: usize = 16;
 pub(super) struct ExistingColumns {
     pub kind: Kind,
     pub types: Columns,
+    /// See [`crate::database::TableColumns::exact_types`].
+    pub exact_types: BTreeMap<String, DataType>,
     /// The partition columns of a Delta table, or those in the path of a folder.
     pub partitions: Vec<String>,
     /// The columns that are not added if the rows do not have them.
@@ -37,13 +41,14 @@ impl ExistingColumns {
     pub(super) async fn read(target: &SinkTarget) -> Result<Self, RowsError> {
         match (&target.destination, target.format) {
             (Destination::Table(table), _) => {
-                let (kind, types) = match tokio::task::block_in_place(|| table.columns())? {
-                    Some(table) => {
-                        (Kind::Database { has_types: table.has_types }, types_of(table.schema.fields()))
-                    }
-                    None => Default::default(),
-                };
-                Ok(Self { kind, types, is_followed: true, ..Self::default() })
+                let new = Self { is_followed: true, ..Self::default() };
+                let Some(table) = tokio::task::block_in_place(|| table.columns())? else { return Ok(new) };
+                Ok(Self {
+                    kind: Kind::Database { has_types: table.has_types },
+                    types: types_of(table.schema.fields()),
+                    exact_types: table.exact_types,
+                    ..new
+                })
             }
             (Destination::Folder(name), Some(SinkFormat::Delta)) => Self::read_delta(target, name).await,
             (Destination::Folder(name), Some(SinkFormat::Parquet)) => {
