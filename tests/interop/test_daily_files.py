@@ -315,6 +315,14 @@ class Cases(unittest.TestCase):
                     postgres.ask(f"SELECT v = '{stored}', score::text FROM exact{number}"), [(True, "0.12")]
                 )
 
+    def test_a_numeric_identifier_keeps_its_digits(self):
+        postgres.ask("CREATE TABLE accounts (id numeric(20), a numeric, n numeric)")
+        postgres.ask("INSERT INTO accounts VALUES (7, 1 / 3.0, 1), (12345678901234567891, 2, 2), (NULL, 3, 3)")
+        self.score("db://pg/accounts", lake / "accounts.parquet")
+        rows = pq.read_table(lake / "accounts.parquet")
+        self.assertEqual(rows["id"].to_pylist(), [7, 12345678901234567891, None])
+        self.assertEqual((rows["a"].to_pylist(), rows["n"].type), ([1 / 3, 2, 3], pa.float64()))
+
     def test_the_bad_rows_in_a_database_go_with_their_date(self):
         lite = sqlite3.connect(lake / "lite.db")
         self.addCleanup(lite.close)

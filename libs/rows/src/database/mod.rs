@@ -19,6 +19,7 @@ use datafusion::arrow::datatypes::{DataType, Int64Type, Schema, SchemaRef};
 
 use self::open::{DbSession, Vendor};
 use self::pgvector::VectorType;
+use self::postgresql::LongIntegers;
 use crate::RowsError;
 use crate::address::{Partition, PartitionValue, literal};
 use crate::sink::IfExists;
@@ -182,11 +183,34 @@ impl DatabaseAddress {
         samples: usize,
         path: &Path,
     ) -> Result<(), RowsError> {
+        // Only the values show which type a NUMERIC column needs, so the query may have to run twice.
+        let mut integers = LongIntegers::default();
+        for _ in 0..2 {
+            if self.try_to_copy(session, query, samples, path, &mut integers)? {
+                return Ok(());
+            }
+        }
+        Err(RowsError::file(
+            self,
+            "a NUMERIC column has changed while it was read; cast it to text in a query",
+        ))
+    }
+
+    /// Returns `false` if the rows need other types than those in which they were written.
+    fn try_to_copy(
+        &self,
+        session: &mut DbSession,
+        query: &str,
+        samples: usize,
+        path: &Path,
+        integers: &mut LongIntegers,
+    ) -> Result<bool, RowsError> {
         // This request comes first: a connection returns the rows of only one query at a time.
         let cents = self.cents(session) as f64;
         let mut statement = self.statement(session, query)?;
         let rows = statement.execute().map_err(|error| self.error(&error))?;
-        let schema = postgresql::plain_schema(&rows.schema());
+        let plain = postgresql::plain_schema(&rows.schema());
+        let schema = integers.widen(&plain);
         let out = std::fs::File::create(path)?;
         let mut encoder = crate::sink::parquet(&schema, path, Box::new(out))?;
         let mut samples = samples;
@@ -195,9 +219,11 @@ impl DatabaseAddress {
             let skipped = samples.min(batch.num_rows());
             samples -= skipped;
             let batch = batch.slice(skipped, batch.num_rows() - skipped);
+            integers.observe(&batch);
             encoder.write(&postgresql::as_plain(&batch, &schema, cents)?)?;
         }
-        encoder.finish()
+        encoder.finish()?;
+        Ok(integers.widen(&plain) == schema)
     }
 
     /// Adds a first row to the query that shows the type of each column. Otherwise SQLite's driver takes the

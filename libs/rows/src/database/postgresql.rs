@@ -1,6 +1,6 @@
 //! Converts columns between types that PostgreSQL has and Arrow does not, in both directions.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use datafusion::arrow::array::{
@@ -54,6 +54,51 @@ pub(super) fn plain_schema(schema: &Schema) -> SchemaRef {
         }
     };
     Arc::new(Schema::new(schema.fields().iter().map(plain).collect::<Vec<_>>()))
+}
+
+/// Finds the NUMERIC columns of integers that a float would round, such as identifiers.
+#[derive(Default)]
+pub(super) struct LongIntegers {
+    /// Indexes of the columns that have such an integer.
+    long: HashSet<usize>,
+    /// Indexes of the columns that have a fraction, or too many digits for a decimal.
+    other: HashSet<usize>,
+}
+
+impl LongIntegers {
+    pub(super) fn observe(&mut self, rows: &RecordBatch) {
+        for (index, (field, column)) in rows.schema_ref().fields().iter().zip(rows.columns()).enumerate() {
+            if !is_numeric(field) || self.other.contains(&index) {
+                continue;
+            }
+            for text in column.as_string_opt::<i32>().into_iter().flatten().flatten() {
+                let digits = text.trim_start_matches('-');
+                let is_too_long = digits.len() > usize::from(DECIMAL128_MAX_PRECISION);
+                let Some(value) = digits.parse::<u128>().ok().filter(|_| !is_too_long) else {
+                    self.other.insert(index);
+                    break;
+                };
+                if value > (1_u128 << f64::MANTISSA_DIGITS) {
+                    self.long.insert(index);
+                }
+            }
+        }
+    }
+
+    /// Turns those columns of a [`plain_schema`] into decimals.
+    pub(super) fn widen(&self, schema: &Schema) -> SchemaRef {
+        let mut fields = schema.fields().to_vec();
+        for (index, field) in fields.iter_mut().enumerate() {
+            if self.long.contains(&index) && !self.other.contains(&index) {
+                *field = Arc::new(Field::new(
+                    field.name(),
+                    DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0),
+                    true,
+                ));
+            }
+        }
+        Arc::new(Schema::new(fields))
+    }
 }
 
 fn plain_type(field: &Field) -> DataType {
