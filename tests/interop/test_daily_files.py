@@ -243,8 +243,14 @@ class Cases(unittest.TestCase):
         self.assertIn("another type", self.score(source, f"{lake}/own/day=3/", "--text", "n"))
 
     def test_unusual_column_names_on_one_day_hide_no_values(self):
-        for day, text in enumerate(["a,n\n1.5,1\n", "a,n,score\n1.5,1,7\n", "a,N\n2.5,3\n"]):
-            self.score(text_file("names.csv", text), f"{lake}/names/day={day}/")
+        self.score(text_file("names.csv", "a,n\n1.5,1\n"), f"{lake}/names/day=0/")
+        source = text_file("names.csv", "a,n,score\n1.5,1,7.5\n")
+        self.assertIn("both have 'score'", self.score(source, f"{lake}/names/day=1/", fails=True))
+        self.assertEqual(pq.read_table(lake / "names")["score"].to_pylist(), [1.5])
+        # Earlier releases have written such days.
+        self.score(source, f"{lake}/names-mixed/")
+        (lake / "names-mixed").rename(lake / "names/day=1")
+        self.score(text_file("names.csv", "a,N\n2.5,3\n"), f"{lake}/names/day=2/")
         self.assertEqual(pq.read_table(lake / "names/day=2").to_pylist(), [{"a": 2.5, "N": 3, "score": 2.5}])
 
     def test_an_output_never_fills_the_column_of_an_input_that_has_gone(self):

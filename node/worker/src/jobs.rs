@@ -406,7 +406,8 @@ async fn plan_run(
         let calibration = calibrate(&planner, &selection, &pipeline, &types).await?;
         per_second = calibration.rows_per_second;
         if let Some(rows) = calibration.sample {
-            warnings.extend(OutputLayout::new(&types, rows.schema_ref(), scorer.mapping.kept.len()).warnings);
+            warnings
+                .extend(OutputLayout::new(&types, rows.schema_ref(), scorer.mapping.kept.len())?.warnings);
         }
     }
     let total_rows = planner.rows();
@@ -600,7 +601,7 @@ impl RowReceiver for PartWriter<'_> {
         let (sink, layout) = match &mut self.sink {
             Some(open) => open,
             none => {
-                let layout = OutputLayout::new(self.types, rows.schema_ref(), self.kept);
+                let layout = OutputLayout::new(self.types, rows.schema_ref(), self.kept)?;
                 let opened =
                     StagedSink::open(&self.batch.target, &self.batch.run, self.part, layout.schema());
                 none.insert((opened.await?, layout))

@@ -34,8 +34,11 @@ pub struct OutputLayout {
 
 impl OutputLayout {
     /// `kept` is the number of columns that the mapping copies from the input. They precede the model's outputs.
-    pub fn new(types: &OutputTypes, rows: &Schema, kept: usize) -> Self {
+    pub fn new(types: &OutputTypes, rows: &Schema, kept: usize) -> Result<Self, RowsError> {
         let kept = kept.saturating_sub(types.left_out.len());
+        if let Some(name) = displaced_output(types, rows, kept) {
+            return Err(RowsError::file(&types.destination, messages::displaced(name)));
+        }
         let column = |(index, field): (usize, &FieldRef)| {
             if index < kept { (Arc::clone(field), Origin::Copied(index)) } else { output(types, rows, index) }
         };
@@ -60,7 +63,7 @@ impl OutputLayout {
             origins.clear();
         }
         let schema = Arc::new(Schema::new_with_metadata(fields, rows.metadata().clone()));
-        Self { destination: types.destination.clone(), schema, origins, warnings }
+        Ok(Self { destination: types.destination.clone(), schema, origins, warnings })
     }
 
     pub fn schema(&self) -> SchemaRef {
@@ -106,6 +109,24 @@ impl OutputLayout {
         }
         Ok(RecordBatch::try_new(self.schema(), columns)?)
     }
+}
+
+/// The name of an output whose column in the destination would be filled by a kept column of the same name.
+fn displaced_output<'a>(types: &OutputTypes, rows: &'a Schema, kept: usize) -> Option<&'a str> {
+    if types.kind == Kind::NewDelta {
+        return None;
+    }
+    let exists = |name: &str| {
+        types.existing.contains_key(name) || types.existing.keys().any(|it| it.eq_ignore_ascii_case(name))
+    };
+    let is_kept = |name: &str| rows.fields().find(name).is_some_and(|(index, _)| index < kept);
+    let mut displaced = None;
+    for field in rows.fields().iter().skip(kept).filter(|field| !exists(field.name())) {
+        // Any other new output shows that another model has written the earlier rows.
+        let name = field.name().strip_prefix(OUTPUT_PREFIX).filter(|name| is_kept(name) && exists(name))?;
+        displaced = Some(name);
+    }
+    displaced
 }
 
 fn output(types: &OutputTypes, rows: &Schema, index: usize) -> (FieldRef, Origin) {

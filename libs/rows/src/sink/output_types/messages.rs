@@ -37,6 +37,12 @@ pub(super) fn too_narrow(column: &String, is_named: bool, to: &DataType) -> Reas
     })
 }
 
+pub(super) fn displaced(output: &str) -> String {
+    format!(
+        "the input and the model both have '{output}', but the destination has one such column, which would mix inputs with predictions; leave the input's column out with `keep`, or write elsewhere"
+    )
+}
+
 pub(super) fn changed(columns: &[&String], are_named: bool) -> Option<Reason> {
     warning(columns, are_named, |it| {
         format!(
