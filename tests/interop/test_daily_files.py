@@ -233,6 +233,10 @@ class Cases(unittest.TestCase):
             source = text_file("sampled.ndjson", line * 2000 + json.dumps({"a": 1.5, "n": last}))
             self.score(source, f"{lake}/sampled/", fails=last == 2.5)
         self.assertEqual(sum(read_delta(lake / "sampled")["n"].to_pylist()), 2003)
+        source = text_file("sampled.ndjson", line * 2000 + '{"a": 2.5, "n": 2.5}\n{"a": 3.5, "n": 4.0}\n')
+        self.assertIn("cannot hold", self.score(source, f"{lake}/sampled/", "--where", "a > 2", fails=True))
+        self.assertNotIn("could not be scored", self.score(source, f"{lake}/sampled/", "--where", "a > 3"))
+        self.assertEqual(sum(read_delta(lake / "sampled")["n"].to_pylist()), 2007)
 
     def test_a_command_follows_earlier_partitions_unless_it_asks_for_text(self):
         self.score(text_file("own.csv", "a,code,n,score\n1.5,x,1,7\n"), f"{lake}/own/day=1/")

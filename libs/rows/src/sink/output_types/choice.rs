@@ -54,7 +54,8 @@ impl TypeChoice {
         }
         let mut types =
             OutputTypes { destination, kind, are_named: kept.are_named, ..OutputTypes::default() };
-        types.reparses = !source.has_sql && matches!(kind, Kind::Delta | Kind::Database { has_types: true });
+        let is_typed_table = matches!(kind, Kind::Delta | Kind::Database { has_types: true });
+        types.reparses = is_typed_table && !source.has_sql;
         let mut unverified = OutputTypes::default();
         let mut own = Columns::new();
         let may_leave_out = !kept.are_named && matches!(kind, Kind::Delta | Kind::Database { .. });
@@ -75,11 +76,15 @@ impl TypeChoice {
                 own.insert(name.clone(), column.data_type.clone());
             }
             let is_partition = column.is_partition || existing.partitions.contains(name);
-            if let Some(to) = exact_type(&existing, &column) {
+            let known = existing.types.get(name);
+            // The table's rule applies only to the rows that the condition selects, so their cells are parsed after it.
+            let is_parsed_late =
+                is_typed_table && source.has_sql && column.has_cells && column.data_type.is_integer();
+            let late_type = known.filter(|to| is_parsed_late && to.is_integer());
+            if let Some(to) = late_type.cloned().or_else(|| exact_type(&existing, &column)) {
                 types.conversions.insert(name.clone(), Conversion { declared: None, to, is_partition });
                 continue;
             }
-            let known = existing.types.get(name);
             if known.is_some_and(|it| is_same(column.data_type, it)) && kind != Kind::NewDelta {
                 continue;
             }
