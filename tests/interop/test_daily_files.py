@@ -333,6 +333,12 @@ class Cases(unittest.TestCase):
         self.assertEqual(rows["id"].to_pylist(), [7, 12345678901234567891, None])
         self.assertEqual((rows["a"].to_pylist(), rows["n"].type), ([1 / 3, 2, 3], pa.float64()))
 
+    def test_a_run_between_databases_has_its_warning(self):
+        postgres.ask("CREATE TABLE wider AS SELECT 1.5::real AS a, 7 AS private")
+        postgres.ask("CREATE TABLE narrower (a real, score real)")
+        self.declare("between", "db://pg/narrower", **{"from": "db://pg/wider"})
+        self.assertIn("leaves out a column", run_jobs(["between"], "2026-12-01")["between"]["warning"])
+
     def test_the_bad_rows_in_a_database_go_with_their_date(self):
         lite = sqlite3.connect(lake / "lite.db")
         self.addCleanup(lite.close)

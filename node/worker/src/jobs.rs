@@ -147,6 +147,18 @@ impl BatchJob {
         TypeChoice::new(&self.target, &self.to_template, source, kept).await
     }
 
+    fn stored_warning(&self, warnings: &[Reason]) -> String {
+        let warnings =
+            self.target.warning().map(str::to_owned).into_iter().chain(warnings.iter().map(logged));
+        let mut warning = Vec::from_iter(warnings).join(". Also, ");
+        if warning.len() > WARNING_BYTES_MAX {
+            crate::log(&warning);
+            warning.truncate(warning.floor_char_boundary(WARNING_BYTES_MAX));
+            warning.push_str("…; `starling logs` has the rest");
+        }
+        warning
+    }
+
     fn planned(
         &self,
         request: &WorkerRequest,
@@ -159,14 +171,7 @@ impl BatchJob {
         let parts = plan.parts() as u32;
         let rows = plan.rows();
         let has_target = plan.target.is_some();
-        let warnings =
-            self.target.warning().map(str::to_owned).into_iter().chain(warnings.iter().map(logged));
-        let mut warning = Vec::from_iter(warnings).join(". Also, ");
-        if warning.len() > WARNING_BYTES_MAX {
-            crate::log(&warning);
-            warning.truncate(warning.floor_char_boundary(WARNING_BYTES_MAX));
-            warning.push_str("…; `starling logs` has the rest");
-        }
+        let warning = self.stored_warning(warnings);
         Ok(TaskOutput::Planned { plan: EncodedPlan(plan.to_text()?), parts, rows, fed, has_target, warning })
     }
 
@@ -517,11 +522,12 @@ async fn score_part(
     let mut scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
     let inputs = pipeline.model.inputs();
     let mapping = &scorer.mapping;
+    let mut warning = String::new();
     let types = match plan.target.as_ref().and_then(|target| target.types.clone()) {
         Some(types) => Arc::new(types),
         None if plan.reads_database() && request.has_output_types => {
             let (types, warnings) = batch.choose_types(&source, &mapping.kept).await?.finish();
-            warnings.iter().for_each(|warning| drop(logged(warning)));
+            warning = batch.stored_warning(&warnings);
             types
         }
         None => Arc::new(OutputTypes::float_widths(&batch.target).await?),
@@ -580,7 +586,7 @@ async fn score_part(
         crate::log(&notice);
     }
     let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());
-    Ok(TaskOutput::Scored { rows, bad_rows: quarantine.count(), unknown_categories })
+    Ok(TaskOutput::Scored { rows, bad_rows: quarantine.count(), unknown_categories, warning })
 }
 
 /// Opens the output with the first predictions, because they determine its columns.

@@ -72,6 +72,7 @@ impl PartitionState {
                 rows,
                 bad_rows,
                 unknown_categories: self.ranges.unknown_categories.clone(),
+                warning: self.ranges.warning.clone(),
                 ..self.attempt.partition()
             });
             return self.attempt.finish(Ok(vec![done]), &myself).await;
@@ -85,7 +86,8 @@ impl PartitionState {
     /// Returns an error if this attempt cannot continue.
     fn worker_finished(&mut self, result: Result<TaskOutput, WorkError>) -> Result<(), WorkError> {
         match (result, self.batch.take()) {
-            (Ok(TaskOutput::Scored { rows, bad_rows, unknown_categories }), _) => {
+            (Ok(TaskOutput::Scored { rows, bad_rows, unknown_categories, warning }), _) => {
+                self.ranges.warning = warning;
                 self.ranges.unknown_categories =
                     UnknownCategories::sum([&self.ranges.unknown_categories, &unknown_categories]);
                 self.ranges.scored(rows, bad_rows);

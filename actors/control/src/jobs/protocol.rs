@@ -198,6 +198,9 @@ pub enum TaskOutput {
         bad_rows: u64,
         #[serde(default)]
         unknown_categories: UnknownCategories,
+        /// Empty if there is none.
+        #[serde(default)]
+        warning: String,
     },
     Committed,
 }

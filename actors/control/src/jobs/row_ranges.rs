@@ -31,6 +31,7 @@ pub(super) struct RowRanges {
     pub rows: u64,
     pub bad_rows: u64,
     pub unknown_categories: super::run::UnknownCategories,
+    pub warning: String,
     crash_count: u32,
     /// Number of consecutive processes that died without reporting a batch.
     startup_crashes: u32,

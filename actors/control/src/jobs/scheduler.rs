@@ -277,8 +277,11 @@ pub(super) fn end_run(
     at: Timestamp,
 ) -> DetailUpdate {
     let sum = |of: fn(&Partition) -> u64| stored.parts.values().map(|stored| of(&stored.part)).sum::<u64>();
+    let part_warnings = stored.parts.values().map(|it| &it.part.warning);
+    let warning = std::iter::once(&stored.run.warning).chain(part_warnings).find(|it| !it.is_empty());
     let run = Run {
         state,
+        warning: warning.cloned().unwrap_or_default(),
         on: None,
         ended: format_time(at),
         has_started_commit: stored.run.has_started_commit || stored.run.state == RunStage::Committing,

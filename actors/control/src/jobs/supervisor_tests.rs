@@ -173,7 +173,12 @@ async fn plans_and_results_are_stored_as_older_nodes_store_them() {
     let theirs = ("part A/0000", r#"{"on":{"node":1,"boot":0}}"#);
     for (result, stored) in [
         (
-            Ok(TaskOutput::Scored { rows: 7, bad_rows: 1, unknown_categories: Default::default() }),
+            Ok(TaskOutput::Scored {
+                rows: 7,
+                bad_rows: 1,
+                unknown_categories: Default::default(),
+                warning: String::new(),
+            }),
             r#"{"pieces":["0001-0-end"],"rows":7,"badRows":1,}"#,
         ),
         (
