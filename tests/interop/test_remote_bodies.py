@@ -261,6 +261,15 @@ class Bodies(unittest.TestCase):
         self.assertEqual(places_with("zq7-", stored), {})
         self.assertIsNone(self.first_difference("named", [{"x": 1.5}, {"x": 2.5}]))
 
+    def test_a_key_that_the_service_leaves_out_is_not_null(self):
+        rows = [{"p": 0.5, "note": None}, {"hint": "large", "limit": 2.5, "p": 0.5, "note": "a"}]
+        sample = [{"x": 0.5}, {"x": 1.5}]
+        self.declare("sparse", sample, lambda _, body: rows[int(json.loads(body)["x"])], format="row")
+        local = self.python_model("sparse", {"x": [0.5, 1.5]}, f'[{rows}[int(x)] for x in rows["x"]]')
+        self.assertNotIn("adds", self.shadow("sparse", local))
+        for body, row in zip(sample, rows, strict=True):
+            self.assertEqual(self.predict("sparse/versions/v1", body), (200, row))
+
     def test_a_list_that_is_empty_for_the_sample_stays_a_list(self):
         self.declare("reasons", {"x": 0.5}, {"reasons": [], "p.yes": 1}, format="row")
         outputs = '[{"reasons": ["large"] * int(x), "p.yes": 1} for x in rows["x"]]'

@@ -52,6 +52,9 @@ pub struct ResponseShape {
     pub json_outputs: BTreeSet<String>,
     /// Only for `format: json`. The other formats prescribe one.
     pub layout: Option<ResponseLayout>,
+    /// The outputs that the service leaves out instead of writing null. Empty if there is a `layout`, which has its own rule.
+    #[serde(default)]
+    pub omitted: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,14 +172,17 @@ impl ResponseShape {
         let is_object =
             |path: &&str| exchange.rows.iter().any(|row| value_at(row, path).is_some_and(is_record));
         let objects = outputs.iter().flat_map(|output| parents(&output.name)).filter(is_object);
+        let nullable = outputs_where(|_, value| value.is_some_and(Value::is_null));
+        let optional = outputs_where(|_, value| value.is_none());
+        let omitted = if exchange.has_own_layout { BTreeSet::new() } else { &optional - &nullable };
         let layout = exchange.has_own_layout.then(|| ResponseLayout {
             rows: RowsLayout::new(inside(&blank, wrapper), exchange),
             is_bare,
             objects: objects.map(str::to_owned).collect(),
-            nullable: outputs_where(|_, value| value.is_some_and(Value::is_null)),
-            optional: outputs_where(|_, value| value.is_none()),
+            nullable,
+            optional,
         });
-        Some(Self { blank, json_outputs, layout })
+        Some(Self { blank, json_outputs, layout, omitted })
     }
 }
 

@@ -114,9 +114,14 @@ fn differences(state: &State, model: &Model, contract: &Contract, version: &Vers
         Some(written) => compare(&[&shape.blank], &written, "", &mut found),
         None => found.push("has outputs that do not fit the rows of the response".to_owned()),
     }
-    if let Some((envelope, layout)) = schema.envelope.as_ref().zip(shape.layout.as_ref()) {
+    // With `row`, the blank response is that for the first row, which may not have all keys.
+    let wrapper =
+        schema.envelope.as_ref().and_then(|envelope| envelope.response.as_deref()).unwrap_or_default();
+    let expected =
+        BTreeSet::from_iter(shape.omitted.iter().map(|name| format!("adds `{}`", child(wrapper, name))));
+    found.retain(|difference| !expected.contains(difference));
+    if let Some(layout) = shape.layout.as_ref().filter(|_| schema.envelope.is_some()) {
         // The sample cannot show whether the keys of a nested object vary, and an envelope keeps their nulls.
-        let wrapper = envelope.response.as_deref().unwrap_or_default();
         let rows = if layout.rows == RowsLayout::List { format!("{wrapper}[]") } else { wrapper.to_owned() };
         let outermost = layout.objects.iter().filter(|path| !path.contains('.'));
         let paths = Vec::from_iter(outermost.map(|path| format!("`{}`", child(&rows, path))));

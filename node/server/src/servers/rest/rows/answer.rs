@@ -174,11 +174,12 @@ impl RowsResponse {
                     Some(values) => Values::Texts(Cow::Owned(values)),
                     None => Values::Tensor(Tensor::new(output, raw)?),
                 };
-                fields.push(Field { name: &output.name, values });
+                let omits_null = shape.is_some_and(|shape| shape.omitted.contains(&output.name));
+                fields.push(Field { name: &output.name, values, omits_null });
             }
         }
         for PassThroughJson { name, values } in &self.kept {
-            fields.push(Field { name, values: Values::Texts(Cow::Borrowed(values)) });
+            fields.push(Field { name, values: Values::Texts(Cow::Borrowed(values)), omits_null: false });
         }
         Ok(fields)
     }
@@ -253,8 +254,12 @@ impl RowsResponse {
     ) -> Result<(), String> {
         json.push('{');
         for field in fields {
+            let start = json.len();
             push_key(field.name, json);
             field.write_row(row, self.rows, json)?;
+            if field.omits_null && json.ends_with(":null") {
+                json.truncate(start);
+            }
         }
         notes.write(Some(row), json);
         json.push('}');
@@ -265,6 +270,8 @@ impl RowsResponse {
 struct Field<'a> {
     name: &'a str,
     values: Values<'a>,
+    /// Whether the object of a row leaves the key out if the value is missing.
+    omits_null: bool,
 }
 
 enum Values<'a> {
