@@ -270,6 +270,14 @@ class Bodies(unittest.TestCase):
         for body, row in zip(sample, rows, strict=True):
             self.assertEqual(self.predict("sparse/versions/v1", body), (200, row))
 
+    def test_a_start_names_a_status_other_than_200(self):
+        (onnx := self.folder / "created.onnx").write_bytes(sum_of("x"))
+        version = {"options": {"inputs": {"x": {"type": "FP32"}}}}
+        local = {"artifact": onnx, "outputs": {"score": {"from": "score", "type": "FP64"}}}
+        for form in ("json", "row"):
+            self.declare(f"created-{form}", {"x": 0.5}, (201, JSON, b'{"score": 0.5}'), version, format=form)
+            self.assertIn("status 200 instead of 201", self.shadow(f"created-{form}", local))
+
     def test_a_list_that_is_empty_for_the_sample_stays_a_list(self):
         self.declare("reasons", {"x": 0.5}, {"reasons": [], "p.yes": 1}, format="row")
         outputs = '[{"reasons": ["large"] * int(x), "p.yes": 1} for x in rows["x"]]'

@@ -308,6 +308,7 @@ impl ServiceClient {
                 self.envelope.as_ref(),
                 &body,
                 rows,
+                response.status.as_u16().into(),
                 &response.body,
                 values,
             ));

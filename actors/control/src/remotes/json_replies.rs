@@ -59,7 +59,8 @@ pub(super) fn relayed_outputs(
         Ok(values) => {
             let mut answer = outputs_of(format, &values, call);
             if call.terms.parts.is_sample {
-                answer.exchange = Some(exchange(format, envelope, &body.bytes, rows, &reply.bytes, values));
+                answer.exchange =
+                    Some(exchange(format, envelope, &body.bytes, rows, reply.status, &reply.bytes, values));
             }
             answer
         }
@@ -95,6 +96,7 @@ pub(super) fn exchange(
     envelope: Option<&Envelope>,
     request: &[u8],
     row_count: Option<usize>,
+    status: u32,
     response: &[u8],
     rows: Vec<Value>,
 ) -> Box<Exchange> {
@@ -105,6 +107,7 @@ pub(super) fn exchange(
         request: python_json::from_slice(request).unwrap_or_default(),
         row_count,
         response: Some(response).filter(|response| !is_rewritten(format, envelope, response)),
+        status: (status != 200).then_some(status),
         is_text,
         rows,
         has_own_layout: format == Format::Json,

@@ -55,6 +55,8 @@ pub struct ResponseShape {
     /// The outputs that the service leaves out instead of writing null. Empty if there is a `layout`, which has its own rule.
     #[serde(default)]
     pub omitted: BTreeSet<String>,
+    /// The HTTP status; `None` for 200.
+    pub status: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +93,8 @@ pub struct Exchange {
     pub row_count: Option<usize>,
     /// `None` if callers get a rewritten one.
     pub response: Option<Value>,
+    /// The HTTP status; `None` for 200.
+    pub status: Option<u32>,
     /// Whether the response was plain text.
     pub is_text: bool,
     /// The value for each row, from all calls of the push.
@@ -182,7 +186,7 @@ impl ResponseShape {
             nullable,
             optional,
         });
-        Some(Self { blank, json_outputs, layout, omitted })
+        Some(Self { blank, json_outputs, layout, omitted, status: exchange.status })
     }
 }
 

@@ -108,6 +108,7 @@ fn differences(state: &State, model: &Model, contract: &Contract, version: &Vers
         found.extend(added.map(|output| format!("adds `{}`", output.name)));
         return found;
     };
+    found.extend(shape.status.map(|status| format!("returns status 200 instead of {status}")));
     match blank_response(contract, shape, version, read.rows)
         .and_then(|response| preview(read, &schema, &response))
     {
