@@ -184,6 +184,14 @@ class Language(TracerTest):
             return out
         """)
 
+    def test_a_change_inside_pipe_reaches_the_caller_only_if_it_does_in_pandas(self):
+        self.assert_compiles("""
+            def doubled(table):
+                table["x"] = table.x * 2
+                return table
+            return {"new": X.pipe(doubled).x, "old": X.x}
+        """)
+
     def test_a_source_that_has_changed_since_the_import_is_refused(self):
         module = self.with_body("return X.x + 11")
         file = Path(module.__file__)
@@ -278,6 +286,8 @@ class Refusals(TracerTest):
             "view = X.x\nX.loc[X.y > 0, 'x'] = 1\nX['x'] = view": "through another variable",
             "view = X.x\nview += 1": "changes an object",
             "matrix = X[['x', 'y']].values * 2\nviews = list(matrix)\nmatrix *= 2\n[view[0] for view in views]": "through another variable",
+            "half = X.visits * 1\npairs = zip(half, X.y)\nhalf /= 2\nlist(pairs)": "through another variable",
+            "X.x.clip(lower=np.nan)": "calls `X.x.clip`",
             "X.x.fillna(0, inplace=True)": "pandas 3 ignores",
             "X.x[X.y > 0] = 1": "uses",
             "np.floor(np.log10(X.x))": "last bit",

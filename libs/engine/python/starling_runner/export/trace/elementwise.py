@@ -290,6 +290,8 @@ def extreme(op: str, first: Cell, second: Cell) -> Cell:
 def pandas_clip(table: Table, lower: Any = None, upper: Any = None) -> Any:
     bounds = {op: bound for op, bound in (("less", lower), ("greater", upper)) if bound is not None}
     require(bounds and all(type(bound) in NUMBERS for bound in bounds.values()) and (len(bounds) < 2 or lower <= upper))
+    # Without any bound but NaN, pandas 2 returns the table itself.
+    require(not any(map(math.isnan, bounds.values())))
     require(not any(numeric(cell).types & BOOLEANS for cell in table.cells))
     for op, bound in bounds.items():
         table = mask(table, operate(op, table, bound), bound)

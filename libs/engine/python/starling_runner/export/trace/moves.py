@@ -177,6 +177,14 @@ def assign(table: Table, /, **columns: Any) -> Table:
     return table
 
 
+@method(PANDAS, "pipe")
+def pipe(table: Table, func: Any, /, *arguments: Any, **options: Any) -> Any:
+    """With copy-on-write, as in pandas 3, the function gets a copy, so the caller does not see its changes."""
+    probe = pandas.DataFrame()
+    is_copied = probe.pipe(lambda given: given is not probe)
+    return paths.current().call(func, copy(table) if is_copied else table, *arguments, **options)
+
+
 def for_columns(labels: Any, axis: Any, columns: Any) -> Any:
     require((labels is None) != (columns is None) and (labels is None or axis in (1, "columns")), OTHER_ROWS)
     return columns if labels is None else labels
@@ -366,4 +374,3 @@ method("series", "to_frame")(
 method("sparse", "toarray")(lambda table: made(replace(table, kind="array")))
 method("tuple", "__getitem__")(lambda row, key: really(tuple(row.of.values()).__getitem__, key))
 method("tuple", "_asdict")(lambda row: made(dict(row.of)))
-method(PANDAS, "pipe")(lambda table, func, /, *more, **options: paths.current().call(func, table, *more, **options))

@@ -1,7 +1,7 @@
 """Loops. One over the rows runs its body for a single row, which can leave nothing behind for the next one."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from . import paths
@@ -111,7 +111,9 @@ def over_rows(value: Any) -> Each | None:
     """None unless iterating over the value gives an item for each row of the request."""
     value = resolved(value)
     if isinstance(value, Table) and value.rows == "all" and value.kind != "frame":
-        return Each(lambda: row_of(value, value.kind == "series"))
+        # An iterator keeps the memory that the table has now.
+        view = replace(value)
+        return Each(lambda: row_of(view, view.kind == "series"))
     return value if isinstance(value, Each) else None
 
 
