@@ -288,6 +288,8 @@ class Refusals(TracerTest):
             "matrix = X[['x', 'y']].values * 2\nviews = list(matrix)\nmatrix *= 2\n[view[0] for view in views]": "through another variable",
             "half = X.visits * 1\npairs = zip(half, X.y)\nhalf /= 2\nlist(pairs)": "through another variable",
             "X.x.clip(lower=np.nan)": "calls `X.x.clip`",
+            "X[['small']].reindex(columns=['small', 'new'])": "one narrow type",
+            "[(v != 'a') + (v != 'b') for v in X.x.values]": "uses",
             "X.x.fillna(0, inplace=True)": "pandas 3 ignores",
             "X.x[X.y > 0] = 1": "uses",
             "np.floor(np.log10(X.x))": "last bit",

@@ -25,7 +25,7 @@ from .cells import (
     kind_of,
     require,
 )
-from .elementwise import PANDAS, TABLES, mask_of, pandas_choice
+from .elementwise import PANDAS, TABLES, WIDE, mask_of, pandas_choice
 from .listed import attribute, function, method
 from .paths import OTHER_ROWS, made, really
 from .row_loops import iterate, per_row, row_of, stream
@@ -225,6 +225,9 @@ def reindex(table: Table, labels: Any = None, *, axis: Any = 0, columns: Any = N
     require(type(fill_value) in (int, float))
     own = columns_of(table)
     names = labels_of(for_columns(labels, axis, columns))
+    # If all columns have one type, pandas 3 may give it to the new ones.
+    common = frozenset.intersection(*(cell.types for cell in own.values())) if own else frozenset()
+    require(own.keys() >= set(names) or common <= WIDE | {str, float}, "adds columns to a table of one narrow type")
     return with_columns(table, {label: own.get(label, as_column(fill_value)) for label in names})
 
 

@@ -160,7 +160,10 @@ def compare(op: str, left: Cell, right: Cell) -> Cell:
         require(op in ("equal", "not_equal") and right.node.op == "constant", "orders texts, or compares two of a row")
         require(not graph.is_gap_value(right.node.data))
         node = is_among(left, [right.node.data])
-        return flag(node if op == "equal" else negation(node), is_column)
+        found = flag(node if op == "equal" else negation(node), is_column)
+        # A number of numpy may give its own boolean, for which `+` means `or`.
+        is_of_numpy = (left.types | right.types) & (NUMBERS - {bool, int, float})
+        return replace(found, types=found.types | {numpy.bool_}) if is_of_numpy else found
     common = result_types(operator.mul, numeric(left, True), numeric(right, True))
     if left.node.op != "constant" and right.node.op != "constant" and common & INTEGERS:
         limited(left)
