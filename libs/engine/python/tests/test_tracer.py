@@ -192,6 +192,9 @@ class Language(TracerTest):
             return {"new": X.pipe(doubled).x, "old": X.x}
         """)
 
+    def test_the_infinities_of_a_logarithm_can_be_replaced(self):
+        self.assert_compiles("return np.log(X.x.clip(lower=0)).replace([np.inf, -np.inf], np.nan).fillna(-9)")
+
     def test_a_source_that_has_changed_since_the_import_is_refused(self):
         module = self.with_body("return X.x + 11")
         file = Path(module.__file__)

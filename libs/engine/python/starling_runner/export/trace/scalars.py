@@ -168,7 +168,7 @@ def compare(op: str, left: Cell, right: Cell) -> Cell:
     if left.node.op != "constant" and right.node.op != "constant" and common & INTEGERS:
         limited(left)
         limited(right)
-    if op in ("equal", "not_equal"):
+    if op in ("equal", "not_equal") and TRUE not in (is_infinite(left.node), is_infinite(right.node)):
         graph.exact(compute("add", left.node, right.node))
     node = compute(op, *map(rounding(common), (left.node, right.node)))
     return result(node, result_types(graph.COMPARISONS[op], left, right) - {object}, 1, left, right)
