@@ -195,6 +195,12 @@ class Language(TracerTest):
     def test_the_infinities_of_a_logarithm_can_be_replaced(self):
         self.assert_compiles("return np.log(X.x.clip(lower=0)).replace([np.inf, -np.inf], np.nan).fillna(-9)")
 
+    def test_a_warning_is_left_out_unless_it_is_an_error(self):
+        body = "if (X.x > 99).any(): warnings.warn('large')"
+        self.assert_compiles(body + "\nreturn X.x", "import warnings")
+        warnings.simplefilter("error", UserWarning)
+        self.assert_refused({body: "turns warnings into errors"}, "import warnings")
+
     def test_a_source_that_has_changed_since_the_import_is_refused(self):
         module = self.with_body("return X.x + 11")
         file = Path(module.__file__)

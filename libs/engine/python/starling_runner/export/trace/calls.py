@@ -104,8 +104,16 @@ def on_plain_values(function: Any, /, *arguments: Any, **options: Any) -> Any:
 def drop(name: str, /, *arguments: Any, **options: Any) -> None:
     require(options.get("file", sys.stdout) in (sys.stdout, sys.stderr), "prints into a file")
     operators.require_inert([one for one in arguments if not isinstance(one, type)])
+    if name == "warn":
+        require(not may_raise(*arguments, **options), "turns warnings into errors")
     trace = paths.current()
     trace.dropped = trace.dropped or f"`{name}`{trace.place}"
+
+
+def may_raise(message: Any, category: Any = None, *_: Any, **__: Any) -> bool:
+    """Whether a filter turns the category of this call of `warnings.warn` into an error."""
+    category = type(message) if isinstance(message, Warning) else category or UserWarning
+    return any(action == "error" and issubclass(category, kind) for action, _, kind, _, _ in warnings.filters)
 
 
 def changing(subject: Any, name: str, /, *arguments: Any, **options: Any) -> Any:
