@@ -365,6 +365,7 @@ class Client(unittest.TestCase):
         self.assertEqual(cluster.predict("inherits", {"visits": 3}, version="v2").output.tolist(), [6])
         described = " ".join(node.run("describe", "model", "inherits").split())
         self.assertIn("because it is a pickled Python function", described)
+        self.assertIn("compiles only as the `predict` of a model.py", " ".join(described.split()))
 
     def test_a_notebooks_code_and_the_projects_modules_go_along_and_nothing_else(self):
         project = folder / "project"

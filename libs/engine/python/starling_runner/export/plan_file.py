@@ -94,7 +94,7 @@ def other_class(model: Any) -> Prevented:
     kind = type(model)
     # The client wraps a function in one.
     if kind is SimpleNamespace:
-        return Prevented("it is a pickled Python function")
+        return Prevented("it is a pickled Python function, which compiles only as the `predict` of a model.py")
     module = "" if package_of(kind) in LIBRARIES else f"{kind.__module__}."
     return Prevented(f"it is of the class {module}{kind.__name__}")
 
