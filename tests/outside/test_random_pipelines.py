@@ -12,8 +12,12 @@ from native_cases import NativeTest
 from runner_package import RUNNER
 
 SEEDS = range(int(os.environ.get("FIRST_SEED", "0")), int(os.environ.get("END_SEED", "60")))
-# For a column whose type no step states, and for a model of other packages that stays in Python.
-WARNINGS = ("as numbers or as text, and it gets numbers", "requests are not batched")
+# For a step that distinguishes None from NaN, a column whose type no step states, and a model that stays in Python.
+WARNINGS = (
+    "reaches the RareLabelEncoder as NaN",
+    "as numbers or as text, and it gets numbers",
+    "requests are not batched",
+)
 
 
 class Drawn(NativeTest):

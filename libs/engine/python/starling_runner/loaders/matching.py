@@ -12,7 +12,7 @@ from ..errors import NotServable
 from ..loaded import OPTIONAL_KEYS_SINCE, Call, Loaded, Version
 from ..serving import answers, arrays
 from ..serving.forms import Alone
-from . import absent_keys, precision_trial, samples
+from . import absent_keys, precision_trial, sample_gaps, samples
 from .categories import translation
 from .features import Estimator, Feature, feature_order, listed, narrowed_matrix, preparation, same_name
 from .independence import package_of
@@ -84,6 +84,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         trial.run(unknown)
         sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
     notes += precision_trial.warnings_about(estimator.model, base.predict, sample, by_label)
+    notes += sample_gaps.rare_label_warnings(estimator.model, base.predict, sample)
     if any(feature.is_narrow for feature in by_label.values()):
         wide = {label: replace(feature, dtype=None) for label, feature in by_label.items()}
         base = with_output_types_of(calling(unprepared, arranged(wide)), base, sample)

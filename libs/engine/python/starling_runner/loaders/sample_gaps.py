@@ -1,6 +1,7 @@
-"""Warns if a model.py depends on the form of the missing texts in its sample. People write None there, although their
-training data had NaN, and the imputers of scikit-learn let None pass."""
+"""Warns if a model distinguishes None from NaN in a column of strings, and may have been trained on the other one."""
 
+import sys
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +12,7 @@ ROWS_MAX = 64
 
 
 def with_warning(loaded: Loaded) -> Loaded:
+    """Users write None in the sample of a model.py although they trained on NaN, and `SimpleImputer` lets None pass."""
     sample = loaded.samples[0]
     if not is_of_pandas(sample) or not hasattr(sample, "columns"):
         return loaded
@@ -39,3 +41,40 @@ def matters(loaded: Loaded, label: Any) -> bool:
     first, other, again = (answer_of([loaded.predict], one) for one in (rows, with_nan, rows))
     # A model whose answers change by themselves shows nothing.
     return other is not None and are_equal(first, again) and not are_equal(first, other)
+
+
+def rare_label_warnings(model: Any, predict: Callable[[Any], Any], sample: Any) -> list[str]:
+    """feature-engine's RareLabelEncoder groups None and lets NaN pass, and does not store which it was trained on."""
+    import numpy
+    import pandas
+
+    from .encoders import objects_within
+    from .features import listed
+    from .trials import answer_of, are_equal
+
+    if "feature_engine" not in sys.modules:
+        return []
+    grouped = {
+        label
+        for part in objects_within(model)
+        if type(part).__name__ == "RareLabelEncoder" and getattr(part, "missing_values", None) == "ignore"
+        for label in getattr(part, "variables_", ())
+    }
+    # If an earlier step has renamed a column, it may come from any input.
+    labels = [label for label in sample if label in grouped or not grouped.issubset(sample.columns)]
+
+    def prediction(label: Any, missing: Any) -> Any:
+        rows = sample.head(ROWS_MAX).copy()
+        rows[label] = pandas.Series([missing] * len(rows), rows.index, dtype=object)
+        return answer_of([predict], rows)
+
+    def differs(label: Any) -> bool:
+        with_none = prediction(label, None)
+        return with_none is not None and not are_equal(with_none, prediction(label, numpy.nan))
+
+    names = [f"'{label}'" for label in labels if sample[label].dtype.kind == "O" and differs(label)]
+    warning = (
+        f"a missing value in {listed(names)} reaches the RareLabelEncoder as NaN, and the model predicts differently "
+        "for None; if it was trained on None, train it again on NaN, or push a model.py whose sample has None there"
+    )
+    return [warning] if names else []
