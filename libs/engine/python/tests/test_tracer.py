@@ -201,6 +201,18 @@ class Language(TracerTest):
         warnings.simplefilter("error", UserWarning)
         self.assert_refused({body: "turns warnings into errors"}, "import warnings")
 
+    def test_changes_in_place_are_seen_as_in_python(self):
+        self.assert_compiles("""
+            def total(values):
+                result = 0.0
+                for value in values:
+                    values *= 2
+                    result += value
+                return result
+            is_none = X.fillna({"x": 0}, inplace=True) is None
+            return [total(np.array([row.x, row.y])) + is_none for row in X.itertuples()]
+        """)
+
     def test_a_source_that_has_changed_since_the_import_is_refused(self):
         module = self.with_body("return X.x + 11")
         file = Path(module.__file__)
@@ -299,6 +311,7 @@ class Refusals(TracerTest):
             "X.x.clip(lower=np.nan)": "calls `X.x.clip`",
             "X[['small']].reindex(columns=['small', 'new'])": "one narrow type",
             "[(v != 'a') + (v != 'b') for v in X.x.values]": "uses",
+            "X[['x', 'y']].max(axis=-1)": "calls",
             "X.x.fillna(0, inplace=True)": "pandas 3 ignores",
             "X.x[X.y > 0] = 1": "uses",
             "np.floor(np.log10(X.x))": "last bit",

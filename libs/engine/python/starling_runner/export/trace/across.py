@@ -116,6 +116,7 @@ def of_all_rows(name: str, condition: Node) -> Special:
 def reduce(name: str, table: Table, /, axis: Any = "default") -> Any:
     require_own_row(table)
     is_by_row = table.ndim == 2 and axis in (1, -1, "columns")
+    require(axis != -1 or table.kind == "array")
     is_test = name in ("any", "all")
     require(is_by_row or is_test or table.rows != "all", f"takes the `{name}` of all rows of a request")
     if is_test and table.kind == "frame" and axis in ("default", 0):

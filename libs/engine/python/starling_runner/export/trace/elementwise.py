@@ -176,7 +176,7 @@ def by_column(table: Table, setting: Any, operation: Callable[[Cell, Any], Cell]
         return paths.made(replace(table, columns=[cell.copy() for cell in cells]))
     require(table.kind == "frame", "changes a single column with `inplace=True`, which pandas 3 ignores")
     overwrite(table, dict(enumerate(cells)))
-    return None
+    return None if pandas.__version__.startswith("2.") else table
 
 
 @method(PANDAS, "fillna")

@@ -125,10 +125,11 @@ def stream(items: Iterator[Any]) -> Special:
 def iterate(value: Any) -> Iterator[Any]:
     """The items of a value whose length is the same for all requests."""
     require(over_rows(value) is None, OTHER_ROWS)
+    items: Any
     if kind_of(value) == "frame":
         items = list(value.labels)
     elif isinstance(value, Table) and value.rows == "none":
-        items = [as_scalar(cell, False) for cell in value.cells]
+        items = (as_scalar(value.cell(index), False) for index in range(len(value.columns)))
     elif isinstance(value, Table):
         items = [row_of(value, value.kind == "series")]
     elif kind_of(value) == "tuple":
