@@ -129,6 +129,18 @@ class MissingNumbers(unittest.TestCase):
             self.assertEqual(list(found.n), list(left.n), condition)
             self.assertEqual(list(found.gap), list(left.a.isna()), condition)
 
+    def test_a_float32_equals_the_literal_that_it_was_sent_as(self):
+        first.serve("tenths", "v1", onnx_file.identity([("a", "y", "FP32", [-1])]))
+        first.apply("Capture", "tenths", {})
+        rows = pd.DataFrame({"a": [-0.1, 0.1, 0.3, 0.7, 0.9]}, dtype="float32")
+        first.infer("tenths", {"inputs": [tensor("a", "FP32", rows.a)]})
+        conditions = ["{a} = -0.1", "{a} > 0.3", "0.7 <= {a}", "{a} IN (0.1, 0.9)", "{a} BETWEEN 0.1 AND 0.3"]
+        conditions += ["CASE {a} WHEN 0.1 THEN true END"]
+        sql = "SELECT " + ", ".join(f"count(*) FILTER (WHERE {one})" for one in conditions) + " FROM {t}"
+        np.testing.assert_array_equal(query(sql, "tenths"), in_duckdb(sql, rows))
+        first.run("forget", "tenths", "--where", "inputs.a > 0.3")
+        self.assertEqual(list(query("SELECT {a} AS a FROM {t} ORDER BY 1", "tenths").a), [-0.1, 0.1, 0.3])
+
     def test_replays_filter_by_null_and_send_nan(self):
         chosen = sent[sent.k > 1]
         sql = "SELECT inputs.* FROM gaps WHERE kept.k > 1 ORDER BY inputs.n"

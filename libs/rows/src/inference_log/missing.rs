@@ -21,6 +21,8 @@ use datafusion::logical_expr::{
 };
 use datafusion::prelude::DataFrame;
 
+use super::float_literals::round_operands;
+
 const NAME: &str = "nan_as_null";
 
 enum Scope {
@@ -92,7 +94,7 @@ fn rewrite(expr: Expr, schema: &DFSchema, scope: &Scope) -> Result<Transformed<E
             }
             Expr::ScalarFunction(call) => call.name() == "get_field",
             Expr::Column(_) => matches!(scope, Scope::Filters),
-            _ => false,
+            _ => return Ok(round_operands(expr, schema)),
         };
         if !is_logged || !is_float(&expr) {
             return Ok(Transformed::no(expr));

@@ -78,6 +78,12 @@ impl Node {
         Ok(self.number(row)?.map(|number| number != 0.0))
     }
 
+    /// Whether `cell` is this literal as a `float32`, such as an input that was sent as 0.3. Integers stay exact.
+    fn rounds_to(&self, cell: &Cell) -> bool {
+        let (Self::Literal(Cell::Number(literal)), Cell::Number(number)) = (self, cell) else { return false };
+        *number == f64::from(*literal as f32) && number.fract() != 0.0
+    }
+
     fn evaluate(&self, row: &impl Fn(Column) -> Cell) -> Result<Cell, Fault> {
         match self {
             Self::Literal(cell) => Ok(cell.clone()),
@@ -87,9 +93,13 @@ impl Node {
                 let numbers = operands[0].number(row)?.zip(operands[1].number(row)?);
                 Cell::from_result(numbers.map(|(left, right)| function(left, right)))
             }
-            Self::Compare(holds, operands) => Ok(Cell::from_flag(
-                operands[0].evaluate(row)?.compare(&operands[1].evaluate(row)?)?.map(holds),
-            )),
+            Self::Compare(holds, operands) => {
+                let left = operands[0].evaluate(row)?;
+                let right = operands[1].evaluate(row)?;
+                let is_rounded = operands[0].rounds_to(&right) || operands[1].rounds_to(&left);
+                let order = if is_rounded { Some(Ordering::Equal) } else { left.compare(&right)? };
+                Ok(Cell::from_flag(order.map(holds)))
+            }
             Self::Logic(decisive, operands) => {
                 let mut result = Some(!decisive);
                 for operand in operands {

@@ -164,9 +164,10 @@ impl Translator {
                 return Ok(literal_of(&literal.value).map(Node::Literal));
             }
             Expr::UnaryOp { op: UnaryOperator::Plus, expr } => self.node(expr)?,
-            Expr::UnaryOp { op: UnaryOperator::Minus, expr } => {
-                Node::Unary(|number| -number, Box::new(self.node(expr)?))
-            }
+            Expr::UnaryOp { op: UnaryOperator::Minus, expr } => match self.node(expr)? {
+                Node::Literal(Cell::Number(number)) => Node::Literal(Cell::Number(-number)),
+                operand => Node::Unary(|number| -number, Box::new(operand)),
+            },
             Expr::UnaryOp { op: UnaryOperator::Not, expr } => not(self.node(expr)?),
             Expr::BinaryOp { left, op, right } => return Ok(operation(op, self.pair(left, right)?)),
             Expr::IsNull(operand) => Node::IsNull(Box::new(self.node(operand)?)),
@@ -263,6 +264,19 @@ fn operation(operator: &BinaryOperator, operands: Box<[Node; 2]>) -> Option<Node
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_float32_equals_the_literal_that_it_was_sent_as() {
+        for (sql, value, expected) in [
+            ("avg(inputs.x > 0.3)", 0.3_f32, 0.0),
+            ("avg(0.7 <= score)", 0.7, 1.0),
+            ("avg(inputs.x IN (-0.1))", -0.1, 1.0),
+            ("avg(kept.id = 16777217)", 16_777_216.0, 0.0),
+        ] {
+            let term = Formula::parse(sql).unwrap().term(&|_| Cell::Number(f64::from(value))).unwrap();
+            assert_eq!(term.numerator, Some(expected), "{sql}");
+        }
+    }
 
     #[test]
     fn a_custom_metric_is_refused_with_its_reason() {

@@ -1,0 +1,45 @@
+//! Rounds a literal that SQL compares with a `float32`. Otherwise a value that was sent as 0.3 is greater than 0.3.
+
+use datafusion::arrow::datatypes::DataType;
+use datafusion::common::tree_node::Transformed;
+use datafusion::common::{DFSchema, ScalarValue};
+use datafusion::logical_expr::{Expr, ExprSchemable};
+
+/// Changes only the direct operands of `expr`.
+pub(super) fn round_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+    let mut has_changed = false;
+    let mut round = |literal: &mut Expr, other: &Expr| {
+        if let Expr::Literal(ScalarValue::Float64(Some(number)), _) = literal
+            && (*number as f32).is_normal()
+            && matches!(other.get_type(schema), Ok(DataType::Float32))
+        {
+            *number = f64::from(*number as f32);
+            has_changed = true;
+        }
+    };
+    match &mut expr {
+        // These operators are the comparisons.
+        Expr::BinaryExpr(binary) if binary.op.supports_propagation() => {
+            round(&mut binary.left, &binary.right);
+            round(&mut binary.right, &binary.left);
+        }
+        Expr::Between(between) => {
+            round(&mut between.low, &between.expr);
+            round(&mut between.high, &between.expr);
+        }
+        Expr::InList(in_list) => {
+            for item in &mut in_list.list {
+                round(item, &in_list.expr);
+            }
+        }
+        Expr::Case(case) => {
+            for (value, _) in &mut case.when_then_expr {
+                if let Some(operand) = &case.expr {
+                    round(value, operand);
+                }
+            }
+        }
+        _ => {}
+    }
+    Transformed::new_transformed(expr, has_changed)
+}
