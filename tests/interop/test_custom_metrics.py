@@ -193,6 +193,13 @@ class Reports(Case):
         (group,) = report("fraud")["versions"]
         self.assert_group(group, formulas, rows, prediction="if(score >= 0.5, 'fraud', 'legit')")
 
+    def test_yes_and_no_are_also_one_and_zero_whether_or_not_the_classes_are_named(self):
+        rows = self.rows.assign(truth=self.rows["truth"].map({0: "No", 1: "Yes"}))
+        formulas = {"numbers": "avg(label * (1 - prediction))", "names": "avg(label = 'Yes' AND 'No' = prediction)"}
+        for settings in ({}, {"classes": ["No", "Yes"]}):
+            declare("fraud", rows, formulas, **settings)
+            self.assert_group(report("fraud")["versions"][0], dict.fromkeys(formulas, formulas["numbers"]), self.rows)
+
     def test_a_comparison_replays_the_rows_that_the_other_version_served(self):
         deploy("replayed", ["v1", "v2"])
         predict("replayed", self.rows[:600])

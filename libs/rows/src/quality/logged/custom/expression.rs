@@ -3,11 +3,15 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use starling_statistics::quality::class_names::as_flag;
+
 /// True and false are 1 and 0.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Cell {
     Null,
     Number(f64),
+    /// One of two classes such as `No` and `Yes`. It is this number, and equals each spelling of the class.
+    Flag(f64),
     Text(Arc<str>),
 }
 
@@ -55,10 +59,17 @@ impl Cell {
         }
     }
 
-    fn compare(&self, other: &Self) -> Result<Option<Ordering>, Fault> {
+    pub(super) fn compare(&self, other: &Self) -> Result<Option<Ordering>, Fault> {
         match (self, other) {
             (Self::Null, _) | (_, Self::Null) => Ok(None),
-            (Self::Number(one), Self::Number(other)) => Ok(one.partial_cmp(other)),
+            (Self::Number(one) | Self::Flag(one), Self::Number(other) | Self::Flag(other)) => {
+                Ok(one.partial_cmp(other))
+            }
+            (Self::Flag(number), Self::Text(text)) => {
+                let flag = as_flag(text).ok_or(Fault::TextAsNumber)?;
+                Ok(Some((*number > 0.0).cmp(&flag)))
+            }
+            (Self::Text(_), Self::Flag(_)) => Ok(other.compare(self)?.map(Ordering::reverse)),
             (Self::Text(one), Self::Text(other)) => Ok(Some(one.cmp(other))),
             _ => Err(Fault::TextAsNumber),
         }
@@ -69,7 +80,7 @@ impl Node {
     pub(super) fn number(&self, row: &impl Fn(Column) -> Cell) -> Result<Option<f64>, Fault> {
         match self.evaluate(row)? {
             Cell::Null => Ok(None),
-            Cell::Number(number) => Ok(Some(number)),
+            Cell::Number(number) | Cell::Flag(number) => Ok(Some(number)),
             Cell::Text(_) => Err(Fault::TextAsNumber),
         }
     }

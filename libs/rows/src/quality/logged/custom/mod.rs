@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
+use starling_statistics::quality::class_names::as_flag;
 use starling_statistics::quality::{
     ClassSample, CustomMetric, LabelledSample, Metric, MetricValues, NumberSample, RatioSample, RatioTerm,
     Units,
@@ -127,16 +128,27 @@ fn terms_of_classes<'a>(
         _ if formula.columns.contains(&Column::Score) => return Err(Unknown::NoScore),
         _ => &[],
     };
-    let numbers: Option<Vec<Cell>> =
-        sample.classes.iter().map(|class| class.parse().ok().map(Cell::Number)).collect();
-    let classes = numbers.unwrap_or_else(|| {
-        sample.classes.iter().map(|class| Cell::Text(formula.spell(class, &sample.classes).into())).collect()
-    });
+    let classes = class_cells(formula, &sample.classes);
     let class = |index: u16| classes.get(usize::from(index)).cloned().unwrap_or(Cell::Null);
     terms_of(formula, fields, |column, row| match column {
         Column::Label => class(sample.labels[row]),
         Column::Prediction => class(predicted[row]),
         _ => Cell::Number(scores[row]),
+    })
+}
+
+fn class_cells(formula: &Formula, classes: &[String]) -> Vec<Cell> {
+    let flags = Vec::from_iter(classes.iter().map(|class| as_flag(class)));
+    if let [Some(first), Some(second)] = flags[..]
+        && first != second
+    {
+        let cell = |class: &str, flag: bool| Cell::Flag(class.parse().unwrap_or_else(|_| f64::from(flag)));
+        return vec![cell(&classes[0], first), cell(&classes[1], second)];
+    }
+    let numbers: Option<Vec<Cell>> =
+        classes.iter().map(|class| class.parse().ok().map(Cell::Number)).collect();
+    numbers.unwrap_or_else(|| {
+        classes.iter().map(|class| Cell::Text(formula.spell(class, classes).into())).collect()
     })
 }
 
