@@ -200,6 +200,14 @@ class Reports(Case):
             declare("fraud", rows, formulas, **settings)
             self.assert_group(report("fraud")["versions"][0], dict.fromkeys(formulas, formulas["numbers"]), self.rows)
 
+    def test_a_misspelled_class_makes_the_metric_unknown(self):
+        rows = self.rows.assign(truth=self.rows["truth"].map({0: "legit", 1: "fraud"}))
+        formulas = {"equal": "avg(label = 'fruad')", "listed": "avg(prediction IN ('legit', 'fruad'))"}
+        declare("fraud", rows, formulas, classes=["legit", "fraud"])
+        (group,) = report("fraud")["versions"]
+        for name in formulas:
+            self.assertIn("'fruad' is not one of the measured classes", group["metrics"][name]["unknown"])
+
     def test_a_comparison_replays_the_rows_that_the_other_version_served(self):
         deploy("replayed", ["v1", "v2"])
         predict("replayed", self.rows[:600])

@@ -40,6 +40,8 @@ pub struct Formula {
     /// The fields that the formula reads, such as `inputs.amount`.
     pub(super) fields: Vec<String>,
     pub(super) columns: Vec<Column>,
+    /// The string literals that `label` or `prediction` is compared with.
+    pub(super) classes: Vec<String>,
     /// The string literals.
     strings: Vec<String>,
 }
@@ -71,6 +73,7 @@ impl Formula {
             denominator,
             fields: translator.fields,
             columns: translator.columns,
+            classes: translator.classes,
             strings: translator.strings,
         })
     }
@@ -121,6 +124,7 @@ struct Translator {
     fields: Vec<String>,
     columns: Vec<Column>,
     strings: Vec<String>,
+    classes: Vec<String>,
     nodes: usize,
     depth: usize,
 }
@@ -138,7 +142,14 @@ impl Translator {
     }
 
     fn pair(&mut self, left: &Expr, right: &Expr) -> Result<Box<[Node; 2]>, FormulaError> {
-        Ok(Box::new([self.node(left)?, self.node(right)?]))
+        let pair = [self.node(left)?, self.node(right)?];
+        if let [Node::Column(column), Node::Literal(Cell::Text(class))]
+        | [Node::Literal(Cell::Text(class)), Node::Column(column)] = &pair
+            && matches!(column, Column::Label | Column::Prediction)
+        {
+            self.classes.push(class.to_string());
+        }
+        Ok(Box::new(pair))
     }
 
     fn equal(&mut self, left: &Expr, right: &Expr) -> Result<Node, FormulaError> {

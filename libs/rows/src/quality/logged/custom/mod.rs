@@ -33,6 +33,8 @@ enum Unknown {
     Redacted(String),
     #[error("it uses a text as a number, or compares the two; classes are numbers only if all are numeric")]
     TextAsNumber,
+    #[error("'{0}' is not one of the measured classes; check its spelling, or list them in `classes`")]
+    NoClass(String),
     #[error("it reads `prediction`, and the predicted class is unknown; set `prediction` or `threshold`")]
     NoPrediction,
     #[error("it reads `score`, and the version has no single score; set `score` or `positive`")]
@@ -129,6 +131,15 @@ fn terms_of_classes<'a>(
         _ => &[],
     };
     let classes = class_cells(formula, &sample.classes);
+    // Without scores, a rare one of many classes may not have been seen yet.
+    if classes.len() == 2 || sample.scores.is_ok() {
+        for name in &formula.classes {
+            let text = Cell::Text(name.as_str().into());
+            if classes.iter().all(|class| matches!(class.compare(&text), Ok(Some(order)) if order.is_ne())) {
+                return Err(Unknown::NoClass(name.clone()));
+            }
+        }
+    }
     let class = |index: u16| classes.get(usize::from(index)).cloned().unwrap_or(Cell::Null);
     terms_of(formula, fields, |column, row| match column {
         Column::Label => class(sample.labels[row]),
