@@ -208,6 +208,12 @@ class Reports(Case):
         for name in formulas:
             self.assertIn("'fruad' is not one of the measured classes", group["metrics"][name]["unknown"])
 
+    def test_a_frequent_third_label_of_a_binary_version_leads_to_the_label_query(self):
+        rows = self.rows.assign(truth=np.resize(["legit", "fraud", "review", "review"], ROWS))
+        declare("fraud", rows, {}, classes=["legit", "fraud"])
+        done = node.attempt("quality", "fraud")
+        self.assertIn("`labels.query` can leave out", done.stdout + done.stderr)
+
     def test_a_comparison_replays_the_rows_that_the_other_version_served(self):
         deploy("replayed", ["v1", "v2"])
         predict("replayed", self.rows[:600])

@@ -455,7 +455,11 @@ impl<'a> QueryReader<'a> {
             ));
         }
         if !is_multiclass && frequent.iter().any(is_foreign) {
-            let advice = "set `positive` to the label that a high score stands for";
+            let advice = if sorted(labels).len() > 2 && !is_unrelated {
+                "a binary version cannot be measured on more classes; `labels.query` can leave out or rename the other labels"
+            } else {
+                "set `positive` to the label that a high score stands for"
+            };
             return Err(format!("{}; {advice}", version.mismatch(&sorted(labels))));
         }
         if let Some(own) = own.as_ref().filter(|own| **own != positive) {
