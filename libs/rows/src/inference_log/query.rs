@@ -177,7 +177,7 @@ pub async fn write_query_result(
     reading.verify_plan(&plan)?;
     let rows = context.execute_logical_plan(missing::rewrite_query(plan, extra.keeps_nan)?).await?;
     let schema: SchemaRef = Arc::clone(rows.schema().inner());
-    let mut rows = rows.execute_stream().await?;
+    let mut rows = rows.execute_stream().await.map_err(planning_error)?;
     let mut writer = Writer::new(format, &schema, out)?;
     while let Some(batch) = rows.next().await {
         writer.write(batch?)?;
@@ -208,6 +208,17 @@ fn no_table(name: &str, contexts: [&SessionContext; 2], elsewhere: &[String]) ->
         "table '{name}' is not found; there are {}. A model has a table once its predictions are logged; `capture: {{}}` in its spec turns logging on",
         known.join(", ")
     ))
+}
+
+/// DataFusion fails to plan some valid expressions on the fields of a struct, and reports only its internals.
+fn planning_error(error: DataFusionError) -> RowsError {
+    const SYMPTOMS: [&str; 2] = ["__datafusion_extracted", "does not satisfy order requirements"];
+    let message = error.to_string();
+    if !SYMPTOMS.iter().any(|symptom| message.contains(symptom)) {
+        return error.into();
+    }
+    let reason = "a join or window cannot compute with a field such as inputs.age; select the field in a subquery first, as in `WITH t AS (SELECT inputs.age AS age FROM MODEL)`";
+    RowsError::Refused(reason.to_owned())
 }
 
 /// Users often name an input without `inputs.`, so the error suggests its full name.
