@@ -154,12 +154,12 @@ class RepeatedInputs(unittest.TestCase):
 
 
 class OutputsByClasses(unittest.TestCase):
-    def release(self, model, classes):
+    def release(self, model, classes, named=("v1", "v2")):
         """Version 1 has the classes a and b. Two days later, version 2 gets other inputs, and so gives other scores."""
         for label, names, low in [("v1", "a,b", 0.0), ("v2", classes, 0.5)]:
             width = len(names.split(","))
             file = onnx_file.identity([("x", "scores", "FP32", [-1, width])])
-            node.serve(model, label, file, "--classes", f"scores={names}")
+            node.serve(model, label, file, *(["--classes", f"scores={names}"] if label in named else []))
             node.apply("Capture", model, {})
             send(model, {"x": np.linspace([low] * width, [low + 0.5] * width, 200).tolist()})
         set_ages(model, [2, 0], 200)
@@ -167,6 +167,9 @@ class OutputsByClasses(unittest.TestCase):
 
     def test_unchanged_classes_are_compared(self):
         self.assertTrue(verdicts(self.release("same", "a,b"))["scores[1]"])
+
+    def test_a_version_that_names_no_classes_is_compared(self):
+        self.assertTrue(verdicts(self.release("unnamed", "a,b", named=["v2"]))["scores[1]"])
 
     def test_added_classes_are_compared_once_both_periods_have_them(self):
         self.assertNotIn("scores[1]", verdicts(self.release("added", "a,b,c")))

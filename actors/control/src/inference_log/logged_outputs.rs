@@ -11,7 +11,7 @@ use super::cases::redacted_names;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LoggedOutputs {
-    /// Class names by version label and output name. Versions without named classes are left out.
+    /// Class names by version label and output name. Outputs without named classes are left out.
     classes: BTreeMap<String, BTreeMap<String, Vec<String>>>,
     /// The field names that the inference log drops or hashes.
     pub redacted: Vec<String>,
@@ -32,27 +32,28 @@ impl LoggedOutputs {
 
     /// Adds the class names of a version. If an output selects one element, only that element's class is added.
     pub fn add_version(&mut self, label: &str, outputs: &[OutputClasses]) {
+        let by_output = self.classes.entry(label.to_owned()).or_default();
         for output in outputs {
             let classes = output
                 .pick
                 .as_ref()
                 .map_or_else(|| output.classes.clone(), |pick| Vec::from_iter(pick.class.clone()));
             if !classes.is_empty() {
-                self.classes.entry(label.to_owned()).or_default().insert(output.output.clone(), classes);
+                by_output.insert(output.output.clone(), classes);
             }
         }
     }
 
     pub fn has_classes(&self) -> bool {
-        !self.classes.is_empty()
+        self.classes.values().any(|by_output| !by_output.is_empty())
     }
 
-    /// The versions with the same classes as this one; empty if it names none.
+    /// The versions that name the same classes as this one, or none. Empty if this one names none.
     pub fn versions_like(&self, label: &str) -> Vec<String> {
-        let own = self.classes.get(label);
+        let Some(own) = self.classes.get(label).filter(|own| !own.is_empty()) else { return Vec::new() };
         self.classes
             .iter()
-            .filter(|(_, classes)| Some(*classes) == own)
+            .filter(|(_, classes)| classes.is_empty() || *classes == own)
             .map(|(label, _)| label.clone())
             .collect()
     }
