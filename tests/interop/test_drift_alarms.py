@@ -1,7 +1,6 @@
 """Ignored inputs, repeated values and other classes raise no drift alarm, and a doubled rare class raises one."""
 
 import json
-import re
 import tempfile
 import unittest
 from datetime import UTC, datetime, timedelta
@@ -187,10 +186,10 @@ class OutputsByClasses(unittest.TestCase):
 
 class PredictionDrift(unittest.TestCase):
     def note(self, model):
-        said = node.attempt("drift", model).stderr
-        found = re.search(r"predictionDrift is ([\d.]+): (.*)", said)
-        self.assertTrue(found, said)
-        return float(found[1]), found[2]
+        done = node.attempt("drift", model, "-o", "json")
+        found = json.loads(done.stdout)["prediction_drift"]
+        self.assertIn(f"predictionDrift is {found['factor']:.2f}: {found['description']}", done.stderr)
+        return found["factor"], found["description"]
 
     def test_a_class_is_compared_with_the_same_weekday_without_a_holiday(self):
         serve("fraud", onnx_file.identity([("x", "label", "BYTES", [-1])]))

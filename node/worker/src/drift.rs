@@ -107,7 +107,7 @@ pub(super) async fn compare(
         (Err(error), _) => return Err(RowsError::Refused(error.to_string())),
     };
     let end_us = until_unix_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
-    response.notes.extend(logged.note_on_predictions(last, end_us).await);
+    logged.add_prediction_drift(&mut response, last, end_us).await;
     std::fs::write(out, response.encode_to_vec())?;
     Ok(LogWorkReply::Done { rows: 0, columns: Vec::new() })
 }

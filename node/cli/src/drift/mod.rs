@@ -246,6 +246,6 @@ async fn with_earlier_period(
             args.model
         )));
     }
-    found.notes.extend(logged.note_on_predictions(args.last, end).await);
+    logged.add_prediction_drift(&mut found, args.last, end).await;
     Ok(found)
 }

@@ -78,6 +78,9 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
                 json!(Some(&found.other_columns_problem).filter(|it| !it.is_empty()));
         }
     }
+    if let Some(change) = &found.prediction_drift {
+        answer["prediction_drift"] = json!(change);
+    }
     if !found.periods.is_empty() {
         let period = |period: &DriftPeriod| {
             let [from, until] = [period.from_unix_us, period.until_unix_us].map(|time| periods.time(time));

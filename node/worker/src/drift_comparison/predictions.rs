@@ -9,6 +9,7 @@ use starling_control::inference_log::drift_reference::split_element;
 use starling_control::inference_log::names;
 use starling_control::inference_log::worker_protocol::PredictionDrift;
 use starling_engine::score::{is_label, score_rank};
+use starling_proto::admin::{DriftResponse, PredictionChange};
 use starling_rows::RowsError;
 use starling_rows::features::{self, FeatureSet};
 use starling_statistics::drift::ColumnValues;
@@ -29,14 +30,18 @@ where
     Query: AsyncFn(String) -> Result<NamedTempFile, Error>,
     Error: From<ScoringError> + From<RowsError> + Display,
 {
-    /// A note on prediction drift, for a report on one day.
-    pub async fn note_on_predictions(&self, last: Duration, end_us: i64) -> Option<String> {
+    /// Adds prediction drift to a report, if that covers one day.
+    pub async fn add_prediction_drift(&self, report: &mut DriftResponse, last: Duration, end_us: i64) {
         if last != DAY {
-            return None;
+            return;
         }
         match Box::pin(self.prediction_drift(end_us)).await {
-            Ok(found) => Some(format!("predictionDrift is {:.2}: {}", found.factor?, found.description)),
-            Err(error) => Some(format!("predictionDrift is not known: {error}")),
+            Ok(PredictionDrift { factor: Some(factor), rows, description }) => {
+                report.notes.push(format!("predictionDrift is {factor:.2}: {description}"));
+                report.prediction_drift = Some(PredictionChange { factor, rows, description });
+            }
+            Ok(_) => {}
+            Err(error) => report.notes.push(format!("predictionDrift is not known: {error}")),
         }
     }
 
