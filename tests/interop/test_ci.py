@@ -84,6 +84,16 @@ class Alone(unittest.TestCase):
         code, checks, report = ci("churn.onnx", "--labels", "numbered.csv", "--map", "a,b,c=X", "--min", "auc=0.9")
         self.assertEqual((code, checks.get("auc", {}).get("value")), (0, 1.0), report)
 
+    def test_the_latency_check_does_not_repeat_a_row_that_raises(self):
+        (folder / "raises").mkdir()
+        code = 'sample = {"x": [1.5]}\ndef predict(rows):\n    if 3 in rows["x"]:\n        raise RuntimeError("broken")\n    return rows["x"]\n'
+        (folder / "raises/model.py").write_text(code)
+        (folder / "raises.csv").write_text("x\n1.5\n3\n")
+        _, checks, report = ci("raises", "--requests", "raises.csv", "--max-latency", "60s")
+        self.assertTrue(checks["latency"]["passed"], report)
+        # The check of the outputs runs the row too.
+        self.assertIn(report["stderr"].count("Traceback"), (1, 2), report)
+
     def test_outputs_that_are_not_finite_fail_with_labels_with_requests_and_without_rows(self):
         # The logarithm of a negative number is NaN. The made-up row is 0.5, for which Acosh is NaN.
         (folder / "log.onnx").write_bytes(onnx_file.identity([("x", "score", "FP32", [-1, 1])], "Log"))

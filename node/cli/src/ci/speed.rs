@@ -1,5 +1,6 @@
 //! Measures single-row latency, alternating with the live version so that a busy machine slows both equally.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -54,16 +55,25 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
     let mut refusal =
         "there are no rows to measure with, and the inputs are too large to generate synthetic ones"
             .to_owned();
+    // A model does not get a row again that it has failed, because each failure may print a traceback.
+    let mut failures = HashSet::new();
     let started = Instant::now();
     for (round, row) in rows.iter().cycle().take(WARM_UP_RUNS + RUNS_MAX).enumerate() {
         for offset in 0..models.len() {
             // The order rotates, so that no model always runs in the same position.
             let index = (round + offset) % models.len();
+            let attempt = (index, round % rows.len());
+            if failures.contains(&attempt) {
+                continue;
+            }
             let row = row.clone();
             let at = Instant::now();
             match models[index].run(row) {
                 Ok(_) => times[index].push(at.elapsed()),
-                Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => refusal = reason,
+                Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => {
+                    failures.insert(attempt);
+                    refusal = reason;
+                }
             }
         }
         if started.elapsed() > TIME_MAX {
