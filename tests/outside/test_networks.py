@@ -114,6 +114,13 @@ class PolarsAndTensors(PushTest):
         self.assert_refused("'count' takes integers", self.predict, rows.with_columns(count=1.5))
         self.assert_refused("both NaN and null", self.push, describe, pl.DataFrame({"a": [np.nan, None]}))
 
+    def test_data_that_a_function_uses_is_named(self):
+        write_pickle = importlib.import_module("starling_client.saving").write_pickle
+        table = pl.DataFrame({"a": range(100)})
+        for data in table, table["a"], table.lazy(), table.to_arrow(), table["a"].to_arrow(), matrix(25):
+            with self.subTest(type(data).__name__), self.assertWarnsRegex(UserWarning, "uses `train`"):
+                write_pickle(lambda rows, train=data: rows, folder / "uses.pkl", "the function")
+
     def test_a_function_takes_a_series_or_a_tensor_or_only_returns_polars(self):
         net = mlp().eval()
         for function, rows in [

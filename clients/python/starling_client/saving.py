@@ -8,6 +8,7 @@ import importlib.metadata
 import io
 import itertools
 import json
+import math
 import numbers
 import pickle
 import re
@@ -118,8 +119,7 @@ def is_data(value: Any) -> bool:
     """Whether it has many values, also inside of lists, dicts and partial functions."""
     found, count = [value], 0
     for one in found:
-        size = getattr(one, "size", None)
-        count += int(size) if isinstance(size, numbers.Integral) else 1
+        count += value_count(one)
         if count >= DATA_VALUES_MIN:
             return True
         if isinstance(one, functools.partial):
@@ -127,6 +127,18 @@ def is_data(value: Any) -> bool:
         elif isinstance(one, (dict, list, tuple, set, frozenset)):
             found += itertools.islice(one.values() if isinstance(one, dict) else one, DATA_VALUES_MIN)
     return False
+
+
+def value_count(value: Any) -> int:
+    if isinstance(size := getattr(value, "size", None), numbers.Integral):
+        return int(size)
+    if inspection.is_a(value, "pyarrow", "Array", "ChunkedArray"):
+        return len(value)
+    if inspection.is_a(value, "polars", "LazyFrame"):
+        # Its plan may hold a table, and counting the rows would run it.
+        return DATA_VALUES_MIN
+    shape = getattr(value, "shape", None)
+    return math.prod(shape) if isinstance(shape, tuple) and all(isinstance(length, int) for length in shape) else 1
 
 
 def save(
