@@ -25,7 +25,7 @@ from sklearn.compose import make_column_transformer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, StandardScaler
+from sklearn.preprocessing import FunctionTransformer, LabelEncoder, OneHotEncoder, StandardScaler
 from torch import nn
 from torch.jit._script import script
 
@@ -226,6 +226,8 @@ class InPython(NetworkTest):
             ("dynamic batch size", torch.export.export(mlp().eval(), (matrix(5),)), matrix(5), {}),
             ("one output with 2 columns", mlp(), matrix(5), {"classes": ["a", "b"]}),
             ("transformers and then a network", [mlp(), StandardScaler()], matrix(5), {}),
+            ("classes=encoder.classes_", [mlp(), LabelEncoder()], matrix(5), {}),
+            ("without a method such as `predict`", type("Own", (Branches,), {"predict": id})(), {"x": matrix(5)}, {}),
             ("`engine` is 'torch'", mlp(), matrix(5), {"engine": "torch"}),
         ]:
             with self.subTest(expected):

@@ -89,6 +89,8 @@ class BeforeAClassifier(unittest.TestCase):
             self.assertNotIn(b"torch", packed.extractfile("requirements.txt").read())
         with self.assertRaisesRegex(starling.InvalidRequest, "Series of strings"):
             self.cluster.push("refused", steps, sample=self.vectors)
+        with self.assertRaisesRegex(starling.InvalidRequest, "save.* push that path"):
+            self.cluster.push("refused", self.encoder, sample=self.texts)
 
     def test_a_linear_model_is_compiled(self):
         classifier = LogisticRegression().fit(self.vectors, self.labels)

@@ -34,6 +34,11 @@ def is_path(value: Any) -> bool:
 def save(steps: list[Any], sample: Any, folder: Path, save_object: SaveObject) -> Saved:
     """For a list with objects that does not end with a network."""
     if len(steps) > 1:
+        if is_a(steps[-1], "sklearn", "LabelEncoder"):
+            raise InvalidRequest(
+                "a list of objects cannot end with a LabelEncoder; for a network, pass `classes=encoder.classes_`, "
+                "and otherwise save each step and push the list of their paths"
+            )
         first, *between, last = steps
         if is_embedder(first) and all(map(transforms, between)) and is_estimator(last):
             return save_after_embedder(first, steps[1:], sample, folder, save_object)

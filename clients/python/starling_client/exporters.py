@@ -21,7 +21,7 @@ EXPORTED_ROWS = 4
 REASON_CHARACTERS_MAX = 300
 # By a part of the message of `torch.export`.
 MEANINGS = {
-    "Constraints violated": "its code branches on the batch size, or limits it",
+    "Constraints violated": "its code branches on the batch size or limits it, as `len(x)` does and `x.shape[0]` does not",
     "data-dependent expression": "its code branches on the values of a tensor",
 }
 

@@ -39,6 +39,8 @@ def save(model: Any, sample: Any, folder: Path, requirements: Any, code: Any, op
     save_object = partial(saving.save, folder=folder, requirements=requirements, code=code)
     if not is_network(net) or steps and any(chains.is_embedder(step) or chains.is_path(step) for step in model):
         return chains.save(model, sample, folder, save_object)
+    if chains.is_embedder(net) and not isinstance(sample, Mapping):
+        raise InvalidRequest('to serve a SentenceTransformer alone, call its `save("FOLDER")` and push that path')
     engine = options.pop("engine", None)
     if engine not in (None, "python", "onnxruntime"):
         raise InvalidRequest(f'`engine` is {engine!r}, and must be "onnxruntime" or "python"')

@@ -268,7 +268,12 @@ def warn_of_changed_settings(fresh: dict[str, dict[str, str]], own_places: list[
 def checked(sample: Any) -> Any:
     sample = frames.converted(sample)
     is_indexed = hasattr(sample, "__getitem__") and getattr(sample, "ndim", 1) > 0
-    if isinstance(sample, (str, dict)) or not is_indexed or not frames.count(sample):
+    if isinstance(sample, dict):
+        raise InvalidRequest(
+            "`sample` must have rows, and may be a dict only for a network without a method such as `predict`; give a "
+            "DataFrame, and if the model takes none, push a function of the rows that calls it"
+        )
+    if isinstance(sample, str) or not is_indexed or not frames.count(sample):
         raise InvalidRequest("`sample` must have rows: a DataFrame, a Series, an array, a tensor or a list")
     return sample
 
