@@ -205,6 +205,19 @@ class InPython(NetworkTest):
             self.assertEqual(self.predict(rows).label.tolist(), classes[scores.argmax(1)].tolist())
             self.assert_refused("no label", self.predict, rows.assign(a=np.nan))
 
+    def test_the_values_of_dropped_columns_are_not_uploaded(self):
+        rows = pd.DataFrame(matrix(60).numpy(), columns=list("abcd"))
+        rows = rows.assign(name=["person1x", "person2x"] * 30, pin=900551234, flag=True, day=pd.Timestamp("1987-06-05"))
+        columns = make_column_transformer((StandardScaler(), list("abcd"))).fit(rows)
+        net = mlp().eval()
+        self.assert_refused("'name'.* out of `sample`", self.push, [columns, net], rows, engine="python", monitor=True)
+        self.push([columns, net], rows[list("abcd")], engine="python", monitor=True)
+        self.push([columns, net], rows, engine="python")
+        self.assert_close(self.predict(rows).output, net(torch.tensor(columns.transform(rows))))
+        node.run("model", "pull", self.name, "--to", folder / self.name)
+        uploaded = (folder / self.name).read_bytes()
+        self.assertEqual(re.findall(rb"person\dx|900551234|1987-06", uploaded), [])
+
     def test_the_whole_list_runs_in_python_after_a_failed_export(self):
         rows = matrix(30).numpy()
         scaler = StandardScaler().fit(rows)

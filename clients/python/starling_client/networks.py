@@ -98,7 +98,7 @@ def save_network(
     else:
         if is_a(net, "torch", "GraphModule"):
             call.net = program_of(call, rows.inputs)
-        saved = save_object(*rows.as_function(call))
+        saved = save_object(*rows.as_function(call), first_step=steps[0] if steps else None)
     if classes:
         saving.add_options(folder, {"classes": call.classes})
     saved.warnings += notes

@@ -60,6 +60,8 @@ class Saved:
     comparison: str = ""
     # The columns of the sample that the model never reads, and that a request may leave out.
     unused: Sequence[Any] = ()
+    # The columns that it never reads, but that a node requires.
+    required_unused: Sequence[Any] = ()
     pickle_name: str = PICKLE
 
     def advice_for(self, refusal: str) -> str:
@@ -148,7 +150,9 @@ def save(
     requirements: Iterable[str] | None,
     code: Iterable[Any] | None,
     has_predictions: bool = True,
+    first_step: Any = None,
 ) -> Saved:
+    """`first_step` is the transformer to which a function passes its rows."""
     if is_state_dict(model):
         raise InvalidRequest(
             "this is a state_dict or a checkpoint, which has only the weights of a network; create the network, call "
@@ -159,7 +163,7 @@ def save(
     called = f"`{method}` of {title}" if method else title
     failure = f"calling {called} with rows of the sample ({type(sample).__name__}) failed"
     table = checked(sample)
-    unused = unused_columns.find(model, table)
+    unused = unused_columns.find(model if first_step is None else first_step, table)
     notes = []
     if callable(model) and not method:
         if isinstance(model, functools.partial) and is_data(model):
@@ -192,7 +196,8 @@ def save(
     # A node cannot see through an adapter, so it requires all columns.
     optional = unused_columns.find(model, table)
     notes = [note for note in (*notes, files.listing(), files.advice()) if note]
-    return Saved(notes, files.advice(), unused=optional, pickle_name=pickle_name)
+    required = [label for label in unused if label not in optional]
+    return Saved(notes, files.advice(), unused=optional, required_unused=required, pickle_name=pickle_name)
 
 
 def needs_adapter(model: Any, sample: Any) -> bool:
@@ -300,6 +305,11 @@ def write_reference(sample: Any, file: Path, saved: Saved | None) -> None:
         drawn = {name: frames.drawn(checked(values), REFERENCE_ROWS) for name, values in sample.items()}
         sample = frames.with_list_cells(drawn)
     sample = frames.converted(sample)
+    if saved and saved.required_unused:
+        raise InvalidRequest(
+            f"the model drops the columns {saved.required_unused}, but in Python they are inputs, so `monitor` would "
+            "upload their frequent values; leave them out of `sample` and of the requests"
+        )
     if saved and saved.unused and frames.is_frame(sample):
         sample = sample.drop(columns=saved.unused, errors="ignore")
     input_name = saved.input_name if saved else None
