@@ -202,6 +202,16 @@ class Losses(Cluster):
         )
         self.assertEqual(self.ask(first, "SELECT count(*) FROM later")[1], "")
 
+    def test_an_erasure_right_after_a_crash_keeps_the_other_rows_in_the_last_copy(self):
+        first, _, lost = self.begin(3)
+        erased = self.log_on(lost)
+        kept = self.log_on(lost)
+        self.assertEqual(self.ask(first), (self.logged, ""))
+        lost.kill()
+        done = first.attempt("forget", "m", "--where", f"kept.who = '{erased}'")
+        self.assertEqual(done.returncode, 3, done.stderr)
+        self.assertEqual(self.ask(first)[0], [kept])
+
     def test_a_node_that_the_cluster_removes_is_a_loss_unless_it_has_handed_over(self):
         # A new node counts as silent until it is first heard, which may take a second.
         first, stopped = self.begin(2, "--forget-after", "5s")
@@ -280,6 +290,16 @@ class SmallDisks(Cluster):
         self.assertTrue(self.copied_files(small, removed))
         self.disks[small].enlarge()
         eventually("a query copies it again", lambda: self.ask(small) == (self.logged, ""))
+
+    def test_a_filling_disk_keeps_the_copy_of_a_node_that_has_just_crashed(self):
+        small, running, lost = self.begin(3)
+        self.log_on(running)
+        kept = self.log_on(lost)
+        self.assertEqual(self.ask(small), (self.logged, ""))
+        lost.kill()
+        self.disks[small].shrink(free_reserves=1.3)
+        eventually("the spare copy is deleted", lambda: not self.copied_files(small, running))
+        self.assertEqual(self.ask(small)[0], [kept])
 
     def test_a_handover_goes_to_the_member_that_has_space(self):
         *full, leaving = self.begin(3)

@@ -21,6 +21,7 @@ use super::copy_stamps::{
 };
 use super::disk_mark::OWNER;
 use super::node_log::{InferenceLogError, InferenceLogInner, add_models_with_tables, table};
+use super::peers::list_copies;
 use super::table_choice::{TableChoice, table_of};
 use super::transfer::{CopyError, Existing, fetch_tables, is_data, listed};
 use super::worker_protocol::labels_table;
@@ -342,16 +343,32 @@ impl InferenceLogInner {
     }
 
     /// Deletes the copies that the next query makes again. The caller must hold `copying`.
-    pub(super) async fn drop_replaceable_copies(&self) -> io::Result<()> {
+    ///
+    /// A node that has just failed counts as healthy for some seconds, so each node must respond first. Returns those
+    /// that did not. Their copies stay, although [`Self::kept_copies`] does not list them.
+    pub(super) async fn drop_replaceable_copies(&self) -> io::Result<Vec<NodeId>> {
         let kept = self.kept_copies()?;
-        for copy in self.copies()? {
-            if node_of(&copy).is_some_and(|node| !kept.contains_key(&node)) {
+        let mut nodes: Vec<NodeId> = self.copies()?.into_iter().filter_map(|copy| node_of(&copy)).collect();
+        nodes.retain(|node| !kept.contains_key(node));
+        let probe = |node: NodeId| async move {
+            (node, !has_tables(&self.copy_of(node)) || list_copies(&self.peers, node).await.is_ok())
+        };
+        let mut probes = join_all(nodes.into_iter().map(probe)).await;
+        // A node may have started to leave meanwhile.
+        let kept = self.kept_copies()?;
+        probes.retain(|(node, _)| !kept.contains_key(node));
+        let mut unresponsive = Vec::new();
+        for (node, is_replaceable) in probes {
+            if is_replaceable {
+                let copy = self.copy_of(node);
                 self.upkeep.release_copies().await;
                 self.deleted_copies.fetch_add(has_tables(&copy).into(), Ordering::SeqCst);
                 fs::remove_dir_all(copy)?;
+            } else {
+                unresponsive.push(node);
             }
         }
-        Ok(())
+        Ok(unresponsive)
     }
 
     /// Deletes the files of interrupted transfers. The caller must hold `transferring`.

@@ -420,7 +420,8 @@ impl InferenceLogInner {
         outcome.and(done).map(|rows| forgotten + rows)
     }
 
-    /// Deletes the copies of other nodes' tables that the next query makes again.
+    /// Deletes the copies of other nodes' tables that the next query makes again. Fails if one has to stay because its
+    /// node does not respond, since an erasure may have missed that copy.
     pub(super) async fn drop_copies(&self) -> Result<(), InferenceLogError> {
         // A background that is being sampled may have erased rows. It can be searched once the log names it.
         drop(self.sampling.lock().await);
@@ -429,7 +430,13 @@ impl InferenceLogInner {
         let _transferring = self.transferring.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_incoming()?;
-        Ok(self.drop_replaceable_copies().await?)
+        let unresponsive = self.drop_replaceable_copies().await?;
+        if let Some(node) = unresponsive.first() {
+            return Err(InferenceLogError::Failed(format!(
+                "node {node} does not respond, so its copy is kept"
+            )));
+        }
+        Ok(())
     }
 }
 

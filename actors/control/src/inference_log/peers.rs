@@ -95,7 +95,9 @@ impl PeerRecord for PeerRecordService {
         let leaving = NodeId::new(request.into_inner().node_id);
         let mut outcome = record.take_over(leaving).await;
         if matches!(outcome, Err(CopyError::DiskFull(_))) {
-            record.drop_copies().await?;
+            if let Err(error) = record.drop_copies().await {
+                tracing::warn!(%error, "cannot delete all spare copies to free space for a handover");
+            }
             outcome = record.take_over(leaving).await;
         }
         match outcome {
