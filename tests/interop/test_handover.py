@@ -262,7 +262,7 @@ class SmallDisks(Cluster):
         self.log_on(other)
         rows, notes = self.ask(small)
         self.assertEqual((rows, self.copied_files(small, other)), (self.logged[:1], []))
-        self.assertRegex(" ".join(notes.split()), f"the newest rows of node {other.node_id()} are missing: .*disk")
+        self.assertRegex(" ".join(notes.split()), f"some or all rows of node {other.node_id()} are missing: .*disk")
         self.log_on(small)
         small.run("status", "--wait")
 
@@ -355,7 +355,7 @@ class OlderDisks(Cluster):
     def complete_answer(self, node):
         """A node that has just started on other ports is not reached at once."""
         sql = "SELECT kept.who AS who FROM m"
-        eventually("all answer", lambda: "newest rows" not in node.attempt("query", sql).stderr)
+        eventually("all answer", lambda: "some or all" not in node.attempt("query", sql).stderr)
         rows, notes = self.ask(node, sql)
         return rows, " ".join(notes.split())
 

@@ -64,7 +64,8 @@ impl InferenceLogInner {
     /// Brings the chosen tables of all copies up to date.
     pub(super) async fn copy_others(&self, choice: &TableChoice, notes: &mut Vec<String>) -> CopyReport {
         let (reachable, silent) = self.others();
-        notes.extend(silent.values().map(|problem| format!("{problem}: its newest rows are missing")));
+        notes
+            .extend(silent.values().map(|problem| format!("{problem}: some or all of its rows are missing")));
         let copy = |node: NodeId| async move { (node, self.update_copy(node, choice).await) };
         // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
         // may be the receiver, so it must hold no lock meanwhile.
@@ -86,7 +87,7 @@ impl InferenceLogInner {
                     copied.models.extend(listing.models);
                     offers.insert(node, stamps_from_wire(&listing.copies));
                 }
-                Err(error) => notes.push(format!("the newest rows of node {node} are missing: {error}")),
+                Err(error) => notes.push(format!("some or all rows of node {node} are missing: {error}")),
             }
         }
         if self.config.location.is_some() {
