@@ -6,6 +6,7 @@ import subprocess
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 import onnx_file
 from node import BINARY, HANG_SECONDS, Node, eventually
@@ -21,6 +22,11 @@ def large_model(number):
     """A model with a long description, which is another one for each number."""
     description = onnx_file.text(DESCRIPTION_FIELD, chr(65 + number) * DESCRIPTION_BYTES)
     return onnx_file.identity([("x", "y", "FP32", [-1, 2])]) + description
+
+
+def leave_inodes(disk, count):
+    usage = os.statvfs(disk)
+    subprocess.run(["mount", "-o", f"remount,nr_inodes={usage.f_files - usage.f_ffree + count}", disk], check=True)
 
 
 @unittest.skipUnless(os.geteuid() == 0, "only root can make a small disk")
@@ -56,6 +62,16 @@ class FullDisk(unittest.TestCase):
         node.run("model", "delete", "large")
         again = self.push(node, "other", VERSIONS_MAX)
         self.assertEqual(again.returncode, 0, again.stderr)
+
+    def test_a_disk_that_runs_out_of_inodes_is_reported(self):
+        with mock.patch.dict(os.environ):
+            os.environ.pop("STARLING_TEST_DISK_FREE", None)
+            node, disk = self.node_on_a_small_disk()
+        for number in range(1000):
+            Path(disk, f"empty-{number}").touch()
+        self.assertNotIn("diskFree", node.run("status"))
+        leave_inodes(disk, 20)
+        eventually("it is a finding", lambda: "diskFree" in node.run("status"))
 
     def test_feedback_leaves_the_log_its_room(self):
         node, disk = self.node_on_a_small_disk()

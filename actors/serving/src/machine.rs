@@ -90,14 +90,16 @@ pub(crate) fn compare_clocks(report: &mut NodeReport) {
     }
 }
 
-/// Free share of the disk, without the space reserved for root.
+/// Free share of the disk's blocks or inodes, whichever is lower, without those reserved for root.
 fn disk_free(folder: &Path) -> Option<f64> {
     // Tests that expect a clean status must not depend on how full the machine's disk is.
     if let Ok(share) = std::env::var("STARLING_TEST_DISK_FREE") {
         return share.parse().ok();
     }
     let disk = rustix::fs::statvfs(folder).ok()?;
-    (disk.f_blocks > 0).then(|| disk.f_bavail as f64 / disk.f_blocks as f64)
+    // A file system without a limit on inodes reports a total of 0.
+    let inodes = if disk.f_files > 0 { disk.f_favail as f64 / disk.f_files as f64 } else { 1.0 };
+    (disk.f_blocks > 0).then(|| (disk.f_bavail as f64 / disk.f_blocks as f64).min(inodes))
 }
 
 /// Open files and connections of this process, as a share of its limit.
