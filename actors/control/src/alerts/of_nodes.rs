@@ -28,6 +28,9 @@ pub(super) fn findings(report: &NodeReport) -> Vec<Problem> {
         );
         add("retentionFailing", reason, logs());
     }
+    if !report.feedback_failure.is_empty() {
+        add("feedbackFailing", format!("it refuses all feedback: {}", report.feedback_failure), logs());
+    }
     if dropped.is_some_and(|dropped| dropped.ago_ms < VISIBLE_FOR_MS) {
         let reason = "a table of counts was full, so it has not counted all requests, and the rollouts that need them \
                    wait; delete versions or end A/B tests that are no longer needed";

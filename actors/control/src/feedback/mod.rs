@@ -55,7 +55,7 @@ pub mod wire;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -221,6 +221,11 @@ impl FeedbackHandle {
         deadline: Instant,
     ) -> Result<Vec<Receipt>, FeedbackError> {
         self.intake.record(items, wait_counted, deadline).await
+    }
+
+    /// Is set when an error stops the store. The node then refuses feedback until it is restarted.
+    pub(crate) fn failure(&self) -> Arc<OnceLock<String>> {
+        Arc::clone(&self.intake.store.failure)
     }
 
     /// Erases feedback that waits for other nodes, and the values that earlier releases have left in the journal.

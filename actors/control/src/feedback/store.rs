@@ -104,7 +104,7 @@ pub(super) struct RewardStore {
     request_sender: mpsc::Sender<StoreRequest>,
     folder: Arc<Path>,
     permits: Arc<Semaphore>,
-    failure: Arc<OnceLock<String>>,
+    pub(super) failure: Arc<OnceLock<String>>,
 }
 
 impl RewardStore {
@@ -124,7 +124,7 @@ impl RewardStore {
         std::thread::Builder::new().name("feedback".to_owned()).spawn(move || {
             if let Err(error) = writer.run(receiver) {
                 tracing::error!(%error, "feedback cannot be kept any more; it is refused until this node is started again");
-                let _ = noted.set(error.to_string());
+                let _ = noted.set(format!("{error}; restart the node once that is fixed"));
             }
         })?;
         let permits = Arc::new(Semaphore::new(ITEMS_WAITING_MAX));

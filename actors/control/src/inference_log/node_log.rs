@@ -185,11 +185,13 @@ impl InferenceLog {
         let upkeep = Arc::new(Upkeep::default());
         let missing = Arc::clone(&journal);
         let failing = Arc::clone(&upkeep);
+        let feedback_failure = feedback.failure();
         let reports = inference.reports();
         reports.add_section(move |report| {
             report.machine.get_or_insert_default().unrecorded = Some(missing.recent_drops());
             report.unlogged_fields.extend(missing.omissions.recent());
             report.failing_retention = failing.problem();
+            report.feedback_failure = feedback_failure.get().cloned().unwrap_or_default();
         });
         let peers = cluster.peers.clone();
         let record = Arc::new(InferenceLogInner {
