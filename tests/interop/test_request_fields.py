@@ -311,7 +311,9 @@ class Rollbacks(unittest.TestCase):
         )
         paused.signal(signal.SIGSTOP)
         self.addCleanup(paused.signal, signal.SIGCONT)
+        started = time.monotonic()
         self.route("unreported", "v1=100")
+        self.assertGreaterEqual(time.monotonic() - started, 1, "a slow node gets a second to report")
         self.assertEqual(predict(second, "unreported", NEW), (200, {"score": [7]}))
 
     def test_a_matrix_with_other_columns_blocks_it_only_if_callers_send_the_matrix(self):

@@ -18,7 +18,8 @@ use super::{recent_fields, signature_compatibility};
 use crate::servers::node::RunningNode;
 
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Each node gets half of this time to respond.
+const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A few stray requests must not block a rollback.
 const INVALID_PERCENT_MAX: u64 = 1;
 /// Maximum number of models whose recent requests one call fetches from all nodes.
