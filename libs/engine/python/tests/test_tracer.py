@@ -213,6 +213,10 @@ class Language(TracerTest):
             return [total(np.array([row.x, row.y])) + is_none for row in X.itertuples()]
         """)
 
+    def test_a_float_that_pandas_stores_as_an_integer_can_overflow(self):
+        self.assert_compiles("return (X.x > 0).astype('int8').mask(X.x > 1, 100.0) * 2")
+        self.assert_compiles("return ((X.x > 0) * 1).mask(X.x > 1, X.x * 0 + 1e15) * 100000")
+
     def test_a_source_that_has_changed_since_the_import_is_refused(self):
         module = self.with_body("return X.x + 11")
         file = Path(module.__file__)

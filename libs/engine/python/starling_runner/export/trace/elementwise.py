@@ -117,6 +117,9 @@ def pandas_choice(condition: Node, other: Cell, own: Cell, is_in_place: bool = F
         require(own.is_text and not (is_in_place and float in own.types))
         return as_column(joined)
     is_constant = other.node.op == "constant" and not other.is_column and not other.types & BOOLEANS
+    if own.types & INTEGERS and not other.types <= INTEGERS | BOOLEANS:
+        # pandas stores a float without a fraction as an integer, which can then overflow.
+        joined = replace(joined, bound=max(joined.bound, abs(other.node.data) if is_constant else math.inf))
     if is_constant and all(kind in NUMBERS - BOOLEANS and holds(kind, other.node.data) for kind in own.types):
         return replace(joined, types=own.types)
     require(joined.types <= WIDE or len(joined.types) == 1)
