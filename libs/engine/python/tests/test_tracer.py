@@ -312,6 +312,8 @@ class Refusals(TracerTest):
             "view = X.x\nview += 1": "changes an object",
             "matrix = X[['x', 'y']].values * 2\nviews = list(matrix)\nmatrix *= 2\n[view[0] for view in views]": "through another variable",
             "half = X.visits * 1\npairs = zip(half, X.y)\nhalf /= 2\nlist(pairs)": "through another variable",
+            "(X.x > 0) / (X.y > 0)": "uses",
+            "(X.x > 0) ** True": "uses",
             "X.x.clip(lower=np.nan)": "calls `X.x.clip`",
             "X[['small']].reindex(columns=['small', 'new'])": "one narrow type",
             "[(v != 'a') + (v != 'b') for v in X.x.values]": "uses",

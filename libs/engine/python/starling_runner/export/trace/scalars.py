@@ -111,6 +111,9 @@ def binary(op: str, left: Cell, right: Cell) -> Cell:
     takes_objects = op in ("add", "subtract", "multiply") or op == "divide" and is_nonzero_constant(right)
     types = result_types(ARITHMETIC[op], numeric(left, takes_objects), numeric(right, takes_objects))
     require(op == "multiply" or not types & BOOLEANS)
+    if op in ("divide", "floor_divide", "power") and (left.is_column or right.is_column):
+        # pandas raises an error for two booleans, unlike numpy.
+        require(not (left.types & BOOLEANS and right.types & BOOLEANS))
     if types & INTEGERS:
         left = limited(left)
         right = limited(right)
