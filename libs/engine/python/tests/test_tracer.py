@@ -217,6 +217,9 @@ class Language(TracerTest):
         self.assert_compiles("return (X.x > 0).astype('int8').mask(X.x > 1, 100.0) * 2")
         self.assert_compiles("return ((X.x > 0) * 1).mask(X.x > 1, X.x * 0 + 1e15) * 100000")
 
+    def test_a_power_of_negative_infinity(self):
+        self.assert_compiles("return [value ** 0.5 for value in np.full(len(X), -np.inf)]")
+
     def test_a_source_that_has_changed_since_the_import_is_refused(self):
         module = self.with_body("return X.x + 11")
         file = Path(module.__file__)

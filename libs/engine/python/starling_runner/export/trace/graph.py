@@ -29,6 +29,8 @@ OPERATIONS: dict[str, Callable[..., Any]] = {
     **{name: getattr(numpy, name) for name in (*INEXACT, "abs", "sqrt", "floor", "rint")},
     **{name: getattr(numpy, name) for name in ("add", "subtract", "multiply", "divide", "floor_divide", "mod")},
     **COMPARISONS,
+    # `numpy.power` takes a square root for 0.5, which differs from the engine for negative infinity.
+    "power": lambda base, exponent: numpy.float64(base) ** exponent,
     "round": lambda number, digits: round(number, int(digits)),
     "to_single": numpy.float32,
 }
