@@ -220,6 +220,14 @@ class Language(TracerTest):
     def test_a_power_of_negative_infinity(self):
         self.assert_compiles("return [value ** 0.5 for value in np.full(len(X), -np.inf)]")
 
+    def test_iterators_see_a_new_column_only_if_they_do_in_pandas(self):
+        self.assert_compiles("""
+            iterators = {"names": (name for name in X), "numbered": enumerate(X), "items": X.items()}
+            X["new"] = 1
+            return {name: X.x * len(list(items)) for name, items in iterators.items()}
+        """)
+        self.assert_refused({"for name, _ in X.items():\n    if name == 'y': del X[name]": "while it iterates"})
+
     def test_a_source_that_has_changed_since_the_import_is_refused(self):
         module = self.with_body("return X.x + 11")
         file = Path(module.__file__)

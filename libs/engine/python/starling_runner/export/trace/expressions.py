@@ -212,18 +212,18 @@ class Frame:
         names = frozenset(name for clause in clauses for name in source.assigned_names(clause))
         inner = Frame(self.file, self, self.define, names)
 
-        def items(given: Any, clause: ast.comprehension, *later: ast.comprehension) -> Iterator[Any]:
-            for item in iterate(given):
+        def items(given: Iterator[Any], clause: ast.comprehension, *later: ast.comprehension) -> Iterator[Any]:
+            for item in given:
                 inner.assign(clause.target, item)
                 if all(map(inner.test, clause.ifs)):
-                    yield from items(inner.value(later[0].iter), *later) if later else [inner.value(element)]
+                    yield from items(iterate(inner.value(later[0].iter)), *later) if later else [inner.value(element)]
 
         each = row_loops.over_rows(values)
         if each is None:
-            return row_loops.stream(items(values, *clauses))
+            return row_loops.stream(items(iterate(values), *clauses))
         require(len(clauses) == 1 and not clauses[0].ifs, "filters or slices the rows")
         row_loops.consume(each)
-        return made(Each(lambda: next(items([row_loops.item_of(each)], *clauses)), "iterator"))
+        return made(Each(lambda: next(items(iterate([row_loops.item_of(each)]), *clauses)), "iterator"))
 
     def assign(self, target: ast.expr, value: Any) -> None:
         match target:

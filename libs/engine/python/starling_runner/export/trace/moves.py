@@ -2,6 +2,7 @@
 
 import keyword
 import math
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -317,6 +318,13 @@ def to_dict(table: Table, orient: str) -> Any:
     return Each(lambda: record, is_fresh=True) if table.rows == "all" else made([made(record)])
 
 
+def named_columns(table: Table) -> Iterator[tuple[Any, Table]]:
+    """pandas 2 finds each column by its name, and pandas 3 by its position."""
+    for index, label in enumerate(table.labels):
+        require(table.labels[index : index + 1] == [label], "removes or renames columns while it iterates over them")
+        yield label, take(table, index)
+
+
 def row_iterator(table: Table, item: Any) -> Any:
     columns = table.columns
 
@@ -370,7 +378,7 @@ attribute(PANDAS, "iloc")(lambda table: Special("iloc", table))
 attribute(TABLES, "ndim")(lambda table: table.ndim)
 function(numpy.hstack)(lambda tup: concatenate(tup, 1))
 method("array", "ravel", "flatten")(lambda table: reshape(table, -1))
-method("frame", "items")(lambda table: stream((label, by_label(table, label)) for label in table.labels))
+method("frame", "items")(lambda table: stream(named_columns(table)))
 method("series", "to_frame")(
     lambda table, name=None: new_frame(table if name is None else series(table.cell(), name, table.rows))
 )

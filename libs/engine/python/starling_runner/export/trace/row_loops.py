@@ -124,11 +124,14 @@ def stream(items: Iterator[Any]) -> Special:
 
 def iterate(value: Any) -> Iterator[Any]:
     """The items of a value whose length is the same for all requests."""
+    # An iterator over a frame keeps the names that the frame has now.
+    return lazy_items(list(value.labels) if kind_of(value) == "frame" else value)
+
+
+def lazy_items(value: Any) -> Iterator[Any]:
     require(over_rows(value) is None, OTHER_ROWS)
     items: Any
-    if kind_of(value) == "frame":
-        items = list(value.labels)
-    elif isinstance(value, Table) and value.rows == "none":
+    if isinstance(value, Table) and value.rows == "none":
         items = (as_scalar(value.cell(index), False) for index in range(len(value.columns)))
     elif isinstance(value, Table):
         items = [row_of(value, value.kind == "series")]
