@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import unittest
 
 import category_encoders
@@ -214,6 +215,22 @@ class Steps(KindTest):
             printed = " ".join((done.stdout + done.stderr).split())
             self.assertEqual(done.returncode, 0, printed)
             self.assertEqual("in 'plan' reaches the RareLabelEncoder as NaN" in printed, warns, printed)
+
+    def test_a_rare_label_encoder_gets_none_if_the_sample_shows_that(self):
+        table = pd.DataFrame({"plan": ["a", "b", None, "a", "b"] * 8 + ["c"]}, dtype=object)
+        dtypes = {"plan": {"dtype": "object", "has_none": True}, "visits": {"dtype": "float64"}}
+        table["visits"] = np.arange(len(table)) / 2
+        for is_typed, imputer in [(True, imputation.CategoricalImputer()), (False, "passthrough")]:
+            rare = encoding.RareLabelEncoder(n_categories=2, missing_values="ignore")
+            model = pipeline.make_pipeline(rare, imputer, encoding.OneHotEncoder(), linear_model.Ridge())
+            model.fit(table, table.visits + 9 * table.plan.isna())
+            folder = self.saved(model, None if is_typed else table)
+            if is_typed:
+                sample = {"columns": list(table), "data": table.to_numpy().tolist(), "dtypes": dtypes}
+                (folder / "sample.json").write_text(json.dumps(sample))
+            self.assert_pushed(folder, NATIVE)
+            for rows in (table, table[2:3]):
+                self.assert_close(self.answer(folder.name, rows), outputs_of(model, rows))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from typing import Any
 import numpy
 
 from ..errors import NotServable
-from ..loaded import OPTIONAL_KEYS_SINCE, Call, Loaded, Version
+from ..loaded import OPTIONAL_KEYS_SINCE, RARE_NONE_SINCE, Call, Loaded, Version
 from ..serving import answers, arrays
 from ..serving.forms import Alone
 from . import absent_keys, precision_trial, sample_gaps, samples
@@ -72,6 +72,10 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         known = {label: features[label] for label in order if label in features}
         return arrangement(match, unread, preparation(known, flags))
 
+    with_none = sample_gaps.inputs_needing_none(estimator.model, calling(base, arranged(by_label)).predict, sample)
+    for label in filter(by_label.__contains__, with_none):
+        version.require_level(RARE_NONE_SINCE, "a RareLabelEncoder that was trained on None")
+        by_label[label] = replace(by_label[label], missing=None)
     prepare, unprepared = arranged(by_label), base
     base = calling(base, prepare)
     notes, optional = [*base.warnings, *filter(None, [match.warning])], set(unread)

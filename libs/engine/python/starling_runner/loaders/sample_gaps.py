@@ -1,4 +1,4 @@
-"""Warns if a model distinguishes None from NaN in a column of strings, and may have been trained on the other one."""
+"""Finds the columns of strings in which a model distinguishes None from NaN, and may have been trained on either."""
 
 import sys
 from collections.abc import Callable
@@ -43,14 +43,9 @@ def matters(loaded: Loaded, label: Any) -> bool:
     return other is not None and are_equal(first, again) and not are_equal(first, other)
 
 
-def rare_label_warnings(model: Any, predict: Callable[[Any], Any], sample: Any) -> list[str]:
+def rare_label_inputs(model: Any, sample: Any) -> list[Any]:
     """feature-engine's RareLabelEncoder groups None and lets NaN pass, and does not store which it was trained on."""
-    import numpy
-    import pandas
-
     from .encoders import objects_within
-    from .features import listed
-    from .trials import answer_of, are_equal
 
     if "feature_engine" not in sys.modules:
         return []
@@ -62,6 +57,41 @@ def rare_label_warnings(model: Any, predict: Callable[[Any], Any], sample: Any) 
     }
     # If an earlier step has renamed a column, it may come from any input.
     labels = [label for label in sample if label in grouped or not grouped.issubset(sample.columns)]
+    return [label for label in labels if sample[label].dtype.kind == "O"]
+
+
+def inputs_needing_none(model: Any, predict: Callable[[Any], Any], sample: Any) -> list[Any]:
+    """The inputs of a RareLabelEncoder for which NaN would change the sample's predictions, or make them fail."""
+    import numpy
+
+    from .samples import listed_types
+    from .trials import answer_of, are_equal
+
+    labels = [label for label in rare_label_inputs(model, sample) if sample[label].isna().any()]
+    if not labels:
+        return []
+
+    def prediction(with_none: list[Any]) -> Any:
+        rows = sample.copy()
+        for label in labels:
+            rows[label] = rows[label].astype(object)
+            rows.loc[rows[label].isna(), label] = None if label in with_none else numpy.nan
+        return answer_of([predict], rows)
+
+    with_nan = prediction([])
+    # Only a sample of the Python client states which of the two it had.
+    types = listed_types()
+    candidates = [one for one in labels if (types[one].get("has_none") if one in types else with_nan is None)]
+    with_none = prediction(candidates)
+    return candidates if with_none is not None and not are_equal(with_none, with_nan) else []
+
+
+def rare_label_warnings(model: Any, predict: Callable[[Any], Any], sample: Any) -> list[str]:
+    import numpy
+    import pandas
+
+    from .features import listed
+    from .trials import answer_of, are_equal
 
     def prediction(label: Any, missing: Any) -> Any:
         rows = sample.head(ROWS_MAX).copy()
@@ -72,9 +102,10 @@ def rare_label_warnings(model: Any, predict: Callable[[Any], Any], sample: Any) 
         with_none = prediction(label, None)
         return with_none is not None and not are_equal(with_none, prediction(label, numpy.nan))
 
-    names = [f"'{label}'" for label in labels if sample[label].dtype.kind == "O" and differs(label)]
+    names = [f"'{label}'" for label in rare_label_inputs(model, sample) if differs(label)]
     warning = (
         f"a missing value in {listed(names)} reaches the RareLabelEncoder as NaN, and the model predicts differently "
-        "for None; if it was trained on None, train it again on NaN, or push a model.py whose sample has None there"
+        "for None; if it was trained on None, train it again on NaN, or push it through the Python client "
+        "with a sample that has None there"
     )
     return [warning] if names else []
