@@ -309,12 +309,20 @@ class Rollbacks(unittest.TestCase):
                 predict(paused, "unreported", OLD) and "v1 is lost" in self.printed("describe", "model", "unreported")
             ),
         )
+        warning = f"node {paused.node_id()} did not respond"
         paused.signal(signal.SIGSTOP)
         self.addCleanup(paused.signal, signal.SIGCONT)
         started = time.monotonic()
-        self.route("unreported", "v1=100")
+        code, output = command("route", "set", "unreported", "v1=100")
         self.assertGreaterEqual(time.monotonic() - started, 1, "a slow node gets a second to report")
+        self.assertEqual(code, 0, output)
+        self.assertRegex(" ".join(output.split()), f"warning: .*{warning}")
+        wait_for_both_nodes()
         self.assertEqual(predict(second, "unreported", NEW), (200, {"score": [7]}))
+        # The requests of the other nodes still count.
+        self.route("unreported", "v2=100")
+        with traffic("unreported", OLD):
+            self.assert_refused("route", "set", "unreported", "v1=100", reason=f"lacked 'tenure'; {warning}")
 
     def test_a_matrix_with_other_columns_blocks_it_only_if_callers_send_the_matrix(self):
         for model in "named", "matrix":

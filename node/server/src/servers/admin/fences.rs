@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use starling_domain::routes::fence::{FenceCommand, PendingNode, WhenCutOff};
 use starling_domain::{
-    Accepted, Command, LogIndex, Model, ModelName, Ordinal, PartsPerMillion, Route, RouteCommand, VersionRef,
+    Command, LogIndex, Model, ModelName, Ordinal, PartsPerMillion, Route, RouteCommand, VersionRef,
 };
 use starling_proto::admin::{SetFenceRequest, WhenCutOff as WhenCutOffWire, WriteResponse};
 use starling_raft::consensus::AppliedState;
 use tonic::Status;
 
-use super::writes::{AdminWrite, answer, propose};
+use super::writes::{AdminWrite, propose};
 use super::{Caller, invalid, signature_compatibility};
 use crate::servers::Node;
 
@@ -54,16 +54,18 @@ pub(super) async fn write_route(
         let route = running.consensus.applied().state.routes.get(model.as_str())?.clone();
         super::push::lack_of_memory(running, model.as_str(), |ordinal| route.names(ordinal))
     });
+    let warning = (!accepted.notice.is_empty()).then_some(accepted.notice);
+    let notice = signature_compatibility::joined(notice, warning);
     let notice =
         if accepted.changed { signature_compatibility::joined(notice, shortage) } else { String::new() };
-    Ok(WriteResponse { notice, ..answer(&accepted) })
+    Ok(WriteResponse { notice, ..accepted })
 }
 
 async fn write_until_in_force(
     node: &Arc<Node>,
     caller: &Caller,
     write: AdminWrite,
-) -> Result<Accepted, Status> {
+) -> Result<WriteResponse, Status> {
     let (model, weights) = match &write.command {
         Command::Route(RouteCommand::Set { model, weights, .. }) => (model.clone(), Some(weights.clone())),
         Command::Route(
@@ -72,11 +74,12 @@ async fn write_until_in_force(
         _ => return propose(node, caller, write).await,
     };
     let accepted = propose(node, caller, write).await?;
-    let wait_until_settled = wait_until_settled(node, caller, &model, accepted.log_index).await?;
+    let wait_until_settled =
+        wait_until_settled(node, caller, &model, LogIndex::new(accepted.log_index)).await?;
     let Some((known, route)) = for_model(&wait_until_settled, &model) else { return Ok(accepted) };
     if !accepted.changed {
         // An earlier entry already set this route, so its epoch is returned.
-        return Ok(Accepted { log_index: LogIndex::new(route.epoch.get()), ..accepted });
+        return Ok(WriteResponse { log_index: route.epoch.get(), ..accepted });
     }
     if route.fence.is_none() {
         return Ok(accepted);
@@ -84,7 +87,7 @@ async fn write_until_in_force(
     match weights {
         None => Ok(accepted),
         Some(weights) if is_in_force(known, route, &weights) => {
-            Ok(Accepted { log_index: LogIndex::new(route.epoch.get()), ..accepted })
+            Ok(WriteResponse { log_index: route.epoch.get(), ..accepted })
         }
         Some(_) => Err(Status::aborted(format!(
             "another change of the route of model '{model}' replaced this one before it was in force; \

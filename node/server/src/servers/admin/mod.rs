@@ -270,7 +270,7 @@ impl AdminService {
         let write = writes::delete_version(request)?;
         self.on_control(self.write_timeout(&caller), async move {
             new_inputs::check_deletion(node.running()?, &caller, &write.command).await?;
-            Ok(writes::answer(&writes::propose(&node, &caller, write).await?))
+            writes::propose(&node, &caller, write).await
         })
         .await
     }

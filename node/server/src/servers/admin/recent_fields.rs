@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use starling_proto::admin::SilentNode;
 use starling_proto::peer::{FieldCounts, RecentFieldsRequest, RecentFieldsResponse};
 use starling_raft::test_speedup::speedup;
 use starling_serving::request_schema::recent_fields::RECENT_FIELDS_WINDOW;
@@ -53,13 +54,7 @@ pub(super) async fn gather(
     model: &str,
     timeout: Duration,
 ) -> Result<ClusterFieldCounts, Status> {
-    let within_ms = (RECENT_FIELDS_WINDOW / speedup().get()).as_millis() as u64;
-    let request = RecentFieldsRequest { model: model.to_owned(), within_ms };
-    let query = |mut other: OtherNode| {
-        let request = request.clone();
-        async move { other.recent_fields(request).await }
-    };
-    let (answers, silent) = query_all(running, timeout, own(running, &request), query).await;
+    let (sums, silent) = gather_available(running, model, timeout).await;
     let healthy = running.peers.health().borrow().healthy.clone();
     if let Some(node) = silent.iter().find(|node| healthy.iter().any(|id| id.get() == node.node_id)) {
         return Err(Status::unavailable(format!(
@@ -67,12 +62,28 @@ pub(super) async fn gather(
             node.node_id, node.why
         )));
     }
+    Ok(sums)
+}
+
+/// Returns the sums of the nodes that respond in time, and the other nodes.
+pub(super) async fn gather_available(
+    running: &RunningNode,
+    model: &str,
+    timeout: Duration,
+) -> (ClusterFieldCounts, Vec<SilentNode>) {
+    let within_ms = (RECENT_FIELDS_WINDOW / speedup().get()).as_millis() as u64;
+    let request = RecentFieldsRequest { model: model.to_owned(), within_ms };
+    let query = |mut other: OtherNode| {
+        let request = request.clone();
+        async move { other.recent_fields(request).await }
+    };
+    let (answers, silent) = query_all(running, timeout, own(running, &request), query).await;
     let mut sums = ClusterFieldCounts::default();
     for RecentFieldsResponse { drawn, directed } in answers {
         add(&mut sums.drawn, drawn.unwrap_or_default());
         add(&mut sums.directed, directed.unwrap_or_default());
     }
-    Ok(sums)
+    (sums, silent)
 }
 
 fn add(sum: &mut FieldCounts, counts: FieldCounts) {

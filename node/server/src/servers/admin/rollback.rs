@@ -25,7 +25,7 @@ const INVALID_PERCENT_MAX: u64 = 1;
 /// Maximum number of models whose recent requests one call fetches from all nodes.
 const MODELS_REQUESTED_MAX: usize = 16;
 
-/// The result of [`incompatible_callers`] for the rollback targets, by the id of the model.
+/// The [`CallerCheck::obstacle`] of each rollback target, by the id of the model.
 pub(super) type IncompatibleTargets = BTreeMap<u64, String>;
 
 /// The nodes whose loaded versions count as available. Stopping nodes are left out, unless all are stopping.
@@ -68,17 +68,31 @@ fn changes_for<'a>(state: &State, model: &'a Model, ordinal: Ordinal) -> Option<
     (!changes.is_empty()).then_some(changes)
 }
 
-/// Describes the recent requests that would fail after a rollback to this version. `None` if there are too few, or if
-/// the counts are unavailable.
-pub(super) async fn incompatible_callers(
+#[derive(Default)]
+pub(super) struct CallerCheck {
+    /// Describes the requests that would fail, unless there are too few.
+    pub(super) obstacle: Option<String>,
+    /// Names the nodes whose requests were not counted.
+    pub(super) warning: Option<String>,
+}
+
+/// Checks a rollback to this version against the recent requests of the nodes that respond.
+pub(super) async fn compare_with_callers(
     running: &RunningNode,
     state: &State,
     model: &Model,
     ordinal: Ordinal,
-) -> Option<String> {
-    let changes = changes_for(state, model, ordinal)?;
-    let recent = recent_fields::gather(running, model.name.as_str(), COUNTS_TIMEOUT).await.ok()?;
-    changes.obstacle_above(INVALID_PERCENT_MAX, &recent)
+) -> CallerCheck {
+    let Some(changes) = changes_for(state, model, ordinal) else { return CallerCheck::default() };
+    let (recent, unresponsive) =
+        recent_fields::gather_available(running, model.name.as_str(), COUNTS_TIMEOUT).await;
+    // An overloaded node may count as unhealthy and still serve requests, so it is named too.
+    let nodes =
+        Vec::from_iter(unresponsive.iter().map(|node| format!("node {}", node.node_id))).join(" and ");
+    let warning = (!nodes.is_empty()).then(|| {
+        format!("{nodes} did not respond, so the requests there were not checked for the inputs that the older version needs")
+    });
+    CallerCheck { obstacle: changes.obstacle_above(INVALID_PERCENT_MAX, &recent), warning }
 }
 
 pub(super) async fn incompatible_targets(
@@ -93,7 +107,7 @@ pub(super) async fn incompatible_targets(
             && changes_for(state, model, target.ordinal).is_some()
         {
             checks.push(async move {
-                Some((model.id, incompatible_callers(running, state, model, target.ordinal).await?))
+                Some((model.id, compare_with_callers(running, state, model, target.ordinal).await.obstacle?))
             });
         }
     }

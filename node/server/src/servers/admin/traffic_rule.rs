@@ -10,6 +10,7 @@ use starling_domain::{
     Accepted, Command, Epoch, Model, ModelCommand, ModelName, NodeId, Ordinal, Rejection, RolloutCommand,
     RouteCommand, State, VersionRef,
 };
+use starling_proto::admin::WriteResponse;
 use starling_serving::placement::availability::{Availability, PlacementView, TrafficChange, pending_weight};
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
@@ -17,8 +18,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::Caller;
-use super::rollback::{incompatible_callers, live_nodes, reports_on};
-use super::writes::{AdminWrite, submit};
+use super::rollback::{compare_with_callers, live_nodes, reports_on};
+use super::signature_compatibility::joined;
+use super::writes::{AdminWrite, answer, submit};
 use crate::servers::Node;
 use crate::servers::node::RunningNode;
 
@@ -32,22 +34,35 @@ const OVERRIDE: &str = "`--allow-unavailable` moves the traffic anyway";
 pub(super) async fn propose(
     node: &Arc<Node>,
     caller: &Caller,
-    mut write: AdminWrite,
-) -> Result<Accepted, Status> {
+    write: AdminWrite,
+) -> Result<WriteResponse, Status> {
     if !matches!(write.command, Command::Route(_) | Command::Rollout(_)) {
-        return submit(node, caller, write).await;
+        return Ok(answer(&submit(node, caller, write).await?));
     }
     let running = node.running()?;
     let mut state = current_state(running, caller).await;
     if state.requests.response_to(write.request_id).is_some() {
-        return submit(node, caller, write).await;
+        return Ok(answer(&submit(node, caller, write).await?));
     }
     while let Some((model, ordinal)) = blocking_retired_version(&state, &write.command) {
         state = unretire(node, caller, model, ordinal).await?;
     }
-    if !write.allows_unavailable && !write.ignores_callers {
-        check_callers(running, caller, &state, &write.command).await?;
-    }
+    let warning = if write.allows_unavailable || write.ignores_callers {
+        None
+    } else {
+        check_callers(running, caller, &state, &write.command).await?
+    };
+    let accepted = Box::pin(submit_when_loaded(node, caller, write, state)).await?;
+    Ok(WriteResponse { notice: warning.unwrap_or_default(), ..answer(&accepted) })
+}
+
+async fn submit_when_loaded(
+    node: &Arc<Node>,
+    caller: &Caller,
+    mut write: AdminWrite,
+    mut state: Arc<State>,
+) -> Result<Accepted, Status> {
+    let running = node.running()?;
     let initial_state = Arc::clone(&state);
     let deadline = Instant::now() + node.settings.load_timeout;
     // The guards keep the versions loaded until the command is committed.
@@ -123,29 +138,35 @@ pub(super) async fn propose(
     }
 }
 
-/// Refuses to give weight back to a version that could not serve the recent requests.
+/// Refuses to give weight back to a version that could not serve the recent requests. Returns a warning if not all of
+/// them could be checked.
 async fn check_callers(
     running: &RunningNode,
     caller: &Caller,
     state: &State,
     command: &Command,
-) -> Result<(), Status> {
+) -> Result<Option<String>, Status> {
     // `new_inputs::check_rollout` checks these commands more strictly.
     if matches!(command, Command::Rollout(RolloutCommand::Start { .. } | RolloutCommand::SetArms { .. })) {
-        return Ok(());
+        return Ok(None);
     }
     let (Some((model, change)), Ok(after)) = (change_by(state, command), state.after(command)) else {
-        return Ok(());
+        return Ok(None);
     };
     caller.models.check(model.name.as_str())?;
+    let mut warning = None;
     for ordinal in change.gaining {
         let gets_weight =
             after.routes.get(model.name.as_str()).is_some_and(|route| pending_weight(route, ordinal) > 0);
-        if gets_weight && let Some(counts) = incompatible_callers(running, state, &model, ordinal).await {
-            return Err(refusal(&model, ordinal, &counts));
+        if gets_weight {
+            let check = compare_with_callers(running, state, &model, ordinal).await;
+            if let Some(counts) = check.obstacle {
+                return Err(refusal(&model, ordinal, &joined(counts, check.warning)));
+            }
+            warning = warning.or(check.warning);
         }
     }
-    Ok(())
+    Ok(warning)
 }
 
 /// Moves the traffic to versions that fit into memory only once the live ones are unloaded. Restores the weights if the

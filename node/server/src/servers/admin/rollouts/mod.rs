@@ -177,7 +177,7 @@ impl AdminService {
             let write = AdminWrite::new(&request.request_id, command)?;
             let accepted = writes::propose(&node, &caller, write).await?;
             Ok(DropRolloutLearningResponse {
-                log_index: accepted.log_index.get(),
+                log_index: accepted.log_index,
                 changed: accepted.changed,
                 from_log_us: from.as_micros(),
                 to_log_us: to.as_micros(),
@@ -226,7 +226,7 @@ async fn propose_new_versions(node: &Arc<Node>, caller: &Caller, write: AdminWri
     if !notice.is_empty() {
         tracing::warn!(notice, "a rollout has a warning");
     }
-    Ok(WriteResponse { notice, ..writes::answer(&accepted) })
+    Ok(WriteResponse { notice, ..accepted })
 }
 
 /// Adds the warnings about new versions. Fails if a consumer of their outputs would certainly read another class.
