@@ -62,6 +62,12 @@ class Cluster(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         return sorted(next(iter(row.values())) for row in json.loads(done.stdout or "[]")), done.stderr
 
+    def people_in_copy(self, holder, node, model="m"):
+        """Reads the files, because a query would update the copy."""
+        files = contents_under(holder.data / "record", f"copies/{node.node_id()}/{model}/*.parquet")
+        tables = [pyarrow.parquet.read_table(pyarrow.BufferReader(data)) for data in files.values()]
+        return {row["who"] for table in tables for row in table["kept"].to_pylist()}
+
     def remove(self, node, *flags, by=None):
         self.nodes = [other for other in self.nodes if other is not node]
         return (by or self.nodes[0]).attempt("node", "remove", node.node_id(), *flags)
@@ -210,7 +216,20 @@ class Losses(Cluster):
         lost.kill()
         done = first.attempt("forget", "m", "--where", f"kept.who = '{erased}'")
         self.assertEqual(done.returncode, 3, done.stderr)
+        message = " ".join(done.stderr.split())
+        self.assertEqual(message.count("cannot be read or written"), 1, message)
+        self.assertIn("and then repeat the command", message)
         self.assertEqual(self.ask(first)[0], [kept])
+        self.assertEqual(self.people_in_copy(first, lost), {kept})
+
+        lost.start_again()
+        eventually(
+            "the erasure is complete",
+            lambda: first.attempt("forget", "m", "--where", f"kept.who = '{erased}'").returncode == 0,
+        )
+        for node in self.nodes:
+            self.assertNotIn(erased, self.people_in_copy(node, lost))
+        eventually("only the other row is left", lambda: self.ask(first) == ([kept], ""))
 
     def test_a_node_that_the_cluster_removes_is_a_loss_unless_it_has_handed_over(self):
         # A new node counts as silent until it is first heard, which may take a second.

@@ -321,6 +321,11 @@ impl InferenceLogInner {
         Ok(tables)
     }
 
+    pub(super) fn all_stamps(&self) -> io::Result<Stamps> {
+        let nodes = self.copies()?.into_iter().filter_map(|copy| node_of(&copy));
+        Ok(nodes.filter_map(|node| Some((node, self.stamps_of(node)?))).collect())
+    }
+
     /// Returns the copies that may be, or may soon be, all that is left of their nodes.
     pub(super) fn kept_copies(&self) -> io::Result<Stamps> {
         let state = self.consensus.applied().state;

@@ -80,7 +80,7 @@ impl InferenceLog {
         let (reachable, mut problems) = record.others();
         let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(reachable).collect());
         let mut members = [non_voting, ordinary].concat();
-        let mut copies = record.kept_copies_on(&members).await;
+        let mut copies = record.copies_on(&members).await;
         let mut find_matches = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
         // A misspelt name must not look as if the rows were deleted.
         if !find_matches.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
@@ -117,18 +117,15 @@ impl InferenceLog {
                 record.store_pending(&PendingErasure::new(*node, erasure))?;
             }
         }
-        if let Some(column) = missing {
-            let is_found = counts.iter().any(|(store, erased)| *store != Store::Caches && *erased > 0);
-            return (is_understood && is_found && problems.is_empty()).then_some(counts).ok_or_else(|| {
-                InferenceLogError::Mistake(format!(
-                    "no prediction of {model} has '{column}'; `starling query 'DESCRIBE \"{model}\"'` shows the columns"
-                ))
-            });
-        }
-        let predictions =
-            Erasure { model: model.to_owned(), condition: Some(condition.clone()), ..Erasure::default() };
+        let predictions = missing.is_none().then(|| Erasure {
+            model: model.to_owned(),
+            condition: Some(condition.clone()),
+            ..Erasure::default()
+        });
         for node in &members {
-            if let Err(error) = record.erase_on(*node, &predictions, &mut counts).await {
+            if let Some(predictions) = &predictions
+                && let Err(error) = record.erase_on(*node, predictions, &mut counts).await
+            {
                 problems.insert(*node, still_has_rows(*node, &error));
             }
         }
@@ -140,7 +137,7 @@ impl InferenceLog {
                     problems.entry(*node).or_insert_with(|| format!("node {node} still has copies: {error}"));
                 }
             }
-            let before = std::mem::replace(&mut copies, record.kept_copies_on(&members).await);
+            let before = std::mem::replace(&mut copies, record.copies_on(&members).await);
             // After the first round, a copy that comes from a searched node is clean.
             let is_suspect = |source: &NodeId| round == 0 || !members.contains(source);
             let changed = changed_holders(&before, &copies, is_suspect);
@@ -151,12 +148,20 @@ impl InferenceLog {
                 break;
             }
             for node in changed {
-                for erasure in erasures.iter().chain([&predictions]) {
+                for erasure in erasures.iter().chain(&predictions) {
                     if let Err(error) = record.erase_on(node, erasure, &mut counts).await {
                         problems.insert(node, still_has_rows(node, &error));
                     }
                 }
             }
+        }
+        if let Some(column) = missing {
+            let is_found = counts.iter().any(|(store, erased)| *store != Store::Caches && *erased > 0);
+            return (is_understood && is_found && problems.is_empty()).then_some(counts).ok_or_else(|| {
+                InferenceLogError::Mistake(format!(
+                    "no prediction of {model} has '{column}'; `starling query 'DESCRIBE \"{model}\"'` shows the columns"
+                ))
+            });
         }
         // Nodes count only their own tables, because several may have a copy of a removed node's.
         let matched = find_matches.requests.values().map(|request| request.count.max(1));
@@ -169,23 +174,26 @@ impl InferenceLog {
         if problems.is_empty() {
             return Ok(counts);
         }
-        let problems: Vec<String> = problems.into_values().collect();
+        // Each node that passes an error on adds this text again.
+        let prefix = InferenceLogError::Failed(String::new()).to_string();
+        let problems = Vec::from_iter(problems.into_values().map(|problem| problem.replace(&prefix, "")));
         Err(InferenceLogError::Failed(format!(
-            "{} rows are gone, but there may be more: {}; repeat the command once that is fixed, or remove \
-             the node",
+            "{} rows are gone, but there may be more: {}; fix that or remove the node, and then repeat the \
+             command",
             counts.get(&Store::Predictions).copied().unwrap_or_default(),
             problems.join("; ")
         )))
     }
 }
 
-/// The kept copies of each member; `None` if it has not answered.
-type KeptCopies = BTreeMap<NodeId, Option<Stamps>>;
+/// The copies on each member; `None` if it has not answered. Spare copies count too, because their node may have been
+/// unreachable just when they were to be dropped.
+type HeldCopies = BTreeMap<NodeId, Option<Stamps>>;
 
 /// Returns the members that may have received a copy of a suspect node.
 fn changed_holders(
-    before: &KeptCopies,
-    now: &KeptCopies,
+    before: &HeldCopies,
+    now: &HeldCopies,
     is_suspect: impl Fn(&NodeId) -> bool,
 ) -> Vec<NodeId> {
     let has_changed = |(holder, now): &(&NodeId, &Option<Stamps>)| match (before.get(holder), now) {
@@ -257,10 +265,10 @@ impl InferenceLogInner {
         Ok(())
     }
 
-    async fn kept_copies_on(&self, nodes: &[NodeId]) -> KeptCopies {
+    async fn copies_on(&self, nodes: &[NodeId]) -> HeldCopies {
         let list = |node: NodeId| async move {
             if node == self.consensus.node_id() {
-                (node, self.kept_copies().ok())
+                (node, self.all_stamps().ok())
             } else {
                 (node, peers::list_copies(&self.peers, node).await.ok())
             }
@@ -451,13 +459,13 @@ mod tests {
         let copy = |boot: u32| {
             Some(Stamps::from([(removed, TableStamps::from_text(&format!("{boot} 0")).unwrap())]))
         };
-        let before = KeptCopies::from([
+        let before = HeldCopies::from([
             (same, copy(1)),
             (newer, copy(1)),
             (new, Some(Stamps::new())),
             (silent, copy(1)),
         ]);
-        let now = KeptCopies::from([(same, copy(1)), (newer, copy(2)), (new, copy(1)), (silent, None)]);
+        let now = HeldCopies::from([(same, copy(1)), (newer, copy(2)), (new, copy(1)), (silent, None)]);
         assert_eq!(changed_holders(&before, &now, |_| true), [newer, new, silent]);
         assert_eq!(changed_holders(&before, &now, |source| *source != removed), [silent]);
     }

@@ -83,7 +83,7 @@ impl PeerRecord for PeerRecordService {
         &self,
         _: Request<ListCopiesRequest>,
     ) -> Result<Response<ListCopiesResponse>, Status> {
-        let stamps = self.record()?.kept_copies().map_err(InferenceLogError::from)?;
+        let stamps = self.record()?.all_stamps().map_err(InferenceLogError::from)?;
         Ok(Response::new(ListCopiesResponse { copies: stamps_to_wire(&stamps) }))
     }
 
@@ -222,7 +222,7 @@ impl From<InferenceLogError> for Status {
     }
 }
 
-/// Asks another node for its copies of nodes that have left or are leaving.
+/// Asks another node for the stamps of its copies.
 pub(super) async fn list_copies(peers: &Peers, node: NodeId) -> Result<Stamps, String> {
     let mut client = client(peers, node)?;
     let response =
