@@ -62,9 +62,9 @@ class Cluster(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         return sorted(next(iter(row.values())) for row in json.loads(done.stdout or "[]")), done.stderr
 
-    def people_in_copy(self, holder, node, model="m"):
+    def people_in_copy(self, holder, node):
         """Reads the files, because a query would update the copy."""
-        files = contents_under(holder.data / "record", f"copies/{node.node_id()}/{model}/*.parquet")
+        files = contents_under(holder.data / "record", f"copies/{node.node_id()}/m/*.parquet")
         tables = [pyarrow.parquet.read_table(pyarrow.BufferReader(data)) for data in files.values()]
         return {row["who"] for table in tables for row in table["kept"].to_pylist()}
 
@@ -230,6 +230,16 @@ class Losses(Cluster):
         for node in self.nodes:
             self.assertNotIn(erased, self.people_in_copy(node, lost))
         eventually("only the other row is left", lambda: self.ask(first) == ([kept], ""))
+
+    def test_a_spare_copy_returns_after_an_erasure_without_a_query(self):
+        # The holder is not the leader, which also copies for its quality reports.
+        owner, holder = self.begin(2)
+        erased = self.log_on(owner)
+        kept = self.log_on(owner)
+        self.assertEqual(self.ask(holder), (self.logged, ""))
+        owner.run("forget", "m", "--where", f"kept.who = '{erased}'")
+        self.assertEqual(eventually("the copy is back", lambda: self.people_in_copy(holder, owner)), {kept})
+        self.assertEqual(self.ask(holder), ([kept], ""))
 
     def test_a_node_that_the_cluster_removes_is_a_loss_unless_it_has_handed_over(self):
         # A new node counts as silent until it is first heard, which may take a second.

@@ -158,12 +158,22 @@ impl InferenceLogInner {
         if node == self.consensus.node_id() {
             return Ok(());
         }
-        let (incoming, listing) = self.fetch_to_temp(holder, node, &self.copy_of(node), &choice).await?;
-        let fetched = TableStamps::from_listing(&listing).unwrap_or_default().part(&choice);
+        self.fetch_and_install(holder, node, &choice).await
+    }
+
+    /// The caller must hold `transferring` alone.
+    pub(super) async fn fetch_and_install(
+        &self,
+        holder: NodeId,
+        node: NodeId,
+        choice: &TableChoice,
+    ) -> Result<(), CopyError> {
+        let (incoming, listing) = self.fetch_to_temp(holder, node, &self.copy_of(node), choice).await?;
+        let fetched = TableStamps::from_listing(&listing).unwrap_or_default().part(choice);
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
         self.upkeep.release_copies().await;
-        Ok(self.install(node, &incoming, &choice, &fetched)?)
+        Ok(self.install(node, &incoming, choice, &fetched)?)
     }
 
     /// Moves the chosen tables of `incoming` into the copy of `node` that are newer, and deletes the others.
@@ -353,6 +363,7 @@ impl InferenceLogInner {
     /// A node that has just failed counts as healthy for some seconds, so each node must respond first. Returns those
     /// that did not. Their copies stay, although [`Self::kept_copies`] does not list them.
     pub(super) async fn drop_replaceable_copies(&self) -> io::Result<Vec<NodeId>> {
+        self.spare_copies.postpone();
         let kept = self.kept_copies()?;
         let mut nodes: Vec<NodeId> = self.copies()?.into_iter().filter_map(|copy| node_of(&copy)).collect();
         nodes.retain(|node| !kept.contains_key(node));
@@ -368,6 +379,7 @@ impl InferenceLogInner {
             if is_replaceable {
                 let copy = self.copy_of(node);
                 self.upkeep.release_copies().await;
+                self.spare_copies.note_deleted(node, tables_in(&copy, &TableChoice::All).unwrap_or_default());
                 self.deleted_copies.fetch_add(has_tables(&copy).into(), Ordering::SeqCst);
                 fs::remove_dir_all(copy)?;
             } else {
@@ -425,7 +437,7 @@ pub(super) fn has_tables(folder: &Path) -> bool {
     fs::read_dir(folder).is_ok_and(|entries| entries.flatten().any(|entry| entry.path().is_dir()))
 }
 
-fn tables_in(folder: &Path, choice: &TableChoice) -> io::Result<BTreeSet<String>> {
+pub(super) fn tables_in(folder: &Path, choice: &TableChoice) -> io::Result<BTreeSet<String>> {
     Ok(listed(folder, choice)?.keys().filter_map(|path| table_of(path)).map(str::to_owned).collect())
 }
 

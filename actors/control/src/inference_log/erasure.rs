@@ -435,6 +435,7 @@ impl InferenceLogInner {
         drop(self.sampling.lock().await);
         // At its start, a node may be fetching its own tables into `incoming`.
         drop(self.writing.lock().await);
+        self.spare_copies.postpone();
         let _transferring = self.transferring.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_incoming()?;

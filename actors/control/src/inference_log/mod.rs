@@ -39,6 +39,7 @@ mod peers;
 pub mod quality;
 mod resolved_rules;
 mod restored_disk;
+mod spare_copies;
 pub mod stores;
 mod table_choice;
 mod table_writer;

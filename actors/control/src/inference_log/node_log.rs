@@ -32,6 +32,7 @@ use super::named_tables::{models_in, models_to_open, tables_to_copy};
 use super::names::with_bound_inputs;
 use super::peers::PeerRecordService;
 use super::restored_disk::DiskHistory;
+use super::spare_copies::SpareCopies;
 use super::table_choice::{TableChoice, is_model_table};
 use super::table_writer::WriterState;
 use super::transfer::DELTA_LOG;
@@ -119,6 +120,7 @@ pub(super) struct InferenceLogInner {
     pub(super) custody: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
     /// The number of spare copies with tables that were deleted since the start.
     pub(super) deleted_copies: AtomicU64,
+    pub(super) spare_copies: SpareCopies,
     /// The earliest time that the next stamp may have.
     pub(super) stamped_micros: AtomicU64,
     /// Whether this node has begun its handover, and takes no further rows.
@@ -210,6 +212,7 @@ impl InferenceLog {
             upkeep,
             custody: parking_lot::Mutex::default(),
             deleted_copies: AtomicU64::default(),
+            spare_copies: SpareCopies::default(),
             stamped_micros: AtomicU64::default(),
             is_sealed: AtomicBool::default(),
             fetching: Mutex::default(),
@@ -241,6 +244,8 @@ impl InferenceLog {
         tasks.supervise("handover", move || Arc::clone(&restarted).withdraw_handovers());
         let watching = Arc::clone(&record);
         tasks.supervise("free space", move || Arc::clone(&watching).watch_free_space());
+        let renewing = Arc::clone(&record);
+        tasks.supervise("spare copies", move || Arc::clone(&renewing).renew_spare_copies());
         drift::start(&record, reports, &tasks);
         Ok(Self { record, tasks: Arc::new(tasks) })
     }

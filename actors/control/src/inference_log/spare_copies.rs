@@ -1,0 +1,75 @@
+//! Fetches the copies of running nodes again after `forget` or a lack of space has deleted them. Otherwise their rows
+//! would be on only one disk until the next query.
+//!
+//! Such a transfer may overlap with an erasure, which treats its result like a copy that a query has made.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_domain::NodeId;
+use starling_raft::test_speedup::shortened;
+use tokio::sync::Notify;
+
+use super::copies::tables_in;
+use super::node_log::InferenceLogInner;
+use super::table_choice::TableChoice;
+use super::transfer::CopyError;
+
+/// Time after the last deletion or attempt, so that a series of erasures causes only one transfer.
+const DELAY: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(super) struct SpareCopies {
+    /// The tables to fetch from each node.
+    deleted: parking_lot::Mutex<BTreeMap<NodeId, BTreeSet<String>>>,
+    postponed: Notify,
+}
+
+impl SpareCopies {
+    pub(super) fn note_deleted(&self, node: NodeId, tables: BTreeSet<String>) {
+        self.deleted.lock().entry(node).or_default().extend(tables);
+    }
+
+    /// Also cancels a running transfer, so that no erasure waits for it.
+    pub(super) fn postpone(&self) {
+        self.postponed.notify_one();
+    }
+}
+
+impl InferenceLogInner {
+    /// Runs until the node stops.
+    pub(super) async fn renew_spare_copies(self: Arc<Self>) {
+        loop {
+            tokio::select! {
+                biased;
+                () = self.spare_copies.postponed.notified() => {}
+                () = Box::pin(self.renew_after_delay()) => {}
+            }
+        }
+    }
+
+    async fn renew_after_delay(&self) {
+        tokio::time::sleep(shortened(DELAY)).await;
+        let deleted = self.spare_copies.deleted.lock().clone();
+        for (node, tables) in deleted {
+            let _transferring = self.transferring.lock().await;
+            if let Err(error) = self.renew_copy(node, &tables).await {
+                tracing::debug!(%node, %error, "cannot copy the inference log of a node again yet");
+                // Retention does not cover these files.
+                let _ = self.drop_incoming();
+            } else {
+                self.spare_copies.deleted.lock().remove(&node);
+            }
+        }
+    }
+
+    async fn renew_copy(&self, node: NodeId, tables: &BTreeSet<String>) -> Result<(), CopyError> {
+        let missing = tables - &tables_in(&self.copy_of(node), &TableChoice::All)?;
+        let is_removed = self.consensus.applied().state.members.get(node).is_none();
+        if missing.is_empty() || is_removed {
+            return Ok(());
+        }
+        self.fetch_and_install(node, node, &TableChoice::Only(missing)).await
+    }
+}
