@@ -124,7 +124,12 @@ pub(super) async fn start(
     let raft = Raft::new(membership.node_id.get(), raft_config, network, log.store.clone(), state_machine)
         .await
         .map_err(|fatal| {
-            StartError::Other(format!("the Raft core cannot start from what is on disk: {fatal}"))
+            StartError::Other(format!(
+                "the Raft core cannot start from what is on disk: {fatal}; if its snapshots are corrupt or missing, run \
+                 `starling node remove {}` on another node, and start this one with a new data directory and --join; \
+                 without a quorum of other nodes, restore a backup",
+                membership.node_id
+            ))
         })?;
     let contact = LeaderContact::default();
     let stale_disk = StaleDiskState::default();

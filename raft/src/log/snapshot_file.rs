@@ -42,9 +42,7 @@ pub enum SnapshotError {
     #[error("snapshot {path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     /// The file is not as it was written.
-    #[error(
-        "snapshot {path} is corrupt: {reason}; remove it, and the node recovers from its log or its peers"
-    )]
+    #[error("snapshot {path} is corrupt: {reason}")]
     Damaged { path: PathBuf, reason: String },
     /// The file is intact, but its content cannot be decoded.
     #[error("snapshot {path}: {source}")]
