@@ -162,7 +162,10 @@ async fn verify(server: &str, deep: bool, format: OutputFormat) -> Result<(), Cl
     })?;
     let index = answer.checkpoint_index;
     let mut problems = file_faults(&answer.digests);
-    if !answer.equal {
+    let digests = Vec::from_iter(answer.digests.iter().filter(|node| node.error.is_empty()));
+    if !answer.equal && digests.iter().all(|node| node.digest == digests[0].digest) {
+        problems.insert(0, "not all nodes could be checked; fix their errors and try again".to_owned());
+    } else if !answer.equal {
         problems.insert(0, format!("the nodes do not all hold the same state at log index {index}"));
     }
     if !problems.is_empty() {
