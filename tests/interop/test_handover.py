@@ -241,6 +241,21 @@ class Losses(Cluster):
         self.assertEqual(eventually("the copy is back", lambda: self.people_in_copy(holder, owner)), {kept})
         self.assertEqual(self.ask(holder), ([kept], ""))
 
+    def test_a_node_with_corrupt_snapshots_names_the_remedy_and_does_not_count_as_diverged(self):
+        first, broken = self.begin(2, "--snapshot-every-entries", "5", "--log-entries-kept", "2")
+        for days in range(1, 20):
+            first.apply("Model", "m", {"capture": {"retention": f"{days}d"}})
+        broken.run("get", "models")
+        remedy = f"starling node remove {broken.node_id()}"
+        broken.kill()
+        for snapshot in broken.data.glob("snapshots/*.snapshot"):
+            snapshot.write_bytes(b"corrupt")
+        with self.assertRaisesRegex(AssertionError, f"snapshots are corrupt or missing.*{remedy}"):
+            broken.start_again()
+        done = first.attempt("cluster", "verify")
+        self.assertEqual(done.returncode, 1, done.stderr)
+        self.assertIn("not all nodes could be checked", done.stderr)
+
     def test_a_node_that_the_cluster_removes_is_a_loss_unless_it_has_handed_over(self):
         # A new node counts as silent until it is first heard, which may take a second.
         first, stopped = self.begin(2, "--forget-after", "5s")
