@@ -319,6 +319,10 @@ class Rollbacks(unittest.TestCase):
         self.assertRegex(" ".join(output.split()), f"warning: .*{warning}")
         wait_for_both_nodes()
         self.assertEqual(predict(second, "unreported", NEW), (200, {"score": [7]}))
+        self.route("unreported", "v2=100")
+        form = {"Content-Type": "application/x-www-form-urlencoded", "Sec-Fetch-Site": "same-origin"}
+        page = first.ask("POST", "/ui/models/unreported/route", b"weight.v1=100%25", form)
+        self.assertIn(warning, str(page))
         # The requests of the other nodes still count.
         self.route("unreported", "v2=100")
         with traffic("unreported", OLD):

@@ -1,13 +1,15 @@
 //! Actions that a page offers: a button, its confirmation dialog, and the form that the dialog submits.
 
-use axum::response::Redirect;
+use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
+use starling_api::rollback::NOT_CHECKED;
 use starling_control::tokens::Role;
 use starling_server::servers::least_role;
 use uuid::Uuid;
 
 use super::frame::{PageError, PageRequest};
+use super::layout;
 use super::parts::{class, command};
 use super::view::PageContext;
 
@@ -87,6 +89,19 @@ impl PageRequest {
     pub(crate) async fn done(&self, page: &[&str]) -> ActionResult {
         self.api.catch_up().await;
         Ok(Redirect::to(&self.view.link(page)))
+    }
+
+    /// Redirects to `link` after traffic has moved. If a rollback could not be fully checked, shows the warning first.
+    pub(crate) fn traffic_moved(&self, link: &str, notice: &str) -> Response {
+        if !notice.contains(NOT_CHECKED) {
+            return Redirect::to(link).into_response();
+        }
+        let content = html! {
+            div.lead { div { h1 { "Rolled back" } } }
+            p.notice.long role="alert" { b { "Warning: " } (notice) }
+            p.actions.after { a.button href=(link) { "Continue" } }
+        };
+        layout::page(&self.view, "Rolled back", false, &content).into_response()
     }
 }
 

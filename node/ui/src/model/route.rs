@@ -2,7 +2,7 @@
 //! a route (traffic split) is its revision: the Raft log index of its last change.
 
 use axum::extract::{Form, Path, Query};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use starling_api::route_text;
 use starling_control::percent::Percent;
@@ -308,7 +308,7 @@ pub(crate) async fn set(
                 let done = if is_rollback { ROLLED_BACK } else { CHANGED };
                 page = format!("{page}?{done}={}", written.log_index);
             }
-            Ok(Redirect::to(&page).into_response())
+            Ok(page_request.traffic_moved(&page, &written.notice))
         }
         Err(status) if is_rollback => Err(status.into()),
         Err(status) => {

@@ -2,6 +2,7 @@
 //! overwrite a concurrent change.
 
 use axum::extract::{Form, Path};
+use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
 use starling_proto::admin::rollout_spec::Strategy;
@@ -11,9 +12,9 @@ use starling_proto::admin::{
 };
 use tonic::Status;
 
-use super::super::action::{ActionResult, PageAction};
+use super::super::action::PageAction;
 use super::super::formatting::weight;
-use super::super::frame::PageRequest;
+use super::super::frame::{PageError, PageRequest};
 use super::super::subject;
 use super::super::view::PageContext;
 use super::history::weights;
@@ -197,19 +198,20 @@ impl RolloutActionForm {
     }
 }
 
-async fn done(page_request: &PageRequest, name: &str, answer: WriteResponse) -> ActionResult {
+async fn done(page_request: &PageRequest, name: &str, answer: WriteResponse) -> Result<Response, PageError> {
     if !answer.changed {
         let before = format!("Rollout {name} was already in that state. Someone else changed it first.");
         return Err(Status::aborted(before).into());
     }
-    page_request.done(&["rollouts", name]).await
+    page_request.api.catch_up().await;
+    Ok(page_request.traffic_moved(&page_request.view.link(&["rollouts", name]), &answer.notice))
 }
 
 pub(crate) async fn pause(
     page_request: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
-) -> ActionResult {
+) -> Result<Response, PageError> {
     let answer = page_request.api.pause_rollout(confirmed.into_request(&name)).await?;
     done(&page_request, &name, answer).await
 }
@@ -218,7 +220,7 @@ pub(crate) async fn resume(
     page_request: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
-) -> ActionResult {
+) -> Result<Response, PageError> {
     let answer = page_request.api.resume_rollout(confirmed.into_request(&name)).await?;
     done(&page_request, &name, answer).await
 }
@@ -227,7 +229,7 @@ pub(crate) async fn undo(
     page_request: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
-) -> ActionResult {
+) -> Result<Response, PageError> {
     let answer = page_request.api.undo_rollout(confirmed.into_request(&name)).await?;
     done(&page_request, &name, answer).await
 }
@@ -236,7 +238,7 @@ pub(crate) async fn abort(
     page_request: PageRequest,
     Path(name): Path<String>,
     Form(confirmed): Form<RolloutActionForm>,
-) -> ActionResult {
+) -> Result<Response, PageError> {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.into_request(&name);
     let request =
         AbortRolloutRequest { name: name.clone(), request_id, expected_revision, ..Default::default() };
@@ -248,7 +250,7 @@ pub(crate) async fn promote(
     page_request: PageRequest,
     Path(name): Path<String>,
     confirmed: Form<RolloutActionForm>,
-) -> ActionResult {
+) -> Result<Response, PageError> {
     promote_winner(page_request, Path((name, String::new())), confirmed).await
 }
 
@@ -256,7 +258,7 @@ pub(crate) async fn promote_winner(
     page_request: PageRequest,
     Path((name, winner)): Path<(String, String)>,
     Form(confirmed): Form<RolloutActionForm>,
-) -> ActionResult {
+) -> Result<Response, PageError> {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.into_request(&name);
     let request = PromoteRolloutRequest {
         name: name.clone(),

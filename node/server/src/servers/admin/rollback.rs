@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use starling_api::rollback::{IN_PLACE, LOADABLE, LOADED, LOST};
+use starling_api::rollback::{IN_PLACE, LOADABLE, LOADED, LOST, NOT_CHECKED};
 use starling_control::alerts::{self, ObjectRef, Problem};
 use starling_domain::{Model, NodeId, Ordinal, State};
 use starling_proto::admin::Rollback;
@@ -89,9 +89,8 @@ pub(super) async fn compare_with_callers(
     // An overloaded node may count as unhealthy and still serve requests, so it is named too.
     let nodes =
         Vec::from_iter(unresponsive.iter().map(|node| format!("node {}", node.node_id))).join(" and ");
-    let warning = (!nodes.is_empty()).then(|| {
-        format!("{nodes} did not respond, so the requests there were not checked for the inputs that the older version needs")
-    });
+    let warning = (!nodes.is_empty())
+        .then(|| format!("{nodes} did not respond, so the requests there were {NOT_CHECKED}"));
     CallerCheck { obstacle: changes.obstacle_above(INVALID_PERCENT_MAX, &recent), warning }
 }
 
