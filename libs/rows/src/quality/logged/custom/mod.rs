@@ -210,9 +210,9 @@ impl CustomTerms {
     fn take_worse(&mut self, other: &Self, failed: &[bool]) {
         for ((metric, own), other) in self.0.iter_mut().zip(other.0.values()) {
             let (Metric::Custom(metric), Ok(own), Ok(other)) = (metric, own, other) else { continue };
-            let ratio = own.iter().filter_map(|term| term.numerator).sum::<f64>()
-                / own.iter().map(|term| term.denominator).sum::<f64>();
-            let sign = if metric.is_better_if_larger { 1.0 } else { -1.0 };
+            let denominator: f64 = own.iter().map(|term| term.denominator).sum();
+            let ratio = own.iter().filter_map(|term| term.numerator).sum::<f64>() / denominator;
+            let sign = denominator.signum() * if metric.is_better_if_larger { 1.0 } else { -1.0 };
             let merit =
                 |term: &RatioTerm| sign * (term.numerator.unwrap_or_default() - ratio * term.denominator);
             for ((own, other), has_failed) in own.iter_mut().zip(other).zip(failed) {
@@ -281,6 +281,21 @@ impl FieldValues {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_row_counts_against_the_candidate_with_negative_weights() {
+        let samples = [9.0, 14.0].map(|prediction| {
+            LabelledSample::Numbers(NumberSample { labels: vec![10.0], predictions: vec![prediction] })
+        });
+        let cost =
+            Metric::Custom(CustomMetric { index: 0, is_better_if_larger: false, reads_prediction: true });
+        let formula = Formula::parse("sum(-2 * abs(prediction - label)) / sum(-2)").unwrap();
+        let formulas = BTreeMap::from([(cost, Ok((formula, 0)))]);
+        let metrics = CustomMetrics { formulas, names: BTreeMap::new(), fields: Vec::new() };
+        let [_, candidate] =
+            CustomTerms::from_pair(&samples, &[true], |sample| metrics.evaluate(sample, &[], &(0..1)));
+        assert_eq!(candidate.0[&cost].as_ref().unwrap()[0].numerator, Some(-8.0));
+    }
 
     #[test]
     fn a_failed_row_has_the_highest_cost_whichever_direction_the_formula_punishes() {
