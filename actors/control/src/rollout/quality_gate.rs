@@ -8,8 +8,8 @@ use starling_domain::{LogTime, Rollout};
 use starling_proto::admin::{QualityComparison, QualityResponse};
 use starling_statistics::quality::Metric;
 use starling_statistics::verdict::{
-    Difference, Evidence, LabelCounts, OWN_LABELS_MIN, Obstacle, PairedAdvantage, Reason, TestResult,
-    Verdict, evidence,
+    COMPARED_SHARE_MIN, Difference, Evidence, LabelCounts, OWN_LABELS_MIN, Obstacle, PairedAdvantage, Reason,
+    TestResult, Verdict, evidence,
 };
 use starling_statistics::{Interval, UNITS_MIN};
 
@@ -97,6 +97,9 @@ pub(super) fn conclude(
     };
     let (difference, unknown) = difference(compared, metric.name(), measured, labels);
     let unscored = (failures > 0).then_some(VerdictReason::UnscoredRows(failures));
+    // The worst prediction of the sample may be so good that a wide margin allows any number of failures.
+    let has_many_failures = !metric.is_of_rankings()
+        && (labels.saturating_sub(failures) as f64) < COMPARED_SHARE_MIN * labels as f64;
     let (outcome, judgement, reason) = match evidence(
         measured,
         account,
@@ -152,6 +155,12 @@ pub(super) fn conclude(
         Evidence::Undefined => (QualityOutcome::Failed, None, Some(VerdictReason::UndefinedMetric)),
         Evidence::Uneven(judgement) => {
             (QualityOutcome::Inconclusive, Some(judgement), Some(VerdictReason::UnevenCoverage))
+        }
+        Evidence::Judged(judgement) if has_many_failures && judgement.verdict == Verdict::Pass => {
+            let cause = format!(
+                "the candidate fails or predicts NaN for {failures} of {labels} labeled rows; fix it, or promote it if that is intended"
+            );
+            return Err(QualityProgress::blocked(labels, &cause));
         }
         Evidence::Judged(judgement) => {
             let outcome = match judgement.verdict {
@@ -353,6 +362,20 @@ mod tests {
         assert_eq!(of(GateMetric::Auc, 1_000, unusable), Ok(QualityOutcome::Passed));
         assert_eq!(of(GateMetric::Recall, 1_000, |it| it.one_class_left = true), Ok(QualityOutcome::Failed));
         assert_eq!(of(GateMetric::Auc, 1_000, |it| it.one_class_left = true), Ok(QualityOutcome::Passed));
+    }
+
+    #[test]
+    fn a_candidate_that_fails_over_a_tenth_of_the_rows_does_not_pass() {
+        let of = |difference, failures: u64| {
+            let mut response = compared("rmse", difference, 1_000, 1_000);
+            let comparison = response.comparison.as_mut().unwrap();
+            comparison.rows -= failures;
+            comparison.counts.as_mut().unwrap().candidate_failures = failures;
+            outcome(GateMetric::Rmse, &response)
+        };
+        assert_eq!(of(0.0, 100), Ok(QualityOutcome::Passed));
+        assert!(of(0.0, 101).unwrap_err().obstacle.unwrap().contains("NaN for 101 of 1000"));
+        assert_eq!(of(0.5, 101), Ok(QualityOutcome::Failed));
     }
 
     #[test]
