@@ -151,6 +151,21 @@ class MissingNumbers(unittest.TestCase):
         first.run("forget", "tenths", "--where", "inputs.a > 0.3")
         self.assertEqual(list(query("SELECT {a} AS a FROM {t} ORDER BY 1", "tenths").a), [-0.1, 0.1, 0.3])
 
+    def test_a_computed_nan_is_neither_small_nor_large(self):
+        log("ratios")
+        ratio = sent.k / sent.m2
+        self.assertTrue(((sent.k == 0) & (sent.m2 == 0)).any())
+        expected = ((ratio < 0.5) | (ratio > 2)).sum()
+        condition = "{k} / {m2} < 0.5 OR {k} / {m2} > 2"
+        for sql in [
+            "SELECT count(*) FROM {t} WHERE " + condition,
+            "SELECT count(*) FILTER (WHERE " + condition + ") FROM {t}",
+            "SELECT count(*) FROM (SELECT {k} / {m2} AS r FROM {t}) WHERE r NOT BETWEEN 0.5 AND 2",
+        ]:
+            self.assertEqual(query(sql, "ratios").iloc[0, 0], expected, sql)
+        first.run("forget", "ratios", "--where", condition.format(**FIELDS))
+        self.assertEqual(query("SELECT count(*) FROM {t}", "ratios").iloc[0, 0], len(sent) - expected)
+
     def test_replays_filter_by_null_and_send_nan(self):
         chosen = sent[sent.k > 1]
         sql = "SELECT inputs.* FROM gaps WHERE kept.k > 1 ORDER BY inputs.n"

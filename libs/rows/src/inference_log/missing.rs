@@ -16,8 +16,8 @@ use datafusion::functions::expr_fn::coalesce;
 use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
-    ColumnarValue, Expr, ExprSchemable, ExpressionPlacement, LogicalPlan, ScalarFunctionArgs, ScalarUDF,
-    ScalarUDFImpl, Signature, Volatility, lit,
+    ColumnarValue, Expr, ExprSchemable, ExpressionPlacement, LogicalPlan, Operator, ScalarFunctionArgs,
+    ScalarUDF, ScalarUDFImpl, Signature, Volatility, lit,
 };
 use datafusion::prelude::DataFrame;
 
@@ -36,21 +36,25 @@ enum Scope {
 }
 
 pub(super) fn parse_condition(rows: &DataFrame, sql: &str) -> Result<Expr> {
-    Ok(rewrite(rows.parse_sql_expr(sql)?, rows.schema(), &Scope::Condition)?.data)
+    let condition = rewrite(rows.parse_sql_expr(sql)?, rows.schema(), &Scope::Condition)?.data;
+    Ok(wrap_ordered_operands(condition, rows.schema(), true)?.data)
 }
 
 /// With `keeps_nan`, only filters change, so that a model can get the values that were sent.
 pub(super) fn rewrite_query(plan: LogicalPlan, keeps_nan: bool) -> Result<LogicalPlan> {
     let scope = if keeps_nan { Scope::Filters } else { Scope::Query(stored_columns(&plan)?) };
     let rewritten = plan.transform_up_with_subqueries(|plan| {
-        if keeps_nan && !matches!(plan, LogicalPlan::Filter(_)) {
+        let is_filter = matches!(plan, LogicalPlan::Filter(_));
+        if keeps_nan && !is_filter {
             return Ok(Transformed::no(plan));
         }
         let schema = merge_schema(&plan.inputs());
         let names = NamePreserver::new(&plan);
         let with_same_name = |expr: Expr| -> Result<Transformed<Expr>> {
             let name = names.save(&expr);
-            Ok(rewrite(expr, &schema, &scope)?.update_data(|expr| name.restore(expr)))
+            let rewritten = rewrite(expr, &schema, &scope)?
+                .transform_data(|expr| wrap_ordered_operands(expr, &schema, is_filter))?;
+            Ok(rewritten.update_data(|expr| name.restore(expr)))
         };
         plan.map_expressions(|expr| {
             // The arguments of `grouping` must equal the grouped expressions, with their aliases.
@@ -99,9 +103,38 @@ fn rewrite(expr: Expr, schema: &DFSchema, scope: &Scope) -> Result<Transformed<E
         if !is_logged || !is_float(&expr) {
             return Ok(Transformed::no(expr));
         }
-        let function = ScalarUDF::from(NanAsNull(Signature::any(1, Volatility::Immutable)));
-        Ok(Transformed::yes(function.call(vec![expr])))
+        Ok(Transformed::yes(wrap(expr)))
     })
+}
+
+/// Makes a computed NaN, such as 0 / 0, NULL in `<`, `>` and `BETWEEN`. Otherwise it is below or above all numbers,
+/// depending on the processor. Outside a filter, a result that was planned without NULL must stay so.
+fn wrap_ordered_operands(expr: Expr, schema: &DFSchema, is_filter: bool) -> Result<Transformed<Expr>> {
+    expr.transform_up(|expr| {
+        let is_ordering = match &expr {
+            Expr::BinaryExpr(binary) => {
+                matches!(binary.op, Operator::Lt | Operator::LtEq | Operator::Gt | Operator::GtEq)
+            }
+            other => matches!(other, Expr::Between(_)),
+        };
+        if !is_ordering {
+            return Ok(Transformed::no(expr));
+        }
+        expr.map_children(|operand| {
+            let may_be_nan = !matches!(&operand, Expr::Literal(..))
+                && !matches!(&operand, Expr::ScalarFunction(call) if call.name() == NAME)
+                && operand.get_type(schema).is_ok_and(|data_type| data_type.is_floating());
+            if may_be_nan && (is_filter || operand.nullable(schema).unwrap_or(false)) {
+                Ok(Transformed::yes(wrap(operand)))
+            } else {
+                Ok(Transformed::no(operand))
+            }
+        })
+    })
+}
+
+fn wrap(expr: Expr) -> Expr {
+    ScalarUDF::from(NanAsNull(Signature::any(1, Volatility::Immutable))).call(vec![expr])
 }
 
 fn unwrap_fields(expr: Expr) -> Result<Transformed<Expr>> {
