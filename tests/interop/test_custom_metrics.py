@@ -276,6 +276,15 @@ class Reports(Case):
             self.assertIn(reason, group["metrics"][name]["unknown"])
         self.assertNotRegex(group["metrics"]["text"]["unknown"], "DE|FR|US")
 
+    def test_a_long_integer_is_not_rounded(self):
+        rows = self.rows[:150].assign(tier=2**60 + 1)
+        deploy("long")
+        predict("long", rows)
+        declare("long", rows, {"equal": f"avg(kept.tier = {2**60})", "present": "avg(kept.tier IS NOT NULL)"})
+        found = report("long")["versions"][0]["metrics"]
+        self.assertIn("send the field as a string", found["equal"]["unknown"])
+        self.assertEqual(found["present"]["value"], 1)
+
     def test_a_dropped_or_hashed_field_is_not_read_from_older_rows(self):
         deploy("private")
         predict("private", self.rows)

@@ -12,6 +12,8 @@ pub(crate) enum Cell {
     Number(f64),
     /// One of two classes such as `No` and `Yes`. It is this number, and equals each spelling of the class.
     Flag(f64),
+    /// A logged integer that a float may have rounded, such as an id. Only `IS NULL` can use it.
+    LongInteger,
     Text(Arc<str>),
 }
 
@@ -44,6 +46,7 @@ pub(super) enum Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     TextAsNumber,
+    LongInteger,
     NotFinite,
 }
 
@@ -62,6 +65,7 @@ impl Cell {
     pub(super) fn compare(&self, other: &Self) -> Result<Option<Ordering>, Fault> {
         match (self, other) {
             (Self::Null, _) | (_, Self::Null) => Ok(None),
+            (Self::LongInteger, _) | (_, Self::LongInteger) => Err(Fault::LongInteger),
             (Self::Number(one) | Self::Flag(one), Self::Number(other) | Self::Flag(other)) => {
                 Ok(one.partial_cmp(other))
             }
@@ -81,6 +85,7 @@ impl Node {
         match self.evaluate(row)? {
             Cell::Null => Ok(None),
             Cell::Number(number) | Cell::Flag(number) => Ok(Some(number)),
+            Cell::LongInteger => Err(Fault::LongInteger),
             Cell::Text(_) => Err(Fault::TextAsNumber),
         }
     }

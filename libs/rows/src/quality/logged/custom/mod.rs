@@ -22,6 +22,9 @@ use super::QualityMeasurement;
 use crate::RowsError;
 use crate::inference_log::scan::LogField;
 
+/// From this size on, different integers can be the same 64-bit float.
+const LONG_INTEGER_MIN: f64 = (1_u64 << 53) as f64;
+
 /// The reason why one metric is unknown. It reaches viewers and the Raft log, so it has no logged value.
 #[derive(Debug, Clone, thiserror::Error)]
 enum Unknown {
@@ -33,6 +36,10 @@ enum Unknown {
     Redacted(String),
     #[error("it uses a text as a number, or compares the two; classes are numbers only if all are numeric")]
     TextAsNumber,
+    #[error(
+        "it reads an integer of 2^53 or more, which would be rounded; send the field as a string or a float"
+    )]
+    LongInteger,
     #[error("'{0}' is not one of the measured classes; check its spelling, or list them in `classes`")]
     NoClass(String),
     #[error("it reads `prediction`, and the predicted class is unknown; set `prediction` or `threshold`")]
@@ -176,6 +183,7 @@ fn terms_of<'a>(
         match formula.term(&cell) {
             Ok(term) => Ok(term),
             Err(Fault::NotFinite) => Ok(RatioTerm { numerator: Some(f64::NAN), denominator: f64::NAN }),
+            Err(Fault::LongInteger) => Err(Unknown::LongInteger),
             Err(Fault::TextAsNumber) => Err(Unknown::TextAsNumber),
         }
     };
@@ -255,23 +263,27 @@ impl CustomTerms {
     }
 }
 
-/// One field of a batch of the log, with an array for each of its types.
-pub(super) struct FieldValues(Vec<ArrayRef>);
+/// One field of a batch of the log, with an array for each of its types, and whether that type is a float.
+pub(super) struct FieldValues(Vec<(ArrayRef, bool)>);
 
 impl FieldValues {
     pub(super) fn new(types: &[ArrayRef]) -> Result<Self, RowsError> {
         let convert = |values: &ArrayRef| {
             let is_number = values.data_type().is_numeric() || *values.data_type() == DataType::Boolean;
             cast(values, if is_number { &DataType::Float64 } else { &DataType::Utf8 })
+                .map(|converted| (converted, values.data_type().is_floating()))
         };
         Ok(Self(types.iter().map(convert).collect::<Result<_, _>>()?))
     }
 
     /// NaN is NULL.
     pub(super) fn cell(&self, row: usize) -> Cell {
-        let Some(values) = self.0.iter().find(|values| values.is_valid(row)) else { return Cell::Null };
+        let Some((values, is_float)) = self.0.iter().find(|(values, _)| values.is_valid(row)) else {
+            return Cell::Null;
+        };
         match values.as_primitive_opt::<Float64Type>().map(|numbers| numbers.value(row)) {
             Some(number) if number.is_nan() => Cell::Null,
+            Some(number) if !is_float && number.abs() >= LONG_INTEGER_MIN => Cell::LongInteger,
             Some(number) => Cell::Number(number),
             None => Cell::Text(values.as_string::<i32>().value(row).into()),
         }
