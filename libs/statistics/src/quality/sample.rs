@@ -66,6 +66,11 @@ impl LabelledSample {
         {
             return Ok(share?.value);
         }
+        if let Self::Numbers(sample) = self
+            && metric == Metric::R2
+        {
+            sample.require_denominator(metric, &Units::default())?;
+        }
         let value = self.linearized(metric, &SharedRanking::new(), MeanOver::Defined)?.value;
         if value.is_finite() { Ok(value) } else { Err("it is not defined for these labels".to_owned()) }
     }
@@ -351,6 +356,13 @@ mod tests {
                 Err(reason.to_owned())
             );
         }
+    }
+
+    #[test]
+    fn equal_labels_have_no_r2_although_their_mean_is_rounded() {
+        let sample =
+            LabelledSample::Numbers(NumberSample { labels: vec![0.1; 3], predictions: vec![0.2; 3] });
+        assert_eq!(sample.value(Metric::R2), Err("all 3 labels are equal".to_owned()));
     }
 
     #[test]
