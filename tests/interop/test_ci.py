@@ -84,15 +84,20 @@ class Alone(unittest.TestCase):
         code, checks, report = ci("churn.onnx", "--labels", "numbered.csv", "--map", "a,b,c=X", "--min", "auc=0.9")
         self.assertEqual((code, checks.get("auc", {}).get("value")), (0, 1.0), report)
 
-    def test_the_latency_check_does_not_repeat_a_row_that_raises(self):
+    def test_the_latency_check_fails_at_a_row_that_raises_unless_it_is_declined(self):
         (folder / "raises").mkdir()
         code = 'sample = {"x": [1.5]}\ndef predict(rows):\n    if 3 in rows["x"]:\n        raise RuntimeError("broken")\n    return rows["x"]\n'
         (folder / "raises/model.py").write_text(code)
         (folder / "raises.csv").write_text("x\n1.5\n3\n")
         _, checks, report = ci("raises", "--requests", "raises.csv", "--max-latency", "60s")
-        self.assertTrue(checks["latency"]["passed"], report)
-        # The check of the outputs runs the row too.
-        self.assertIn(report["stderr"].count("Traceback"), (1, 2), report)
+        self.assertFalse(checks["latency"]["passed"], report)
+        self.assertIn("a row of --requests: RuntimeError: broken", checks["latency"]["says"])
+        # The row also runs to classify its error, and to check the outputs.
+        self.assertIn(report["stderr"].count("Traceback"), (1, 2, 3), report)
+        declining = code.replace("RuntimeError", "Declined") + "class Declined(Exception):\n    status_code = 422\n"
+        (folder / "raises/model.py").write_text(declining)
+        status, _, report = ci("raises", "--requests", "raises.csv", "--max-latency", "60s")
+        self.assertEqual(status, 0, report)
 
     def test_outputs_that_are_not_finite_fail_with_labels_with_requests_and_without_rows(self):
         # The logarithm of a negative number is NaN. The made-up row is 0.5, for which Acosh is NaN.

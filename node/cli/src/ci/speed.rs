@@ -30,7 +30,8 @@ pub(super) async fn check(
     report: &mut Report,
 ) -> Result<(), CliError> {
     let models: Vec<Arc<LocalScorer>> = [candidate].into_iter().chain(live).map(Arc::clone).collect();
-    let measured = tokio::task::spawn_blocking(move || measure(&models, &rows)).await;
+    let are_given = args.requests.is_some();
+    let measured = tokio::task::spawn_blocking(move || measure(&models, &rows, are_given)).await;
     let measured =
         measured.map_err(|error| CliError::Local(format!("the speed cannot be measured: {error}")))?;
     let times = match measured {
@@ -49,8 +50,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Blocking.
-fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Times>, String> {
+/// Blocking. If the rows `are_given` by the user, the first model must score or decline each.
+fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>], are_given: bool) -> Result<Vec<Times>, String> {
     let mut times = vec![Vec::new(); models.len()];
     let mut refusal =
         "there are no rows to measure with, and the inputs are too large to generate synthetic ones"
@@ -66,11 +67,14 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Time
             if failures.contains(&attempt) {
                 continue;
             }
-            let row = row.clone();
+            let inputs = row.clone();
             let at = Instant::now();
-            match models[index].run(row) {
+            match models[index].run(inputs) {
                 Ok(_) => times[index].push(at.elapsed()),
                 Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => {
+                    if are_given && index == 0 && !models[index].declines(row.clone()) {
+                        return Err(format!("the model fails a row of --requests: {reason}"));
+                    }
                     failures.insert(attempt);
                     refusal = reason;
                 }

@@ -186,6 +186,13 @@ impl LocalScorer {
         self.model.infer_all(requests).into_iter().map(|answer| answer.map_err(failure)).collect()
     }
 
+    /// Runs a request, and returns whether it is invalid or declined on purpose. Neither is an error of the model.
+    pub fn declines(&self, inputs: Vec<Tensor>) -> bool {
+        let request =
+            ModelInferRequest { parameters: self.parameters.clone(), ..table_request::request(inputs) };
+        matches!(self.model.infer_all(vec![request]).pop(), Some(Err(InferError::InvalidArgument(_))))
+    }
+
     fn tensors(&self, answers: Result<Vec<OutputColumn>, InferError>) -> Result<Vec<Tensor>, RunFailure> {
         let answers = answers.map_err(failure)?;
         let answers = self.outputs.iter().zip(answers).map(|(output, answer)| Tensor {
