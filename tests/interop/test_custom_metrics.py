@@ -237,6 +237,13 @@ class Reports(Case):
         declare("forecast", rows, formulas)
         self.assert_group(report("forecast")["versions"][0], formulas, rows, prediction="score")
 
+    def test_a_forecast_whose_labels_are_all_zero_leads_to_its_task(self):
+        rows = self.rows[:60].assign(x=self.rows["x"] * 100, truth=0)
+        deploy("unsold", output="sales")
+        predict("unsold", rows)
+        declare("unsold", rows, {})
+        self.assertIn("`task: regression`", report("unsold")["versions"][0]["metrics"]["accuracy"]["unknown"])
+
     def compare_seeds(self, seeds):
         for seed in seeds:
             source = RandomSql(random.Random(seed))

@@ -64,8 +64,7 @@ impl GateResult {
         }
         if let Some(events) = self.quality.as_ref().and_then(|progress| progress.too_few_events) {
             let unknown = self.quality.as_ref().and_then(|progress| progress.unknown.as_ref());
-            let unknown =
-                unknown.map(|reason| format!("; it is unknown for {stable}: {reason}")).unwrap_or_default();
+            let unknown = unknown.map(|reason| format!("; it is unknown for {reason}")).unwrap_or_default();
             return format!(
                 "{name}: {}: inconclusive, needs more labels of the rarer class than these {events}{unknown}",
                 finding.numbers()

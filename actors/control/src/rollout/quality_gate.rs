@@ -31,7 +31,7 @@ pub struct QualityProgress {
     pub unmatched: u64,
     /// The units with the rarer label, if the gate has its labels and waits for more of these.
     pub too_few_events: Option<u64>,
-    /// The reason why the stable version's metric is unknown meanwhile. More events may not remove it.
+    /// The version whose metric is unknown meanwhile, with the reason. More events may not remove it.
     pub unknown: Option<String>,
 }
 
@@ -114,10 +114,16 @@ pub(super) fn conclude(
             return Err(QualityProgress { labels, unmatched, ..QualityProgress::default() });
         }
         Evidence::TooFewEvents => {
+            let version = if matches!(difference, Difference::UndefinedForCandidate) {
+                &compared.candidate
+            } else {
+                &compared.baseline
+            };
             return Err(QualityProgress {
                 labels,
                 too_few_events: counts.events,
-                unknown: unknown.map(|reason| shortened(reason, OBSTACLE_CHARACTERS_MAX)),
+                unknown: unknown
+                    .map(|reason| shortened(&format!("{version}: {reason}"), OBSTACLE_CHARACTERS_MAX)),
                 ..QualityProgress::default()
             });
         }
@@ -177,7 +183,7 @@ pub(super) fn conclude(
     Ok(QualityVerdict { gate: index, outcome, labels, advantage, lower, upper, reason })
 }
 
-/// The difference with the candidate's failures, and the reason if it or the stable version's metric is unknown.
+/// The difference with the candidate's failures, and the reason if it or a version's metric is unknown.
 fn difference<'a>(
     compared: &'a QualityComparison,
     name: &str,
@@ -195,7 +201,9 @@ fn difference<'a>(
         (None, Some(stable)) if stable.value.is_some() && has_candidate => {
             (Difference::Unknown, found.difference.as_ref().map(|it| it.unknown.as_str()))
         }
-        (None, Some(stable)) if stable.value.is_some() => (Difference::UndefinedForCandidate, None),
+        (None, Some(stable)) if stable.value.is_some() => {
+            (Difference::UndefinedForCandidate, found.candidate.as_ref().map(|it| it.unknown.as_str()))
+        }
         (None, stable) => (Difference::UndefinedForStable, stable.as_ref().map(|it| it.unknown.as_str())),
     }
 }
@@ -376,6 +384,19 @@ mod tests {
         assert_eq!(of(0.0, 100), Ok(QualityOutcome::Passed));
         assert!(of(0.0, 101).unwrap_err().obstacle.unwrap().contains("NaN for 101 of 1000"));
         assert_eq!(of(0.5, 101), Ok(QualityOutcome::Failed));
+    }
+
+    #[test]
+    fn a_gate_that_waits_for_events_has_the_reason_of_the_candidate() {
+        let mut response = compared("auc", 0.0, 1_000, 1_000);
+        let comparison = response.comparison.as_mut().unwrap();
+        comparison.candidate = "v2".to_owned();
+        comparison.counts.as_mut().unwrap().events = Some(19);
+        let metric = &mut comparison.metrics[0];
+        metric.difference = None;
+        metric.baseline = Some(QualityMetric { value: Some(0.8), ..QualityMetric::default() });
+        metric.candidate = Some(QualityMetric { unknown: "no score".to_owned(), ..QualityMetric::default() });
+        assert_eq!(outcome(GateMetric::Auc, &response).unwrap_err().unknown.unwrap(), "v2: no score");
     }
 
     #[test]

@@ -102,7 +102,8 @@ impl RatioSample {
         if [value, variance, scale].iter().all(|number| number.is_finite()) {
             Ok(Estimate::skewed(value, variance.sqrt(), scale))
         } else {
-            Err("a value is not finite, as after a division by zero".to_owned())
+            Err("a value is not finite, as after a division by zero or ln(0); avoid it with CASE or greatest"
+                .to_owned())
         }
     }
 

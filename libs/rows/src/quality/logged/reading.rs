@@ -490,7 +490,10 @@ impl<'a> QueryReader<'a> {
             (None, Some(Score::Difference(_))) => Ok(PredictedClassSource::AboveZero),
             (None, _) if version.has_half_threshold => Ok(PredictedClassSource::AtLeast(0.5)),
             (None, _) if range.are_logits() => Ok(PredictedClassSource::AboveZero),
-            (None, _) => Err(format!("{}; set `threshold`", range.no_probability())),
+            (None, _) => Err(format!(
+                "{}; set `threshold`, or `task: regression` if it is a quantity",
+                range.no_probability()
+            )),
         };
         let own = own.unwrap_or_else(|| positive.clone());
         let label_index = |label: &String| {
