@@ -249,11 +249,11 @@ class Cases(unittest.TestCase):
     def test_unusual_column_names_on_one_day_hide_no_values(self):
         self.score(text_file("names.csv", "a,n\n1.5,1\n"), f"{lake}/names/day=0/")
         source = text_file("names.csv", "a,n,score\n1.5,1,7.5\n")
-        self.assertIn("both have 'score'", self.score(source, f"{lake}/names/day=1/", fails=True))
-        self.assertEqual(pq.read_table(lake / "names")["score"].to_pylist(), [1.5])
-        # Earlier releases have written such days.
-        self.score(source, f"{lake}/names-mixed/")
-        (lake / "names-mixed").rename(lake / "names/day=1")
+        self.assertIn("both have 'score'", self.score(source, f"{lake}/names/day=1/"))
+        expected = {"a": 1.5, "n": 1, "score": 7.5, "predicted_score": 1.5}
+        self.assertEqual(pq.read_table(lake / "names/day=1").to_pylist(), [expected])
+        deltalake.write_deltalake(lake / "names-table", pq.read_table(lake / "names/day=0"))
+        self.assertIn("both have 'score'", self.score(source, f"{lake}/names-table/", fails=True))
         self.score(text_file("names.csv", "a,N\n2.5,3\n"), f"{lake}/names/day=2/")
         self.assertEqual(pq.read_table(lake / "names/day=2").to_pylist(), [{"a": 2.5, "N": 3, "score": 2.5}])
 

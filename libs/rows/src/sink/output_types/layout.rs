@@ -36,15 +36,19 @@ impl OutputLayout {
     /// `kept` is the number of columns that the mapping copies from the input. They precede the model's outputs.
     pub fn new(types: &OutputTypes, rows: &Schema, kept: usize) -> Result<Self, RowsError> {
         let kept = kept.saturating_sub(types.left_out.len());
-        if let Some(name) = displaced_output(types, rows, kept) {
+        let displaced = displaced_output(types, rows, kept);
+        if let Some(name) = displaced
+            && !matches!(types.kind, Kind::Folder { .. })
+        {
             return Err(RowsError::file(&types.destination, messages::displaced(name)));
         }
         let column = |(index, field): (usize, &FieldRef)| {
             if index < kept { (Arc::clone(field), Origin::Copied(index)) } else { output(types, rows, index) }
         };
         let mut columns = Vec::from_iter(rows.fields().iter().enumerate().map(column));
-        let warnings =
+        let mut warnings =
             types.differences(columns.iter().skip(kept).map(|(it, _)| (it.name(), it.data_type())), true);
+        warnings.extend(displaced.map(|name| Reason::from(messages::displaced(name))));
         if !types.optional.is_empty() {
             // Readers that ignore case would take the null column for the one with the values.
             let mut present: HashSet<String> =
@@ -120,13 +124,10 @@ fn displaced_output<'a>(types: &OutputTypes, rows: &'a Schema, kept: usize) -> O
         types.existing.contains_key(name) || types.existing.keys().any(|it| it.eq_ignore_ascii_case(name))
     };
     let is_kept = |name: &str| rows.fields().find(name).is_some_and(|(index, _)| index < kept);
-    let mut displaced = None;
-    for field in rows.fields().iter().skip(kept).filter(|field| !exists(field.name())) {
-        // Any other new output shows that another model has written the earlier rows.
-        let name = field.name().strip_prefix(OUTPUT_PREFIX).filter(|name| is_kept(name) && exists(name))?;
-        displaced = Some(name);
-    }
-    displaced
+    let added = rows.fields().iter().skip(kept).filter(|field| !exists(field.name()));
+    added
+        .filter_map(|field| field.name().strip_prefix(OUTPUT_PREFIX))
+        .find(|name| is_kept(name) && exists(name))
 }
 
 fn output(types: &OutputTypes, rows: &Schema, index: usize) -> (FieldRef, Origin) {

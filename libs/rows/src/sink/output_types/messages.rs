@@ -39,7 +39,7 @@ pub(super) fn too_narrow(column: &String, is_named: bool, to: &DataType) -> Reas
 
 pub(super) fn displaced(output: &str) -> String {
     format!(
-        "the input and the model both have '{output}', but the destination has one such column, which would mix inputs with predictions; leave the input's column out with `keep`, or write elsewhere"
+        "the input and the model both have '{output}', but the destination has one such column, whose readers would mix inputs with predictions; leave the input's column out with `keep`, or write elsewhere"
     )
 }
 
