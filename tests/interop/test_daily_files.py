@@ -305,6 +305,10 @@ class Cases(unittest.TestCase):
         local = INSTANT.replace(tzinfo=None)
         cases = [
             ("numeric(5,2)", 1.25, "1.25", 1.255),
+            ("numeric(5,2)", 0.1 + 0.2, "0.3", None),
+            ("numeric(5,2)", float("nan"), "NaN", None),
+            ("numeric", "1234567890123456.789", "1234567890123456.789", None),
+            ("time(1)", "03:04:05.6", "03:04:05.6", "03:04:05.67"),
             ("money", 1.25, "1.25", 1.255),
             ("float8", 7, "7", 2**53 + 1),
             ("date", datetime.datetime(2026, 11, 30), "2026-11-30", local),

@@ -1,6 +1,7 @@
 //! Converts a column to another type without loss, or refuses. Arrow's `cast` alone would truncate fractions and times,
 //! and round decimals and large integers.
 
+mod precision;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -15,6 +16,7 @@ use datafusion::arrow::compute::kernels::cmp::distinct;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Fields, Float64Type};
 use datafusion::arrow::error::ArrowError;
 
+pub(crate) use self::precision::Precision;
 pub(crate) use self::text::without_padding;
 use self::types::without_zone;
 pub(crate) use self::types::{always_converts, fits, is_same, plain};

@@ -76,6 +76,16 @@ pub(super) fn parse(cells: &StringArray, to: &DataType) -> Result<Converted, Los
     Ok(Converted { values: cast_exactly(&widest, to)?, invalid: parser.invalid })
 }
 
+/// Keeps numbers as strings, with all their digits.
+pub(super) fn numerals(cells: &StringArray) -> Result<Converted, LossyConversion> {
+    let mut parser = Parser { cells, invalid: Vec::new() };
+    let values: StringArray = parser.read("a number", |text| match number(text) {
+        Some(_) if has_leading_zeros(text) => Err(LossyConversion),
+        value => Ok(value.map(|_| text.to_owned())),
+    })?;
+    Ok(Converted { values: Arc::new(values), invalid: parser.invalid })
+}
+
 /// Removes the leading zeros of integers, as in the partition `month=03`.
 pub(crate) fn without_padding(values: &ArrayRef) -> Result<ArrayRef, LossyConversion> {
     let strings = cast(values, &DataType::Utf8)?;

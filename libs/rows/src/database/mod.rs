@@ -22,6 +22,7 @@ use self::pgvector::VectorType;
 use self::postgresql::LongIntegers;
 use crate::RowsError;
 use crate::address::{Partition, PartitionValue, literal};
+use crate::convert::Precision;
 use crate::sink::IfExists;
 
 const SCHEME: &str = "db://";
@@ -50,7 +51,13 @@ pub(crate) struct TableColumns {
     /// Whether the output follows the types. SQLite's driver only guesses them from the first rows.
     pub has_types: bool,
     /// The values that a column stores unchanged, for the columns in which the server would round or shift others.
-    pub exact_types: BTreeMap<String, DataType>,
+    pub exact_types: BTreeMap<String, ExactType>,
+}
+
+/// The type in which values are staged, and the further limit that the column puts on them.
+pub(crate) struct ExactType {
+    pub data_type: DataType,
+    pub precision: Option<Precision>,
 }
 
 impl DatabaseAddress {
@@ -311,7 +318,7 @@ impl DatabaseAddress {
     }
 
     /// The schema from PostgreSQL's driver has no precisions.
-    fn exact_types(&self, session: &mut DbSession) -> Result<BTreeMap<String, DataType>, RowsError> {
+    fn exact_types(&self, session: &mut DbSession) -> Result<BTreeMap<String, ExactType>, RowsError> {
         let cents = self.cents(session);
         let query = format!(
             "SELECT attname::text, format_type(atttypid, atttypmod) FROM pg_attribute \

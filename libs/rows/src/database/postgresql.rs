@@ -13,8 +13,9 @@ use datafusion::arrow::datatypes::{
 use datafusion::arrow::error::ArrowError;
 use starling_reason::Reason;
 
-use super::sql;
+use super::{ExactType, sql};
 use crate::RowsError;
+use crate::convert::Precision;
 use crate::sink::delta;
 
 /// Metadata key where the driver stores the PostgreSQL type of a column. A UUID that is read as text keeps
@@ -112,31 +113,28 @@ fn plain_type(field: &Field) -> DataType {
 
 /// The values that a column stores unchanged, if PostgreSQL would round or shift others without an error.
 /// `sql_type` is as `format_type` writes it.
-pub(super) fn exact_type(sql_type: &str, cents: i64) -> Option<DataType> {
+pub(super) fn exact_type(sql_type: &str, cents: i64) -> Option<ExactType> {
+    const MONEY_DIGITS: i32 = 19;
     let mut parts = sql_type.split(['(', ',', ')', ' ']);
     let name = parts.next()?;
-    let precision: Option<u8> = parts.next().and_then(|it| it.parse().ok());
-    let scale: Option<i8> = parts.next().and_then(|it| it.parse().ok());
+    let length: Option<i32> = parts.next().and_then(|it| it.parse().ok());
+    let scale: Option<i32> = parts.next().and_then(|it| it.parse().ok());
     let has_zone = sql_type.ends_with("with time zone");
-    let unit = match precision {
-        Some(0) => TimeUnit::Second,
-        Some(1..=3) => TimeUnit::Millisecond,
-        _ => TimeUnit::Microsecond,
-    };
-    Some(match name {
+    let step =
+        length.filter(|it| (0..6).contains(it)).map(|it| Precision::Microseconds(10_i64.pow(6 - it as u32)));
+    let digits = |(total, fraction): (i32, i32)| Precision::Digits { integer: total - fraction, fraction };
+    let (data_type, precision) = match name {
         _ if sql_type.ends_with("[]") => return None,
-        "real" => DataType::Float32,
-        "double" => DataType::Float64,
-        "numeric" => {
-            let precision = precision.filter(|it| *it <= DECIMAL128_MAX_PRECISION)?;
-            DataType::Decimal128(precision, scale.filter(|it| (0..=precision as i8).contains(it))?)
-        }
-        "money" => DataType::Decimal128(DECIMAL128_MAX_PRECISION, cents.checked_ilog10()? as i8),
-        "date" => DataType::Date32,
-        "timestamp" => DataType::Timestamp(unit, has_zone.then(|| "UTC".into())),
-        "time" if !has_zone && unit != TimeUnit::Microsecond => DataType::Time32(unit),
+        "real" => (DataType::Float32, None),
+        "double" => (DataType::Float64, None),
+        "numeric" => (DataType::Utf8, Some(length.zip(scale).map_or(Precision::AnyNumber, digits))),
+        "money" => (DataType::Utf8, Some(digits((MONEY_DIGITS, cents.checked_ilog10()? as i32)))),
+        "date" => (DataType::Date32, None),
+        "timestamp" => (DataType::Timestamp(TimeUnit::Microsecond, has_zone.then(|| "UTC".into())), step),
+        "time" if !has_zone && step.is_some() => (DataType::Time64(TimeUnit::Microsecond), step),
         _ => return None,
-    })
+    };
+    Some(ExactType { data_type, precision })
 }
 
 /// `cents` is the number that the driver returns for one unit of MONEY.
@@ -229,10 +227,12 @@ pub(super) fn as_storable(column: &ArrayRef, to: &Field) -> Result<ArrayRef, Row
 pub(super) fn value(staged: &Field, of_table: Option<&Field>) -> String {
     let name = sql::quoted(staged.name());
     match (type_of(staged), of_table.map_or("", type_of)) {
-        ("text", to @ ("uuid" | "json" | "jsonb" | "inet" | "interval")) => format!("CAST({name} AS {to})"),
+        ("text", to @ ("uuid" | "json" | "jsonb" | "inet" | "interval" | "numeric")) => {
+            format!("CAST({name} AS {to})")
+        }
         // Earlier versions created bytea columns for UUIDs.
         ("uuid", "bytea") => format!("uuid_send({name})"),
-        ("float4" | "float8", "money") => format!("CAST(CAST({name} AS numeric) AS money)"),
+        ("float4" | "float8" | "text", "money") => format!("CAST(CAST({name} AS numeric) AS money)"),
         // A direct cast keeps only 15 digits.
         ("float8", "numeric") => format!("CAST(CAST({name} AS text) AS numeric)"),
         _ => name,

@@ -3,13 +3,14 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::arrow::datatypes::DataType;
 use starling_reason::Reason;
 
 use super::existing::ExistingColumns;
 use super::{Columns, Conversion, Kind, OutputTypes, messages};
 use crate::RowsError;
 use crate::convert::{always_converts, is_same, plain};
+use crate::database::ExactType;
 use crate::sink::{Destination, SinkTarget};
 use crate::source::{Source, SourceColumn};
 
@@ -81,8 +82,9 @@ impl TypeChoice {
             let is_parsed_late =
                 is_typed_table && source.has_sql && column.has_cells && column.data_type.is_integer();
             let late_type = known.filter(|to| is_parsed_late && to.is_integer());
-            if let Some(to) = late_type.cloned().or_else(|| exact_type(&existing, &column)) {
-                types.conversions.insert(name.clone(), Conversion { declared: None, to, is_partition });
+            let late = late_type.map(|to| Conversion::new(to.clone(), is_partition));
+            if let Some(conversion) = late.or_else(|| exact_conversion(&existing, &column)) {
+                types.conversions.insert(name.clone(), conversion);
                 continue;
             }
             if known.is_some_and(|it| is_same(column.data_type, it)) && kind != Kind::NewDelta {
@@ -90,7 +92,7 @@ impl TypeChoice {
             }
             let declared = declared_type(&existing, &column);
             if let Some(to) = declared.clone() {
-                types.conversions.insert(name.clone(), Conversion { declared: None, to, is_partition });
+                types.conversions.insert(name.clone(), Conversion::new(to, is_partition));
             }
             let stays_text = is_folder
                 && column.has_cells
@@ -99,9 +101,10 @@ impl TypeChoice {
                 let is_certain = always_converts(column.data_type, to) || column.has_cells && to.is_string();
                 let chosen = if is_folder && !is_certain { &mut unverified } else { &mut types };
                 let declared = if is_partition { None } else { declared };
-                chosen
-                    .conversions
-                    .insert(name.clone(), Conversion { declared, to: to.clone(), is_partition });
+                chosen.conversions.insert(
+                    name.clone(),
+                    Conversion { declared, ..Conversion::new(to.clone(), is_partition) },
+                );
             }
         }
         if kind == Kind::Delta || is_folder && !kept.are_named {
@@ -156,24 +159,25 @@ impl TypeChoice {
     }
 }
 
-/// The type that the column must get here, because the database would round its values or move them to its own zone.
-fn exact_type(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Option<DataType> {
-    let exact = existing.exact_types.get(column.name)?;
+/// The conversion that the column needs, because the database would round its values or move them to its own zone.
+fn exact_conversion(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Option<Conversion> {
+    let ExactType { data_type: exact, precision } = existing.exact_types.get(column.name)?;
     let own = plain(column.data_type);
     let to = match (&own, exact) {
         // Nanoseconds are dropped, as in a Delta table.
-        (DataType::Timestamp(unit, _), DataType::Timestamp(TimeUnit::Microsecond, zone)) => {
+        (DataType::Timestamp(unit, _), DataType::Timestamp(_, zone)) if precision.is_none() => {
             DataType::Timestamp(*unit, zone.clone())
         }
         // Hardly any FP64 fraction is exact in FP32.
         _ if own.is_floating() && exact.is_floating() => return None,
         (DataType::Utf8, _) => exact.clone(),
-        _ if own.is_numeric() && exact.is_numeric() || own.is_temporal() && exact.is_temporal() => {
+        _ if own.is_numeric() && !exact.is_temporal() || own.is_temporal() && exact.is_temporal() => {
             exact.clone()
         }
         _ => return None,
     };
-    (!is_same(&own, &to)).then_some(to)
+    let is_needed = precision.is_some() || !is_same(&own, &to);
+    is_needed.then(|| Conversion { precision: *precision, ..Conversion::new(to, column.is_partition) })
 }
 
 /// Whether the column is converted to `to`, its type in the destination.

@@ -10,6 +10,7 @@ use super::{Columns, Kind};
 use crate::RowsError;
 use crate::address::{is_hidden, partition_value};
 use crate::convert::{is_same, plain};
+use crate::database::ExactType;
 use crate::mapping::from_tensors::OUTPUT_PREFIX;
 use crate::sink::earlier_folders::EarlierFolders;
 use crate::sink::existing_rows::parquet_footer;
@@ -25,7 +26,7 @@ pub(super) struct ExistingColumns {
     pub kind: Kind,
     pub types: Columns,
     /// See [`crate::database::TableColumns::exact_types`].
-    pub exact_types: BTreeMap<String, DataType>,
+    pub exact_types: BTreeMap<String, ExactType>,
     /// The partition columns of a Delta table, or those in the path of a folder.
     pub partitions: Vec<String>,
     /// The columns that are not added if the rows do not have them.

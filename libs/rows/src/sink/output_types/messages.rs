@@ -37,6 +37,14 @@ pub(super) fn too_narrow(column: &String, is_named: bool, to: &DataType) -> Reas
     })
 }
 
+pub(super) fn too_precise(column: &String, is_named: bool) -> Reason {
+    about(&[column], is_named, |it| {
+        format!(
+            "{it} has a value with digits that the destination cannot hold; round it in the input, {REMEDIES}"
+        )
+    })
+}
+
 pub(super) fn displaced(output: &str) -> String {
     format!(
         "the input and the model both have '{output}', but the destination has one such column, whose readers would mix inputs with predictions; leave the input's column out with `keep`, or write elsewhere"

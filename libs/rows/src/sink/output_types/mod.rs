@@ -21,7 +21,9 @@ use self::existing::ExistingColumns;
 pub use self::layout::OutputLayout;
 use super::{Destination, SinkTarget, delta};
 use crate::RowsError;
-use crate::convert::{Converted, LossyConversion, convert, convert_all, is_same, plain, without_padding};
+use crate::convert::{
+    Converted, LossyConversion, Precision, convert, convert_all, is_same, plain, without_padding,
+};
 use crate::mapping::to_tensors::InvalidRows;
 
 type Columns = IndexMap<String, DataType>;
@@ -90,10 +92,18 @@ struct Conversion {
     to: DataType,
     /// A partition is compared by value, so `03` fits an integer.
     is_partition: bool,
+    precision: Option<Precision>,
 }
 
 impl Conversion {
+    fn new(to: DataType, is_partition: bool) -> Self {
+        Self { declared: None, to, is_partition, precision: None }
+    }
+
     fn apply(&self, values: &ArrayRef) -> Result<Converted, LossyConversion> {
+        if let Some(precision) = self.precision {
+            return precision.convert(values, &self.to);
+        }
         match &self.declared {
             Some(declared) => convert(&convert_all(values, declared)?, &self.to),
             None if self.is_partition && self.to.is_integer() => convert(&without_padding(values)?, &self.to),
@@ -159,7 +169,12 @@ impl OutputTypes {
     }
 
     fn too_narrow(&self, name: &String, to: &DataType) -> RowsError {
-        RowsError::file(&self.destination, messages::too_narrow(name, self.are_named, to))
+        let reason = if self.conversions.get(name).is_some_and(|it| it.precision.is_some()) {
+            messages::too_precise(name, self.are_named)
+        } else {
+            messages::too_narrow(name, self.are_named, to)
+        };
+        RowsError::file(&self.destination, reason)
     }
 
     /// Warnings about the columns that differ from those of the earlier folders.
