@@ -337,6 +337,13 @@ class Cases(unittest.TestCase):
         self.assertEqual(rows["id"].to_pylist(), [7, 12345678901234567891, None])
         self.assertEqual((rows["a"].to_pylist(), rows["n"].type), ([1 / 3, 2, 3], pa.float64()))
 
+    def test_flags_and_integers_replace_each_other_in_postgresql(self):
+        for text in ("a,flag,n\n1.5,true,0\n", "a,flag,n\n2.5,0,\n"):
+            self.score(text_file("flags.csv", text), "db://pg/flags", "--write", "append")
+        pq.write_table(pa.table({"a": [3.5], "flag": [1], "n": [True]}), lake / "flags.parquet")
+        self.score(lake / "flags.parquet", "db://pg/flags", "--write", "append")
+        self.assertEqual(postgres.ask("SELECT flag, n FROM flags ORDER BY a"), [(True, 0), (False, None), (True, 1)])
+
     def test_a_run_between_databases_has_its_warning(self):
         postgres.ask("CREATE TABLE wider AS SELECT 1.5::real AS a, 7 AS private")
         postgres.ask("CREATE TABLE narrower (a real, score real)")

@@ -57,8 +57,8 @@ impl Kind {
             Self::Database { has_types: true } => {
                 let is_text = matches!(plain(values), Utf8 | Null);
                 match column {
-                    Boolean | Date32 | Time64(_) | Timestamp(..) => is_text || values.is_floating(),
-                    _ => is_text && column.is_numeric(),
+                    Boolean | Date32 | Time64(_) | Timestamp(..) => is_text || values.is_numeric(),
+                    _ => (is_text || *values == Boolean) && column.is_numeric(),
                 }
             }
             Self::Folder { .. } => true,
