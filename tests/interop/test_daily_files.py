@@ -344,6 +344,15 @@ class Cases(unittest.TestCase):
         self.score(lake / "flags.parquet", "db://pg/flags", "--write", "append")
         self.assertEqual(postgres.ask("SELECT flag, n FROM flags ORDER BY a"), [(True, 0), (False, None), (True, 1)])
 
+    def test_a_job_warns_of_a_key_that_appears_too_late(self):
+        for number in range(20):
+            row = {"a": 1.5, f"private{number}": 1}
+            text_file(f"keys-in/2026-12-01/{number}.ndjson", json.dumps(row) + "\n")
+        self.declare("keys", f"{lake}/keys/")
+        warning = run_jobs(["keys"], "2026-12-01")["keys"]["warning"]
+        self.assertIn("too late to become columns", warning)
+        self.assertNotIn("private", warning)
+
     def test_a_run_between_databases_has_its_warning(self):
         postgres.ask("CREATE TABLE wider AS SELECT 1.5::real AS a, 7 AS private")
         postgres.ask("CREATE TABLE narrower (a real, score real)")

@@ -92,6 +92,19 @@ impl RowWarnings {
         }
     }
 
+    /// A warning about the JSON keys that were left out. Their names may be data.
+    pub fn lost_keys(&self) -> Option<Reason> {
+        let keys = Vec::from_iter(self.lost_keys.lock().iter().cloned());
+        let problem = "keys that appear too late to become columns, and are left out";
+        let remedy = "add them to the first row, with null";
+        (!keys.is_empty()).then(|| {
+            Reason::quoting(
+                format!("the input has {problem}; {remedy}"),
+                format!("{problem}: {}; {remedy}", keys.join(", ")),
+            )
+        })
+    }
+
     /// One sentence for each count that is not 0.
     pub fn notes(&self) -> Vec<String> {
         let counters = [
@@ -101,10 +114,7 @@ impl RowWarnings {
         ];
         let counted = counters.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
         let counts = counted.filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}"));
-        let keys = Vec::from_iter(self.lost_keys.lock().iter().cloned());
-        let lost = (!keys.is_empty()).then(|| {
-            format!("keys that appear too late to become columns, and are left out: {}; add them to the first row, with null", keys.join(", "))
-        });
+        let lost = self.lost_keys().map(|reason| reason.with_quotation().to_owned());
         let unknown = self.unknown_categories().into_iter();
         let unknown = unknown.map(|(input, count)| {
             format!("values of '{input}' that are not among the model's categories: {count}")

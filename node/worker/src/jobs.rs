@@ -585,6 +585,9 @@ async fn score_part(
     if let Some(notice) = batch.model.get().and_then(|scorer| scorer.model().left_out_notice()) {
         crate::log(&notice);
     }
+    if let Some(reason) = unread.passed().lost_keys() {
+        warning = logged(&reason);
+    }
     let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());
     Ok(TaskOutput::Scored { rows, bad_rows: quarantine.count(), unknown_categories, warning })
 }

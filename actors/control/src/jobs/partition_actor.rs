@@ -87,7 +87,9 @@ impl PartitionState {
     fn worker_finished(&mut self, result: Result<TaskOutput, WorkError>) -> Result<(), WorkError> {
         match (result, self.batch.take()) {
             (Ok(TaskOutput::Scored { rows, bad_rows, unknown_categories, warning }), _) => {
-                self.ranges.warning = warning;
+                if !warning.is_empty() {
+                    self.ranges.warning = warning;
+                }
                 self.ranges.unknown_categories =
                     UnknownCategories::sum([&self.ranges.unknown_categories, &unknown_categories]);
                 self.ranges.scored(rows, bad_rows);

@@ -222,7 +222,7 @@ pub struct Partition {
     /// Reason of the last failure.
     #[serde(rename = "why", default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Only in a run from a database into a database, whose columns are unknown until its only part is scored.
+    /// About columns that the plan could not know: those of a database, or late JSON keys.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub warning: String,
     /// Progress of a stream. Nodes report it to the leader; the log never has it.

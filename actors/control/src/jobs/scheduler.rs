@@ -277,11 +277,15 @@ pub(super) fn end_run(
     at: Timestamp,
 ) -> DetailUpdate {
     let sum = |of: fn(&Partition) -> u64| stored.parts.values().map(|stored| of(&stored.part)).sum::<u64>();
-    let part_warnings = stored.parts.values().map(|it| &it.part.warning);
-    let warning = std::iter::once(&stored.run.warning).chain(part_warnings).find(|it| !it.is_empty());
+    let mut warning = stored.run.warning.clone();
+    // A resumed run has its parts' warning already.
+    let added = stored.parts.values().map(|it| it.part.warning.as_str()).find(|it| !warning.contains(*it));
+    if let Some(added) = added {
+        warning = if warning.is_empty() { added.to_owned() } else { format!("{warning}. Also, {added}") };
+    }
     let run = Run {
         state,
-        warning: warning.cloned().unwrap_or_default(),
+        warning,
         on: None,
         ended: format_time(at),
         has_started_commit: stored.run.has_started_commit || stored.run.state == RunStage::Committing,
