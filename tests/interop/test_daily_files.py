@@ -332,7 +332,7 @@ class Cases(unittest.TestCase):
     def test_a_numeric_identifier_keeps_its_digits(self):
         postgres.ask("CREATE TABLE accounts (id numeric(20), a numeric, n numeric)")
         postgres.ask("INSERT INTO accounts VALUES (7, 1 / 3.0, 1), (12345678901234567891, 2, 2), (NULL, 3, 3)")
-        self.score("db://pg/accounts", lake / "accounts.parquet")
+        self.assertIn("loses digits of column 'a',", self.score("db://pg/accounts", lake / "accounts.parquet"))
         rows = pq.read_table(lake / "accounts.parquet")
         self.assertEqual(rows["id"].to_pylist(), [7, 12345678901234567891, None])
         self.assertEqual((rows["a"].to_pylist(), rows["n"].type), ([1 / 3, 2, 3], pa.float64()))

@@ -372,9 +372,11 @@ async fn plan_run(
     sink::require_free(&batch.target).await?;
     batch.target.require_separate(&batch.job.from.all()).await?;
     let (pipeline, mut selection) = batch.open(request, threads()).await?;
+    let mut rounded = Vec::new();
     if storage::is_in_database(&selection.from[0]) {
         match sink::stage_input(&batch.target, &batch.run, &selection).await? {
-            Some(address) => {
+            Some((address, columns)) => {
+                rounded = columns;
                 selection.from = vec![address];
                 selection.query = None;
             }
@@ -390,7 +392,7 @@ async fn plan_run(
     }
     // Mistakes in the mapping show here already, because all parts have the columns of the plan.
     let discarded = Arc::new(Quarantine::new(None, u64::MAX));
-    let source = planner.open(&selection).await?;
+    let source = planner.open(&selection).await?.with_rounded(rounded);
     let scorer = pipeline.scorer(&source, &request.looked_up, &discarded)?;
     let fed = scorer.mapping.describe_without_values(pipeline.model.inputs(), &pipeline.options);
     batch.target.fit_to(planner.open(&selection).await?, &scorer.mapping.kept).await?;

@@ -10,7 +10,7 @@ mod staged;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use adbc_core::{Connection as _, Statement as _};
 use adbc_driver_manager::ManagedStatement;
@@ -19,7 +19,7 @@ use datafusion::arrow::datatypes::{DataType, Int64Type, Schema, SchemaRef};
 
 use self::open::{DbSession, Vendor};
 use self::pgvector::VectorType;
-use self::postgresql::LongIntegers;
+use self::postgresql::LongNumbers;
 use crate::RowsError;
 use crate::address::{Partition, PartitionValue, literal};
 use crate::convert::Precision;
@@ -139,7 +139,8 @@ impl DatabaseAddress {
     }
 
     /// Writes all rows of the table, or the result of the query, to a Parquet file. Blocks the thread.
-    pub(crate) fn export(&self, query: Option<&str>, path: &Path) -> Result<(), RowsError> {
+    /// Returns the names of the NUMERIC columns that have lost digits.
+    pub(crate) fn export(&self, query: Option<&str>, path: &Path) -> Result<Vec<String>, RowsError> {
         if query.is_none() && !self.is_table() {
             let reason = "name a table after it, as in db://NAME/TABLE, or give a query";
             return Err(RowsError::file(self, reason));
@@ -189,12 +190,12 @@ impl DatabaseAddress {
         query: &str,
         samples: usize,
         path: &Path,
-    ) -> Result<(), RowsError> {
+    ) -> Result<Vec<String>, RowsError> {
         // Only the values show which type a NUMERIC column needs, so the query may have to run twice.
-        let mut integers = LongIntegers::default();
+        let mut long_numbers = LongNumbers::default();
         for _ in 0..2 {
-            if self.try_to_copy(session, query, samples, path, &mut integers)? {
-                return Ok(());
+            if let Some(schema) = self.try_to_copy(session, query, samples, path, &mut long_numbers)? {
+                return Ok(long_numbers.rounded(&schema));
             }
         }
         Err(RowsError::file(
@@ -203,21 +204,21 @@ impl DatabaseAddress {
         ))
     }
 
-    /// Returns `false` if the rows need other types than those in which they were written.
+    /// Returns the types in which the rows were written, or `None` if they need others.
     fn try_to_copy(
         &self,
         session: &mut DbSession,
         query: &str,
         samples: usize,
         path: &Path,
-        integers: &mut LongIntegers,
-    ) -> Result<bool, RowsError> {
+        long_numbers: &mut LongNumbers,
+    ) -> Result<Option<SchemaRef>, RowsError> {
         // This request comes first: a connection returns the rows of only one query at a time.
         let cents = self.cents(session) as f64;
         let mut statement = self.statement(session, query)?;
         let rows = statement.execute().map_err(|error| self.error(&error))?;
         let plain = postgresql::plain_schema(&rows.schema());
-        let schema = integers.widen(&plain);
+        let schema = long_numbers.widen(&plain);
         let out = std::fs::File::create(path)?;
         let mut encoder = crate::sink::parquet(&schema, path, Box::new(out))?;
         let mut samples = samples;
@@ -226,11 +227,11 @@ impl DatabaseAddress {
             let skipped = samples.min(batch.num_rows());
             samples -= skipped;
             let batch = batch.slice(skipped, batch.num_rows() - skipped);
-            integers.observe(&batch);
+            long_numbers.observe(&batch);
             encoder.write(&postgresql::as_plain(&batch, &schema, cents)?)?;
         }
         encoder.finish()?;
-        Ok(integers.widen(&plain) == schema)
+        Ok((long_numbers.widen(&plain) == schema).then(|| Arc::clone(&schema)))
     }
 
     /// Adds a first row to the query that shows the type of each column. Otherwise SQLite's driver takes the

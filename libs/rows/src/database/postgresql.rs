@@ -57,22 +57,25 @@ pub(super) fn plain_schema(schema: &Schema) -> SchemaRef {
     Arc::new(Schema::new(schema.fields().iter().map(plain).collect::<Vec<_>>()))
 }
 
-/// Finds the NUMERIC columns of integers that a float would round, such as identifiers.
+/// Finds the NUMERIC columns that a float would round. Those of integers, such as identifiers, can be decimals.
 #[derive(Default)]
-pub(super) struct LongIntegers {
+pub(super) struct LongNumbers {
+    /// Indexes of the columns that have any number whose digits a float would change.
+    rounded: HashSet<usize>,
     /// Indexes of the columns that have such an integer.
     long: HashSet<usize>,
     /// Indexes of the columns that have a fraction, or too many digits for a decimal.
     other: HashSet<usize>,
 }
 
-impl LongIntegers {
+impl LongNumbers {
     pub(super) fn observe(&mut self, rows: &RecordBatch) {
         for (index, (field, column)) in rows.schema_ref().fields().iter().zip(rows.columns()).enumerate() {
-            if !is_numeric(field) || self.other.contains(&index) {
-                continue;
+            let Some(numbers) = column.as_string_opt::<i32>().filter(|_| is_numeric(field)) else { continue };
+            if !self.rounded.contains(&index) && numbers.iter().flatten().any(is_rounded_by_float) {
+                self.rounded.insert(index);
             }
-            for text in column.as_string_opt::<i32>().into_iter().flatten().flatten() {
+            for text in numbers.iter().flatten() {
                 let digits = text.trim_start_matches('-');
                 let is_too_long = digits.len() > usize::from(DECIMAL128_MAX_PRECISION);
                 let Some(value) = digits.parse::<u128>().ok().filter(|_| !is_too_long) else {
@@ -86,7 +89,16 @@ impl LongIntegers {
         }
     }
 
-    /// Turns those columns of a [`plain_schema`] into decimals.
+    /// The names of the columns that lose digits in `schema`.
+    pub(super) fn rounded(&self, schema: &Schema) -> Vec<String> {
+        let floats = schema.fields().iter().enumerate().filter(|(_, field)| field.data_type().is_floating());
+        floats
+            .filter(|(index, _)| self.rounded.contains(index))
+            .map(|(_, field)| field.name().clone())
+            .collect()
+    }
+
+    /// Turns the columns of long integers in a [`plain_schema`] into decimals.
     pub(super) fn widen(&self, schema: &Schema) -> SchemaRef {
         let mut fields = schema.fields().to_vec();
         for (index, field) in fields.iter_mut().enumerate() {
@@ -100,6 +112,11 @@ impl LongIntegers {
         }
         Arc::new(Schema::new(fields))
     }
+}
+
+fn is_rounded_by_float(text: &str) -> bool {
+    let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text };
+    text.len() > f64::DIGITS as usize && text.parse::<f64>().map(|it| it.to_string()).as_deref() != Ok(text)
 }
 
 fn plain_type(field: &Field) -> DataType {

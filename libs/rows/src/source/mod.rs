@@ -116,6 +116,8 @@ pub struct Source {
     is_repeatable: bool,
     /// Whether a query or a condition selects the rows.
     pub(crate) has_sql: bool,
+    /// The columns of a database that have lost digits.
+    pub(crate) rounded: Vec<String>,
     /// Copy of standard input or of a query result. Dropping it deletes the file.
     _spooled: Option<NamedTempFile>,
     _folder: Option<Arc<TempDir>>,
@@ -177,13 +179,14 @@ impl Source {
             ));
         }
         let export_file = NamedTempFile::new()?;
-        tokio::task::block_in_place(|| address.export(selection.query.as_deref(), export_file.path()))?;
+        let rounded =
+            tokio::task::block_in_place(|| address.export(selection.query.as_deref(), export_file.path()))?;
         let files = vec![InputFile::exported(address.to_string(), export_file.path().to_owned())];
         let catalog = Catalog::inspect(files, &TextOptions::default()).await?;
         let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
         // The database has already run the query.
         let selection = Selection { query: None, ..selection.clone() };
-        Ok(Self { _spooled: Some(export_file), ..Self::over(opened, &selection, range).await? })
+        Ok(Self { rounded, _spooled: Some(export_file), ..Self::over(opened, &selection, range).await? })
     }
 
     async fn piped(
@@ -295,6 +298,7 @@ impl Source {
             logged: Vec::new(),
             is_repeatable: false,
             has_sql: selection.query.is_some() || selection.filter.is_some(),
+            rounded: Vec::new(),
             _spooled: None,
             _folder: folder,
         })
@@ -303,6 +307,11 @@ impl Source {
     /// Reads the kept columns for an output with these types.
     pub fn with_types(self, types: Arc<OutputTypes>) -> Self {
         Self { types, ..self }
+    }
+
+    /// Names the columns that lost digits when the file was exported from a database.
+    pub fn with_rounded(self, rounded: Vec<String>) -> Self {
+        Self { rounded, ..self }
     }
 
     pub(crate) fn with_logged(self, logged: Vec<String>) -> Self {

@@ -32,6 +32,7 @@ pub struct TypeChoice {
     /// The types of the input, for the columns that the output's files will have.
     own: Columns,
     disputed: Vec<String>,
+    rounded: Vec<String>,
 }
 
 impl TypeChoice {
@@ -114,7 +115,9 @@ impl TypeChoice {
         }
         own.retain(|name, _| existing.types.contains_key(name) || !existing.partitions.contains(name));
         types.existing = existing.types;
-        Ok(Self { types, unverified, own, disputed: existing.disputed })
+        let mut rounded = source.rounded.clone();
+        rounded.retain(|name| kept.names.contains(name) && !types.leaves_out(name));
+        Ok(Self { types, unverified, own, disputed: existing.disputed, rounded })
     }
 
     pub fn needs_verification(&self) -> bool {
@@ -150,11 +153,12 @@ impl TypeChoice {
 
     /// Returns the types, and the warnings about the kept columns.
     pub fn finish(self) -> (Arc<OutputTypes>, Vec<Reason>) {
-        let Self { types, own, disputed, .. } = self;
+        let Self { types, own, disputed, rounded, .. } = self;
         let written = own.iter().map(|(name, own)| (name, types.new_type(name).unwrap_or(own)));
         let mut warnings = types.differences(written, types.are_named);
         warnings.extend(messages::left_out(&Vec::from_iter(&types.left_out)));
         warnings.extend(messages::disputed(&Vec::from_iter(&disputed), types.are_named));
+        warnings.extend(messages::rounded(&Vec::from_iter(&rounded), types.are_named));
         (Arc::new(types), warnings)
     }
 }

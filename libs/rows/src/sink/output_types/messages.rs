@@ -73,6 +73,14 @@ pub(super) fn disputed(columns: &[&String], are_named: bool) -> Option<Reason> {
     })
 }
 
+pub(super) fn rounded(columns: &[&String], are_named: bool) -> Option<Reason> {
+    warning(columns, are_named, |it| {
+        format!(
+            "the output loses digits of {it}, because NUMERIC is read as a float; cast it to text in a query to keep them, or to float8 to accept the loss"
+        )
+    })
+}
+
 pub(super) fn left_out(columns: &[&String]) -> Option<Reason> {
     warning(columns, false, |it| {
         format!(
