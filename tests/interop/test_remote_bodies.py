@@ -270,6 +270,12 @@ class Bodies(unittest.TestCase):
         for body, row in zip(sample, rows, strict=True):
             self.assertEqual(self.predict("sparse/versions/v1", body), (200, row))
 
+    def test_the_refusal_of_a_nested_output_names_the_remedy(self):
+        self.declare("dotted", {"x": 0.5}, {"result": {"p": 0.5}})
+        local = self.python_model("dotted", {"x": [0.5]}, '[{"result": {"p": x}, "n": 1} for x in rows["x"]]')
+        with self.assertRaisesRegex(AssertionError, "under dotted names"):
+            self.shadow("dotted", local)
+
     def test_a_start_names_a_status_other_than_200(self):
         (onnx := self.folder / "created.onnx").write_bytes(sum_of("x"))
         version = {"options": {"inputs": {"x": {"type": "FP32"}}}}

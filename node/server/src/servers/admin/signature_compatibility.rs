@@ -318,7 +318,7 @@ pub(super) fn require_successor(
 }
 
 /// Returns advice to append to a refusal. Empty unless the refusal is about the number of an output's
-/// columns.
+/// columns, or about the signature of a service.
 pub(super) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
     let conflict = conflict_at(NEW_CLASSES_SINCE, old, new);
     let shapes = [old, new].map(|version| {
@@ -330,6 +330,9 @@ pub(super) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
             "; if the columns are classes, name them with --classes for each of these outputs, and their number may change"
         }
         [[_, 1], [_]] => "; in an entry of the version's `outputs`, `shape: [1]` puts each value in a list",
+        _ if old.contract.is_some() => {
+            "; the service's signature comes from its sample, so return nested fields under dotted names such as `result.score`, or push the service again with an `envelope` for rows under a key, or with `format: row` and several sample rows for lists of varying length"
+        }
         _ => "",
     }
 }
