@@ -71,14 +71,17 @@ pub(super) struct LongNumbers {
 impl LongNumbers {
     pub(super) fn observe(&mut self, rows: &RecordBatch) {
         for (index, (field, column)) in rows.schema_ref().fields().iter().zip(rows.columns()).enumerate() {
-            let Some(numbers) = column.as_string_opt::<i32>().filter(|_| is_numeric(field)) else { continue };
+            if !is_numeric(field) {
+                continue;
+            }
+            let Some(numbers) = column.as_string_opt::<i32>() else { continue };
             if !self.rounded.contains(&index) && numbers.iter().flatten().any(is_rounded_by_float) {
                 self.rounded.insert(index);
             }
             for text in numbers.iter().flatten() {
                 let digits = text.trim_start_matches('-');
-                let is_too_long = digits.len() > usize::from(DECIMAL128_MAX_PRECISION);
-                let Some(value) = digits.parse::<u128>().ok().filter(|_| !is_too_long) else {
+                let limit = 10_u128.pow(u32::from(DECIMAL128_MAX_PRECISION));
+                let Some(value) = digits.parse::<u128>().ok().filter(|it| *it < limit) else {
                     self.other.insert(index);
                     break;
                 };

@@ -121,7 +121,9 @@ fn differences(state: &State, model: &Model, contract: &Contract, version: &Vers
     let expected =
         BTreeSet::from_iter(shape.omitted.iter().map(|name| format!("adds `{}`", child(wrapper, name))));
     found.retain(|difference| !expected.contains(difference));
-    if let Some(layout) = shape.layout.as_ref().filter(|_| schema.envelope.is_some()) {
+    if let Some(layout) = &shape.layout
+        && schema.envelope.is_some()
+    {
         // The sample cannot show whether the keys of a nested object vary, and an envelope keeps their nulls.
         let rows = if layout.rows == RowsLayout::List { format!("{wrapper}[]") } else { wrapper.to_owned() };
         let outermost = layout.objects.iter().filter(|path| !path.contains('.'));
