@@ -303,7 +303,9 @@ class Cases(unittest.TestCase):
 
     def test_postgresql_neither_rounds_nor_shifts_a_kept_value(self):
         local = INSTANT.replace(tzinfo=None)
+        postgres.ask("CREATE DOMAIN price AS numeric(5,2)")
         cases = [
+            ("price", "1.25", "1.25", 1.255),
             ("numeric(5,2)", 1.25, "1.25", 1.255),
             ("numeric(5,2)", 0.1 + 0.2, "0.3", None),
             ("numeric(5,2)", float("nan"), "NaN", None),

@@ -322,7 +322,9 @@ impl DatabaseAddress {
     fn exact_types(&self, session: &mut DbSession) -> Result<BTreeMap<String, ExactType>, RowsError> {
         let cents = self.cents(session);
         let query = format!(
-            "SELECT attname::text, format_type(atttypid, atttypmod) FROM pg_attribute \
+            "SELECT attname::text, CASE WHEN typtype = 'd' AND typbasetype <> 'money'::regtype \
+             THEN format_type(typbasetype, typtypmod) ELSE format_type(atttypid, atttypmod) END \
+             FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid \
              WHERE attrelid = to_regclass('{}') AND attnum > 0",
             session.name(&self.table)
         );

@@ -41,7 +41,8 @@ pub(super) fn is_money(field: &Field) -> bool {
 
 /// The driver returns NUMERIC as text, because it may have more digits than any number type here.
 fn is_numeric(field: &Field) -> bool {
-    field.metadata().get("ADBC:postgresql:typname").is_some_and(|name| name == "numeric")
+    // A domain has its own name here. The other types with this key are binary.
+    field.data_type().is_string() && field.metadata().contains_key("ADBC:postgresql:typname")
 }
 
 /// The schema in types that files and models accept.
@@ -246,7 +247,8 @@ pub(super) fn as_storable(column: &ArrayRef, to: &Field) -> Result<ArrayRef, Row
 /// SQL that converts a staged column to the type in the table. PostgreSQL converts all other types by itself.
 pub(super) fn value(staged: &Field, of_table: Option<&Field>) -> String {
     let name = sql::quoted(staged.name());
-    match (type_of(staged), of_table.map_or("", type_of)) {
+    let target = of_table.map_or("", |field| if is_numeric(field) { "numeric" } else { type_of(field) });
+    match (type_of(staged), target) {
         ("text", to @ ("uuid" | "json" | "jsonb" | "inet" | "interval" | "numeric")) => {
             format!("CAST({name} AS {to})")
         }
