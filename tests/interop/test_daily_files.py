@@ -238,6 +238,16 @@ class Cases(unittest.TestCase):
         self.assertNotIn("could not be scored", self.score(source, f"{lake}/sampled/", "--where", "a > 3"))
         self.assertEqual(sum(read_delta(lake / "sampled")["n"].to_pylist()), 2007)
 
+    def test_a_float32_is_compared_with_a_literal_as_in_duckdb(self):
+        source, target = lake / "float32.parquet", lake / "selected.parquet"
+        pq.write_table(pa.table({"a": pa.array([0.1, 0.3, 0.7, 0.9], pa.float32())}), source)
+        query = "SELECT * FROM {} WHERE {}"
+        for condition in ("a > 0.3", "a BETWEEN 0.7 AND 1"):
+            expected = [row[0] for row in duckdb.sql(query.format(f"'{source}'", condition)).fetchall()]
+            for flags in (("--where", condition), ("--query", query.format("input", condition))):
+                self.score(str(source), str(target), *flags)
+                self.assertEqual(pq.read_table(target)["a"].to_pylist(), expected, flags)
+
     def test_a_command_follows_earlier_partitions_unless_it_asks_for_text(self):
         self.score(text_file("own.csv", "a,code,n,score\n1.5,x,1,7\n"), f"{lake}/own/day=1/")
         source = text_file("own.csv", "n,code,a\n2.0,1.50,2\n")

@@ -21,7 +21,7 @@ use datafusion::logical_expr::{
 };
 use datafusion::prelude::DataFrame;
 
-use super::float_literals::round_operands;
+use crate::source::float_literals::round_operands;
 
 const NAME: &str = "nan_as_null";
 

@@ -6,7 +6,6 @@ pub mod cases;
 pub(crate) mod column_names;
 pub(crate) mod condition;
 mod events_table;
-mod float_literals;
 mod joined_tables;
 mod label_joins;
 pub mod labels;

@@ -6,6 +6,7 @@ mod csv;
 mod declared;
 mod delta_files;
 mod files;
+pub(crate) mod float_literals;
 mod format;
 mod images;
 mod json;
@@ -279,6 +280,10 @@ impl Source {
             rows = rows.filter(condition)?;
             known_rows = None;
         }
+        let has_sql = selection.query.is_some() || selection.filter.is_some();
+        if has_sql {
+            rows = float_literals::round_in_plan(rows)?;
+        }
         let is_part = range != (0..u64::MAX);
         if is_part || selection.limit.is_some() {
             let count = (range.end != u64::MAX).then(|| (range.end - range.start) as usize);
@@ -297,7 +302,7 @@ impl Source {
             types: Arc::default(),
             logged: Vec::new(),
             is_repeatable: false,
-            has_sql: selection.query.is_some() || selection.filter.is_some(),
+            has_sql,
             rounded: Vec::new(),
             _spooled: None,
             _folder: folder,

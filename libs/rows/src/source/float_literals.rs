@@ -1,12 +1,30 @@
 //! Rounds a literal that SQL compares with a `float32`. Otherwise a value that was sent as 0.3 is greater than 0.3.
 
 use datafusion::arrow::datatypes::DataType;
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, ScalarValue};
+use datafusion::common::tree_node::{Transformed, TreeNode as _};
+use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{Expr, ExprSchemable};
+use datafusion::prelude::DataFrame;
+
+/// Rounds the literals in all comparisons of a query. Its columns keep their names.
+pub(super) fn round_in_plan(rows: DataFrame) -> Result<DataFrame> {
+    let (session, plan) = rows.into_parts();
+    let rounded = plan.transform_up_with_subqueries(|plan| {
+        let schema = merge_schema(&plan.inputs());
+        let names = NamePreserver::new(&plan);
+        plan.map_expressions(|expr| {
+            let name = names.save(&expr);
+            let rounded = expr.transform_up(|expr| Ok(round_operands(expr, &schema)))?;
+            Ok(rounded.update_data(|expr| name.restore(expr)))
+        })
+    })?;
+    Ok(DataFrame::new(session, rounded.data))
+}
 
 /// Changes only the direct operands of `expr`.
-pub(super) fn round_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+pub(crate) fn round_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     let mut has_changed = false;
     let mut round = |literal: &mut Expr, other: &Expr| {
         if let Expr::Literal(ScalarValue::Float64(Some(number)), _) = literal
