@@ -121,6 +121,16 @@ class PolarsAndTensors(PushTest):
             with self.subTest(type(data).__name__), self.assertWarnsRegex(UserWarning, "uses `train`"):
                 write_pickle(lambda rows, train=data: rows, folder / "uses.pkl", "the function")
 
+    def test_a_slice_is_uploaded_without_the_other_rows(self):
+        write_pickle = importlib.import_module("starling_client.saving").write_pickle
+        tensor = torch.frombuffer(bytearray(b"openprivate!"), dtype=torch.float32)
+        table = pl.DataFrame({"a": ["open", "private"]}).to_arrow()
+        for part in tensor[:1], nn.Parameter(tensor[:1]), table[:1], table["a"][:1], table.to_batches()[0][:1]:
+            write_pickle(part, folder / "slice.pkl", "the slice")
+            written = (folder / "slice.pkl").read_bytes()
+            self.assertNotIn(b"private", written)
+            self.assertEqual(cloudpickle.loads(written), part)
+
     def test_a_function_takes_a_series_or_a_tensor_or_only_returns_polars(self):
         net = mlp().eval()
         for function, rows in [

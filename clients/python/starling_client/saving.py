@@ -89,6 +89,11 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
             library.save(saved, file)
             file.seek(0)
             return library.load, (file,)
+        # The pickle of a slice, such as `X_train[:1]`, would hold all rows of its source.
+        if is_tensor_slice(saved):
+            return saved.detach().clone().requires_grad_(saved.requires_grad).__reduce_ex__(self.proto)
+        if inspection.is_a(saved, "pyarrow", "Array"):
+            return sys.modules["pyarrow"].concat_arrays([saved]).__reduce__()
         is_table = type(saved).__name__ in ("DataFrame", "Series") and is_data(saved)
         if is_table and all(saved is not one for one in self.named):
             warnings.warn(f"the model holds a table of {len(saved)} rows, so all of them are uploaded", stacklevel=1)
@@ -105,6 +110,13 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
                 warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
                 self.named += (used[name],)
         return reduced
+
+
+def is_tensor_slice(value: Any) -> bool:
+    torch = sys.modules.get("torch")
+    if torch is None or type(value) is not torch.Tensor or value.layout != torch.strided:
+        return False
+    return bool(value.numel() * value.element_size() < value.untyped_storage().nbytes())
 
 
 def is_of_client(function: types.FunctionType) -> bool:
