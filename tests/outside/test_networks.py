@@ -131,6 +131,17 @@ class PolarsAndTensors(PushTest):
             self.assertNotIn(b"private", written)
             self.assertEqual(cloudpickle.loads(written), part)
 
+    def test_a_dropped_enum_is_accepted_and_not_uploaded(self):
+        names = ["person1x", "person2x"]
+        schema = {"size": pl.Enum(["s", "l"]), "name": pl.Enum(names)}
+        rows = pl.DataFrame({"size": ["s", "l"] * 5, "name": names * 5}, schema)
+        codes = FunctionTransformer(lambda rows: rows.select(pl.all().to_physical()))
+        model = make_pipeline(make_column_transformer((codes, ["size"])), LogisticRegression()).fit(rows, [0, 1] * 5)
+        self.push(model, rows)
+        self.assert_close(self.predict(rows).probabilities_1, model.predict_proba(rows)[:, 1])
+        node.run("model", "pull", self.name, "--to", folder / self.name)
+        self.assertNotIn(b"person1x", (folder / self.name).read_bytes())
+
     def test_a_function_takes_a_series_or_a_tensor_or_only_returns_polars(self):
         net = mlp().eval()
         for function, rows in [

@@ -4,16 +4,16 @@ The inner functions are pickled without this module, so they use none of its nam
 """
 
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from . import frames, inspection
 from .errors import InvalidRequest
 
 
-def adapted(model: Any, sample: Any) -> tuple[Any, Any]:
+def adapted(model: Any, sample: Any, unused: Sequence[Any]) -> tuple[Any, Any]:
     """Returns an object whose methods get their rows in the form of `sample`, and the sample to push it with."""
-    restore = restorer(sample)
+    restore = restorer(sample, unused)
     rows = frames.converted(sample)
     model = with_methods(model, lambda method: frames.for_tables(converting(method, restore), rows)[0])
     return model, frames.for_tables(restore, rows)[1]
@@ -34,8 +34,8 @@ def converting(method: Callable[[Any], Any], restore: Callable[[Any], Any]) -> C
     return lambda rows: to_pandas(method(restore(rows)))
 
 
-def restorer(sample: Any) -> Callable[[Any], Any]:
-    """The inverse of `frames.converted`, for rows like the sample."""
+def restorer(sample: Any, unused: Sequence[Any] = ()) -> Callable[[Any], Any]:
+    """The inverse of `frames.converted`, for rows like the sample. The model drops the columns in `unused`."""
     library = frames.library_of(sample)
     if hasattr(sample, "detach"):
         import torch
@@ -47,7 +47,7 @@ def restorer(sample: Any) -> Callable[[Any], Any]:
         name = sample.name
         return lambda rows: restore(rows.to_frame(name)).to_series()
     if library == "polars":
-        return polars_restorer(sample)
+        return polars_restorer(sample, unused)
     if library == "pyarrow":
         import pyarrow
 
@@ -58,10 +58,12 @@ def restorer(sample: Any) -> Callable[[Any], Any]:
     return lambda rows: rows
 
 
-def polars_restorer(sample: Any) -> Callable[[Any], Any]:
+def polars_restorer(sample: Any, unused: Sequence[Any] = ()) -> Callable[[Any], Any]:
     import polars
     import pyarrow
 
+    # The type of an Enum column lists its values.
+    sample = sample.with_columns(polars.lit(None).alias(name) for name in unused)
     schema = dict(sample.schema)
     with_nan = [column.name for column in sample if column.dtype.is_float() and column.is_nan().any()]
     if mixed := [name for name in with_nan if sample[name].null_count()]:
@@ -71,6 +73,8 @@ def polars_restorer(sample: Any) -> Callable[[Any], Any]:
         )
 
     def restore(name: str, values: Any) -> Any:
+        if name in unused:
+            return polars.Series(name, [None] * len(values))
         column = polars.Series(name, pyarrow.array(values, from_pandas=name not in with_nan))
         # Integers with missing values travel as floats, and the cast would truncate a fraction.
         if schema[name].is_integer() and column.dtype.is_float() and (column % 1 != 0).any():

@@ -22,7 +22,8 @@ class NetworkRows:
         self.steps = steps
         self.transforms = [step.transform for step in steps]
         if steps and saving.needs_adapter(steps[0], sample):
-            self.transforms.insert(0, adapters.restorer(sample))
+            unused = unused_columns.find(steps[0], frames.converted(sample))
+            self.transforms.insert(0, adapters.restorer(sample, unused))
         self.sample = draw(sample)
         features = copy.deepcopy(self.sample)
         for transform in self.transforms:

@@ -184,7 +184,7 @@ def save(
         function, table = frames.for_tables(function, table)
         model = types.SimpleNamespace(predict=function)
     elif needs_adapter(model, sample):
-        model, table = adapters.adapted(model, sample)
+        model, table = adapters.adapted(model, sample, unused)
         notes.append(f"The model needs its rows in the types of {frames.library_of(sample)}, so it runs in Python.")
     rows = write_sample(table, folder / "sample.json", unused)
     write_pickle(model, folder / PICKLE, title)
