@@ -422,6 +422,17 @@ class Converted(NetworkTest):
                     node.run("rollout", "abort", version.rollout)
                     node.run("route", "set", self.name, f"{version.label}=100")
 
+    def test_a_predict_step_is_not_ignored(self):
+        class Scores(Lit):
+            def predict_step(self, batch):
+                return self(batch).sigmoid()
+
+        net = Scores().eval()
+        rows = matrix(5)
+        self.assert_refused("own `predict_step`.*Sequential", self.push, net, rows)
+        self.push(nn.Sequential(net, nn.Sigmoid()), rows)
+        self.assert_close(self.predict(rows).output, net.predict_step(rows))
+
     def test_padding_that_the_sample_lacks_is_compared_too(self):
         net = transformer(lambda states: states.mean(1))
         self.push(net, {"x": sequences(9), "padding": torch.zeros(9, 6, dtype=torch.bool)})

@@ -81,6 +81,11 @@ def save_network(
         saved = save_object(net, sample)
         saved.warnings.append(f"The module runs in Python as a function of the rows ({error.__cause__ or error}).")
         return saved
+    if has_own_predict_step(net):
+        raise InvalidRequest(
+            f"the {type(net).__name__} has its own `predict_step`, but a version calls only `forward`; wrap it in a "
+            "module whose `forward` returns the predictions, such as `torch.nn.Sequential(net)` if both methods agree"
+        )
     notes = rows.drop(nan_rows(outputs))
     rows.widen(call.dtypes)
     if classes:
@@ -139,6 +144,12 @@ def evaluation_copy(net: Any) -> Any:
     with contextlib.suppress(NotImplementedError):
         net.eval()
     return net
+
+
+def has_own_predict_step(net: Any) -> bool:
+    """The default of Lightning only calls `forward`."""
+    is_lightning = any(is_a(net, library, "LightningModule") for library in ("lightning", "pytorch_lightning"))
+    return is_lightning and type(net).predict_step.__qualname__ != "LightningModule.predict_step"
 
 
 def program_of(call: NetworkCall, inputs: Arrays) -> Program:
