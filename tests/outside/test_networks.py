@@ -142,6 +142,12 @@ class PolarsAndTensors(PushTest):
         node.run("model", "pull", self.name, "--to", folder / self.name)
         self.assertNotIn(b"person1x", (folder / self.name).read_bytes())
 
+    def test_a_function_with_a_network_in_training_mode_gets_a_warning(self):
+        write_pickle = importlib.import_module("starling_client.saving").write_pickle
+        for net in nn.Dropout(), nn.BatchNorm1d(4):
+            with self.assertWarnsRegex(UserWarning, "training mode.*eval"):
+                write_pickle(lambda rows, net=net: net(rows), folder / "training.pkl", "the function")
+
     def test_a_function_takes_a_series_or_a_tensor_or_only_returns_polars(self):
         net = mlp().eval()
         for function, rows in [

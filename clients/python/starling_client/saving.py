@@ -94,6 +94,12 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
             return saved.detach().clone().requires_grad_(saved.requires_grad).__reduce_ex__(self.proto)
         if inspection.is_a(saved, "pyarrow", "Array"):
             return sys.modules["pyarrow"].concat_arrays([saved]).__reduce__()
+        if inspection.is_a(saved, "torch", "_DropoutNd", "_BatchNorm") and saved.training:
+            warnings.warn(
+                "a network is in training mode, where dropout and batch normalization change its predictions; call "
+                "its `eval()` before the push",
+                stacklevel=1,
+            )
         is_table = type(saved).__name__ in ("DataFrame", "Series") and is_data(saved)
         if is_table and all(saved is not one for one in self.named):
             warnings.warn(f"the model holds a table of {len(saved)} rows, so all of them are uploaded", stacklevel=1)
