@@ -108,7 +108,8 @@ class PolarsAndTensors(PushTest):
         }
         rows = pl.DataFrame(columns)
         describe = lambda rows: pl.DataFrame({"seen": [f"{rows.schema} {row}" for row in rows.rows()]})
-        self.push(describe, rows)
+        self.assertWarnsRegex(UserWarning, r"\['nan'\].* NaN for null", self.push, describe, rows)
+        self.assertWarnsRegex(UserWarning, r"\['nan'\] is sent as null", self.predict, rows)
         for part in rows, rows[1:2]:
             self.assertEqual(self.predict(part).seen.tolist(), describe(part)["seen"].to_list())
         self.assert_refused("'count' takes integers", self.predict, rows.with_columns(count=1.5))

@@ -4,6 +4,7 @@ The inner functions are pickled without this module, so they use none of its nam
 """
 
 import types
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -65,12 +66,14 @@ def polars_restorer(sample: Any, unused: Sequence[Any] = ()) -> Callable[[Any], 
     # The type of an Enum column lists its values.
     sample = sample.with_columns(polars.lit(None).alias(name) for name in unused)
     schema = dict(sample.schema)
-    with_nan = [column.name for column in sample if column.dtype.is_float() and column.is_nan().any()]
+    with_nan = frames.polars_nan_columns(sample)
     if mixed := [name for name in with_nan if sample[name].null_count()]:
         raise InvalidRequest(
             f"the columns {mixed} of `sample` have both NaN and null, which a request cannot distinguish; "
             "keep one kind, for example by `.fill_nan(None)`"
         )
+    if with_nan:
+        warnings.warn(f"the columns {with_nan} of `sample` have NaN, so the model gets NaN for null", stacklevel=1)
 
     def restore(name: str, values: Any) -> Any:
         if name in unused:

@@ -187,6 +187,11 @@ class Cluster:
             predictions = self._predict(path, dict(rows), None)
             predictions.attrs[NUMBERED_ROWS] = len(predictions)
             return predictions
+        if with_nan := frames.polars_nan_columns(rows):
+            warnings.warn(
+                f"NaN in the columns {with_nan} is sent as null; if the model treats them differently, call `fill_nan` first",
+                stacklevel=2,
+            )
         has_index = hasattr(rows, "iloc")
         rows = frames.converted(rows)
         count = frames.count(rows)
