@@ -68,6 +68,20 @@ class Keras(unittest.TestCase):
             version = cluster.push(engine, model, sample=ids_and_numbers(20), engine=engine)
             self.assert_equals_library(version, model, ids_and_numbers)
 
+    def test_a_list_of_outputs_is_not_taken_for_rows(self):
+        x = keras.Input([3])
+        model = keras.Model(x, [dense()(x), dense()(x)])
+        rows = table(2)
+        cluster.push("heads", model, sample=rows)
+        found = cluster.predict("heads", rows)
+        np.testing.assert_allclose([found.output_0.tolist(), found.output_1.tolist()], model.predict(rows), atol=1e-4)
+
+    def test_a_model_takes_an_array_of_strings(self):
+        vectorizer = layers.TextVectorization(vocabulary=["red", "cat"], output_sequence_length=2)
+        model = keras.Sequential([keras.Input([1], dtype="string"), vectorizer])
+        cluster.push("strings", model, sample=np.array(["red cat", "dog"], object))
+        self.assertEqual(cluster.predict("strings", ["Cat é", "red"]).output.tolist(), [[3, 1], [2, 0]])
+
     def test_custom_code_is_not_converted(self):
         model = dense(layers.Lambda(lambda x: x * 2, name="doubles"))
         with self.assertRaisesRegex(starling.InvalidRequest, "'doubles' has custom code.* engine=\"python\""):

@@ -64,8 +64,10 @@ def save_network(
 ) -> Saved:
     needs_tensors = steps or classes or engine == "onnxruntime" or isinstance(sample, Mapping)
     is_keras = is_a(net, "keras", "Model")
-    if is_keras and not needs_tensors:
-        saved = save_object(net, sample)
+    if is_keras and not needs_tensors and not returns_list(net, sample):
+        # A node gives strings to an object as a DataFrame, which Keras rejects, and to a function like its sample.
+        is_text = isinstance(sample, numpy.ndarray) and sample.ndim == 1 and sample.dtype.kind == "O"
+        saved = save_object(net.predict_on_batch if is_text else net, sample)
         if engine is None:
             saved.warnings.append('The Keras model runs in Python; engine="onnxruntime" converts it to ONNX.')
         return saved
@@ -144,6 +146,13 @@ def evaluation_copy(net: Any) -> Any:
     with contextlib.suppress(NotImplementedError):
         net.eval()
     return net
+
+
+def returns_list(net: Any, sample: Any) -> bool:
+    """A node would take the outputs of such a Keras model for rows."""
+    with contextlib.suppress(Exception):
+        return isinstance(net.predict_on_batch(network_call.as_array(sample[:2])), (list, tuple))
+    return False
 
 
 def has_own_predict_step(net: Any) -> bool:
