@@ -275,7 +275,7 @@ fn measure(
     let sides = [&mut comparison.baseline, &mut comparison.candidate];
     if !readings[0].is_comparable_to(&readings[1]) {
         return Err(format!(
-            "versions {} and {} do not predict the same classes",
+            "versions {} and {} do not predict the same classes; if only their order differs, set `quality.positive`",
             sides[0].version, sides[1].version
         ));
     }
