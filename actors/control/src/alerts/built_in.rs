@@ -50,7 +50,8 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         let readings = ConditionReadings::read_from(&condition, context);
         let first = findings.len();
         for index in readings.indexes(&condition) {
-            if readings.verdict(&condition, index).0 == Some(true) {
+            let (holds, _) = readings.verdict(&condition, index);
+            if holds == Some(true) {
                 let signal = condition.signal;
                 let reading = &readings.first.all[index];
                 // Scripts read this field, so it keeps the former name. Users see the current one.
@@ -158,6 +159,7 @@ fn declared_findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         let episodes: Vec<(String, Episode)> = details.filter_map(parse_episode).collect();
         let is_pending = |episode: &Episode| episode.state == AlertState::Pending;
         let fires = episodes.iter().any(|(_, episode)| !is_pending(episode));
+        // The firing subjects if there are any, and otherwise the pending ones.
         let visible: Vec<&(String, Episode)> =
             episodes.iter().filter(|(_, episode)| is_pending(episode) != fires).collect();
         let (first_subject, first) = visible.first()?;
@@ -166,7 +168,7 @@ fn declared_findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         let current = CurrentValues::new(alert, context);
         let description = current
             .as_ref()
-            .map_or_else(|| first.why.clone(), |description| description.describe(first_subject, &first.why));
+            .map_or_else(|| first.why.clone(), |current| current.describe(first_subject, &first.why));
         let description =
             if about.len() > 1 { format!("{first_subject}: {description}") } else { description };
         let resolving = if first.state == AlertState::Clearing { "; resolving" } else { "" };

@@ -137,11 +137,11 @@ impl Parts {
             .traffic
             .want_windows(parsed_alerts.iter().flat_map(|parsed| parsed.policy.condition.windows()));
         let Some(reports) = self.reports.latest_with_windows(self.report_timeout) else { return Vec::new() };
-        let is_reachable = |node_id: &NodeId| {
+        let has_reported = |node_id: &NodeId| {
             reports.iter().any(|report| report.node_id == node_id.get() && !report.windows.is_empty())
         };
         let is_new_leader = self.time_as_leader() < REPORTS_WAIT_MAX;
-        if is_new_leader && !live.iter().all(is_reachable) {
+        if is_new_leader && !live.iter().all(has_reported) {
             return Vec::new();
         }
         let view = self.board.view();
@@ -225,17 +225,18 @@ impl Parts {
     }
 }
 
+/// The Prometheus labels of each episode: alert name, subject, severity and state.
 fn label_sets(parsed_alerts: &[ParsedAlert]) -> Vec<[String; 4]> {
-    let of_alert = |parsed: &ParsedAlert| {
+    let alert_labels = |parsed: &ParsedAlert| {
         let name = parsed.resource.key.name.to_string();
-        let of_detail = move |(about, detail): (&Arc<str>, _)| {
+        let episode_labels = move |(about, detail): (&Arc<str>, _)| {
             let episode = Episode::read(detail)?;
             let state = if episode.state == AlertState::Pending { "pending" } else { "firing" };
             Some([name.clone(), about.to_string(), episode.severity.name().to_owned(), state.to_owned()])
         };
-        parsed.resource.details.iter().filter_map(of_detail).collect::<Vec<_>>()
+        parsed.resource.details.iter().filter_map(episode_labels).collect::<Vec<_>>()
     };
-    parsed_alerts.iter().flat_map(of_alert).collect()
+    parsed_alerts.iter().flat_map(alert_labels).collect()
 }
 
 #[cfg(test)]

@@ -11,29 +11,29 @@ use crate::signals::Unit;
 
 pub struct CurrentValues {
     pub(super) condition: AlertCondition,
-    seen: ConditionReadings,
+    readings: ConditionReadings,
 }
 
 impl CurrentValues {
     /// Returns `None` if a newer binary has written the alert.
     pub fn new(alert: &Resource, context: &mut EvaluationContext<'_>) -> Option<Self> {
         let condition = spec_of::<Alert>(alert)?.when.read().ok()?;
-        Some(Self { seen: ConditionReadings::read_from(&condition, context), condition })
+        Some(Self { readings: ConditionReadings::read_from(&condition, context), condition })
     }
 
     fn index_of(&self, about: &str) -> Option<usize> {
-        self.seen.first.all.binary_search_by(|reading| (*reading.about).cmp(about)).ok()
+        self.readings.first.all.binary_search_by(|reading| (*reading.about).cmp(about)).ok()
     }
 
     pub(super) fn value(&self, about: &str) -> Option<f64> {
-        self.seen.first.all[self.index_of(about)?].value
+        self.readings.first.all[self.index_of(about)?].value
     }
 
     /// Describes the current value of a subject such as `model digits`. If there is none, the text says so and
     /// quotes `recorded`, the description in the Raft log.
     pub fn describe(&self, about: &str, recorded: &str) -> String {
         match self.index_of(about) {
-            Some(index) if self.value(about).is_some() => self.seen.describe(&self.condition, index),
+            Some(index) if self.value(about).is_some() => self.readings.describe(&self.condition, index),
             None if self.condition.signal.unit() == Unit::Fact => {
                 format!("{NO_LONGER_MET} (earlier: {recorded})")
             }

@@ -59,22 +59,23 @@ pub(super) fn evaluate(
         }
     }
     notify_resolution_once(watched, &mut updates);
-    updates.into_iter().filter_map(|updates| updates.detail_update()).collect()
+    updates.into_iter().filter_map(|update| update.detail_update()).collect()
 }
 
-struct AlertEvaluation<'a> {
-    of: &'a ParsedAlert,
+struct EpisodeUpdate<'a> {
+    alert: &'a ParsedAlert,
     about: Arc<str>,
     episode: Episode,
     /// Whether this update deletes the episode.
     is_last: bool,
 }
 
-impl AlertEvaluation<'_> {
+impl EpisodeUpdate<'_> {
     fn detail_update(&self) -> Option<DetailUpdate> {
-        let key = self.of.resource.key.clone();
-        let uid = self.of.resource.uid;
-        let after = self.of.resource.details.get(&self.about).map(|detail| detail.index).unwrap_or_default();
+        let key = self.alert.resource.key.clone();
+        let uid = self.alert.resource.uid;
+        let after =
+            self.alert.resource.details.get(&self.about).map(|detail| detail.index).unwrap_or_default();
         let text = serde_json::to_string(&self.episode).ok()?.into();
         Some(DetailUpdate { key, uid, about: Arc::clone(&self.about), after, text, is_last: self.is_last })
     }
@@ -86,22 +87,22 @@ impl ParsedAlert {
         silences: &[Silence],
         context: &mut EvaluationContext<'_>,
         now: EvaluationTime,
-        updates: &mut Vec<AlertEvaluation<'a>>,
+        updates: &mut Vec<EpisodeUpdate<'a>>,
     ) {
         let condition = &self.policy.condition;
         let details = &self.resource.details;
         let readings = ConditionReadings::read_from(condition, context);
         for index in readings.indexes(condition) {
             let reading = &readings.first.all[index];
-            let known_value = details.get(&*reading.about);
+            let stored = details.get(&*reading.about);
             let (holds, is_clear) = readings.verdict(condition, index);
-            if known_value.is_none() && holds != Some(true) {
+            if stored.is_none() && holds != Some(true) {
                 continue;
             }
             let is_silenced = self.is_silenced(silences, &reading.about, now);
             let evaluation = Evaluation { holds, is_clear, is_silenced };
             let reason = || readings.describe(condition, index);
-            updates.extend(self.updates(&reading.about, known_value, evaluation, now, reason));
+            updates.extend(self.next_update(&reading.about, stored, evaluation, now, reason));
         }
         // A condition no longer holds for a subject that is gone, or for a fact that is no longer reported.
         for (about, detail) in details {
@@ -110,8 +111,9 @@ impl ParsedAlert {
             {
                 let is_silenced = self.is_silenced(silences, about, now);
                 let evaluation = Evaluation { holds: Some(false), is_clear: true, is_silenced };
-                updates
-                    .extend(self.updates(about, Some(detail), evaluation, now, || NO_LONGER_MET.to_owned()));
+                updates.extend(
+                    self.next_update(about, Some(detail), evaluation, now, || NO_LONGER_MET.to_owned()),
+                );
             }
         }
     }
@@ -123,22 +125,23 @@ impl ParsedAlert {
             || silences.iter().any(|silence| silence.covers(name, about, now.wall))
     }
 
-    fn updates(
+    /// Advances the episode of one subject, whose record in the Raft log is `stored`. `None` if nothing changes.
+    fn next_update(
         &self,
         about: &str,
-        known_value: Option<&Detail>,
+        stored: Option<&Detail>,
         evaluation: Evaluation,
         now: EvaluationTime,
         reason: impl Fn() -> String,
-    ) -> Option<AlertEvaluation<'_>> {
+    ) -> Option<EpisodeUpdate<'_>> {
         let alert = &self.policy.alert;
         let condition = &self.policy.condition;
-        let episode = known_value.and_then(Episode::read);
+        let episode = stored.and_then(Episode::read);
         // A newer binary has written this episode and will continue it.
-        if known_value.is_some() && episode.is_none() {
+        if stored.is_some() && episode.is_none() {
             return None;
         }
-        let notified_at = known_value.zip(episode.as_ref()).and_then(|(detail, episode)| {
+        let notified_at = stored.zip(episode.as_ref()).and_then(|(detail, episode)| {
             // The alert was handed over to other contacts, which have not been notified yet.
             let is_handed_over =
                 episode.state == AlertState::Firing && episode.notice == Some(AlertNotice::IsOver);
@@ -146,9 +149,9 @@ impl ParsedAlert {
         });
         let passed = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
         let notified_last =
-            known_value.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
+            stored.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
         let notified_last = if notified_at.is_some() { notified_last } else { None };
-        let before = known_value.zip(episode.as_ref()).map(|(detail, episode)| {
+        let before = stored.zip(episode.as_ref()).map(|(detail, episode)| {
             (episode.state, passed(detail.at.as_micros()), notified_last.map(passed))
         });
         let times = AlertTiming {
@@ -195,26 +198,26 @@ impl ParsedAlert {
             told: notified_at,
             notified_last,
         };
-        Some(AlertEvaluation { of: self, about: about.into(), episode, is_last })
+        Some(EpisodeUpdate { alert: self, about: about.into(), episode, is_last })
     }
 
     /// Ends an episode because its alert is being deleted.
-    fn end(&self, about: &Arc<str>, detail: &Detail) -> AlertEvaluation<'_> {
+    fn end(&self, about: &Arc<str>, detail: &Detail) -> EpisodeUpdate<'_> {
         let alert = &self.policy.alert;
-        let known_value = Episode::read(detail);
-        let notified_at = known_value.as_ref().and_then(|episode| episode.notified_at(detail.index));
+        let stored = Episode::read(detail);
+        let notified_at = stored.as_ref().and_then(|episode| episode.notified_at(detail.index));
         let episode = Episode {
             state: AlertState::Over,
-            since: known_value.as_ref().map(|known_value| known_value.since.clone()).unwrap_or_default(),
+            since: stored.as_ref().map(|stored| stored.since.clone()).unwrap_or_default(),
             why: "the alert was deleted".to_owned(),
-            severity: known_value.as_ref().map_or(alert.severity, |known_value| known_value.severity),
-            notify: known_value.map(|known_value| known_value.notify).unwrap_or_default(),
+            severity: stored.as_ref().map_or(alert.severity, |stored| stored.severity),
+            notify: stored.map(|stored| stored.notify).unwrap_or_default(),
             runbook: None,
             notice: notified_at.map(|_| AlertNotice::IsOver),
             told: notified_at,
             notified_last: None,
         };
-        AlertEvaluation { of: self, about: Arc::clone(about), episode, is_last: true }
+        EpisodeUpdate { alert: self, about: Arc::clone(about), episode, is_last: true }
     }
 }
 
@@ -232,10 +235,11 @@ pub(super) fn seconds(at: Timestamp) -> String {
 }
 
 /// If several alerts were reported together, only the last one to end sends a message.
-fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [AlertEvaluation<'_>]) {
-    if !updates.iter().any(|updates| updates.episode.notice == Some(AlertNotice::IsOver)) {
+fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [EpisodeUpdate<'_>]) {
+    if !updates.iter().any(|update| update.episode.notice == Some(AlertNotice::IsOver)) {
         return;
     }
+    // The number of open episodes, by the log entry of their first notification and its contacts.
     let mut open: HashMap<(u64, Vec<String>), i64> = HashMap::new();
     for (detail, episode) in watched
         .iter()
@@ -247,15 +251,14 @@ fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [AlertEvaluatio
         }
     }
     let key = |episode: &Episode| Some((episode.told?, episode.notify.clone()));
-    for ended in updates
-        .iter()
-        .filter(|updates| updates.is_last || updates.episode.notice == Some(AlertNotice::IsOver))
+    for ended in
+        updates.iter().filter(|update| update.is_last || update.episode.notice == Some(AlertNotice::IsOver))
     {
         if let Some(left) = key(&ended.episode).and_then(|key| open.get_mut(&key)) {
             *left -= 1;
         }
     }
-    for ended in updates.iter_mut().filter(|updates| updates.episode.notice == Some(AlertNotice::IsOver)) {
+    for ended in updates.iter_mut().filter(|update| update.episode.notice == Some(AlertNotice::IsOver)) {
         if key(&ended.episode).is_some_and(|key| open.get(&key).is_some_and(|left| *left > 0)) {
             ended.episode.notice = None;
         }
@@ -264,6 +267,7 @@ fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [AlertEvaluatio
 
 /// Readings for one condition. All of them list the same subjects in the same order.
 pub(super) struct ConditionReadings {
+    /// The readings over the condition's window, or over the long window of its first burn rate.
     pub first: Rc<Readings>,
     /// The readings over the long and the short window of each burn rate.
     burns: Vec<(Rc<Readings>, Rc<Readings>)>,

@@ -53,11 +53,13 @@ impl AlertMetrics {
 }
 
 fn signals() -> Result<GaugeVec, prometheus::Error> {
-    GaugeVec::new(Opts::new(SIGNAL.0, SIGNAL.1), &["signal", "about"])
+    let (name, help) = SIGNAL;
+    GaugeVec::new(Opts::new(name, help), &["signal", "about"])
 }
 
 fn alerts() -> Result<GaugeVec, prometheus::Error> {
-    GaugeVec::new(Opts::new(ALERT.0, ALERT.1), &["alert", "about", "severity", "state"])
+    let (name, help) = ALERT;
+    GaugeVec::new(Opts::new(name, help), &["alert", "about", "severity", "state"])
 }
 
 impl Collector for AlertMetrics {

@@ -90,11 +90,11 @@ impl Alert {
 /// Returns the model that the `only` field of an alert or a silence names. A wildcard pattern names no model, unless it
 /// contains a segment value such as `country=DE`.
 fn model_in(only: &str) -> Option<&str> {
-    let of_model = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
-    let name = of_model.unwrap_or(only).split(' ').next()?;
+    let after_kind = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
+    let name = after_kind.unwrap_or(only).split(' ').next()?;
     let others = [Per::Node, Per::Rollout, Per::Contact, Per::Job, Per::Token, Per::Automation, Per::Lookup];
     let names_other_kind =
-        of_model.is_none() && only.contains(' ') && others.iter().any(|per| per.name() == name);
+        after_kind.is_none() && only.contains(' ') && others.iter().any(|per| per.name() == name);
     (only.contains('=') || !(names_other_kind || name.contains('*'))).then_some(name)
 }
 

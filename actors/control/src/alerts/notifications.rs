@@ -121,12 +121,12 @@ fn message(
     let mut names: Vec<&str> = alerts.iter().map(|entry| entry.alert.as_str()).collect();
     names.dedup();
     let about: Vec<&str> = alerts.iter().map(|entry| entry.about).collect();
-    let (what, happened, condition) = match notice {
+    let (title_suffix, event, condition) = match notice {
         AlertNotice::Fires => ("", "fires", SubjectState::Problem),
         AlertNotice::StillFires => (" is still firing", "stillFires", SubjectState::StillProblem),
         AlertNotice::IsOver => (" is resolved", "isOver", SubjectState::Over),
     };
-    let title = format!("Alert {}{what}: {}", short_list(&names), short_list(&about));
+    let title = format!("Alert {}{title_suffix}: {}", short_list(&names), short_list(&about));
     let mut reasons: Vec<String> = alerts
         .iter()
         .take(REASONS_MAX)
@@ -151,7 +151,7 @@ fn message(
     let details = json!({
         "text": format!("{title}\n{reason}"),
         "id": index,
-        "event": happened,
+        "event": event,
         "severity": severity,
         "runbook": runbook,
         "alerts": all,

@@ -117,8 +117,8 @@ impl<'a> EvaluationContext<'a> {
         if signal == Signal::CustomMetric && custom.is_none() {
             return Rc::default();
         }
-        if let Some(readings_cache) = self.readings_cache.get(&(signal, custom, per, over)) {
-            return Rc::clone(readings_cache);
+        if let Some(cached) = self.readings_cache.get(&(signal, custom, per, over)) {
+            return Rc::clone(cached);
         }
         let mut readings = if signal.is_request_metric() {
             self.for_requests(signal, per, over)
@@ -146,22 +146,22 @@ impl<'a> EvaluationContext<'a> {
         };
         let reading = |(empty, recent, rate): &(Reading, WindowCounts, f64)| {
             let completed = recent.answered.saturating_add(recent.errors);
-            let part = |part: u64, of: u64| (of > 0).then(|| part as f64 / of as f64);
+            let ratio = |part: u64, total: u64| (total > 0).then(|| part as f64 / total as f64);
             let quantile = |quantile| recent.latency.quantile_micros(quantile).map(|micros| micros / 1e6);
             let (value, requests) = match signal {
-                Signal::ErrorRatio => (part(recent.errors, completed), completed),
+                Signal::ErrorRatio => (ratio(recent.errors, completed), completed),
                 Signal::TurnedAwayRatio => {
                     let all = completed.saturating_add(recent.turned_away);
-                    (part(recent.turned_away, all), all)
+                    (ratio(recent.turned_away, all), all)
                 }
                 Signal::DeclinedRatio => {
                     let all = completed.saturating_add(recent.declined);
-                    (part(recent.declined, all), all)
+                    (ratio(recent.declined, all), all)
                 }
                 Signal::LatencyP50 => (quantile(0.5), recent.answered),
                 Signal::LatencyP99 => (quantile(0.99), recent.answered),
                 Signal::QueueTime => {
-                    (part(recent.queue_micros, recent.queued).map(|micros| micros / 1e6), recent.queued)
+                    (ratio(recent.queue_micros, recent.queued).map(|micros| micros / 1e6), recent.queued)
                 }
                 _ => (counted.is_known.then_some(*rate), recent.requests),
             };
@@ -257,8 +257,8 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: VersionAbs
     for (ordinal, absences) in absences {
         let Some(version) = model.versions.get(&ordinal) else { continue };
         let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let is_invalid = |absence: &Absence| live.contains(&absence.node_id) && !absence.reason.is_empty();
-        for Absence { node_id, reason } in absences.into_iter().filter(is_invalid) {
+        let has_failed = |absence: &Absence| live.contains(&absence.node_id) && !absence.reason.is_empty();
+        for Absence { node_id, reason } in absences.into_iter().filter(has_failed) {
             by_reason.entry(reason).or_default().push(node_id.to_string());
         }
         let reasons =

@@ -25,6 +25,7 @@ pub(super) struct Counted {
 /// The index of each subject in [`Counted::by_subject`], by the ids that `per` needs.
 struct SubjectIndexes {
     per: Per,
+    /// The key is `(node id, 0)`, `(model id, 0)`, `(model id, version ordinal)`, or `(0, 0)` for the cluster.
     by_id: HashMap<(u64, u64), usize>,
 }
 
@@ -58,6 +59,7 @@ impl Counted {
         (counted, SubjectIndexes { per, by_id })
     }
 
+    /// Adds counts that were collected over `seen_ms`. `node_id` matters only if the subjects are nodes.
     fn add<'a>(
         &mut self,
         indexes: &SubjectIndexes,
@@ -76,13 +78,15 @@ impl Counted {
             if let Some((_, recent, rate)) =
                 indexes.by_id.get(&id).and_then(|index| self.by_subject.get_mut(*index))
             {
-                recent.merge(&from_wire(counts).1);
+                let (_, window_counts) = from_wire(counts);
+                recent.merge(&window_counts);
                 *rate += counts.requests as f64 / seconds;
             }
         }
     }
 }
 
+/// Counts the requests of the last `over` for each subject of the kind `per`.
 pub(super) fn count(cluster: &ClusterView<'_>, per: Per, over: Duration) -> Counted {
     let (mut counted, indexes) = Counted::from_subjects(cluster, per);
     let is_wanted = |window: &&Window| window.over_ms == over.as_secs() * 1_000;
@@ -101,7 +105,7 @@ pub(super) fn count(cluster: &ClusterView<'_>, per: Per, over: Duration) -> Coun
         let is_complete = window.missing.is_empty() && cluster.live_reports().count() == members;
         return Counted { is_known: true, is_complete, missing: window.missing.clone(), ..counted };
     }
-    // The cluster has a node of an older release.
+    // The cluster has a node of an older release, so the windows of the single nodes are added up.
     let mut reachable = 0;
     for NodeReport { node_id, windows, .. } in cluster.live_reports() {
         if let Some(window) = windows.iter().find(is_wanted) {

@@ -59,12 +59,13 @@ pub(super) fn update(
     }
     let previous = AlertStatus::new(resource);
     let names: Vec<&str> = policy.alert.notify.iter().map(String::as_str).collect();
-    let unreached = unreachable::problem(contacts, &names, 0);
+    let contact_problem = unreachable::problem(contacts, &names, 0);
+    // A gap is a reason why the alert can never fire, such as a pattern that matches no model.
     let gap = gap(&policy.condition, context.state);
     // Model quality is measured rarely, so its data does not come and go.
     let stays_ok =
         is_new_leader || (is_recent(&previous.since, now) && !policy.condition.signal.is_quality_metric());
-    let (state, cause) = match (&gap, &unreached) {
+    let (state, cause) = match (&gap, &contact_problem) {
         _ if !firing.is_empty() => ("firing", Some(short_list(&firing))),
         _ if !pending.is_empty() => ("pending", Some(short_list(&pending))),
         (Some(gap), _) => (gap.state, Some(gap.reason.clone())),
@@ -75,7 +76,7 @@ pub(super) fn update(
             None => ("ok", None),
         },
     };
-    let reason = cause.into_iter().chain(unreached).collect::<Vec<_>>().join("; ");
+    let reason = cause.into_iter().chain(contact_problem).collect::<Vec<_>>().join("; ");
     let problem = gap.map(|gap| gap.reason).unwrap_or_default();
     if previous.state == state && previous.reason == reason && previous.problem == problem {
         return None;

@@ -67,11 +67,10 @@ pub(super) fn problem(contacts: &Contacts<'_>, names: &[&str], others: usize) ->
     let undeclared: Vec<String> = names.iter().filter_map(undeclared).collect();
     let failing: Vec<String> = names.iter().filter_map(failing).collect();
     let reaches_nobody = others == 0 && undeclared.len() + failing.len() == names.len();
-    match (names.is_empty(), reaches_nobody, undeclared.is_empty()) {
-        (true, ..) | (_, false, true) => None,
-        (_, true, _) => Some(format!("nobody is notified: {}", [undeclared, failing].concat().join("; "))),
-        (_, false, false) => Some(undeclared.join("; ")),
+    if reaches_nobody && !names.is_empty() {
+        return Some(format!("nobody is notified: {}", [undeclared, failing].concat().join("; ")));
     }
+    (!undeclared.is_empty()).then(|| undeclared.join("; "))
 }
 
 #[cfg(test)]

@@ -72,6 +72,7 @@ async fn post(
     let body = body.to_string();
     let mut headers =
         signature::headers(&id, starling_timing::since_epoch().as_secs(), &body, secret.as_deref());
+    // The chain of automations that led to this call, by which a loop is detected.
     let path: Vec<&str> = run.run.path.iter().map(String::as_str).chain([name]).collect();
     headers.push((PATH, path.join(",")));
     webhooks.post(&url, &headers, body).await

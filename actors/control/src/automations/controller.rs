@@ -48,7 +48,7 @@ struct Worker {
     consensus: Consensus,
     sources: SourceSteps,
     deploy: Arc<dyn Deploy>,
-    posts: Webhooks,
+    webhooks: Webhooks,
     changed: Notify,
     stop: CancellationToken,
 }
@@ -57,11 +57,11 @@ impl AutomationController {
     pub fn new(cluster: &ClusterNode, deploy: Arc<dyn Deploy>) -> Self {
         let consensus = cluster.consensus.clone();
         let sources = SourceSteps::new(cluster.artifacts.clone(), Arc::clone(&deploy));
-        let posts = Webhooks::default();
+        let webhooks = Webhooks::default();
         let changed = Notify::new();
         let stop = CancellationToken::new();
         Self {
-            worker: Arc::new(Worker { consensus, sources, deploy, posts, changed, stop }),
+            worker: Arc::new(Worker { consensus, sources, deploy, webhooks, changed, stop }),
             steps: Mutex::default(),
         }
     }
@@ -116,7 +116,7 @@ impl AutomationController {
     }
 
     /// Starts tasks for the steps that are due.
-    fn take_steps(&self, all: &[AutomationState], state: &State, now: StepTime) {
+    fn start_due_steps(&self, all: &[AutomationState], state: &State, now: StepTime) {
         let mut steps = self.steps.lock();
         steps.retain(|_, task| !task.is_finished());
         self.worker.sources.retain(all);
@@ -145,7 +145,7 @@ impl AutomationController {
             let task = tokio::spawn(async move {
                 let mut status = worker.consensus.watch_status();
                 tokio::select! {
-                    () = worker.take(&resource, step) => worker.changed.notify_one(),
+                    () = worker.run_step(&resource, step) => worker.changed.notify_one(),
                     // The next leader takes the step.
                     _ = status.wait_for(|status| !status.is_leader) => {}
                     () = worker.stop.cancelled() => {}
@@ -164,7 +164,7 @@ impl Worker {
     }
 
     /// Runs one step and records its result.
-    async fn take(&self, automation: &Arc<Resource>, step: RunStep) {
+    async fn run_step(&self, automation: &Arc<Resource>, step: RunStep) {
         let Some(current) = AutomationState::new(automation) else { return };
         let changed: Vec<DetailUpdate> = match (current.open(), step) {
             (None, _) => match self.sources.resolve_stable(&current).await {
@@ -204,7 +204,7 @@ impl Worker {
             RunStep::Push => self.push(current, run).await,
             RunStep::Start(name) => self.start(current, run, &name).await.map(|()| None),
             RunStep::Call => {
-                let reply = call::call(&self.posts, current, run).await?;
+                let reply = call::call(&self.webhooks, current, run).await?;
                 Ok(Some(end_run(current, run, RunOutcome::done(reply), self.now().1)))
             }
             RunStep::Wait(_) | RunStep::End(_) => Ok(None),
@@ -286,7 +286,7 @@ impl Controller for AutomationController {
         let (state, now) = self.worker.now();
         let all: Vec<AutomationState> =
             all_of::<Automation>(&state).filter_map(AutomationState::new).collect();
-        self.take_steps(&all, &state, now);
+        self.start_due_steps(&all, &state, now);
         let mut details = Vec::new();
         let mut statuses = Vec::new();
         for current in &all {

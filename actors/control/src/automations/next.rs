@@ -171,7 +171,8 @@ pub(super) fn begin_for_alert(
     let cause = format!("alert {name}: {about}");
     let run =
         AutomationRun { cause, alert: since.to_string(), after: now.index.get(), ..AutomationRun::default() };
-    Some(begin_run(&current.resource, &current.runs, run, now.wall).1)
+    let (_, update) = begin_run(&current.resource, &current.runs, run, now.wall);
+    Some(update)
 }
 
 /// Returns the next step of an active run.
@@ -225,6 +226,7 @@ fn pause(current: &AutomationState, run: &RunRecord, now: StepTime) -> Option<St
 
 /// Returns the time at which the run before this one could take its first step. A run that had to wait began earlier.
 fn last_start(current: &AutomationState, run: &RunRecord, every: Duration) -> Option<Timestamp> {
+    // The effective start and the end of the previous run.
     let mut last: Option<(Timestamp, Timestamp)> = None;
     for AutomationRun { started, ended, again, .. } in
         current.runs.iter().filter(|known| known.id < run.id).map(|known| &known.run)
@@ -243,6 +245,7 @@ fn last_start(current: &AutomationState, run: &RunRecord, every: Duration) -> Op
     last.map(|(start, _)| start)
 }
 
+/// Returns the next step of a run whose version is ready: start its rollout, wait for one, or end.
 fn roll_out(
     current: &AutomationState,
     run: &RunRecord,

@@ -72,7 +72,8 @@ pub(super) fn on_resolved(
         }
         let run =
             AutomationRun { cause, version, fingerprint, after: now.index.get(), ..AutomationRun::default() };
-        return Some(begin_run(&current.resource, &current.runs, run, now.wall).1);
+        let (_, update) = begin_run(&current.resource, &current.runs, run, now.wall);
+        return Some(update);
     };
     let last = repeatable(current, open)
         .filter(|last| open.run.version.is_empty() && last.fingerprint == fingerprint);

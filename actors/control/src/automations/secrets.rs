@@ -52,6 +52,7 @@ pub(super) fn merge(secrets: SourceVariables, mut environment: SourceVariables) 
     // Without a tracking server, the registry gets its credentials.
     let has_own_server =
         is_redirected(TRACKING_URI, "") || (has_own_registry && !environment.contains_key(TRACKING_URI));
+    // Each entry has a condition, and the node's variables that are removed if it holds.
     let hidden: [(bool, &[&str]); 5] = [
         (has_own_server, &TRACKING_SETTINGS),
         (has_own_server || secrets.contains_key(TRACKING_TOKEN), &MLFLOW_LOGIN),

@@ -138,9 +138,9 @@ impl SourceSteps {
     }
 
     /// Returns the source with the secrets to reach it.
-    async fn source(&self, one: &AutomationState) -> Result<(ModelSource, SourceConfig), StepError> {
-        let source = ModelSource::parse(&one.automation.source().unwrap_or_default())?;
-        let declared = one.automation.secrets.clone();
+    async fn source(&self, current: &AutomationState) -> Result<(ModelSource, SourceConfig), StepError> {
+        let source = ModelSource::parse(&current.automation.source().unwrap_or_default())?;
+        let declared = current.automation.secrets.clone();
         let read = tokio::task::spawn_blocking(move || {
             let read = declared.into_iter().map(|(name, secret)| secret.read().map(|secret| (name, secret)));
             read.collect::<Result<SourceVariables, SecretError>>()
@@ -149,12 +149,13 @@ impl SourceSteps {
         let read = read.await.map_err(StepError::permanent)?.map_err(StepError::transient)?;
         let config =
             SourceConfig::new(secrets::merge(read, SourceConfig::environment()), self.deploy.buckets());
-        if !std::mem::replace(
-            &mut self.polls.lock().entry(one.resource.revision).or_default().has_warned,
+        let has_warned = std::mem::replace(
+            &mut self.polls.lock().entry(current.resource.revision).or_default().has_warned,
             true,
-        ) {
+        );
+        if !has_warned {
             for warning in source.warnings(&config) {
-                tracing::warn!(automation = one.name(), "{warning}");
+                tracing::warn!(automation = current.name(), "{warning}");
             }
         }
         Ok((source, config))

@@ -71,6 +71,7 @@ impl Template {
         let invalid = |error: &dyn std::fmt::Display| FieldError::new("spec", error.to_string());
         let model = "any".parse::<ModelName>().map_err(|error| invalid(&error))?;
         let to = "new".parse::<VersionLabel>().map_err(|error| invalid(&error))?;
+        // Any two ordinals do: 2 for the new version, and 1 for the unnamed one that it replaces.
         let ordinal = |version: &VersionChoice| Ordinal::new(if version.is_some() { 2 } else { 1 });
         let Ok(plan) = self.plan(&model, &to)?.resolved(|version| Ok::<_, Infallible>(ordinal(version)));
         Ok(plan)

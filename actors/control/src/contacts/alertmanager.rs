@@ -34,7 +34,7 @@ pub(super) fn alerts(message: &Message) -> Value {
             SubjectState::Notice => NOTICE_TTL,
             SubjectState::Test => TEST_TTL,
         };
-        let mut alert = alert(message, &complete(message));
+        let mut alert = alert(message, &as_single_alert(message));
         alert["endsAt"] = json!(rfc_3339(at + duration.as_micros() as u64));
         return json!([alert]);
     }
@@ -51,7 +51,7 @@ pub(super) fn alerts(message: &Message) -> Value {
 }
 
 /// Converts a message that is not about alerts.
-fn complete(message: &Message) -> MessageAlert {
+fn as_single_alert(message: &Message) -> MessageAlert {
     let subject = message.about.split('/').next().unwrap_or_default();
     MessageAlert {
         name: format!("Starling{}", capitalised(subject)),
@@ -129,7 +129,7 @@ mod tests {
             name: name.to_owned(),
             title: format!("Alert {name}"),
             runbook: runbook.map(str::to_owned),
-            ..complete(&example(SubjectState::Problem))
+            ..as_single_alert(&example(SubjectState::Problem))
         };
         let given = vec![listed("errors", Some("https://wiki.example/errors")), listed("full", None)];
         let messages = alerts(&Message { alerts: given, ..example(SubjectState::Problem) });

@@ -91,6 +91,7 @@ pub fn unreachable_reason(contact: &Resource) -> Option<String> {
     ContactStatus::new(contact)?.missing_on.is_none().then_some(problem)
 }
 
+/// Returns an update for each contact whose status has changed.
 pub(super) fn changes<'a>(
     contacts: impl Iterator<Item = &'a Arc<Resource>>,
     facts: &ContactFacts,

@@ -62,10 +62,10 @@ pub struct LastDelivery {
 }
 
 impl LastDelivery {
-    /// `recipient` is the contact as it was when the message was sent, `now` as it is in the current state.
+    /// `recipient` is the contact as it was when the message was sent, `current` as it is in the current state.
     fn new(
         recipient: &Resource,
-        now: &Resource,
+        current: &Resource,
         message: &Message,
         outcome: &Result<(), DeliveryError>,
     ) -> Self {
@@ -79,7 +79,7 @@ impl LastDelivery {
         let thread = if message.entry.is_some() { message.about.clone() } else { String::new() };
         let reason = shortened(&reason, REASON_CHARACTERS_MAX);
         let revision = recipient.revision.get();
-        let after_status = ContactStatus::new(now).map(|status| status.since).unwrap_or_default();
+        let after_status = ContactStatus::new(current).map(|status| status.since).unwrap_or_default();
         Self { state, reason, revision, entry: message.entry, thread, after_status }
     }
 
@@ -105,19 +105,19 @@ impl LastDelivery {
 
 /// Returns the result of a message if it has to be written. Results of messages about a log entry are always
 /// written, because the history shows them. Others are only written if they change what is known of the
-/// contact. `recipient` is the contact as it was when the message was sent, `now` as it is in the current state.
+/// contact. `recipient` is the contact as it was when the message was sent, `current` as it is in the current state.
 pub(super) fn changed(
     recipient: &Resource,
-    now: &Resource,
+    current: &Resource,
     message: &Message,
     outcome: &Result<(), DeliveryError>,
 ) -> Option<DetailUpdate> {
-    let delivery = LastDelivery::new(recipient, now, message, outcome);
-    let known = LastDelivery::from_contact(now).map(|(known, _)| known);
-    let seems_well = ContactStatus::new(now).is_none_or(|status| status.state != ContactState::Failing);
-    let is_changed = match delivery.verdict(now) {
+    let delivery = LastDelivery::new(recipient, current, message, outcome);
+    let known = LastDelivery::from_contact(current).map(|(known, _)| known);
+    let seems_well = ContactStatus::new(current).is_none_or(|status| status.state != ContactState::Failing);
+    let is_changed = match delivery.verdict(current) {
         None => false,
-        Some(verdict) => match known.as_ref().and_then(|known| known.verdict(now)) {
+        Some(verdict) => match known.as_ref().and_then(|known| known.verdict(current)) {
             Some(known) => known != verdict,
             None => verdict.is_err() || !seems_well,
         },
@@ -128,10 +128,10 @@ pub(super) fn changed(
     if !is_changed && (delivery.entry.is_none() || known.as_ref().is_some_and(is_same)) {
         return None;
     }
-    Some(update(now, serde_json::to_string(&delivery).ok()?.into(), false))
+    Some(update(current, serde_json::to_string(&delivery).ok()?.into(), false))
 }
 
-/// Replaces the result that `contact` has, but no later one.
+/// Replaces the result that `contact` has, but no later one. With `is_last`, the result is deleted.
 pub(super) fn update(contact: &Resource, text: Arc<str>, is_last: bool) -> DetailUpdate {
     let after = contact.details.get(LAST_MESSAGE).map(|detail| detail.index).unwrap_or_default();
     let key = contact.key.clone();

@@ -98,16 +98,14 @@ impl Queue {
             .filter(|message| message.condition == SubjectState::Problem)
             .map(|message| &message.about)
             .collect();
-        let finish_attempt =
-            self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
-        let finish_attempt = finish_attempt.map(|(notification, _)| &notification.message.about);
-        let finish_attempt: Vec<String> =
-            finish_attempt.filter(|about| started.contains(about)).cloned().collect();
+        let resolved = self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
+        let resolved = resolved.map(|(notification, _)| &notification.message.about);
+        let resolved: Vec<String> = resolved.filter(|about| started.contains(about)).cloned().collect();
         let before = self.notifications.len();
         let mut index = 0;
         self.notifications.retain(|(notification, _)| {
             index += 1;
-            index <= from || !finish_attempt.contains(&notification.message.about)
+            index <= from || !resolved.contains(&notification.message.about)
         });
         before - self.notifications.len()
     }
@@ -157,13 +155,13 @@ impl Outbox {
     pub fn finish_attempt(
         &mut self,
         to: &str,
-        answer: &Result<(), DeliveryError>,
+        result: &Result<(), DeliveryError>,
         now: Instant,
     ) -> SendOutcome {
         let Some(queue) = self.by_receiver.get_mut(to) else { return SendOutcome::GivenUp };
         queue.is_under_way = false;
         let added = queue.notifications.front().map_or(now, |(_, added)| *added);
-        let outcome = match answer {
+        let outcome = match result {
             Ok(()) => SendOutcome::Delivered,
             Err(error) if error.is_retryable() => {
                 let requested = error.retry_after().unwrap_or_default().min(RETRY_AFTER_MAX);
@@ -193,8 +191,9 @@ impl Outbox {
             Err(error) if error.is_partial() => SendOutcome::Delivered,
             Err(_) => SendOutcome::GivenUp,
         };
+        // The backoff carries over to the next notification only if the receiver still seems to be down.
         let is_reached = queue.unanswered >= UNANSWERED_TRIES_MAX
-            || !answer.as_ref().is_err_and(DeliveryError::is_retryable);
+            || !result.as_ref().is_err_and(DeliveryError::is_retryable);
         queue.unanswered = 0;
         queue.missed = UndeliveredMail::default();
         if is_reached {

@@ -1,6 +1,6 @@
 //! Tracks each version's background data (the reference rows for SHAP values) in the Raft log. The model's `Factors`
 //! resource has one detail (a named JSON record) per version, with the digest of a file that every node keeps. The rows
-//! never enter the log, so that they can be erased.
+//! never enter the log, so that they can be erased. `declared` is always that `Factors` resource.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,21 +45,22 @@ impl StoredBackground {
 
 /// The background of a version; `None` if it has not been sampled yet.
 pub fn from_version(declared: &Resource, version: &Version) -> Option<StoredBackground> {
-    let frozen = StoredBackground::from_detail(declared.details.get(version.label.as_str())?)?;
-    (frozen.ordinal == version.ordinal.get()).then_some(frozen)
+    let background = StoredBackground::from_detail(declared.details.get(version.label.as_str())?)?;
+    (background.ordinal == version.ordinal.get()).then_some(background)
 }
 
 /// The backgrounds of all versions, by ordinal.
 pub fn all(declared: &Resource) -> BTreeMap<Ordinal, StoredBackground> {
-    let frozen = declared.details.values().filter_map(StoredBackground::from_detail);
-    frozen.map(|frozen| (Ordinal::new(frozen.ordinal), frozen)).collect()
+    let stored = declared.details.values().filter_map(StoredBackground::from_detail);
+    stored.map(|background| (Ordinal::new(background.ordinal), background)).collect()
 }
 
 /// Versions that have no background of the declared query yet.
 pub fn missing(declared: &Resource, factors: &Factors, model: &Model) -> Vec<Arc<Version>> {
     let query = digest_of_query(factors);
-    let has_one =
-        |version: &Version| from_version(declared, version).is_some_and(|frozen| frozen.query == query);
+    let has_one = |version: &Version| {
+        from_version(declared, version).is_some_and(|background| background.query == query)
+    };
     let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
     ready.filter(|version| !has_one(version)).cloned().collect()
 }
@@ -80,6 +81,7 @@ pub fn removal(declared: &Resource, version: &Version) -> Option<DetailUpdate> {
     update(declared, Arc::clone(about), Arc::clone(&detail.text), true)
 }
 
+/// Sets the detail named `about`, or deletes it if `is_last`, unless it has changed in the meantime.
 fn update(declared: &Resource, about: Arc<str>, text: Arc<str>, is_last: bool) -> Option<DetailUpdate> {
     let after = declared.details.get(&about).map_or_else(LogIndex::default, |detail| detail.index);
     Some(DetailUpdate { key: declared.key.clone(), uid: declared.uid, about, after, text, is_last })
@@ -141,11 +143,11 @@ mod tests {
 
         let model = Arc::clone(cluster.state.models.get("churn").unwrap());
         let version = &model.versions[&Ordinal::new(1)];
-        let frozen = StoredBackground::new(version, &first, "ab12".to_owned(), 50);
-        let update = frozen.update(version, &declared(&cluster)).unwrap();
+        let background = StoredBackground::new(version, &first, "ab12".to_owned(), 50);
+        let update = background.update(version, &declared(&cluster)).unwrap();
         set(&mut cluster, update);
-        assert_eq!(from_version(&declared(&cluster), version), Some(frozen.clone()));
-        assert_eq!(all(&declared(&cluster)), BTreeMap::from([(Ordinal::new(1), frozen)]));
+        assert_eq!(from_version(&declared(&cluster), version), Some(background.clone()));
+        assert_eq!(all(&declared(&cluster)), BTreeMap::from([(Ordinal::new(1), background)]));
         assert_eq!(labels(&cluster, &first), ["v2"]);
         assert_eq!(labels(&cluster, &other), ["v1", "v2"]);
 

@@ -14,11 +14,15 @@ use super::records::{StoredBoot, StoredBoots};
 /// After a crash, the node may have made up to this many decisions since the last mark.
 pub const DECISIONS_AFTER_MARK_MAX: u64 = 1 << 22;
 const MARKS_PER_HORIZON: u32 = 64;
+/// A sequence number that covers all decisions of a boot, and to which 1 can still be added.
+const LAST_SEQUENCE: u64 = u64::MAX - 1;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct BootRecord {
     started: Option<LogTime>,
+    /// Number of decisions until the last mark.
     decided: u64,
+    /// The node shut down cleanly, so `decided` is exact.
     has_ended: bool,
     /// Log time, and the number of decisions until then. Both increase.
     marks: Vec<(LogTime, u64)>,
@@ -52,6 +56,7 @@ impl Boots {
     /// Begins the boot with number `current`. `stored` is `None` at the first start with feedback.
     pub(super) fn open(current: u32, horizon: Duration, stored: Option<StoredBoots>) -> Self {
         let stored = stored.unwrap_or_else(|| StoredBoots { first: current, ..StoredBoots::default() });
+        // 0 means that no boot has stored the field yet.
         let [named_since, marked_since] =
             [stored.named_since, stored.marked_since].map(|since| if since == 0 { current } else { since });
         let records = stored
@@ -166,7 +171,7 @@ impl Boots {
             self.first = first;
             let kept = self.boots.split_off(&first);
             forgotten.extend(
-                std::mem::replace(&mut self.boots, kept).into_keys().map(|boot| (boot, u64::MAX - 1)),
+                std::mem::replace(&mut self.boots, kept).into_keys().map(|boot| (boot, LAST_SEQUENCE)),
             );
         }
         for (boot, boot_record) in &mut self.boots {

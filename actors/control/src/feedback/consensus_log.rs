@@ -68,7 +68,7 @@ impl ReplicatedLog for ConsensusLog {
         self.consensus.applied().state.rollouts.feedback_mark(self.consensus.node_id())
     }
 
-    fn judge_of(&self, node: NodeId) -> DecisionOwner {
+    fn owner_of(&self, node: NodeId) -> DecisionOwner {
         let this_node = self.consensus.node_id();
         let state = self.consensus.applied().state;
         let successor = || state.successor_of(node);
@@ -81,13 +81,15 @@ impl ReplicatedLog for ConsensusLog {
         } else if state.members.was_removed(node) {
             DecisionOwner::Gone
         } else {
-            DecisionOwner::Stranger
+            DecisionOwner::UnknownNode
         }
     }
 
     fn may_have_been_member(&self, node: NodeId) -> bool {
+        // A node id is the index of the log entry at which the node joined, plus an offset.
         let Some(joined_at) = node.get().checked_sub(NODE_ID_OFFSET) else { return false };
         let members = &self.consensus.applied().state.members;
+        // Either it joined before a restore, or it is older than all entries in the full list of removed nodes.
         self.consensus.cluster_id_at(LogIndex::new(joined_at)) != self.consensus.cluster_id()
             || members.removed().count() == REMOVED_MAX
                 && members.removed().next().is_some_and(|(oldest, _)| node < oldest)

@@ -13,6 +13,7 @@ use super::deltas::Sign;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CreditedDecisions {
+    /// Keyed by the home's boot number and the metric (`None` for the primary one).
     by_boot: BTreeMap<(u32, Option<MetricName>), Numbers>,
     /// When the decisions were counted, the oldest first.
     pub times: Vec<CountedUntil>,

@@ -60,18 +60,18 @@ async fn deliver(intake: &Intake, home: NodeId) {
 
 async fn hand_over(intake: &Intake, home: NodeId, batch: OutboxBatch) -> Result<(), FeedbackError> {
     let items = batch.items;
-    match intake.replicated.judge_of(home) {
+    match intake.replicated.owner_of(home) {
         DecisionOwner::Here => {
             let deadline = Instant::now() + FORWARD_TIMEOUT;
             intake.record_local(items, false, deadline).await.map(drop)
         }
         DecisionOwner::At(owner) => {
-            let carried = intake.forwarder.carry(owner, items, false, FORWARD_TIMEOUT).await;
-            carried.map(drop).map_err(FeedbackError::Unavailable)
+            let forwarded = intake.forwarder.forward(owner, items, false, FORWARD_TIMEOUT).await;
+            forwarded.map(drop).map_err(FeedbackError::Unavailable)
         }
         DecisionOwner::Gone => intake.park(items, Disposition::Late, &removed_reason(home)).await.map(drop),
         // The home was known when the feedback was put into the outbox, so this node must be behind.
-        DecisionOwner::Stranger => Err(FeedbackError::Behind),
+        DecisionOwner::UnknownNode => Err(FeedbackError::Behind),
     }
 }
 

@@ -70,9 +70,9 @@ impl Intake {
                     share.indexes.push(index);
                     share.items.push(feedback);
                 }
-                Err(deferred_receipt) => {
-                    self.metrics.count(deferred_receipt.verdict, 1);
-                    receipts[index] = deferred_receipt;
+                Err(receipt) => {
+                    self.metrics.count(receipt.verdict, 1);
+                    receipts[index] = receipt;
                 }
             }
         }
@@ -83,10 +83,9 @@ impl Intake {
         let mut failure = None;
         for (indexes, part) in join_all(parts).await {
             match part {
-                Ok(part) => indexes
-                    .into_iter()
-                    .zip(part)
-                    .for_each(|(index, deferred_receipt)| receipts[index] = deferred_receipt),
+                Ok(part) => {
+                    indexes.into_iter().zip(part).for_each(|(index, receipt)| receipts[index] = receipt)
+                }
                 Err(error) => failure = Some(error),
             }
         }
@@ -113,10 +112,10 @@ impl Intake {
             },
             DecisionOwner::At(owner) => self.send_or_keep(home, owner, items, wait_counted, deadline).await,
             DecisionOwner::Gone => self.park(items, Disposition::Late, &removed_reason(home)).await,
-            DecisionOwner::Stranger if self.replicated.may_have_been_member(home) => {
+            DecisionOwner::UnknownNode if self.replicated.may_have_been_member(home) => {
                 self.park(items, Disposition::Late, &removed_reason(home)).await
             }
-            DecisionOwner::Stranger => {
+            DecisionOwner::UnknownNode => {
                 let reason = format!("there never was a node {home} in this cluster");
                 self.park(items, Disposition::Unknown, &reason).await
             }
@@ -140,11 +139,11 @@ impl Intake {
         let started = Instant::now();
         let taken = self.store.take(items).await?;
         self.metrics.keep_seconds.observe(started.elapsed().as_secs_f64());
-        self.metrics.count_receipts(taken.iter().map(|taken| &taken.deferred_receipt));
+        self.metrics.count_receipts(taken.iter().map(|taken| &taken.receipt));
         let committed = if wait_counted { self.wait_committed(&taken, deadline).await } else { 0 };
-        let receipts = taken.into_iter().map(|PendingReceipt { deferred_receipt, delta }| Receipt {
+        let receipts = taken.into_iter().map(|PendingReceipt { receipt, delta }| Receipt {
             counted: delta.is_some_and(|delta| delta <= committed),
-            ..deferred_receipt
+            ..receipt
         });
         Ok(receipts.collect())
     }
@@ -172,7 +171,7 @@ impl Intake {
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout = if wait_counted { remaining } else { remaining.min(FORWARD_TIMEOUT) };
-        match self.forwarder.carry(owner, items.clone(), wait_counted, timeout).await {
+        match self.forwarder.forward(owner, items.clone(), wait_counted, timeout).await {
             Ok(receipts) => Ok(receipts),
             Err(reason) => {
                 tracing::debug!(judge = %owner, reason, "feedback is kept until the node that processes it can be reached");
@@ -186,7 +185,7 @@ impl Intake {
         let count = items.len();
         self.store.put(home, items).await?;
         self.metrics.count(Disposition::Stored, count as u64);
-        let reason = match self.replicated.judge_of(home) {
+        let reason = match self.replicated.owner_of(home) {
             DecisionOwner::Here => "this node will process it once it has caught up with the log".to_owned(),
             DecisionOwner::At(owner) if owner != home => {
                 format!("node {owner}, which has taken over from node {home}, will process it once it can")
@@ -212,14 +211,14 @@ impl Intake {
     /// Finds the node that evaluates feedback about the decisions of `node`. If `node` may have just joined, first
     /// waits until this node has caught up with the log.
     async fn resolve_owner(&self, node: NodeId) -> Result<DecisionOwner, FeedbackError> {
-        let owner = self.replicated.judge_of(node);
+        let owner = self.replicated.owner_of(node);
         let joined_at = node.get().checked_sub(NODE_ID_OFFSET);
         let may_be_new = joined_at.is_some_and(|index| index > self.replicated.view().applied.get());
-        if owner != DecisionOwner::Stranger || !may_be_new {
+        if owner != DecisionOwner::UnknownNode || !may_be_new {
             return Ok(owner);
         }
         match self.replicated.catch_up(CATCH_UP_TIMEOUT).await {
-            Ok(()) => Ok(self.replicated.judge_of(node)),
+            Ok(()) => Ok(self.replicated.owner_of(node)),
             Err(reason) => Err(FeedbackError::Unavailable(format!(
                 "node {node}, which decided, is not known here, and this node may be behind: {reason}"
             ))),
@@ -241,7 +240,7 @@ impl Intake {
     /// yet.
     pub(super) async fn owns_all_items(&self, items: &[Feedback]) -> bool {
         let all_here =
-            || items.iter().all(|item| self.replicated.judge_of(item.decision.node) == DecisionOwner::Here);
+            || items.iter().all(|item| self.replicated.owner_of(item.decision.node) == DecisionOwner::Here);
         all_here() || (self.replicated.catch_up(CATCH_UP_TIMEOUT).await.is_ok() && all_here())
     }
 }

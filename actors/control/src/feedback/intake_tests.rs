@@ -65,13 +65,13 @@ impl ReplicatedLog for TestMember {
         self.world.marks.lock().get(&self.node).copied().unwrap_or_default()
     }
 
-    fn judge_of(&self, node: NodeId) -> DecisionOwner {
+    fn owner_of(&self, node: NodeId) -> DecisionOwner {
         let successor = self.world.successors.lock().get(&node).copied();
         match successor.unwrap_or(node) {
             judge if judge == self.node => DecisionOwner::Here,
             judge if judge == HOME || OTHERS.contains(&judge) => DecisionOwner::At(judge),
             GONE => DecisionOwner::Gone,
-            _ => DecisionOwner::Stranger,
+            _ => DecisionOwner::UnknownNode,
         }
     }
 
@@ -130,7 +130,7 @@ impl ReplicatedLog for TestMember {
 
 #[tonic::async_trait]
 impl FeedbackForwarder for TestMember {
-    async fn carry(
+    async fn forward(
         &self,
         home: NodeId,
         items: Vec<Feedback>,

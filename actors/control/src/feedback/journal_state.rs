@@ -18,6 +18,7 @@ use super::following::FollowedNodes;
 use super::inheritance::InheritedAccount;
 use super::records::{ArmCounts, Checkpoint, Content, StoredDelta, StoredFeedback, StoredSpan};
 
+/// A delta that takes no more rewards, and waits to be committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedDelta {
     /// The deltas of a node are numbered from 1.
@@ -159,8 +160,8 @@ impl JournalState {
         match content {
             Content::Sealed(number) => self.seal(disk, *number)?,
             Content::Committed(number) => self.confirm(*number),
-            Content::Kept(kept) => self.fold_kept(disk, segment, kept)?,
-            Content::Counted(counted) => self.fold_counted(counted),
+            Content::Kept(kept) => self.apply_feedback(disk, segment, kept)?,
+            Content::Counted(counted) => self.apply_counts(counted),
             Content::Received(FollowedCredits { home, has_missed: true, .. }) => {
                 self.inheritance(disk, NodeId::new(*home))?.mark_gap();
             }
@@ -183,7 +184,12 @@ impl JournalState {
         Ok(())
     }
 
-    fn fold_kept(&mut self, disk: &impl FileStore, segment: u64, kept: &StoredFeedback) -> io::Result<()> {
+    fn apply_feedback(
+        &mut self,
+        disk: &impl FileStore,
+        segment: u64,
+        kept: &StoredFeedback,
+    ) -> io::Result<()> {
         let key = kept.key();
         let decision = key.decision;
         let sign = if kept.retract { Sign::TakeBack } else { Sign::Credit };
@@ -198,8 +204,9 @@ impl JournalState {
             account.newest = account.newest.max(decision);
         }
         if sign == Sign::Credit {
-            let span = self.spans.entry(segment).or_insert((decision, decision));
-            *span = (span.0.min(decision), span.1.max(decision));
+            let (first, last) = self.spans.entry(segment).or_insert((decision, decision));
+            *first = decision.min(*first);
+            *last = decision.max(*last);
         }
         if let Some(credited) = &kept.credit {
             self.open.add(credited.cell(), credited.units, sign);
@@ -210,7 +217,7 @@ impl JournalState {
         Ok(())
     }
 
-    fn fold_counted(&mut self, counted: &ArmCounts) {
+    fn apply_counts(&mut self, counted: &ArmCounts) {
         if let Some(mark) = &counted.mark {
             self.own.times.mark(mark.into());
             self.open.mark(self.home, mark.into());

@@ -116,7 +116,7 @@ pub(super) struct PeerForwarder {
 
 #[tonic::async_trait]
 impl FeedbackForwarder for PeerForwarder {
-    async fn carry(
+    async fn forward(
         &self,
         owner: NodeId,
         items: Vec<Feedback>,

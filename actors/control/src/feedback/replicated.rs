@@ -1,6 +1,7 @@
 //! The interface of feedback to the replicated log and to other nodes. The rest of this folder uses only this
 //! interface, so that tests can replace both. A decision is one routed prediction request, and its home is the node
-//! that made it. A delta is a batch of one node's rewards for the Raft log.
+//! that made it. A delta is a batch of one node's rewards for the Raft log. A decision is credited when its reward
+//! is added to an experiment's arm. When a home is removed, another node takes over the feedback for its decisions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +14,12 @@ use super::item::{Feedback, Receipt};
 use super::journal_state::SealedDelta;
 use super::ledger::ArmLookup;
 
+/// A snapshot of the replicated state, against which rewards are evaluated.
 #[derive(Clone)]
 pub struct FeedbackView {
+    /// Finds the arm that gets the reward for a decision.
     pub ledger: Arc<dyn ArmLookup>,
-    /// Log time at which the view was taken.
+    /// When the view was taken, by the Raft log's clock of elapsed time.
     pub log_time: LogTime,
     /// Last log entry in the state.
     pub applied: LogIndex,
@@ -32,7 +35,7 @@ pub enum DecisionOwner {
     /// No node evaluates the feedback, because the home left the cluster before another node could take over.
     Gone,
     /// No such node is known here, neither now nor earlier.
-    Stranger,
+    UnknownNode,
 }
 
 /// A removed node that this one has taken over from.
@@ -62,6 +65,7 @@ pub struct DeltasPage {
     pub next: LogIndex,
 }
 
+/// The reason why a proposed delta is not known to be committed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaError {
     /// The delta may be proposed again.
@@ -72,14 +76,15 @@ pub enum DeltaError {
     Never(String),
 }
 
+/// Reads from and writes to the Raft log, on behalf of this node.
 #[tonic::async_trait]
 pub trait ReplicatedLog: Send + Sync + 'static {
     /// Returns the state that this node has applied.
     fn view(&self) -> FeedbackView;
-    /// Number of this node's last delta that has been applied here.
+    /// Sequence number of this node's last delta that has been applied here.
     fn confirmed(&self) -> u64;
     /// Finds the node that evaluates feedback about the decisions of `node`, according to the applied state.
-    fn judge_of(&self, node: NodeId) -> DecisionOwner;
+    fn owner_of(&self, node: NodeId) -> DecisionOwner;
     /// Whether an unknown node may have been a member that the state has forgotten, or that a restored backup did not
     /// know.
     fn may_have_been_member(&self, _node: NodeId) -> bool {
@@ -87,7 +92,7 @@ pub trait ReplicatedLog: Send + Sync + 'static {
     }
     /// Removed nodes that this one has taken over from, according to the applied state.
     fn predecessors(&self) -> Vec<Predecessor>;
-    /// Nodes that this one would take over from if one other node was removed.
+    /// Nodes whose credits this one tracks, because one more removal could make it their successor.
     fn followed(&self) -> Vec<NodeId>;
     /// Log entry of the last delta of any node that has been applied here.
     fn newest_delta(&self) -> Option<LogIndex>;
@@ -103,10 +108,12 @@ pub trait ReplicatedLog: Send + Sync + 'static {
 
 #[tonic::async_trait]
 pub trait FeedbackForwarder: Send + Sync + 'static {
-    /// Returns one result per item. After an error it is unknown whether the feedback was taken.
-    async fn carry(
+    /// Sends feedback to the node `owner`, which evaluates it. With `wait_counted`, that node also waits until the
+    /// rewards are committed. Returns one result per item.
+    /// After an error it is unknown whether the feedback was taken.
+    async fn forward(
         &self,
-        judge: NodeId,
+        owner: NodeId,
         items: Vec<Feedback>,
         wait_counted: bool,
         timeout: Duration,

@@ -61,6 +61,7 @@ pub struct RewardIndex {
     chunks: BTreeMap<ChunkId, Chunk>,
     /// Chunks that have a file.
     files: BTreeMap<ChunkId, ()>,
+    /// Counts accesses to chunks. It is the clock for `Chunk::last_used`.
     uses: u64,
 }
 
@@ -192,6 +193,7 @@ impl RewardIndex {
     }
 }
 
+/// The chunk of a reward, and its bit in that chunk.
 fn position(key: &RewardKey) -> (ChunkId, u32) {
     let DecisionNumber { boot, sequence } = key.decision;
     (ChunkId { boot, chunk: sequence >> CHUNK_BITS, metric: key.metric.clone() }, bit_of(sequence))

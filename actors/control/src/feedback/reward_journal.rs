@@ -80,7 +80,7 @@ pub struct JournalContext<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingReceipt {
     /// May be sent only after [`RewardJournal::sync`].
-    pub deferred_receipt: Receipt,
+    pub receipt: Receipt,
     /// `None` if nothing was credited.
     pub delta: Option<u64>,
 }
@@ -89,12 +89,14 @@ pub struct RewardJournal<D> {
     disk: D,
     limits: JournalLimits,
     journal: Segments,
+    /// Feedback that is kept (parked) without being credited.
     quarantined: Segments,
     pub(super) journal_state: JournalState,
     boots: Boots,
     /// Number of this start of the node.
     boot: u32,
     /// Number of predictions of each counted arm since the start, as far as they are in the journal.
+    /// The key is the rollout, the log entry of its start, and the arm.
     prediction_counts: HashMap<(Arc<str>, LogIndex, Ordinal), u64>,
     /// Log time of the last count.
     counted_at: Option<LogTime>,
@@ -106,11 +108,13 @@ pub struct RewardJournal<D> {
     unused_at_start: Option<u64>,
     /// The last segment of the journal is full.
     checkpoint_due: bool,
+    /// The times at which segments were closed for their age, the oldest first.
     rolls: Vec<Roll>,
     /// Log time of the last roll, or else of the first maintenance, in microseconds.
     open_since: Option<u64>,
     /// Segments from before this start. Earlier releases wrote labels, values and units into them.
-    unscrubbed: (RangeInclusive<u64>, RangeInclusive<u64>),
+    unscrubbed_journal: RangeInclusive<u64>,
+    unscrubbed_quarantine: RangeInclusive<u64>,
 }
 
 impl<D: FileStore> RewardJournal<D> {
@@ -149,7 +153,8 @@ impl<D: FileStore> RewardJournal<D> {
             unused_at_start: Some(journal_state.next_delta),
             rolls: checkpoint.rolls,
             open_since: None,
-            unscrubbed: (all(&journal), all(&quarantined)),
+            unscrubbed_journal: all(&journal),
+            unscrubbed_quarantine: all(&quarantined),
             disk,
             limits,
             journal,
@@ -341,7 +346,7 @@ impl<D: FileStore> RewardJournal<D> {
     fn scrub_next_segment(&mut self) -> Result<Option<u64>, SegmentError> {
         let scrubbed =
             |kept: StoredFeedback| Some(kept.clone().without_values()).filter(|clean| *clean != kept);
-        if let Some(segment) = self.unscrubbed.0.next() {
+        if let Some(segment) = self.unscrubbed_journal.next() {
             let change = |record: &[u8]| {
                 let Content::Kept(kept) = JournalEntry::decode(record).ok()?.content? else { return None };
                 Some(JournalEntry { content: Some(Content::Kept(scrubbed(kept)?)) }.encode_to_vec())
@@ -349,8 +354,7 @@ impl<D: FileStore> RewardJournal<D> {
             return self.journal.rewrite(&mut self.disk, segment, change).map(Some);
         }
         let change = |record: &[u8]| Some(scrubbed(StoredFeedback::decode(record).ok()?)?.encode_to_vec());
-        self.unscrubbed
-            .1
+        self.unscrubbed_quarantine
             .next()
             .map(|segment| self.quarantined.rewrite(&mut self.disk, segment, change))
             .transpose()
@@ -400,6 +404,7 @@ impl<D: FileStore> RewardJournal<D> {
         self.journal.bytes() + self.quarantined.bytes()
     }
 
+    /// `credited` is the result of [`Self::credits_to_retract`], and is kept current for the later items.
     fn take_one(
         &mut self,
         feedback: &Feedback,
@@ -409,20 +414,20 @@ impl<D: FileStore> RewardJournal<D> {
         let key = key_of(feedback);
         let (age, counted, reward_state) = self.decision_facts(feedback, &key, context)?;
         let kept = |verdict| StoredFeedback::new(feedback, verdict, context.unix_micros).without_values();
-        let without_delta = |deferred_receipt| Ok(PendingReceipt { deferred_receipt, delta: None });
+        let without_delta = |receipt| Ok(PendingReceipt { receipt, delta: None });
         let was_served = feedback.item.and_then(|item| (context.has_served)(&feedback.decision, item));
         let verdict = evaluate_feedback(feedback, age, counted, reward_state, context.ledger)
             .if_item_was_served(was_served);
-        let (kept, deferred_receipt) =
+        let (kept, receipt) =
             match verdict.at(context.log_time).if_request_is_lost(self.has_lost_request(&key)) {
-                FeedbackVerdict::Refuse(deferred_receipt) => return without_delta(deferred_receipt),
+                FeedbackVerdict::Refuse(receipt) => return without_delta(receipt),
                 FeedbackVerdict::Duplicate => {
-                    let deferred_receipt = Receipt::plain(Disposition::Duplicate);
-                    return Ok(PendingReceipt { deferred_receipt, delta: Some(self.last_delta()) });
+                    let receipt = Receipt::plain(Disposition::Duplicate);
+                    return Ok(PendingReceipt { receipt, delta: Some(self.last_delta()) });
                 }
-                FeedbackVerdict::Quarantine(deferred_receipt) => {
-                    self.park(feedback, deferred_receipt.verdict, context.unix_micros);
-                    return without_delta(deferred_receipt);
+                FeedbackVerdict::Quarantine(receipt) => {
+                    self.park(feedback, receipt.verdict, context.unix_micros);
+                    return without_delta(receipt);
                 }
                 FeedbackVerdict::Credit(credit, reward) => {
                     self.awaits_count |=
@@ -433,9 +438,7 @@ impl<D: FileStore> RewardJournal<D> {
                         Receipt::plain(Disposition::Recorded),
                     )
                 }
-                FeedbackVerdict::Uncredited(deferred_receipt) => {
-                    (kept(deferred_receipt.verdict), deferred_receipt)
-                }
+                FeedbackVerdict::Uncredited(receipt) => (kept(receipt.verdict), receipt),
                 FeedbackVerdict::NeverCredit => {
                     (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
                 }
@@ -459,7 +462,7 @@ impl<D: FileStore> RewardJournal<D> {
         let delta = kept.credit.as_ref().map(|_| self.journal_state.next_delta);
         self.write(Content::Kept(kept))?;
         self.close_if_full()?;
-        Ok(PendingReceipt { deferred_receipt, delta })
+        Ok(PendingReceipt { receipt, delta })
     }
 
     /// Whether the boot of a decision has ended without counting its request.

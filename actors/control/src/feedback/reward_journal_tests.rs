@@ -69,7 +69,7 @@ fn retraction(sequence: u64) -> Feedback {
 fn take<D: super::disk::FileStore>(home: &mut RewardJournal<D>, items: &[Feedback]) -> Vec<Disposition> {
     let taken = home.take(items, moment(&ROLLOUT)).unwrap();
     home.sync().unwrap();
-    taken.iter().map(|taken| taken.deferred_receipt.verdict).collect()
+    taken.iter().map(|taken| taken.receipt.verdict).collect()
 }
 
 fn drain<D: super::disk::FileStore>(home: &mut RewardJournal<D>, log: &mut Log) {
@@ -227,7 +227,7 @@ proptest! {
         let mut home = RewardJournal::open(disk, HOME, 9, LIMITS).unwrap();
         home.resume_after(0).unwrap();
         let taken = home.take(&clicks, moment(&ledger)).unwrap();
-        let recorded = taken.iter().filter(|taken| taken.deferred_receipt.verdict == Disposition::Recorded).count() as i64;
+        let recorded = taken.iter().filter(|taken| taken.receipt.verdict == Disposition::Recorded).count() as i64;
         let mut log = Log::default();
         drain(&mut home, &mut log);
         let of = |metric| -> i64 { log.sums.iter().filter(|(cell, _)| cell.metric == metric).map(|(_, sums)| sums.count).sum() };
@@ -343,13 +343,9 @@ fn late_rewards_are_kept_and_not_credited_and_their_bits_are_forgotten() {
     let kept = home.bytes();
     let moment = JournalContext { log_time: late, decided: 1_048_580, ..moment(&ROLLOUT) };
     let taken = home.take(&[feedback(2), feedback(1_048_576)], moment).unwrap();
-    assert_eq!(taken[0].deferred_receipt.verdict, Disposition::Late);
-    assert!(
-        taken[0].deferred_receipt.reason.contains("feedback_horizon"),
-        "{}",
-        taken[0].deferred_receipt.reason
-    );
-    assert_eq!(taken[1].deferred_receipt.verdict, Disposition::Recorded);
+    assert_eq!(taken[0].receipt.verdict, Disposition::Late);
+    assert!(taken[0].receipt.reason.contains("feedback_horizon"), "{}", taken[0].receipt.reason);
+    assert_eq!(taken[1].receipt.verdict, Disposition::Recorded);
     home.maintain(late, 1_048_580).unwrap();
     assert!(home.bytes() > kept);
 }
@@ -359,8 +355,8 @@ fn feedback_without_a_rollout_is_kept_once() {
     let none = OneRollout { instead: Some(NoCredit::NotInExperiment("no rollout".into())), ..ROLLOUT };
     let mut home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
     let taken = home.take(&[feedback(1), feedback(1)], moment(&none)).unwrap();
-    assert_eq!(taken[0].deferred_receipt.verdict, Disposition::NotInExperiment);
-    assert_eq!(taken[1].deferred_receipt.verdict, Disposition::Duplicate);
+    assert_eq!(taken[0].receipt.verdict, Disposition::NotInExperiment);
+    assert_eq!(taken[1].receipt.verdict, Disposition::Duplicate);
     assert!(home.seal().unwrap().is_none());
     assert_eq!(take(&mut home, &[retraction(1)]), [Disposition::Retracted]);
 }
@@ -378,7 +374,7 @@ fn a_reward_stands_at_the_time_at_which_its_decision_is_counted_whichever_comes_
     let reward = |home: &mut RewardJournal<MemoryStore>, at: u64, sequence: u64| {
         let moment = JournalContext { log_time: second(at), ..moment(&ledger) };
         assert_eq!(
-            home.take(&[feedback(sequence)], moment).unwrap()[0].deferred_receipt.verdict,
+            home.take(&[feedback(sequence)], moment).unwrap()[0].receipt.verdict,
             Disposition::Recorded
         );
     };

@@ -66,16 +66,16 @@ impl Segments {
         }
         if let Some((&last, &bytes)) = segments.segments.last_key_value() {
             let file = segments.file(last);
-            let complete = complete_bytes(&disk.read(&file)?) as u64;
-            if complete < bytes {
+            let intact = intact_bytes(&disk.read(&file)?) as u64;
+            if intact < bytes {
                 tracing::warn!(
                     file,
                     bytes,
-                    whole = complete,
+                    whole = intact,
                     "truncating an incomplete record at the end of a feedback segment"
                 );
-                disk.truncate(&file, complete)?;
-                segments.segments.insert(last, complete);
+                disk.truncate(&file, intact)?;
+                segments.segments.insert(last, intact);
             }
         } else {
             segments.segments.insert(1, 0);
@@ -170,14 +170,14 @@ impl Segments {
         self.remove_before(disk, first_kept)
     }
 
-    /// Calls `look` with each record and the position of the next one, from a position to the end of segment
-    /// `through`, until `look` returns false. Appended records must have been flushed.
+    /// Calls `visit` with each record and the position of the next one, from a position to the end of segment
+    /// `through`, until `visit` returns false. Appended records must have been flushed.
     pub fn scan(
         &self,
         disk: &impl FileStore,
         from: Position,
         through: u64,
-        mut look: impl FnMut(&[u8], Position) -> bool,
+        mut visit: impl FnMut(&[u8], Position) -> bool,
     ) -> Result<(), SegmentError> {
         let last = self.last_segment();
         if from.segment > through {
@@ -193,7 +193,7 @@ impl Segments {
             while let Some(record) = frames::at(&content, at) {
                 at += HEAD_BYTES + record.len();
                 let next = Position { segment: number, byte: at as u64 };
-                if !look(record, next) {
+                if !visit(record, next) {
                     return Ok(());
                 }
             }
@@ -237,7 +237,7 @@ pub fn record_bytes(record: &[u8]) -> u64 {
     (HEAD_BYTES + record.len()) as u64
 }
 
-fn complete_bytes(content: &[u8]) -> usize {
+fn intact_bytes(content: &[u8]) -> usize {
     frames::all(content).map(|record| HEAD_BYTES + record.len()).sum()
 }
 
@@ -248,11 +248,11 @@ mod tests {
 
     fn read(segments: &Segments, disk: &MemoryStore) -> Vec<String> {
         let mut records = Vec::new();
-        let look = |record: &[u8], _| {
+        let visit = |record: &[u8], _| {
             records.push(String::from_utf8(record.to_vec()).unwrap());
             true
         };
-        segments.scan(disk, Position::default(), u64::MAX, look).unwrap();
+        segments.scan(disk, Position::default(), u64::MAX, visit).unwrap();
         records
     }
 

@@ -25,6 +25,7 @@ pub(super) struct CreditSender {
     /// True once this node has caught up with the log and knows which of its deltas the log has. Nothing may
     /// be sent before, because an old state would lead to an old format.
     pub(super) has_position: Arc<watch::Sender<bool>>,
+    /// Publishes the number of this node's last committed delta.
     pub(super) committed: Arc<watch::Sender<u64>>,
     pub(super) metrics: FeedbackMetrics,
     pub(super) flush_interval: Duration,
@@ -133,7 +134,11 @@ impl CreditSender {
 
     async fn confirm(&self, number: u64) {
         if self.store.committed(number).await.is_ok() {
-            self.committed.send_if_modified(|known| std::mem::replace(known, (*known).max(number)) < number);
+            self.committed.send_if_modified(|known| {
+                let is_newer = number > *known;
+                *known = number.max(*known);
+                is_newer
+            });
         }
     }
 }

@@ -83,15 +83,15 @@ enum StoreRequest {
     Waiting { reply: oneshot::Sender<Vec<NodeId>> },
     First { home: NodeId, items_max: usize, reply: oneshot::Sender<Option<OutboxBatch>> },
     Delivered { home: NodeId, until: Position },
-    GoOnAfter { number: u64, reply: oneshot::Sender<bool> },
+    ResumeAfter { number: u64, reply: oneshot::Sender<bool> },
     Seal { reply: oneshot::Sender<Option<SealedDelta>> },
     Committed { number: u64 },
     Following { reply: oneshot::Sender<FollowedNodes> },
-    Receive { node: NodeId, credits: Vec<(LogTime, Credits)>, reply: oneshot::Sender<()> },
-    Miss { node: NodeId },
+    ApplyCredits { node: NodeId, credits: Vec<(LogTime, Credits)>, reply: oneshot::Sender<()> },
+    MarkGap { node: NodeId },
     Forget { node: NodeId },
-    ReceivedUntil { until: LogIndex },
-    Succeed { node: NodeId, newest: DecisionNumber, reply: oneshot::Sender<()> },
+    MarkRead { until: LogIndex },
+    TakeOver { node: NodeId, newest: DecisionNumber, reply: oneshot::Sender<()> },
     Erase { erasure: Erasure, model_id: Option<u64>, reply: oneshot::Sender<u64> },
     Sizes { reply: oneshot::Sender<Sizes> },
     Close { reply: oneshot::Sender<()> },
@@ -115,16 +115,16 @@ impl RewardStore {
         counts: NodeCounts,
     ) -> Result<Self, SegmentError> {
         let disk = |name: &str| folder(&config.folder.join(name), config.is_durable);
-        let home = RewardJournal::open(disk("home")?, config.node, config.boot, config.home)?;
+        let journal = RewardJournal::open(disk("home")?, config.node, config.boot, config.home)?;
         let outbox = FeedbackOutbox::open(disk("outbox")?, config.outbox_bytes_max)?;
         let (request_sender, receiver) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let failure = Arc::new(OnceLock::new());
-        let writer = Writer { home, outbox, replicated, counts, is_closed: false };
-        let noted = Arc::clone(&failure);
+        let writer = Writer { journal, outbox, replicated, counts, is_closed: false };
+        let thread_failure = Arc::clone(&failure);
         std::thread::Builder::new().name("feedback".to_owned()).spawn(move || {
             if let Err(error) = writer.run(receiver) {
                 tracing::error!(%error, "feedback cannot be kept any more; it is refused until this node is started again");
-                let _ = noted.set(format!("{error}; restart the node once that is fixed"));
+                let _ = thread_failure.set(format!("{error}; restart the node once that is fixed"));
             }
         })?;
         let permits = Arc::new(Semaphore::new(ITEMS_WAITING_MAX));
@@ -176,7 +176,7 @@ impl RewardStore {
 
     /// See [`RewardJournal::resume_after`].
     pub(super) async fn resume_after(&self, number: u64) -> Result<bool, FeedbackError> {
-        self.send_request(|reply| StoreRequest::GoOnAfter { number, reply }).await
+        self.send_request(|reply| StoreRequest::ResumeAfter { number, reply }).await
     }
 
     /// See [`RewardJournal::seal`].
@@ -199,11 +199,11 @@ impl RewardStore {
         node: NodeId,
         credits: Vec<(LogTime, Credits)>,
     ) -> Result<(), FeedbackError> {
-        self.send_request(|reply| StoreRequest::Receive { node, credits, reply }).await
+        self.send_request(|reply| StoreRequest::ApplyCredits { node, credits, reply }).await
     }
 
     pub(super) async fn mark_gap(&self, node: NodeId) -> Result<(), FeedbackError> {
-        self.send(StoreRequest::Miss { node }).await
+        self.send(StoreRequest::MarkGap { node }).await
     }
 
     pub(super) async fn forget_node(&self, node: NodeId) -> Result<(), FeedbackError> {
@@ -211,11 +211,11 @@ impl RewardStore {
     }
 
     pub(super) async fn mark_read(&self, until: LogIndex) -> Result<(), FeedbackError> {
-        self.send(StoreRequest::ReceivedUntil { until }).await
+        self.send(StoreRequest::MarkRead { until }).await
     }
 
     pub(super) async fn take_over(&self, node: NodeId, newest: DecisionNumber) -> Result<(), FeedbackError> {
-        self.send_request(|reply| StoreRequest::Succeed { node, newest, reply }).await
+        self.send_request(|reply| StoreRequest::TakeOver { node, newest, reply }).await
     }
 
     pub(super) async fn erase(&self, erasure: Erasure, model_id: Option<u64>) -> Result<u64, FeedbackError> {
@@ -278,7 +278,7 @@ fn folder(path: &Path, is_durable: bool) -> io::Result<FolderStore> {
 }
 
 struct Writer<D> {
-    home: RewardJournal<D>,
+    journal: RewardJournal<D>,
     outbox: FeedbackOutbox<D>,
     replicated: Arc<dyn ReplicatedLog>,
     counts: NodeCounts,
@@ -291,11 +291,11 @@ type DeferredReply = Box<dyn FnOnce() + Send>;
 
 impl<D: FileStore> Writer<D> {
     /// Runs until the end, or until an error, after which the state of the files is unknown.
-    fn run(mut self, mut request_sender: mpsc::Receiver<StoreRequest>) -> Result<(), SegmentError> {
+    fn run(mut self, mut receiver: mpsc::Receiver<StoreRequest>) -> Result<(), SegmentError> {
         let mut last_housekeeping = Instant::now();
         let mut last_counting = Instant::now();
         self.run_housekeeping()?;
-        while let Some(request) = request_sender.blocking_recv() {
+        while let Some(request) = receiver.blocking_recv() {
             let mut replies: Vec<DeferredReply> = Vec::new();
             let mut ending = None;
             let mut items = 0;
@@ -307,10 +307,10 @@ impl<D: FileStore> Writer<D> {
                     request => replies.extend(self.handle_request(request)?),
                 }
                 if items < ITEMS_PER_FLUSH_MAX && ending.is_none() {
-                    next = request_sender.try_recv().ok();
+                    next = receiver.try_recv().ok();
                 }
             }
-            self.home.sync()?;
+            self.journal.sync()?;
             self.outbox.sync()?;
             replies.into_iter().for_each(|answer| answer());
             if ending.is_some() || last_counting.elapsed() >= COUNTING_INTERVAL {
@@ -319,7 +319,7 @@ impl<D: FileStore> Writer<D> {
             }
             if let Some(reply) = ending {
                 let view = self.replicated.view();
-                self.home.end(view.log_time, (self.counts.decided)())?;
+                self.journal.end(view.log_time, (self.counts.decided)())?;
                 let _ = reply.send(());
                 return Ok(());
             }
@@ -332,13 +332,13 @@ impl<D: FileStore> Writer<D> {
     }
 
     fn count_requests(&mut self) -> Result<(), SegmentError> {
-        if !self.home.can_count() {
+        if !self.journal.can_count() {
             return Ok(());
         }
         let view = self.replicated.view();
         let draws = (self.counts.take_draws)().into_iter();
         let draws = draws.filter_map(|(draw, count)| Some((view.ledger.cell_of_draw(&draw)?, count)));
-        let arms = view.ledger.counted_arms(self.home.counted_at().unwrap_or(view.log_time));
+        let arms = view.ledger.counted_arms(self.journal.counted_at().unwrap_or(view.log_time));
         // The prediction counts are read before the number of decisions, so that they include no later
         // decision.
         let answered = if arms.is_empty() { Traffic::default() } else { (self.counts.answered)() };
@@ -349,23 +349,23 @@ impl<D: FileStore> Writer<D> {
             requests.latency.count() + requests.lacking
         };
         let arms = arms.into_iter().map(|arm| (answers(&arm), arm)).map(|(count, arm)| (arm, count));
-        self.home.count_requests(arms.collect(), draws, view.log_time, decided)
+        self.journal.count_requests(arms.collect(), draws, view.log_time, decided)
     }
 
     fn run_housekeeping(&mut self) -> Result<(), SegmentError> {
-        self.home.maintain(self.replicated.view().log_time, (self.counts.decided)())
+        self.journal.maintain(self.replicated.view().log_time, (self.counts.decided)())
     }
 
     /// If the caller has gone, its reply is dropped; that is no error.
-    fn handle_request(&mut self, order: StoreRequest) -> Result<Option<DeferredReply>, SegmentError> {
+    fn handle_request(&mut self, request: StoreRequest) -> Result<Option<DeferredReply>, SegmentError> {
         fn defer_reply<T: Send + 'static>(reply: oneshot::Sender<T>, answer: T) -> Option<DeferredReply> {
             Some(Box::new(move || drop(reply.send(answer))))
         }
-        Ok(match order {
+        Ok(match request {
             StoreRequest::Take { items, reply } => defer_reply(reply, self.take(&items)?),
             StoreRequest::Quarantine { items, reply } => {
                 let now = unix_micros();
-                items.iter().for_each(|(feedback, verdict)| self.home.park(feedback, *verdict, now));
+                items.iter().for_each(|(feedback, verdict)| self.journal.park(feedback, *verdict, now));
                 defer_reply(reply, ())
             }
             StoreRequest::Put { home, items, reply } => {
@@ -381,50 +381,54 @@ impl<D: FileStore> Writer<D> {
                 self.outbox.delivered(home, until)?;
                 None
             }
-            StoreRequest::GoOnAfter { number, reply } => defer_reply(reply, self.home.resume_after(number)?),
+            StoreRequest::ResumeAfter { number, reply } => {
+                defer_reply(reply, self.journal.resume_after(number)?)
+            }
             StoreRequest::Seal { reply } => {
-                if self.home.awaits_count() {
+                if self.journal.awaits_count() {
                     self.count_requests()?;
                 }
-                defer_reply(reply, self.home.seal()?.cloned())
+                defer_reply(reply, self.journal.seal()?.cloned())
             }
             StoreRequest::Committed { number } => {
-                self.home.committed(number)?;
+                self.journal.committed(number)?;
                 None
             }
-            StoreRequest::Following { reply } => defer_reply(reply, self.home.following()),
-            StoreRequest::Receive { node, credits, reply } => {
-                self.home.apply_credits(node, &credits)?;
+            StoreRequest::Following { reply } => defer_reply(reply, self.journal.following()),
+            StoreRequest::ApplyCredits { node, credits, reply } => {
+                self.journal.apply_credits(node, &credits)?;
                 defer_reply(reply, ())
             }
-            StoreRequest::Miss { node } => {
-                self.home.mark_gap(node)?;
+            StoreRequest::MarkGap { node } => {
+                self.journal.mark_gap(node)?;
                 None
             }
             StoreRequest::Forget { node } => {
-                self.home.forget_node(node)?;
+                self.journal.forget_node(node)?;
                 None
             }
-            StoreRequest::ReceivedUntil { until } => {
-                self.home.mark_read(until)?;
+            StoreRequest::MarkRead { until } => {
+                self.journal.mark_read(until)?;
                 None
             }
-            StoreRequest::Succeed { node, newest, reply } => {
-                self.home.take_over(node, newest, self.replicated.view().log_time)?;
+            StoreRequest::TakeOver { node, newest, reply } => {
+                self.journal.take_over(node, newest, self.replicated.view().log_time)?;
                 defer_reply(reply, ())
             }
             StoreRequest::Erase { erasure, model_id, reply } => {
                 let erased = erasure.requests();
                 let is_unwanted = |Feedback { decision, unit, .. }: &Feedback| {
                     let is_named = || erased.ids().any(|id| unit.as_deref() == Some(id));
-                    let is_complete = erased.extent(decision, "") == Some(Extent::Complete);
+                    let is_fully_erased = erased.extent(decision, "") == Some(Extent::Complete);
                     // The id of a deleted model is not known.
-                    model_id.map_or(is_complete, |id| id == decision.model_id && (is_complete || is_named()))
+                    model_id.map_or(is_fully_erased, |id| {
+                        id == decision.model_id && (is_fully_erased || is_named())
+                    })
                 };
-                defer_reply(reply, self.home.scrub()? + self.outbox.erase(is_unwanted)?)
+                defer_reply(reply, self.journal.scrub()? + self.outbox.erase(is_unwanted)?)
             }
             StoreRequest::Sizes { reply } => {
-                let sizes = Sizes { store_bytes: self.home.bytes(), outbox_bytes: self.outbox.bytes() };
+                let sizes = Sizes { store_bytes: self.journal.bytes(), outbox_bytes: self.outbox.bytes() };
                 defer_reply(reply, sizes)
             }
             StoreRequest::Close { reply } => {
@@ -443,16 +447,16 @@ impl<D: FileStore> Writer<D> {
         if self.is_closed {
             return Ok(Err(FeedbackError::Unavailable("this node is stopping".to_owned())));
         }
-        if self.home.has_lost_position() {
+        if self.journal.has_lost_position() {
             return Ok(Err(FeedbackError::Unavailable(
                 "this node has no reward journal and is recovering its position from the cluster; try again"
                     .to_owned(),
             )));
         }
-        if !items.iter().all(|item| self.home.answers_for(item.decision.node)) {
+        if !items.iter().all(|item| self.journal.answers_for(item.decision.node)) {
             return Ok(Err(FeedbackError::Behind));
         }
-        if self.home.is_full() {
+        if self.journal.is_full() {
             return Ok(Err(FeedbackError::Overloaded {
                 text: "rewards cannot be committed to the Raft log (is there a quorum?)".to_owned(),
                 retry_after: Duration::from_secs(1),
@@ -467,7 +471,7 @@ impl<D: FileStore> Writer<D> {
             decided: (self.counts.decided)(),
             has_served: &*self.counts.has_served,
         };
-        self.home.take(items, context).map(Ok)
+        self.journal.take(items, context).map(Ok)
     }
 }
 

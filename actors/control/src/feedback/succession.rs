@@ -105,7 +105,7 @@ async fn forget_unknown(
     // After a start, the state may be older than the journal, and not know a node yet.
     let is_forgotten = |node: &&NodeId| {
         node.get().saturating_sub(NODE_ID_OFFSET) < applied
-            && replicated.judge_of(**node) == DecisionOwner::Stranger
+            && replicated.owner_of(**node) == DecisionOwner::UnknownNode
     };
     for node in
         Vec::from_iter(following.nodes.union(&following.taken_over_nodes).filter(is_forgotten).copied())

@@ -92,7 +92,7 @@ fn moment(ledger: &OneRollout, log_time: LogTime) -> JournalContext<'_> {
 fn take(home: &mut RewardJournal<MemoryStore>, items: &[Feedback]) -> Vec<Disposition> {
     let taken = home.take(items, moment(&OneRollout::default(), NOW)).unwrap();
     home.sync().unwrap();
-    taken.iter().map(|taken| taken.deferred_receipt.verdict).collect()
+    taken.iter().map(|taken| taken.receipt.verdict).collect()
 }
 
 /// Gives each decision a bit of the sum of its own.
@@ -213,7 +213,7 @@ fn a_reward_stands_at_the_time_of_its_decision_also_at_a_successor() {
     // The last decision was made after the last count that is in the log.
     let rewards = [reward(2), reward(4), reward(6), reward(9)];
     let taken = successor.take(&rewards, moment(&ledger, second(50))).unwrap();
-    let verdicts = Vec::from_iter(taken.iter().map(|taken| taken.deferred_receipt.verdict));
+    let verdicts = Vec::from_iter(taken.iter().map(|taken| taken.receipt.verdict));
     assert_eq!(
         verdicts,
         [Disposition::Recorded, Disposition::Recorded, Disposition::Recorded, Disposition::Late]
@@ -282,14 +282,11 @@ fn a_successor_keeps_what_it_knows_across_restarts_until_the_horizon() {
 
     let later = LogTime::from_micros(2 * 3_600_000_000);
     successor.maintain(later, 1_000).unwrap();
-    let deferred_receipt = successor
-        .take(&[reward(6)], moment(&OneRollout::default(), later))
-        .unwrap()
-        .remove(0)
-        .deferred_receipt;
-    assert_eq!(deferred_receipt.verdict, Disposition::Late);
+    let receipt =
+        successor.take(&[reward(6)], moment(&OneRollout::default(), later)).unwrap().remove(0).receipt;
+    assert_eq!(receipt.verdict, Disposition::Late);
     assert_eq!(
-        deferred_receipt.reason,
+        receipt.reason,
         "node 1000, which decided, left the cluster more than 3600 seconds ago (config key `feedback_horizon`)"
     );
 }
@@ -310,11 +307,11 @@ fn decisions_of_another_node_grow_old_as_well() {
     successor.maintain(hour(3), 1_000).unwrap();
     let rewards = [reward(4), reward(5), reward(7), reward(9)];
     let taken = successor.take(&rewards, moment(&OneRollout::default(), hour(3))).unwrap();
-    let verdicts: Vec<Disposition> = taken.iter().map(|taken| taken.deferred_receipt.verdict).collect();
+    let verdicts: Vec<Disposition> = taken.iter().map(|taken| taken.receipt.verdict).collect();
     use Disposition::{Duplicate, Late, Recorded};
     assert_eq!(verdicts, [Late, Late, Recorded, Duplicate]);
     assert_eq!(
-        taken[0].deferred_receipt.reason,
+        taken[0].receipt.reason,
         "it was decided more than 3600 seconds ago (config key `feedback_horizon`)"
     );
 }

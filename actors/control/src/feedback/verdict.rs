@@ -28,6 +28,7 @@ pub enum FeedbackVerdict {
 }
 
 impl FeedbackVerdict {
+    /// Quarantines a reward that arrives after its test's deadline.
     /// An A/B test never revises an earlier evaluation, so a request that was counted without a reward stays
     /// that way.
     pub fn at(self, now: LogTime) -> Self {
@@ -64,7 +65,7 @@ impl FeedbackVerdict {
     }
 }
 
-/// Evaluates feedback by the age of the decision and the state of its reward. `counted` is that of
+/// Evaluates feedback by the age of the decision and the state of its reward. `counted` is passed on to
 /// [`ArmLookup::credit_to`].
 pub fn evaluate_feedback(
     feedback: &Feedback,
@@ -95,7 +96,7 @@ pub fn evaluate_feedback(
     if feedback.metric.is_some()
         && let Err(no_credit) = credit()
     {
-        return without_metric(no_credit);
+        return uncredited_metric_verdict(no_credit);
     }
     if feedback.retract {
         return match reward_state {
@@ -119,7 +120,7 @@ pub fn evaluate_feedback(
             return FeedbackVerdict::Refuse(Receipt::with_reason(Disposition::OutOfRange, reason));
         }
         Err(NoCredit::NotInExperiment(_)) if feedback.reward_input == RewardInput::Nothing => {
-            return unspecified();
+            return refuse_empty();
         }
         Err(NoCredit::NotInExperiment(reason)) => {
             return FeedbackVerdict::Uncredited(Receipt::with_reason(Disposition::NotInExperiment, reason));
@@ -141,7 +142,7 @@ pub fn evaluate_feedback(
     FeedbackVerdict::Credit(credit, reward)
 }
 
-fn without_metric(no_credit: NoCredit) -> FeedbackVerdict {
+fn uncredited_metric_verdict(no_credit: NoCredit) -> FeedbackVerdict {
     match no_credit {
         NoCredit::NotInExperiment(reason) => {
             FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::NotInExperiment, reason))
@@ -158,7 +159,7 @@ fn without_metric(no_credit: NoCredit) -> FeedbackVerdict {
     }
 }
 
-fn unspecified() -> FeedbackVerdict {
+fn refuse_empty() -> FeedbackVerdict {
     FeedbackVerdict::Refuse(Receipt::with_reason(Disposition::Invalid, NoReward::empty().to_string()))
 }
 

@@ -60,8 +60,8 @@ pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
     }
 }
 
-pub fn receipt_to_wire(answer: Receipt) -> wire::FeedbackResult {
-    let verdict = match answer.verdict {
+pub fn receipt_to_wire(receipt: Receipt) -> wire::FeedbackResult {
+    let verdict = match receipt.verdict {
         Disposition::Recorded => wire::FeedbackVerdict::Recorded,
         Disposition::Stored => wire::FeedbackVerdict::Stored,
         Disposition::Duplicate => wire::FeedbackVerdict::Duplicate,
@@ -72,7 +72,7 @@ pub fn receipt_to_wire(answer: Receipt) -> wire::FeedbackResult {
         Disposition::Unknown => wire::FeedbackVerdict::Unknown,
         Disposition::Invalid => wire::FeedbackVerdict::Invalid,
     };
-    wire::FeedbackResult { verdict: verdict.into(), reason: answer.reason, counted: answer.counted }
+    wire::FeedbackResult { verdict: verdict.into(), reason: receipt.reason, counted: receipt.counted }
 }
 
 /// Returns `None` for a verdict that this version of the program does not know.
@@ -92,11 +92,11 @@ pub fn receipt_from_wire(result: wire::FeedbackResult) -> Option<Receipt> {
     Some(Receipt { verdict, reason: result.reason, counted: result.counted })
 }
 
-fn bounded_text(what: &str, bounded_text: String) -> Result<String, Receipt> {
-    if bounded_text.len() <= TEXT_BYTES_MAX {
-        return Ok(bounded_text);
+fn bounded_text(what: &str, text: String) -> Result<String, Receipt> {
+    if text.len() <= TEXT_BYTES_MAX {
+        return Ok(text);
     }
-    let reason = format!("the {what} has {} bytes, and {TEXT_BYTES_MAX} are allowed", bounded_text.len());
+    let reason = format!("the {what} has {} bytes, and {TEXT_BYTES_MAX} are allowed", text.len());
     Err(Receipt::with_reason(Disposition::Invalid, reason))
 }
 
@@ -124,8 +124,8 @@ mod tests {
         let retraction = Feedback { reward_input: RewardInput::Nothing, retract: true, ..feedback(3) };
         assert_eq!(from_wire(to_wire(retraction.clone())), Ok(retraction));
         for verdict in Disposition::ALL {
-            let answer = Receipt { counted: true, ..Receipt::with_reason(verdict, "why") };
-            assert_eq!(receipt_from_wire(receipt_to_wire(answer.clone())), Some(answer));
+            let receipt = Receipt { counted: true, ..Receipt::with_reason(verdict, "why") };
+            assert_eq!(receipt_from_wire(receipt_to_wire(receipt.clone())), Some(receipt));
         }
     }
 
@@ -134,9 +134,9 @@ mod tests {
         let reason = |change: fn(&mut wire::FeedbackItem)| {
             let mut item = to_wire(feedback(3));
             change(&mut item);
-            let answer = from_wire(item).unwrap_err();
-            assert_eq!(answer.verdict, Disposition::Invalid);
-            answer.reason
+            let receipt = from_wire(item).unwrap_err();
+            assert_eq!(receipt.verdict, Disposition::Invalid);
+            receipt.reason
         };
         assert_eq!(reason(|item| item.said = None), "there is no value, label or flag");
         assert_eq!(

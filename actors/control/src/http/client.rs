@@ -256,6 +256,7 @@ async fn rejected(
     let (head, mut body) = response.into_parts();
     let mut bytes = Vec::new();
     let bytes_max = if request.reads_complete_errors { request.body_bytes_max } else { ERROR_BODY_BYTES_MAX };
+    // Yields true if the body was read to its end.
     let reading = async {
         while bytes.len() <= bytes_max {
             match body.frame().await {

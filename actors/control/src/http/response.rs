@@ -76,6 +76,7 @@ impl Download {
         }
     }
 
+    /// Requests the rest of an interrupted download, which needs a strong `ETag`. `None` if it cannot be resumed.
     async fn remainder(&mut self) -> Option<Body> {
         self.resumptions += 1;
         if self.resumptions >= self.request.retry.attempts || self.status != StatusCode::OK {

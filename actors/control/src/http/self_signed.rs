@@ -30,10 +30,7 @@ impl ServerCertVerifier for WithSelfSigned {
             // checked here. rustls does not export the error's type, so its text is matched.
             Err(Error::InvalidCertificate(CertificateError::Other(cause)))
                 if format!("{cause:?}").contains("CaUsedAsEndEntity")
-                    && self
-                        .trusted_certificates
-                        .iter()
-                        .any(|trusted_certificates| trusted_certificates[..] == end_entity[..]) =>
+                    && self.trusted_certificates.iter().any(|trusted| trusted[..] == end_entity[..]) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())

@@ -30,7 +30,7 @@ const PAUSE_MAX: u32 = 60;
 /// The backoff state of a model whose sampling has failed. A new version or a changed `Factors` is tried at once.
 struct FailedSample {
     /// The revision of the `Factors` resource, and the versions that needed a sample.
-    what: (LogIndex, Vec<Ordinal>),
+    inputs: (LogIndex, Vec<Ordinal>),
     retry_at: Instant,
     pauses: Backoff,
 }
@@ -38,12 +38,12 @@ struct FailedSample {
 impl InferenceLogInner {
     pub(super) async fn run_sampler(self: Arc<Self>) {
         let mut applied = self.consensus.watch_applied();
-        let mut tried = HashMap::new();
+        let mut failures = HashMap::new();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
             if self.consensus.status().is_leader {
                 let _sampling = self.sampling.lock().await;
-                self.sample_all(&state, &mut tried).await;
+                self.sample_all(&state, &mut failures).await;
             }
             let changed = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
@@ -53,7 +53,8 @@ impl InferenceLogInner {
         }
     }
 
-    async fn sample_all(&self, state: &State, tried: &mut HashMap<u64, FailedSample>) {
+    /// Samples missing backgrounds, and removes obsolete or lost ones. `failures` is keyed by model id.
+    async fn sample_all(&self, state: &State, failures: &mut HashMap<u64, FailedSample>) {
         let obsolete_updates = |declared: &Arc<Resource>| {
             frozen::obsolete(declared, state.models.get(declared.key.name.as_str()).map(|model| &**model))
         };
@@ -61,10 +62,11 @@ impl InferenceLogInner {
         let mut statuses = Vec::new();
         for (declared, factors, model) in declared(state) {
             let missing = frozen::missing(&declared, &factors, &model);
-            let what = (declared.revision, missing.iter().map(|version| version.ordinal).collect::<Vec<_>>());
-            let mut before = tried.remove(&model.id).filter(|before| before.what == what);
+            let inputs =
+                (declared.revision, missing.iter().map(|version| version.ordinal).collect::<Vec<_>>());
+            let mut before = failures.remove(&model.id).filter(|before| before.inputs == inputs);
             if let Some(waiting) = before.take_if(|before| Instant::now() < before.retry_at) {
-                tried.insert(model.id, waiting);
+                failures.insert(model.id, waiting);
                 continue;
             }
             for version in model.versions.values() {
@@ -89,7 +91,7 @@ impl InferenceLogInner {
                     let mut pauses =
                         before.map_or_else(|| Backoff::new(pause, pause * PAUSE_MAX), |before| before.pauses);
                     let retry_at = Instant::now() + pauses.next_wait();
-                    tried.insert(model.id, FailedSample { what, retry_at, pauses });
+                    failures.insert(model.id, FailedSample { inputs, retry_at, pauses });
                     Some(reason.to_string())
                 }
             };
@@ -152,6 +154,7 @@ fn unknown_output(factors: &Factors, model: &Model) -> Option<String> {
     let problems = ready.map(|version| {
         find_output(&version.signature.outputs, version.classes.as_deref().unwrap_or_default(), wanted).err()
     });
+    // One version that has the output makes this `None`.
     Some(problems.collect::<Option<Vec<_>>>()?.pop()?.to_string())
 }
 

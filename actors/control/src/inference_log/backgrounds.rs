@@ -1,6 +1,6 @@
 //! Stores the background data for SHAP values: one file for each version, on every node. The Raft log refers to the
 //! files by digest. A file that it no longer refers to is deleted at once, because it may hold personal data that must
-//! be erased. A version's basis is its background data together with the settings of its `Factors` resource.
+//! be erased. A version's setup is its background data together with the settings of its `Factors` resource.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Identifies the sources of a basis: the background's digest, and the revisions of `Factors` and `Capture`.
+/// Identifies the sources of a setup: the background's digest, and the revisions of `Factors` and `Capture`.
 type BackgroundKey = (String, LogIndex, Option<LogIndex>);
 type BackgroundCache = HashMap<VersionId, (BackgroundKey, Arc<ExplanationSetup>)>;
 
@@ -71,7 +71,7 @@ impl InferenceLog {
         let frozen = frozen::from_version(&declared, version);
         let frozen = frozen.ok_or_else(|| not_frozen_reason(&declared, version))?;
         let cases = self.record.read_background(&frozen.sha256).await?;
-        let inputs = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
+        let inputs = without_redacted(cases, &redacted_inputs(state, model.name.as_str(), version));
         Ok(VersionBackground { factors, sha256: frozen.sha256, inputs })
     }
 }
@@ -166,11 +166,11 @@ impl InferenceLogInner {
                 }
             }
             named = referenced;
-            let is_complete = self.publish_setups(&state, &inference, &mut known).await;
+            let has_all_files = self.publish_setups(&state, &inference, &mut known).await;
             let changed = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
                 changed = changed => if changed.is_err() { return },
-                () = tokio::time::sleep(RETRY_DELAY), if !is_complete => {}
+                () = tokio::time::sleep(RETRY_DELAY), if !has_all_files => {}
             }
         }
     }
@@ -191,15 +191,15 @@ impl InferenceLogInner {
     ) -> bool {
         let captures: BTreeMap<&str, LogIndex> =
             all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
-        let mut bases = HashMap::new();
+        let mut setups = HashMap::new();
         let mut still_known = BackgroundCache::default();
-        let mut is_complete = true;
+        let mut has_all_files = true;
         for (declared, factors, model) in declared(state) {
             let capture = captures.get(model.name.as_str()).copied();
             for version in model.versions.values() {
                 let id = VersionId { model_id: model.id, ordinal: version.ordinal };
                 let Some(frozen) = frozen::from_version(&declared, version) else {
-                    bases.insert(id, Err(not_frozen_reason(&declared, version)));
+                    setups.insert(id, Err(not_frozen_reason(&declared, version)));
                     continue;
                 };
                 let cache_key = (frozen.sha256.clone(), declared.revision, capture);
@@ -211,17 +211,17 @@ impl InferenceLogInner {
                     Ok(explanation_setup) => {
                         drop(still_known.insert(id, (cache_key, Arc::clone(explanation_setup))))
                     }
-                    Err(_) => is_complete = false,
+                    Err(_) => has_all_files = false,
                 }
-                bases.insert(
+                setups.insert(
                     id,
                     explanation_setup.map_err(|reason| format!("version {}: {reason}", version.label)),
                 );
             }
         }
         *known = still_known;
-        inference.explaining().set_rules(bases);
-        is_complete
+        inference.explaining().set_rules(setups);
+        has_all_files
     }
 
     async fn explanation_setup(
@@ -233,7 +233,7 @@ impl InferenceLogInner {
         frozen: &StoredBackground,
     ) -> Result<Arc<ExplanationSetup>, String> {
         let cases = self.read_background(&frozen.sha256).await?;
-        let background = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
+        let background = without_redacted(cases, &redacted_inputs(state, model.name.as_str(), version));
         // Only the loaded model knows whether it takes missing values, but all other faults show here
         // already.
         let any_gaps = InputRules { is_table: true, ..InputRules::default() };
@@ -325,7 +325,7 @@ fn digest(content: &[u8]) -> String {
 }
 
 /// The inputs without those that the inference log must not keep any more.
-fn allowed(cases: Cases, kept_out: &HashSet<&str>) -> ModelInferRequest {
+fn without_redacted(cases: Cases, kept_out: &HashSet<&str>) -> ModelInferRequest {
     let ModelInferRequest { inputs, raw_input_contents, .. } = cases.inputs.unwrap_or_default();
     let both = inputs.into_iter().zip(raw_input_contents);
     let (inputs, raw_input_contents) =
@@ -356,7 +356,7 @@ mod tests {
             ..ModelInferRequest::default()
         };
         let cases = Cases { inputs: Some(inputs), ..Cases::default() };
-        let left = allowed(cases, &HashSet::from(["ssn"]));
+        let left = without_redacted(cases, &HashSet::from(["ssn"]));
         let names: Vec<&str> = left.inputs.iter().map(|input| input.name.as_str()).collect();
         assert_eq!((names, left.raw_input_contents), (vec!["age", "debt"], vec!["a".into(), "d".into()]));
     }

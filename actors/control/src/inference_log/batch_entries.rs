@@ -198,6 +198,7 @@ impl BatchLog {
     }
 }
 
+/// A tensor whose contents are split into rows.
 struct SplitTensor {
     /// Name, type and shape of a single row.
     row_spec: Tensor,
@@ -216,6 +217,7 @@ impl SplitTensor {
             _ => return Self { row_spec, rows: vec![raw], missing },
         }
         let lengths: Vec<usize> = if row_spec.datatype == "BYTES" {
+            // Each string has a `u32` length prefix.
             let elements: Vec<usize> =
                 bytes_elements::split(&raw).map(|text| size_of::<u32>() + text.len()).collect();
             elements.chunks((elements.len() / rows).max(1)).map(|row| row.iter().sum()).collect()

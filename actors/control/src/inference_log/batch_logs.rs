@@ -84,7 +84,7 @@ impl InferenceLogInner {
     }
 
     fn classify_batches(&self, applied: &AppliedState) -> io::Result<Vec<(PathBuf, AttemptOutcome)>> {
-        let mut judged = Vec::new();
+        let mut outcomes = Vec::new();
         for attempt in self.attempts()? {
             let mark = attempt.join(ACCEPTED);
             let name = attempt.file_name().unwrap_or_default().to_string_lossy();
@@ -101,9 +101,9 @@ impl InferenceLogInner {
                     marked => marked?,
                 }
             }
-            judged.push((attempt, outcome));
+            outcomes.push((attempt, outcome));
         }
-        Ok(judged)
+        Ok(outcomes)
     }
 
     fn attempts(&self) -> io::Result<Vec<PathBuf>> {

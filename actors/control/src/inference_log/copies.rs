@@ -93,6 +93,7 @@ impl InferenceLogInner {
         if self.config.location.is_some() {
             return copied;
         }
+        // The tables of nodes that did not respond are taken from the copies of other members.
         let mut failures = Vec::new();
         for (holder, node, offered) in for_absent_nodes(&offers) {
             if let Err(error) = self.adopt(holder, node, offered, choice).await {
@@ -410,7 +411,7 @@ pub(super) fn mark_tables_changed(copy: &Path, tables: &BTreeSet<String>) -> io:
 }
 
 fn mark_changed_except<'a>(copy: &Path, unchanged: impl Iterator<Item = &'a String>) -> io::Result<()> {
-    write_complete(&copy.join(CHANGED), &Vec::from_iter(unchanged.map(String::as_str)).join("\n"))
+    write_atomically(&copy.join(CHANGED), &Vec::from_iter(unchanged.map(String::as_str)).join("\n"))
 }
 
 /// `None` unless a chosen table may differ from that of the copy's node. Otherwise returns the tables that do not.
@@ -448,11 +449,12 @@ fn node_of(copy: &Path) -> Option<NodeId> {
 /// Lists the finished files of the chosen tables. Retention may commit meanwhile, so data files are listed after the
 /// commits that refer to them.
 fn files_of(tables: &Path, choice: &TableChoice) -> io::Result<Vec<File>> {
-    let is_complete = |path: &str| table_of(path).is_some() && !path.contains('#') && !path.ends_with(".tmp");
+    // Files that are still being written have `#` or `.tmp` in their names.
+    let is_finished = |path: &str| table_of(path).is_some() && !path.contains('#') && !path.ends_with(".tmp");
     let mut files = listed(tables, choice)?;
     files.retain(|path, _| !is_data(path));
     files.extend(listed(tables, choice)?.into_iter().filter(|(path, _)| is_data(path)));
-    let files = files.into_iter().filter(|(path, _)| is_complete(path));
+    let files = files.into_iter().filter(|(path, _)| is_finished(path));
     Ok(files.map(|(path, size_bytes)| File { path, size_bytes }).collect())
 }
 
@@ -506,7 +508,7 @@ pub(super) async fn sync_all(folder: PathBuf) -> io::Result<()> {
 }
 
 /// Replaces a file atomically, so that readers find either the old text or the new one.
-fn write_complete(file: &Path, text: &str) -> io::Result<()> {
+fn write_atomically(file: &Path, text: &str) -> io::Result<()> {
     let temp_path = file.with_extension("part");
     fs::create_dir_all(file.parent().unwrap_or(file))?;
     fs::write(&temp_path, text)?;
@@ -514,7 +516,7 @@ fn write_complete(file: &Path, text: &str) -> io::Result<()> {
 }
 
 pub(super) fn write_stamps(copy: &Path, stamps: &TableStamps) -> io::Result<()> {
-    write_complete(&copy.join(STAMP), &stamps.to_text())
+    write_atomically(&copy.join(STAMP), &stamps.to_text())
 }
 
 pub(super) fn read_stamps(copy: &Path) -> TableStamps {
@@ -538,7 +540,7 @@ mod tests {
             (&incoming, "new", &["churn", "_labels/churn", "later", "other"]),
         ] {
             for table in tables {
-                write_complete(&location.join(table).join(name), "").unwrap();
+                write_atomically(&location.join(table).join(name), "").unwrap();
             }
         }
         let choice = TableChoice::only(["churn", "_labels/churn", "gone", "later"]);

@@ -16,7 +16,8 @@ use super::node_log::InferenceLogInner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Checks the space for the rest of a transfer. The folder need not exist yet.
+/// Checks the space for the rest of a transfer. The folder need not exist yet. `is_own`: the node restores its own
+/// tables, which need no second reserve. `check_space` itself accounts for the first.
 pub(super) fn check_transfer(folder: &Path, bytes: u64, is_own: bool) -> io::Result<Result<(), DiskFull>> {
     let folder = folder.ancestors().find(|folder| folder.exists()).unwrap_or(folder);
     check_space(folder, bytes.saturating_add(if is_own { 0 } else { reserve_of(folder) }))

@@ -110,8 +110,8 @@ pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, task
 
 impl Monitored for Capture {
     const SIGNALS: &'static [(Signal, Probe)] = &[
-        (Signal::Drift, |cluster| readings(cluster, for_columns)),
-        (Signal::PredictionDrift, |cluster| readings(cluster, from_predictions)),
+        (Signal::Drift, |cluster| readings(cluster, column_drift_reading)),
+        (Signal::PredictionDrift, |cluster| readings(cluster, prediction_drift_reading)),
     ];
 }
 
@@ -138,7 +138,7 @@ fn readings(cluster: &ClusterView<'_>, read: fn(ObjectRef, &Drift) -> Option<Rea
     cluster.models().map(reading).collect()
 }
 
-fn for_columns(about: ObjectRef, drift: &Drift) -> Option<Reading> {
+fn column_drift_reading(about: ObjectRef, drift: &Drift) -> Option<Reading> {
     if drift.rows == 0 || drift.columns == 0 {
         return None;
     }
@@ -152,7 +152,7 @@ fn for_columns(about: ObjectRef, drift: &Drift) -> Option<Reading> {
     Some(Reading { requests: drift.rows, reason, ..Reading::amount(about, value) })
 }
 
-fn from_predictions(about: ObjectRef, drift: &Drift) -> Option<Reading> {
+fn prediction_drift_reading(about: ObjectRef, drift: &Drift) -> Option<Reading> {
     let reason = Some(drift.prediction_description.clone()).filter(|reason| !reason.is_empty())?;
     Some(Reading {
         requests: drift.prediction_rows,
@@ -176,6 +176,7 @@ async fn run_drift_checks(record: Arc<InferenceLogInner>, checks: Arc<DriftResul
             propose(&record.consensus, ResourceCommand::Delete { key, uid, at_once: true }).await;
         }
         let mut watched = Vec::from_iter(watched);
+        // Models with an alert come first, and then those whose last check is the oldest.
         watched
             .sort_by_key(|(id, watch)| (!watch.has_alert, checks.change(|checks| Some(checks.get(id)?.at))));
         let started = Instant::now();
@@ -196,14 +197,14 @@ async fn run_drift_checks(record: Arc<InferenceLogInner>, checks: Arc<DriftResul
             if checks.change(|checks| checks.get(&model_id).is_some_and(is_recent)) {
                 continue;
             }
-            let mut gaps = Vec::new();
-            let copied = record.bring_up_to_date(&TableChoice::only([&model]), &mut gaps).await;
+            let mut notes = Vec::new();
+            let copied = record.bring_up_to_date(&TableChoice::only([&model]), &mut notes).await;
             let tables = copied.tables(&model);
             let outputs = LoggedOutputs::from_state(&state, &model);
             let reply =
                 call_worker(&LogWork::Drift { model: model.clone(), tables, reference: spec, outputs }).await;
-            gaps.extend(record.note_on_deleted_copies(&copied));
-            let is_incomplete = !gaps.is_empty() || reply.is_err();
+            notes.extend(record.note_on_deleted_copies(&copied));
+            let is_incomplete = !notes.is_empty() || reply.is_err();
             let found = match reply {
                 Ok(LogWorkReply::Looked(found)) => found,
                 Ok(_) => DriftResult::default(),

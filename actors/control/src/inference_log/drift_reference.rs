@@ -172,9 +172,13 @@ impl ReferenceColumn {
 
     /// Returns the reason why the summary cannot be used.
     pub fn problem(&self) -> Option<&'static str> {
-        let of_categories = || self.categories.values().chain(self.hashed.values()).copied();
-        let counts = self.bins.iter().map(|bin| bin.0).chain(of_categories());
-        let numbers = self.bins.iter().flat_map(|bin| [bin.1, bin.2]).chain(self.edges.iter().copied());
+        let category_counts = || self.categories.values().chain(self.hashed.values()).copied();
+        let counts = self.bins.iter().map(|&(count, ..)| count).chain(category_counts());
+        let numbers = self
+            .bins
+            .iter()
+            .flat_map(|&(_, mean, deviation)| [mean, deviation])
+            .chain(self.edges.iter().copied());
         if counts.chain([self.count, self.missing, self.other]).any(|count| count > ROWS_MAX) {
             Some("has a count that is too large")
         } else if self.vocabulary().is_none() {
@@ -182,18 +186,19 @@ impl ReferenceColumn {
         } else if self.mean.as_ref().is_some_and(|mean| mean.read().is_none()) {
             Some("has a mean vector whose length or numbers are wrong")
         } else if self.kind.is_some() || !self.measurements.is_empty() {
-            let is_complete = self.kind.is_some() && !self.measurements.is_empty();
-            let incomplete = (!is_complete).then_some("must have both a kind and measurements");
+            let has_both = self.kind.is_some() && !self.measurements.is_empty();
+            let incomplete = (!has_both).then_some("must have both a kind and measurements");
             incomplete.or_else(|| self.measurements.values().find_map(Self::problem))
         } else if !numbers.into_iter().all(f64::is_finite) {
             Some("has numbers that are too large")
         } else if self.bins.is_empty() {
-            let is_empty = of_categories().next().is_some() && self.other + of_categories().sum::<u64>() == 0;
+            let is_empty =
+                category_counts().next().is_some() && self.other + category_counts().sum::<u64>() == 0;
             is_empty.then_some("has categories without any rows")
         } else if self.bins.len() < 2 || self.edges.len() + 1 != self.bins.len() || !self.edges.is_sorted() {
             Some("must have at least two bins, and ascending edges between them")
         } else {
-            self.bins.iter().any(|bin| bin.0 == 0).then_some("has an empty bin")
+            self.bins.iter().any(|&(count, ..)| count == 0).then_some("has an empty bin")
         }
     }
 }

@@ -57,8 +57,8 @@ impl Hasher {
     }
 }
 
-pub(super) fn entry(noted: CaptureEntry, hasher: &Hasher, cache: &mut RulesCache) -> Entry {
-    let entry = match noted {
+pub(super) fn entry(captured: CaptureEntry, hasher: &Hasher, cache: &mut RulesCache) -> Entry {
+    let entry = match captured {
         CaptureEntry::Prediction(captured) => OneOf::Prediction(prediction(*captured, hasher, cache)),
         CaptureEntry::Shadow(captured) => OneOf::Shadow(shadow(*captured, hasher, cache)),
     };
@@ -80,13 +80,13 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher, cache: &mut RulesCache) -> 
         version: shadow.version.label.to_string(),
         live_version: live.version.label.to_string(),
         latency_us: starling_timing::as_micros(latency),
-        difference: logged(&difference, &rules, rows.unwrap_or(1)),
+        difference: reason_text(&difference, &rules, rows.unwrap_or(1)),
         rows: rows.unwrap_or(1),
         outputs: logged_outputs,
     }
 }
 
-fn logged(reason: &Reason, rules: &CaptureRules, rows: u32) -> String {
+fn reason_text(reason: &Reason, rules: &CaptureRules, rows: u32) -> String {
     bounded(if rules.allows_quotation(rows) {
         reason.with_quotation().to_owned()
     } else {
@@ -153,7 +153,7 @@ pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor
         },
         latency_us: starling_timing::as_micros(captured.latency),
         outcome: captured.outcome.to_owned(),
-        error: captured.error.as_ref().map(|error| logged(error, rules, rows)).unwrap_or_default(),
+        error: captured.error.as_ref().map(|error| reason_text(error, rules, rows)).unwrap_or_default(),
         rows,
         parameters: parameters.filter_map(|(name, value)| redactor.parameter(name, value)).collect(),
         ..Prediction::default()
@@ -178,6 +178,7 @@ impl Redactor<'_> {
     ) -> Prediction {
         let schema = &*version.schema;
         let signature = &version.version.signature;
+        // Bring the request into the names and the layout of the version's signature.
         let respelled = schema.respelled(request, &version.version);
         let listed = to_listed_form(&respelled, signature, schema.matrices_for(&version.version));
         let listed = absent_keys::with_logged_substitutes(&notes.absent_as, &listed);
@@ -191,11 +192,11 @@ impl Redactor<'_> {
         }
         let (mut tensors, other_versions_inputs): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|(name, _)| is_own(name));
-        let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
-        let first = tensors.first().and_then(axis);
+        let first_axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
+        let first = tensors.first().and_then(first_axis);
         let answered = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
         let is_batch = self.rules.has_rows
-            && tensors.iter().all(|one| axis(one) == first)
+            && tensors.iter().all(|one| first_axis(one) == first)
             && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
         // A refused request may claim any number of rows, so the number is limited by the bytes that are there.
         let bytes = tensors.iter().filter_map(|(_, tensor)| tensor.raw.as_ref()).map(Bytes::len).max();
@@ -206,9 +207,9 @@ impl Redactor<'_> {
             !self.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
         });
         if response.is_none() {
-            let form = |name: &str| self.rules.inputs.get(name);
+            let format = |name: &str| self.rules.inputs.get(name);
             tensors.retain(|(name, it)| {
-                form(name).is_none_or(|form| form.fits(it.shape, rows, gaps.has_lists(name)))
+                format(name).is_none_or(|format| format.fits(it.shape, rows, gaps.has_lists(name)))
             });
         }
         let mut logged_inputs = self.all(tensors, &self.rules.inputs, response.is_some());
@@ -232,6 +233,7 @@ impl Redactor<'_> {
 
     /// Leaves out the `values` that a stream has made from fields that are dropped or hashed.
     pub(super) fn without_mapped(&self, captured: &Captured, mut values: Prediction) -> Prediction {
+        // Each pair has the fields of a stream message, and the input that was computed from them.
         let maps = match &captured.mapped {
             Some(text) if captured.rules.hides_values() => {
                 serde_json::from_str::<Vec<(Vec<String>, String)>>(text).ok()
@@ -256,18 +258,18 @@ impl Redactor<'_> {
         values
     }
 
-    /// Leaves out the tensors that are dropped or have no form. `is_accepted` also keeps tensors whose type
+    /// Leaves out the tensors that are dropped or have no format. `is_accepted` also keeps tensors whose type
     /// differs from the declared one, because some models accept them, such as fractions for integers.
     pub(super) fn all<'a>(
         &self,
         tensors: impl IntoIterator<Item = (&'a str, MessageTensor<'a>)>,
-        forms: &LoggedFormats,
+        formats: &LoggedFormats,
         is_accepted: bool,
     ) -> Vec<WireTensor> {
         let logged = tensors.into_iter().filter_map(|(name, tensor)| {
-            let form = *forms.get(name)?;
-            let data_type = if is_accepted { tensor.data_type()? } else { form.data_type };
-            self.tensor(name, tensor, LoggedFormat { data_type, ..form })
+            let format = *formats.get(name)?;
+            let data_type = if is_accepted { tensor.data_type()? } else { format.data_type };
+            self.tensor(name, tensor, LoggedFormat { data_type, ..format })
         });
         logged.collect()
     }
@@ -286,8 +288,8 @@ impl Redactor<'_> {
         (rows, has_lists): (u32, bool),
     ) -> Option<WireTensor> {
         let field = schema.field(name)?;
-        let form = self.rules.other_field_format(name, field.data_type?, &field.shape);
-        form.fits(tensor.shape, rows, has_lists).then(|| self.tensor(name, tensor, form))?
+        let format = self.rules.other_field_format(name, field.data_type?, &field.shape);
+        format.fits(tensor.shape, rows, has_lists).then(|| self.tensor(name, tensor, format))?
     }
 
     /// Redacts a pass-through field or a lookup key. Integers become INT64, so that they share a column whichever type
@@ -338,15 +340,15 @@ impl Redactor<'_> {
         Some((name.to_owned(), value))
     }
 
-    /// Also returns `None` if the contents do not fit type and shape, or if the type is not that of the form.
+    /// Also returns `None` if the contents do not fit type and shape, or if the type is not that of the format.
     /// Otherwise a mistake would become a permanent column.
     pub(super) fn tensor(
         &self,
         name: &str,
         tensor: MessageTensor<'_>,
-        form: LoggedFormat,
+        format: LoggedFormat,
     ) -> Option<WireTensor> {
-        let LoggedFormat { data_type, depth, is_dropped, is_hashed } = form;
+        let LoggedFormat { data_type, depth, is_dropped, is_hashed } = format;
         let mut datatype = tensor.data_type()?;
         let mut raw = tensor.raw?;
         if is_dropped || datatype != data_type {

@@ -1,6 +1,6 @@
 //! Finds the feedback, labels and shadow predictions that belong to the rows which `starling forget` erases, and builds
-//! the SQL conditions that select them. A decision is a prediction id. Namesakes are requests with the same
-//! client-supplied request id.
+//! the SQL conditions that select them. A decision is a prediction id. A request id comes from the client, so several
+//! requests may share it. A label names its request by either id. An item key is the hashed id of a ranked item.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +15,8 @@ const ROWS_AT_ONCE: usize = 10_000;
 const ALTERNATIVES_MAX: usize = 128;
 
 /// Conditions that find all answered requests that share an id with one of these requests.
-pub(super) fn same_id_conditions(found: &MatchedDecisions) -> Vec<String> {
-    let ids: BTreeSet<&str> = found.requests.values().filter_map(id_for_labels).collect();
+pub(super) fn same_id_conditions(matched: &MatchedDecisions) -> Vec<String> {
+    let ids: BTreeSet<&str> = matched.requests.values().filter_map(id_for_labels).collect();
     let ids = Vec::from_iter(ids);
     let condition = |ids: &[&str]| Some(format!("outcome = 'OK' AND {}", is_one_of("request_id", ids)?));
     ids.chunks(ROWS_AT_ONCE).filter_map(condition).collect()
@@ -27,19 +27,23 @@ fn id_for_labels(request: &MatchedRequest) -> Option<&str> {
     request.request_id.as_deref().filter(|id| id.len() <= REQUEST_ID_BYTES_MAX)
 }
 
-/// `same_id_conditions` are the results of the conditions of [`same_id_conditions`].
+/// The time of a request in microseconds since 1970, and its prediction id.
+type TimeAndDecision<'a> = (i64, &'a str);
+
+/// Splits the rows that the user's condition has `matched` into erasures of at most [`ROWS_AT_ONCE`] rows.
+/// `with_same_id` has the requests that [`same_id_conditions`] select.
 pub(super) fn erasures(
     model: &str,
-    found: &MatchedDecisions,
-    same_id_conditions: &MatchedDecisions,
+    matched: &MatchedDecisions,
+    with_same_id: &MatchedDecisions,
 ) -> Vec<Erasure> {
-    let mut by_id: BTreeMap<&str, BTreeSet<(i64, &str)>> = BTreeMap::new();
-    for (decision, request) in &same_id_conditions.requests {
+    let mut by_id: BTreeMap<&str, BTreeSet<TimeAndDecision<'_>>> = BTreeMap::new();
+    for (decision, request) in &with_same_id.requests {
         by_id.entry(id_for_labels(request).unwrap_or_default()).or_default().insert((request.time, decision));
     }
     let mut rows = Vec::new();
-    let mut named = Erasure { model: model.to_owned(), ..Erasure::default() };
-    for (decision, request) in &found.requests {
+    let mut by_value = Erasure { model: model.to_owned(), ..Erasure::default() };
+    for (decision, request) in &matched.requests {
         let labels =
             id_for_labels(request).and_then(|id| label_span(id, (request.time, decision), by_id.get(id)));
         let erased = |row: Option<u32>| {
@@ -48,53 +52,64 @@ pub(super) fn erasures(
         };
         match &request.rows {
             None => rows.push(erased(None)),
-            Some(some) => rows.extend(some.iter().copied().map(Some).map(erased)),
+            Some(row_numbers) => rows.extend(row_numbers.iter().copied().map(Some).map(erased)),
         }
     }
-    let empty = named.clone();
-    for (column, values) in found.ids.iter().cloned() {
-        let complete = |decision| ErasedRow { decision, ..ErasedRow::default() };
+    // The condition may itself name ids, as in `request_id = 'a'`. They are erased even if no logged row has them.
+    let empty = by_value.clone();
+    for (column, values) in matched.ids.iter().cloned() {
+        let all_rows = |decision| ErasedRow { decision, ..ErasedRow::default() };
         match column.as_str() {
-            "decision" => rows.extend(values.into_iter().map(complete)),
-            "request_id" => named.request_ids.extend(values),
-            _ if column.contains('.') || column == "key" => named.ids.push((column, values)),
+            "decision" => rows.extend(values.into_iter().map(all_rows)),
+            "request_id" => by_value.request_ids.extend(values),
+            _ if column.contains('.') || column == "key" => by_value.ids.push((column, values)),
             _ => {}
         }
     }
     let mut all = Vec::from_iter(
         rows.chunks(ROWS_AT_ONCE).map(|rows| Erasure { rows: rows.to_vec(), ..empty.clone() }),
     );
-    if named != empty {
-        named.rows = all.pop().map(|last| last.rows).unwrap_or_default();
-        all.push(named);
+    if by_value != empty {
+        // The ids share an erasure with the last chunk of rows, which saves a message.
+        by_value.rows = all.pop().map(|last| last.rows).unwrap_or_default();
+        all.push(by_value);
     }
     all
 }
 
+/// Returns the period in which labels with this request id belong to `request`, among the `answered` ones with that id.
 /// A label belongs to the last request with its id before it, or else to the first one after it (`labels.sql`).
-fn label_span(id: &str, request: (i64, &str), answered: Option<&BTreeSet<(i64, &str)>>) -> Option<LabelSpan> {
+fn label_span(
+    id: &str,
+    request: TimeAndDecision<'_>,
+    answered: Option<&BTreeSet<TimeAndDecision<'_>>>,
+) -> Option<LabelSpan> {
     let span = |from, until| Some(LabelSpan { request_id: id.to_owned(), from, until });
     let Some(answered) = answered else { return span(None, None) };
     let mut from_here = answered.range(request..);
     // A request that has failed gets no labels.
-    from_here.next().filter(|found| **found == request)?;
-    span((answered.first() != Some(&request)).then_some(request.0), from_here.next().map(|(time, _)| *time))
+    from_here.next().filter(|next| **next == request)?;
+    let (time, _) = request;
+    let is_first = answered.first() == Some(&request);
+    let next_time = from_here.next().map(|(time, _)| *time);
+    span((!is_first).then_some(time), next_time)
 }
 
-/// Selects from a table that has only what all rows of a request share.
+/// Conditions for a table with one entry per request. They match only requests that lose all their rows.
 pub(super) fn complete_requests(erasure: &Erasure) -> Vec<String> {
-    for_model(erasure, Vec::from_iter(is_one_of("decision", &complete(erasure))))
+    for_model(erasure, Vec::from_iter(is_one_of("decision", &fully_erased_decisions(erasure))))
 }
 
-/// Selects from a table with the columns `decision` and `row`.
+/// Conditions for a table with the columns `decision` and `row`.
 pub(super) fn rows(erasure: &Erasure) -> Vec<String> {
     for_model(erasure, by_decision(erasure))
 }
 
-/// Selects from a model's labels, which name their request by its decision or by the client's id.
+/// Conditions for a model's labels, which name their request by its decision or by the client's id.
 pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
     let mut alternatives = by_decision(erasure);
     let mut ids = erasure.request_ids.clone();
+    // Pairs are written as `row:request` and `item:request`, so that one `IN` list can match many of them.
     let mut rows = Vec::new();
     let mut items = Vec::new();
     for ErasedRow { decision, row, labels, item_key } in &erasure.rows {
@@ -123,16 +138,17 @@ pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
 }
 
 /// The prediction ids of the requests that are erased with all their rows.
-fn complete(erasure: &Erasure) -> Vec<&str> {
+fn fully_erased_decisions(erasure: &Erasure) -> Vec<&str> {
     erasure.rows.iter().filter(|erased| erased.row.is_none()).map(|erased| erased.decision.as_str()).collect()
 }
 
 fn by_decision(erasure: &Erasure) -> Vec<String> {
     let rows = erasure.rows.iter().filter_map(|erased| Some(format!("{}:{}", erased.row?, erased.decision)));
     let rows = is_one_of("concat(\"row\", ':', decision)", &Vec::from_iter(rows));
-    is_one_of("decision", &complete(erasure)).into_iter().chain(rows).collect()
+    is_one_of("decision", &fully_erased_decisions(erasure)).into_iter().chain(rows).collect()
 }
 
+/// Joins the alternatives with `OR`, in chunks, and limits each chunk to the model of the erasure.
 /// A condition may name the decision of another team's model. Only an erasure that an earlier release has stored names
 /// no model.
 fn for_model(erasure: &Erasure, alternatives: Vec<String>) -> Vec<String> {

@@ -81,31 +81,29 @@ impl InferenceLog {
         let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(reachable).collect());
         let mut members = [non_voting, ordinary].concat();
         let mut copies = record.copies_on(&members).await;
-        let mut find_matches = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
+        let mut matched = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
         // A misspelt name must not look as if the rows were deleted.
-        if !find_matches.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
+        if !matched.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
             return Err(InferenceLogError::Mistake(format!("no model '{model}' is known or was recorded")));
         }
-        // Another node may have the column. Otherwise only the other stores are searched, and only for the ids that the
+        // The condition may use a column that the log lacks. If a node was not searched, it may have that column.
+        // Otherwise only the other stores are searched, and only for the ids that the
         // log lacks: the rest of the condition cannot be evaluated, and `typo IS NULL` would match every row.
-        let missing = if problems.is_empty() { find_matches.missing.first().cloned() } else { None };
-        let is_understood = find_matches.requests.is_empty()
-            && find_matches
-                .missing
-                .iter()
-                .all(|missing| find_matches.ids.iter().any(|(column, _)| column == missing));
+        let missing = if problems.is_empty() { matched.missing.first().cloned() } else { None };
+        let is_only_by_id = matched.requests.is_empty()
+            && matched.missing.iter().all(|missing| matched.ids.iter().any(|(column, _)| column == missing));
         if missing.is_some() {
-            find_matches.requests.clear();
-            find_matches.ids.retain(|(column, _)| find_matches.missing.contains(column));
+            matched.requests.clear();
+            matched.ids.retain(|(column, _)| matched.missing.contains(column));
         }
-        let mut same_id_conditions = MatchedDecisions::default();
-        for condition in erased_rows::same_id_conditions(&find_matches) {
-            same_id_conditions
-                .add(record.find_everywhere(&mut members, model, &condition, &mut problems).await?);
+        let mut with_same_id = MatchedDecisions::default();
+        for condition in erased_rows::same_id_conditions(&matched) {
+            with_same_id.add(record.find_everywhere(&mut members, model, &condition, &mut problems).await?);
         }
         let mut counts = ErasedCounts::from(Store::ALL.map(|store| (store, 0)));
         let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
-        let erasures = Vec::from_iter(erased_rows::erasures(model, &find_matches, &same_id_conditions));
+        // Dependent data, such as labels, is erased first, because only the predictions lead to it.
+        let erasures = Vec::from_iter(erased_rows::erasures(model, &matched, &with_same_id));
         for erasure in &erasures {
             for node in &everyone {
                 if members.contains(node) {
@@ -157,14 +155,14 @@ impl InferenceLog {
         }
         if let Some(column) = missing {
             let is_found = counts.iter().any(|(store, erased)| *store != Store::Caches && *erased > 0);
-            return (is_understood && is_found && problems.is_empty()).then_some(counts).ok_or_else(|| {
+            return (is_only_by_id && is_found && problems.is_empty()).then_some(counts).ok_or_else(|| {
                 InferenceLogError::Mistake(format!(
                     "no prediction of {model} has '{column}'; `starling query 'DESCRIBE \"{model}\"'` shows the columns"
                 ))
             });
         }
         // Nodes count only their own tables, because several may have a copy of a removed node's.
-        let matched = find_matches.requests.values().map(|request| request.count.max(1));
+        let matched = matched.requests.values().map(|request| request.count.max(1));
         let erased = counts.entry(Store::Predictions).or_default();
         *erased = matched.sum::<u64>().max(*erased);
         match record.forget_in_new_backgrounds(model, &condition).await {
@@ -222,18 +220,18 @@ impl InferenceLogInner {
         let search = |node: NodeId| async move { (node, self.find_on(node, model, condition).await) };
         let mut results = join_all(non_voting.into_iter().map(search)).await;
         results.extend(join_all(ordinary.into_iter().map(search)).await);
-        let mut find_matches = MatchedDecisions::default();
+        let mut matched = MatchedDecisions::default();
         for (node, searched) in results {
             match searched {
                 Ok(node_matches) => {
-                    find_matches.add(node_matches);
+                    matched.add(node_matches);
                     nodes.push(node);
                 }
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
                 Err(error) => drop(problems.insert(node, format!("node {node} cannot be searched: {error}"))),
             }
         }
-        Ok(find_matches)
+        Ok(matched)
     }
 
     async fn find_on(
@@ -348,10 +346,10 @@ impl InferenceLogInner {
             self.copies()?.into_iter().map(|copy| copy.display().to_string()).chain([self.location()]);
         let tables = locations.map(|location| table(&location, model)).collect();
         let which = self.which(condition);
-        let mut find_matches = self.find_matches(model, tables, Vec::new(), &which).await?;
+        let mut matched = self.find_matches(model, tables, Vec::new(), &which).await?;
         for segment in self.unwritten()? {
             match self.find_matches(model, Vec::new(), vec![segment], &which).await {
-                Ok(in_segment) => find_matches.add(in_segment),
+                Ok(in_segment) => matched.add(in_segment),
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
                 // `forget` meets the same journal file, and reports the error.
                 Err(error) => {
@@ -359,7 +357,7 @@ impl InferenceLogInner {
                 }
             }
         }
-        Ok(find_matches)
+        Ok(matched)
     }
 
     async fn find_matches(
@@ -374,8 +372,8 @@ impl InferenceLogInner {
         let name = model.to_owned();
         let which = which.clone();
         work(&LogWork::Find { name, tables, pieces: segments, which, out: out.clone() }).await?;
-        let find_matches = serde_json::from_slice(&tokio::fs::read(out).await?);
-        find_matches.map_err(|error| InferenceLogError::Failed(error.to_string()))
+        let matched = serde_json::from_slice(&tokio::fs::read(out).await?);
+        matched.map_err(|error| InferenceLogError::Failed(error.to_string()))
     }
 
     /// Deletes rows from everything that this node has under a name. Goes on after a failure, and returns the

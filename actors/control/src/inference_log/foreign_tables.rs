@@ -56,7 +56,8 @@ impl InferenceLogInner {
     }
 }
 
-/// Only the founder's node id is reused after a restore.
+/// The id under which a restored cluster keeps the tables of a node of `cluster`. Only the founder's id is reused after
+/// a restore, so it is replaced by half of the cluster's id, with the top bit set to differ from all real node ids.
 pub(super) fn id_in_later_clusters(cluster: Uuid, node: NodeId) -> NodeId {
     if node == FOUNDER_NODE_ID { NodeId::new(cluster.as_u64_pair().1 | 1 << 63) } else { node }
 }

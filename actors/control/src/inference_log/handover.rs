@@ -217,7 +217,8 @@ impl InferenceLogInner {
         self.keep_copy_of(leaving);
         let listing = {
             // A non-voting node may send its journal here during the call.
-            let is_ordinary = self.non_voting_first(vec![leaving]).0.is_empty();
+            let (non_voting, _) = self.non_voting_first(vec![leaving]);
+            let is_ordinary = non_voting.is_empty();
             let _copying = if is_ordinary { Some(self.copying.lock().await) } else { None };
             self.update_copy(leaving, &TableChoice::All).await?
         };

@@ -81,6 +81,7 @@ impl<'a> MissingValues<'a> {
             let gaps = self.positions.entry(name).or_default();
             let mut cells = Vec::with_capacity(raw.len());
             for (position, cell) in bytes_elements::slices(raw).enumerate() {
+                // `None`: the cell stays as it is. `Some(None)`: the model got a missing value.
                 let matching = str::from_utf8(cell).ok().and_then(|cell| replaced.get(cell));
                 gaps.extend((matching == Some(&None)).then_some(position));
                 bytes_elements::push(

@@ -63,6 +63,7 @@ impl Run {
     fn takes(&self, next: &Captured, bytes: u64, cache: &mut RulesCache) -> bool {
         let first = &self.requests[0];
         let (Some(own), Some(other)) = (columns(first), columns(next)) else { return false };
+        let [inputs, _] = own;
         let is_same =
             |captured: &[Column], other: &[Column]| std::ptr::eq(captured, other) || captured == other;
         Arc::ptr_eq(&first.version, &next.version)
@@ -71,7 +72,7 @@ impl Run {
             && self.bytes + bytes <= JOINED_BYTES_MAX
             && own.into_iter().zip(other).all(|(own, other)| is_same(own, other))
             && (self.requests.len() > 1
-                || needs_no_conversion(first, own[0], cache.get(&first.rules, &first.version)))
+                || needs_no_conversion(first, inputs, cache.get(&first.rules, &first.version)))
     }
 
     fn into_entry(mut self, hasher: &Hasher, cache: &mut RulesCache) -> (Entry, u64) {
@@ -136,7 +137,7 @@ pub(super) fn split(entry: Entry) -> Vec<Entry> {
     requests.into_iter().map(|captured| Entry { entry: Some(OneOf::Prediction(captured)) }).collect()
 }
 
-/// Ends early if the tensor is malformed.
+/// Splits a tensor into one for each row. Ends early if the tensor is malformed.
 fn rows_of(tensor: &Tensor) -> impl Iterator<Item = Tensor> {
     let inner = tensor.shape.get(1..).unwrap_or_default();
     let elements = inner.iter().fold(1, |count: u64, length| count.saturating_mul(*length));

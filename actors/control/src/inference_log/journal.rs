@@ -80,6 +80,7 @@ struct Waiting {
     has_ended: bool,
 }
 
+/// Reports to a waiting caller whether its entry was written.
 type Ack = oneshot::Sender<Result<(), String>>;
 
 enum Queued {
@@ -167,6 +168,7 @@ impl Journal {
         let mut waiting = self.waiting.lock();
         let reason = match waiting {
             _ if waiting.is_closed => "closed",
+            // An empty queue takes an entry of any size, and a group is never refused for its size.
             _ if waiting.bytes.saturating_add(bytes) > WAITING_BYTES_MAX && waiting.bytes.min(bytes) > 0 => {
                 "queue_full"
             }
@@ -274,8 +276,8 @@ impl Journal {
         };
         self.entry_queued.wait_while_for(&mut waiting, may_gather, BATCH_DELAY);
         waiting.has_ended = waiting.is_closed && waiting.entries.is_empty() && waiting.seal.is_empty();
-        let pending_files = Waiting { is_closed: waiting.is_closed, ..Waiting::default() };
-        (!waiting.has_ended).then(|| std::mem::replace(&mut *waiting, pending_files))
+        let empty = Waiting { is_closed: waiting.is_closed, ..Waiting::default() };
+        (!waiting.has_ended).then(|| std::mem::replace(&mut *waiting, empty))
     }
 }
 
@@ -532,7 +534,7 @@ pub fn erase(segment: &Path, mut is_match: impl FnMut(&Entry) -> bool) -> io::Re
         entries.retain(|entry| !is_match(entry));
         gone += (before - entries.len()) as u64;
         match entries.len() {
-            pending_files if pending_files == before && pending_files > 0 => frames::push(&mut kept, record),
+            remaining if remaining == before && remaining > 0 => frames::push(&mut kept, record),
             _ => entries.iter().for_each(|entry| frames::push(&mut kept, &entry.encode_to_vec())),
         }
     }

@@ -32,11 +32,14 @@ impl FeedbackEntries {
         (inference_logger, hasher): (&InferenceLogger, Option<&Hasher>),
         is_allowed: Option<&dyn Fn(&str) -> bool>,
     ) -> (Self, Vec<Result<Feedback, Receipt>>) {
-        let visible = state.models.iter().filter(|model| is_allowed.is_none_or(|is| is(model.name.as_str())));
+        let visible = state
+            .models
+            .iter()
+            .filter(|model| is_allowed.is_none_or(|is_allowed| is_allowed(model.name.as_str())));
         let names = visible.map(|model| (model.id, model.name.as_str())).collect();
         let models = Models { names, is_limited: is_allowed.is_some(), state, inference_logger, hasher };
         let mut entries = Vec::new();
-        let judged = items.into_iter().enumerate().map(|(index, item)| {
+        let rewards = items.into_iter().enumerate().map(|(index, item)| {
             let mut add = |entry| entries.push((index, entry));
             match item? {
                 ParsedFeedback::Feedback(feedback) => models.feedback(&feedback, &mut add).map(|()| feedback),
@@ -53,24 +56,24 @@ impl FeedbackEntries {
                 }
             }
         });
-        let judged = judged.collect();
-        (Self { entries }, judged)
+        let rewards = rewards.collect();
+        (Self { entries }, rewards)
     }
 
     /// Completes the entries with the results of the items.
     pub fn finish(self, receipts: &[Receipt]) -> Vec<Entry> {
-        let complete = |(index, mut entry): (usize, OneOf)| {
-            let answer @ &Receipt { verdict, .. } = receipts.get(index)?;
+        let with_verdict = |(index, mut entry): (usize, OneOf)| {
+            let receipt @ &Receipt { verdict, .. } = receipts.get(index)?;
             match &mut entry {
                 OneOf::Reward(reward) => reward.verdict = verdict.name().to_owned(),
                 // Clicks on items that were not returned are logged, because the quality report counts them.
-                _ if answer.is_not_served() => {}
+                _ if receipt.is_not_served() => {}
                 _ if matches!(verdict, Disposition::Invalid | Disposition::Unknown) => return None,
                 _ => {}
             }
             Some(Entry { entry: Some(entry) })
         };
-        self.entries.into_iter().filter_map(complete).collect()
+        self.entries.into_iter().filter_map(with_verdict).collect()
     }
 }
 

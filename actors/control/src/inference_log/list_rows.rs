@@ -47,35 +47,38 @@ pub(super) fn broadcast_rows(logged: &mut Prediction, list: &ServedList, version
     fn find_shape<'a>(specs: &'a [TensorSpec], name: &str) -> Option<&'a [i64]> {
         specs.iter().find(|spec| spec.name == name).map(|spec| &spec.shape[..])
     }
-    let of_input =
+    let input_shape =
         |name: &str| find_shape(&signature.inputs, name).or_else(|| Some(version.schema.input_type(name)?.1));
     let mut remaining = REPEATED_BYTES_MAX;
     let omissions = &mut logged.omissions;
-    let mut stays = |tensor: &mut Tensor, declared: Option<&[i64]>| {
+    // Returns false, and records the omission, if the tensor cannot get a row for each candidate.
+    let mut fit_to_rows = |tensor: &mut Tensor, declared: Option<&[i64]>| {
         let Some(declared) = declared else { return true };
         if tensor.shape.is_empty() {
             return true;
         }
-        let is_of_items = list.item_axis.is_in(declared);
-        tensor.depth = depth(declared, is_of_items);
-        let outcome = if is_of_items {
+        let has_item_axis = list.item_axis.is_in(declared);
+        tensor.depth = depth(declared, has_item_axis);
+        let outcome = if has_item_axis {
             if tensor.shape[0] == rows { Ok(()) } else { Err(Reason::OtherLength) }
         } else {
             repeat(tensor, declared, rows as usize, &mut remaining)
         };
         outcome.map_err(|reason| omissions.push(omission(&tensor.name, reason))).is_ok()
     };
-    // The many columns of a table need no search.
+    // Saves looking up the declared shape for each of the many columns of a table.
     let has_rows = |tensor: &Tensor| signature.batchable && tensor.shape.first() == Some(&rows);
-    logged.inputs.retain_mut(|it| has_rows(it) || stays(it, of_input(&it.name)));
-    logged.outputs.retain_mut(|it| has_rows(it) || stays(it, find_shape(&signature.outputs, &it.name)));
-    // Such a vector is among the inputs, and its elements belong to no item.
+    logged.inputs.retain_mut(|it| has_rows(it) || fit_to_rows(it, input_shape(&it.name)));
+    logged.outputs.retain_mut(|it| has_rows(it) || fit_to_rows(it, find_shape(&signature.outputs, &it.name)));
+    // Drop a pass-through vector that is also an input without an item axis: its elements belong to no item.
     logged
         .kept
-        .retain(|it| it.shape.is_empty() || of_input(&it.name).is_none_or(|it| list.item_axis.is_in(it)));
+        .retain(|it| it.shape.is_empty() || input_shape(&it.name).is_none_or(|it| list.item_axis.is_in(it)));
 }
 
+/// Repeats a tensor `rows` times along its first axis, and subtracts the size from the `remaining` bytes.
 fn repeat(tensor: &mut Tensor, declared: &[i64], rows: usize, remaining: &mut usize) -> Result<(), Reason> {
+    // A leading axis of length 1 is replaced by the row axis. `lengths` has an entry for each variable-length list.
     let skipped_axes = usize::from(declared.first() == Some(&1) || tensor.lengths.len() == 1);
     if tensor.lengths.len() > 1 || skipped_axes == 1 && tensor.shape[0] != 1 {
         return Err(Reason::OtherLength);

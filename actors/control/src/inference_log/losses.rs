@@ -54,7 +54,7 @@ impl InferenceLogInner {
     pub(super) fn note_on_losses(&self, models: &[&str], period: &Period) -> Option<String> {
         let state = self.consensus.applied().state;
         let journal_ttl = self.config.interval * 2 + NOTICED_WITHIN;
-        let lost_rows_since = |loss: &Loss| {
+        let to_lost_rows = |loss: &Loss| {
             if self.config.location.is_some() || loss.is_non_voting {
                 lost_journal_rows(loss, journal_ttl)
             } else {
@@ -64,7 +64,7 @@ impl InferenceLogInner {
                 lost_table_rows(loss, models.iter().map(|model| stamps.get(model)).min())
             }
         };
-        let gaps = Vec::from_iter(state.members.handovers.losses().map(lost_rows_since));
+        let gaps = Vec::from_iter(state.members.handovers.losses().map(to_lost_rows));
         let now = Timestamp::now().as_microsecond();
         let read = |model: &&str| {
             let capture = all_of::<Capture>(&state).find(|capture| capture.key.name.as_str() == *model);
@@ -96,6 +96,7 @@ fn lost_journal_rows(loss: &Loss, duration: Duration) -> LostRows {
     lost_rows_since(loss, loss.last_seen.as_unix_micros().cast_signed().saturating_sub(micros(duration)))
 }
 
+/// `from` is in microseconds since 1970, or `i64::MIN` if rows of any age may be lost.
 fn lost_rows_since(loss: &Loss, from: i64) -> LostRows {
     let from = if loss.merged > 0 { i64::MIN } else { from };
     let period = from..loss.last_seen.as_unix_micros().cast_signed();
@@ -109,14 +110,13 @@ fn lost_rows_since(loss: &Loss, from: i64) -> LostRows {
 }
 
 fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
-    let affects_query = |lost_rows_since: &&LostRows| {
+    let affects_query = |lost: &&LostRows| {
         reads.iter().any(|Read { period, logs_since }| {
-            *logs_since < lost_rows_since.index
-                && lost_rows_since.period.start.max(period.start) < lost_rows_since.period.end.min(period.end)
+            *logs_since < lost.index && lost.period.start.max(period.start) < lost.period.end.min(period.end)
         })
     };
     let (restored, removed): (Vec<_>, Vec<_>) =
-        gaps.iter().filter(affects_query).partition(|lost_rows_since| lost_rows_since.is_restored);
+        gaps.iter().filter(affects_query).partition(|lost| lost.is_restored);
     let notes = [
         sentence(&removed, "removed without handing over", ["its inference log", "their inference logs"]),
         sentence(&restored, "restored from", ["an older disk", "older disks"]).map(|note| {
@@ -127,22 +127,18 @@ fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
 }
 
 fn sentence(affected: &[&LostRows], happened: &str, [singular, plural]: [&str; 2]) -> Option<String> {
-    let from = affected.iter().map(|lost_rows_since| lost_rows_since.period.start).min()?;
-    let until = time(
-        affected.iter().map(|lost_rows_since| lost_rows_since.period.end.saturating_add(999_999)).max()?,
-    );
+    let from = affected.iter().map(|lost| lost.period.start).min()?;
+    // Rounded up to a full second.
+    let until = time(affected.iter().map(|lost| lost.period.end.saturating_add(999_999)).max()?);
     let when = if from == i64::MIN {
         format!("before {until}")
     } else {
         format!("between {} and {until}", time(from))
     };
     let mut seen = BTreeSet::new();
-    let distinct =
-        Vec::from_iter(affected.iter().rev().filter(|lost_rows_since| seen.insert(lost_rows_since.node)));
-    let named = Vec::from_iter(
-        distinct.iter().take(NAMED_MAX).map(|lost_rows_since| lost_rows_since.node.to_string()),
-    );
-    let more = distinct.iter().map(|lost_rows_since| lost_rows_since.nodes).sum::<u64>() - named.len() as u64;
+    let distinct = Vec::from_iter(affected.iter().rev().filter(|lost| seen.insert(lost.node)));
+    let named = Vec::from_iter(distinct.iter().take(NAMED_MAX).map(|lost| lost.node.to_string()));
+    let more = distinct.iter().map(|lost| lost.nodes).sum::<u64>() - named.len() as u64;
     let nodes = match (&named[..], more) {
         ([node], 0) => format!("node {node} was {happened} {singular}"),
         (_, 0) => format!("nodes {} were {happened} {plural}", named.join(", ")),

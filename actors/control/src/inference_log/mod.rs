@@ -2,7 +2,7 @@
 //! response, and a separate process writes them to tables.
 //!
 //! ```text
-//! request ──► logger ──► journal ──► pieces ──► starling record-work ──► Delta tables ──► SQL
+//! request ──► logger ──► journal ──► files ──► starling record-work ──► Delta tables ──► SQL
 //! ```
 
 mod background_sampler;

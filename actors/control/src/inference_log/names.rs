@@ -17,6 +17,7 @@ pub fn matching<'a>(declared: &[String], names: impl Iterator<Item = &'a str>) -
     if declared.is_empty() {
         return matching;
     }
+    // One map for each spelling that `forms` returns, the strictest first. The first map with a match decides.
     let mut by_form: [HashMap<String, Vec<&'a str>>; 3] = Default::default();
     for name in names {
         for (known, form) in by_form.iter_mut().zip(forms(name)) {

@@ -254,10 +254,10 @@ impl InferenceLog {
     /// any node has served until now. Returns the number of rows, and notes about missing data.
     pub async fn query(
         &self,
-        question: InferenceLogQuery,
+        query: InferenceLogQuery,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, InferenceLogError> {
-        self.record.query(question, is_allowed).await
+        self.record.query(query, is_allowed).await
     }
 
     /// Stores feedback and labels. Returns once they are on this node's disk.
@@ -316,6 +316,7 @@ pub(crate) fn hash_key(consensus: &Consensus) -> Vec<u8> {
     consensus.cluster_id_at(LogIndex::default()).uuid().as_bytes().to_vec()
 }
 
+/// The name and the logging settings of each logged model.
 pub(super) fn captures(state: &State) -> impl Iterator<Item = (String, Capture)> {
     all_of::<Capture>(state).filter_map(|resource| {
         let mut capture: Capture = spec_of(resource)?;
@@ -360,10 +361,10 @@ impl InferenceLogInner {
 
     pub(super) async fn query(
         &self,
-        question: InferenceLogQuery,
+        query: InferenceLogQuery,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, InferenceLogError> {
-        let InferenceLogQuery { sql, format, out, sees_all, may_quote, keeps_nan, events } = question;
+        let InferenceLogQuery { sql, format, out, sees_all, may_quote, keeps_nan, events } = query;
         let mut models = self.recorded_models(&[])?;
         models.retain(|model| is_allowed(model));
         let (copied, mut notes, named) = loop {
@@ -479,6 +480,7 @@ pub(super) fn table(location: &str, name: &str) -> String {
     format!("{}/{name}", location.trim_end_matches('/'))
 }
 
+/// Runs a task in the worker process, and returns the count in its reply.
 pub(super) async fn work(task: &LogWork) -> Result<u64, InferenceLogError> {
     match call_worker(task).await? {
         LogWorkReply::Done { rows, .. } => Ok(rows),

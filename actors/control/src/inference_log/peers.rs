@@ -72,6 +72,7 @@ impl PeerRecord for PeerRecordService {
         let record = self.record()?;
         let RecordFilesRequest { copy_of, only } = request.into_inner();
         let choice = TableChoice::from_wire(only);
+        // 0 requests this node's own tables.
         let listing = match copy_of {
             0 => record.list_own_tables(&choice).await,
             node => record.list_copy(NodeId::new(node), &choice).await,
@@ -275,7 +276,7 @@ pub(super) async fn find(
 pub(super) async fn erase(peers: &Peers, node: NodeId, erasure: &Erasure) -> Result<ErasedCounts, String> {
     let mut client = client(peers, node)?;
     let request = EraseHereRequest { erasure: json(erasure) };
-    let response = erased(peers, node, client.erase_here(request)).await?;
+    let response = await_erasure(peers, node, client.erase_here(request)).await?;
     // A newer release may have further stores.
     let counts: BTreeMap<String, u64> =
         serde_json::from_slice(&response.counts).map_err(|error| error.to_string())?;
@@ -286,10 +287,10 @@ pub(super) async fn erase(peers: &Peers, node: NodeId, erasure: &Erasure) -> Res
 /// Has another node delete its copies of other nodes' tables.
 pub(super) async fn drop_copies(peers: &Peers, node: NodeId) -> Result<(), String> {
     let request = ForgetHereRequest { only_copies: true, ..ForgetHereRequest::default() };
-    erased(peers, node, client(peers, node)?.forget_here(request)).await.map(drop)
+    await_erasure(peers, node, client(peers, node)?.forget_here(request)).await.map(drop)
 }
 
-async fn erased<T>(
+async fn await_erasure<T>(
     peers: &Peers,
     node: NodeId,
     call: impl Future<Output = Result<Response<T>, Status>>,

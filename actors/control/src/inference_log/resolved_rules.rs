@@ -83,6 +83,7 @@ impl ResolvedRules {
     }
 }
 
+/// The depth of the nested lists in one row: 0 for the shapes `[-1]` and `[-1, 1]` with rows, and 1 for `[-1, 3]`.
 pub(super) fn depth(shape: &[i64], has_rows: bool) -> u32 {
     let axes = match shape {
         [first, inner @ ..] if has_rows || *first == 1 => inner,
@@ -112,6 +113,7 @@ impl RulesCache {
             let resolved = ResolvedRules::new(&extended, &routed.version.signature, &routed.schema.matrices);
             (Arc::downgrade(rules), Arc::downgrade(routed), resolved)
         };
-        &self.0.entry(key).or_insert_with(resolve).2
+        let (_, _, resolved) = self.0.entry(key).or_insert_with(resolve);
+        resolved
     }
 }

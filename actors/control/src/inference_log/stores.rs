@@ -110,8 +110,8 @@ impl InferenceLogInner {
                 let removed = inference.remove_decision_records(model, EraseFilter::Erased(&requests));
                 inference.remove_served_lists(model, EraseFilter::Erased(&requests));
                 // A request that is not logged may be known to the other stores by its decision alone.
-                let complete = |decision| ErasedRow { decision, ..ErasedRow::default() };
-                erasure.rows.extend(removed.iter().map(ToString::to_string).map(complete));
+                let all_rows = |decision| ErasedRow { decision, ..ErasedRow::default() };
+                erasure.rows.extend(removed.iter().map(ToString::to_string).map(all_rows));
                 return Ok(removed.len() as u64);
             }
             Store::ShadowExamples => {

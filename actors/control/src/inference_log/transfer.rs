@@ -32,6 +32,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A transfer starts again if the tables are compacted or erased from meanwhile. It keeps the data files that it
 /// has.
 const TRIES_MAX: usize = 3;
+/// The value of `copy_of` that requests the peer's own tables.
+const PEER_TABLES: u64 = 0;
 pub(super) const DELTA_LOG: &str = "_delta_log";
 /// The content of this file changes while its name stays the same.
 const LAST_CHECKPOINT: &str = "_last_checkpoint";
@@ -87,7 +89,7 @@ pub(super) async fn fetch_tables(
     existing: Existing<'_>,
     kept: &[&str],
 ) -> Result<RecordFilesResponse, CopyError> {
-    let copy_of = if holder == node { 0 } else { node.get() };
+    let copy_of = if holder == node { PEER_TABLES } else { node.get() };
     let is_own = node == peers.identity().node_id;
     let mut source = Source { client: client(peers, holder)?, copy_of, is_own };
     let transfer = async {
@@ -95,7 +97,7 @@ pub(super) async fn fetch_tables(
             let listing = source.list(choice).await?;
             let is_complete = source.fetch_all(&listing, folder, choice, existing, kept).await?;
             // The holder may have replaced its copy by that of another node.
-            if is_complete && (copy_of == 0 || source.list(choice).await? == listing) {
+            if is_complete && (copy_of == PEER_TABLES || source.list(choice).await? == listing) {
                 return Ok(listing);
             }
         }
@@ -111,7 +113,7 @@ pub(super) async fn fetch_background(
     sha256: &str,
     folder: &Path,
 ) -> Result<(), String> {
-    let mut source = Source { client: client(peers, node)?, copy_of: 0, is_own: false };
+    let mut source = Source { client: client(peers, node)?, copy_of: PEER_TABLES, is_own: false };
     let path = format!("{BACKGROUNDS}/{sha256}");
     let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, None, folder))).await?;
     fetched.map(drop).map_err(|error| error.to_string())
@@ -119,7 +121,7 @@ pub(super) async fn fetch_background(
 
 struct Source {
     client: PeerRecordClient<PeerChannel>,
-    /// The node whose copy is requested; 0 for the peer's own tables.
+    /// The node whose copy is requested, or [`PEER_TABLES`].
     copy_of: u64,
     /// Whether this node takes back its own tables.
     is_own: bool,
@@ -151,6 +153,7 @@ impl Source {
         let mut wanted = Vec::new();
         for File { path, size_bytes } in in_order(&listing.files) {
             let is_known = known.remove(path).is_some_and(|bytes| bytes == *size_bytes);
+            // Within one boot of its node, a file of the Delta log keeps its content.
             let is_unchanged = is_data(path)
                 || matches!((existing, table_of(path)), (Existing::Earlier(stamps), Some(table))
                     if stamps.get(table).boot == boot && !path.ends_with(LAST_CHECKPOINT));
@@ -243,8 +246,8 @@ pub(super) fn listed(folder: &Path, choice: &TableChoice) -> io::Result<BTreeMap
             let entry = entry?;
             let path = below.join(entry.file_name());
             match entry.metadata() {
-                Ok(found) if found.is_dir() => folders.push(path),
-                Ok(found) => drop(files.insert(path.to_string_lossy().into_owned(), found.len())),
+                Ok(metadata) if metadata.is_dir() => folders.push(path),
+                Ok(metadata) => drop(files.insert(path.to_string_lossy().into_owned(), metadata.len())),
                 // The file was deleted in the meantime.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),

@@ -30,9 +30,15 @@ const COMMITS_MAX: u32 = 20;
 const FAILURES_DISPLAYED: u32 = 3;
 
 #[derive(Default)]
+struct Failures {
+    /// Failed rounds since the last successful one.
+    count: u32,
+    last_reason: String,
+}
+
+#[derive(Default)]
 pub(super) struct Upkeep {
-    /// The failed rounds since the last complete one, and the last reason.
-    failures: parking_lot::Mutex<(u32, String)>,
+    failures: parking_lot::Mutex<Failures>,
     /// Cancelled when a copy is about to be replaced or deleted.
     copies_cancel_token: parking_lot::Mutex<CancellationToken>,
     /// Held while a process reads or changes copies.
@@ -42,8 +48,8 @@ pub(super) struct Upkeep {
 impl Upkeep {
     /// Empty unless maintenance fails repeatedly.
     pub(super) fn problem(&self) -> String {
-        let (count, reason) = &*self.failures.lock();
-        if *count >= FAILURES_DISPLAYED { reason.clone() } else { String::new() }
+        let Failures { count, last_reason } = &*self.failures.lock();
+        if *count >= FAILURES_DISPLAYED { last_reason.clone() } else { String::new() }
     }
 
     /// Ends any process that uses copies. No other begins while the caller holds `copying`.
@@ -55,7 +61,7 @@ impl Upkeep {
     async fn until_copies_change(
         &self,
         cancellation: &CancellationToken,
-        order: &LogWork,
+        task: &LogWork,
     ) -> Result<(), InferenceLogError> {
         let _using = self.using_copies.lock().await;
         tokio::select! {
@@ -63,7 +69,7 @@ impl Upkeep {
             () = cancellation.cancelled() => {
                 Err(InferenceLogError::Failed("`forget` or the transfer of a copy has interrupted the work".to_owned()))
             }
-            done = work(order) => done.map(drop),
+            done = work(task) => done.map(drop),
         }
     }
 }
@@ -75,9 +81,9 @@ impl InferenceLogInner {
         loop {
             tokio::time::sleep(self.config.interval).await;
             let state = self.consensus.applied().state;
-            let has_failed = self.upkeep.failures.lock().0 > 0;
+            let has_failed = self.upkeep.failures.lock().count > 0;
             if captures(&state).next().is_none() {
-                *self.upkeep.failures.lock() = Default::default();
+                *self.upkeep.failures.lock() = Failures::default();
                 continue;
             }
             let pause = shortened(if has_failed { RETRY_AFTER } else { TIDY_EVERY });
@@ -98,10 +104,10 @@ impl InferenceLogInner {
             ended = Some(Instant::now());
             let mut failures = self.upkeep.failures.lock();
             *failures = match outcome {
-                Ok(()) => Default::default(),
+                Ok(()) => Failures::default(),
                 Err(error) => {
                     tracing::warn!(%error, "the tables of the inference log were not maintained; trying again");
-                    (failures.0.saturating_add(1), error.to_string())
+                    Failures { count: failures.count.saturating_add(1), last_reason: error.to_string() }
                 }
             };
         }
@@ -197,14 +203,15 @@ impl InferenceLogInner {
     /// Finds the predictions of all nodes for the models whose feedback or labels may have expired here.
     async fn outcome_retention(&self, cutoffs: &Cutoffs, now: WallTime) -> OutcomeRetention {
         let folders = self.own_tables().map(|own| [vec![own], self.copies().unwrap_or_default()].concat());
-        let has = |name: &str| {
+        let may_have_table = |name: &str| {
             folders
                 .as_ref()
                 .is_none_or(|folders| folders.iter().any(|it| it.join(name).join("_delta_log").exists()))
         };
         let retained = cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?)));
-        let retained: Vec<_> =
-            retained.filter(|(model, _)| has(REWARDS) || has(&labels_table(model))).collect();
+        let retained: Vec<_> = retained
+            .filter(|(model, _)| may_have_table(REWARDS) || may_have_table(&labels_table(model)))
+            .collect();
         if retained.is_empty() {
             return OutcomeRetention::default();
         }
@@ -241,10 +248,10 @@ fn expire_in(segment: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
         return Ok(());
     }
     journal::erase(segment, |entry| match &entry.entry {
-        Some(Entry::Prediction(one)) => has_expired(&one.model),
-        Some(Entry::Shadow(one)) => has_expired(&one.model),
-        Some(Entry::Reward(one)) => has_expired(&one.model),
-        Some(Entry::Label(one)) => has_expired(&one.model),
+        Some(Entry::Prediction(logged)) => has_expired(&logged.model),
+        Some(Entry::Shadow(logged)) => has_expired(&logged.model),
+        Some(Entry::Reward(logged)) => has_expired(&logged.model),
+        Some(Entry::Label(logged)) => has_expired(&logged.model),
         Some(Entry::Joined(_)) | None => false,
     })?;
     if segment.exists() { fs::File::open(segment)?.set_modified(written) } else { Ok(()) }
