@@ -101,13 +101,13 @@ impl Notifier {
     /// Sends one notification at a time to each receiver, so that no receiver waits for another.
     async fn notify_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
         self.reports.sync_notify_progress().await;
-        let history_due = Instant::now() + HISTORY_TIMEOUT;
-        let mut pending = self.unfinished_notifications(history_due).await?;
+        let history_deadline = Instant::now() + HISTORY_TIMEOUT;
+        let mut pending = self.unfinished_notifications(history_deadline).await?;
         let mut checked_deferred = Instant::now();
         let permits = Semaphore::new(AT_ONCE_MAX);
         let mut under_way = FuturesUnordered::new();
         while self.consensus.status().is_leader {
-            self.read_new_events(&mut pending, history_due).await?;
+            self.read_new_events(&mut pending, history_deadline).await?;
             if checked_deferred.elapsed() >= POLL_INTERVAL {
                 self.take_deferred(&mut pending);
                 checked_deferred = Instant::now();
@@ -117,7 +117,7 @@ impl Notifier {
             }
             tokio::select! {
                 Some((notification, answer)) = under_way.next() => {
-                    self.note(&mut pending, &notification, &answer);
+                    self.record_attempt(&mut pending, &notification, &answer);
                 }
                 changed = applied.changed() => if changed.is_err() { return Ok(()) },
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -127,13 +127,13 @@ impl Notifier {
     }
 
     /// Returns the notifications that the previous leader has not finished.
-    async fn unfinished_notifications(&self, history_due: Instant) -> std::io::Result<Pending> {
+    async fn unfinished_notifications(&self, history_deadline: Instant) -> std::io::Result<Pending> {
         let mut pending = Pending::default();
         let state = self.consensus.applied().state;
         let unsent = self.reports.notified.get().unsent;
         for entry in unsent.chunk_by(|one, next| one.index == next.index) {
             let Some(UnsentNotification { index, .. }) = entry.first() else { continue };
-            let (mut records, _) = self.read(*index, history_due).await?;
+            let (mut records, _) = self.read(*index, history_deadline).await?;
             records.retain(|record| record.log_index.get() == *index);
             for notification in from_records(&records, &state, &self.events).await? {
                 if entry.contains(&notification.id) {
@@ -146,13 +146,13 @@ impl Notifier {
         Ok(pending)
     }
 
-    /// Returns a page of events; or none, and the last index of a gap that was not filled by `history_due`.
+    /// Returns a page of events; or none, and the last index of a gap that was not filled by `history_deadline`.
     async fn read(
         &self,
         from: u64,
-        history_due: Instant,
+        history_deadline: Instant,
     ) -> std::io::Result<(Vec<HistoryRecord>, Option<u64>)> {
-        let timeout = history_due.saturating_duration_since(Instant::now());
+        let timeout = history_deadline.saturating_duration_since(Instant::now());
         let (read, missing) =
             match self.events.read(Some(EventClass::Audit), LogIndex::new(from), PAGE, timeout).await {
                 Ok(HistoryPage { records, lost }) => ((records, None), lost),
@@ -173,14 +173,14 @@ impl Notifier {
     }
 
     /// Adds the notifications for all events that are applied by now.
-    async fn read_new_events(&self, pending: &mut Pending, history_due: Instant) -> std::io::Result<()> {
+    async fn read_new_events(&self, pending: &mut Pending, history_deadline: Instant) -> std::io::Result<()> {
         loop {
             let applied = self.consensus.applied();
             let processed_through = self.reports.notified.get().through;
             if processed_through >= applied.index.get() {
                 return Ok(());
             }
-            let (page, skipped_to) = self.read(processed_through + 1, history_due).await?;
+            let (page, skipped_to) = self.read(processed_through + 1, history_deadline).await?;
             for notification in from_records(&page, &applied.state, &self.events).await? {
                 self.add(&mut pending.outbox, notification);
             }
@@ -242,7 +242,12 @@ impl Notifier {
     }
 
     /// Records the result of one delivery attempt.
-    fn note(&self, pending: &mut Pending, notification: &Notification, answer: &Result<(), DeliveryError>) {
+    fn record_attempt(
+        &self,
+        pending: &mut Pending,
+        notification: &Notification,
+        answer: &Result<(), DeliveryError>,
+    ) {
         let outcome = pending.outbox.finish_attempt(&notification.to, answer, Instant::now());
         let (outcome_label, will_be_tried_again) = match outcome {
             SendOutcome::Delivered => ("delivered", false),

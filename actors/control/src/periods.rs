@@ -87,6 +87,7 @@ impl PeriodLength {
         }
     }
 
+    /// Returns the fields `every_ms` and `calendar` of a request. An unused one is 0.
     pub fn to_wire(every: Option<Self>) -> (u64, i32) {
         match every {
             None => (0, 0),
@@ -96,12 +97,17 @@ impl PeriodLength {
     }
 
     /// The periods that cover the range, the oldest first. Those at its ends are cut to it.
-    pub fn divide(self, range: Period, zone: &TimeZone, most: usize) -> Result<Vec<Period>, PeriodError> {
+    pub fn divide(
+        self,
+        range: Period,
+        zone: &TimeZone,
+        periods_max: usize,
+    ) -> Result<Vec<Period>, PeriodError> {
         let mut periods = Vec::new();
         let mut until_us = range.until_us;
         while until_us > range.from_us {
-            if periods.len() == most {
-                return Err(PeriodError::TooMany(most));
+            if periods.len() == periods_max {
+                return Err(PeriodError::TooMany(periods_max));
             }
             let start = self.start_before(until_us, zone).filter(|start| *start < until_us);
             let from_us = start.unwrap_or(range.from_us).max(range.from_us);

@@ -92,6 +92,7 @@ impl Kind for Ranking {
     const SINCE: FeatureLevel = CLICKS_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
+        // The item field must also be a valid pass-through field.
         let as_kept = PassThrough { fields: vec![self.items.clone()] }.check();
         as_kept.map_err(|error| FieldError { path: "spec.items".to_owned(), ..error })?;
         if (1..=TOP_MAX).contains(&self.top) {

@@ -71,7 +71,7 @@ impl AssignmentKind {
     }
 }
 
-/// The assignments of this node by job, with the version of the job that they were read from.
+/// The assignments of this node by the job's uid, with the version of the job that they were read from.
 #[derive(Default)]
 pub(super) struct AssignmentCache(HashMap<LogIndex, (Arc<Resource>, Vec<Arc<Assignment>>)>);
 

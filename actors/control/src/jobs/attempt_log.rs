@@ -27,6 +27,7 @@ pub(super) struct AttemptLog {
     attempt: PathBuf,
     /// Folder of the process, within it.
     unfinished: TempDir,
+    /// The name of the process's output chunk, which prefixes the names of its files.
     part: String,
 }
 
@@ -81,6 +82,7 @@ impl AttemptLog {
                 let name = format!("{}-{}", self.part, file.file_name().display());
                 fs::rename(file.path(), self.attempt.join(name))?;
             }
+            // Syncs the attempt's folder, `batches` and its parent, because both folders may be new.
             self.attempt.ancestors().take(3).try_for_each(|folder| File::open(folder)?.sync_all())
         };
         keep().map_err(|error| cannot_log(&error))

@@ -12,7 +12,7 @@ use super::{IfMissed, Job};
 
 /// If a run cannot start within this time after its scheduled time, it was missed.
 const MISSED_AFTER: Duration = Duration::from_mins(10);
-const HOURS: usize = 24;
+const HOURS_PER_DAY: usize = 24;
 
 /// Parses a schedule. The caller puts the field's name in front of the error text.
 pub(super) fn parse(schedule: &str) -> Result<Cron, String> {
@@ -43,23 +43,24 @@ pub(super) fn due(job: &Job, last: Timestamp, now: Timestamp) -> DueRuns {
 /// hourly schedule still runs in each hour that passes. Any other schedule runs once for each of its times:
 /// if clocks show the time twice, at the first one; if they skip it, at the moment of the change.
 fn last_and_next(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
-    if cron.pattern.hours.values().len() == HOURS {
+    if cron.pattern.hours.values().len() == HOURS_PER_DAY {
         let latest = cron.find_previous_occurrence(now, true).ok();
         let next = cron.find_next_occurrence(now, false).ok();
         return (latest.map(|at| at.timestamp()), next.map(|at| at.timestamp()));
     }
     let zone = now.time_zone();
-    let change = |at: Timestamp| Some(zone.preceding(at + 1.nanosecond()).next()?.timestamp());
+    let last_clock_change = |at: Timestamp| Some(zone.preceding(at + 1.nanosecond()).next()?.timestamp());
     let to_timestamp = |local_time: Zoned| {
         let local_time = zone.to_ambiguous_zoned(local_time.datetime());
-        let is_left_out = matches!(local_time.offset(), AmbiguousOffset::Gap { .. });
+        let is_skipped = matches!(local_time.offset(), AmbiguousOffset::Gap { .. });
         let at = local_time.compatible().ok()?.timestamp();
-        if is_left_out { change(at) } else { Some(at) }
+        if is_skipped { last_clock_change(at) } else { Some(at) }
     };
     // Before clocks went back, they showed a later time than now.
-    let before =
-        change(now.timestamp()).map(|change| (change - 1.second()).to_zoned(zone.clone()).datetime());
-    let local_time = before.into_iter().fold(now.datetime(), DateTime::max);
+    let before_change =
+        last_clock_change(now.timestamp()).map(|at| (at - 1.second()).to_zoned(zone.clone()).datetime());
+    let local_time = before_change.into_iter().fold(now.datetime(), DateTime::max);
+    // The search treats local time as UTC, which has no clock changes. `to_timestamp` converts its results back.
     let Ok(local_time) = local_time.to_zoned(TimeZone::UTC) else { return (None, None) };
     let latest = cron.find_previous_occurrence(&local_time, true).ok().and_then(to_timestamp);
     let next = cron.find_next_occurrence(&local_time, false).ok().and_then(to_timestamp);

@@ -68,6 +68,7 @@ pub(super) fn first_decision(assignment: &Assignment, partition: u32, model_id: 
     Decision {
         node: BATCH_NODE,
         boot: partition,
+        // The lower 32 bits are left for the row number.
         sequence: plan << 32,
         model_id,
         // Runs of different jobs may be planned by the same entry of the Raft log.

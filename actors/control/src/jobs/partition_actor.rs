@@ -17,7 +17,7 @@ pub(super) struct PartitionState {
     number: u32,
     plan: EncodedPlan,
     ranges: RowRanges,
-    /// The rows that the model is scoring, if the process reports them.
+    /// The start and the exclusive end of the rows that the model is scoring, if the process reports them.
     batch: Option<(u64, u64)>,
 }
 

@@ -22,7 +22,7 @@ const PERIOD_FORMATS: [(&str, &str); 6] = [
     ("{year}", "{year}"),
 ];
 
-fn finest<'a>(texts: impl Iterator<Item = &'a String> + Clone) -> Option<&'static str> {
+fn finest_format<'a>(texts: impl Iterator<Item = &'a String> + Clone) -> Option<&'static str> {
     PERIOD_FORMATS
         .into_iter()
         .find(|(word, _)| texts.clone().any(|text| text.contains(word)))
@@ -35,7 +35,7 @@ fn inputs(job: &Job) -> Vec<&String> {
 
 /// The finest form among all placeholders of the job.
 fn period_format(job: &Job) -> Option<&'static str> {
-    finest(inputs(job).into_iter().chain([&job.to]))
+    finest_format(inputs(job).into_iter().chain([&job.to]))
 }
 
 /// Returns the run's time in the job's zone, truncated to the finest placeholder. The exact time is returned instead if
@@ -44,10 +44,10 @@ pub fn period_of(job: &Job, run: &Run) -> String {
     if !run.period.is_empty() {
         return run.period.clone();
     }
-    let is_cut =
-        !job.only_new && (finest(inputs(job).into_iter()).is_some() || job.write == Some(Write::Replace));
+    let is_truncated = !job.only_new
+        && (finest_format(inputs(job).into_iter()).is_some() || job.write == Some(Write::Replace));
     match period_format(job) {
-        Some(period_format) if is_cut => job.fill(period_format, run),
+        Some(period_format) if is_truncated => job.fill(period_format, run),
         _ => run.at.clone(),
     }
 }
@@ -90,7 +90,7 @@ pub(super) fn without_run<'a>(
         let at = cron::due(job, after, until).latest?;
         let run = Run { at: format_time(at), ..Run::default() };
         let period = period_of(job, &run);
-        // A period that is no instant includes the earlier minutes of the hour.
+        // The search goes back in time. If the period is longer than an instant, the rest of this hour is skipped.
         let minutes = if period == run.at { 0 } else { at.to_zoned(job.zone()).minute() };
         until = at.checked_sub(SignedDuration::from_secs(60 * i64::from(minutes) + 1)).ok()?;
         Some((at, period))
@@ -102,7 +102,7 @@ pub(super) fn without_run<'a>(
     times
 }
 
-/// Takes the ids and runs, the oldest first. Returns the newest periods, the oldest first.
+/// Returns the latest missing periods, the oldest first. `runs` has each run with its id, the oldest first.
 pub fn missing<'a>(job: &Job, runs: impl Iterator<Item = (&'a str, &'a Run)>) -> Vec<MissingPeriod<'a>> {
     if !has_periods(job) {
         return Vec::new();
@@ -114,21 +114,24 @@ pub fn missing<'a>(job: &Job, runs: impl Iterator<Item = (&'a str, &'a Run)>) ->
     missing
 }
 
-/// Adjusts `gone`, the ids of the old runs to delete. The run of a missing period is kept, and a failed run is deleted
-/// with any later run of its period.
-pub(super) fn keep_missing<'a>(job: &Job, runs: &[(&'a str, &'a Run)], gone: &mut BTreeSet<&'a str>) {
-    if gone.is_empty() {
+/// Adjusts the ids of the old runs to delete. The run of a missing period is kept, and a failed run is deleted with
+/// any later run of its period.
+pub(super) fn keep_missing<'a>(job: &Job, runs: &[(&'a str, &'a Run)], to_delete: &mut BTreeSet<&'a str>) {
+    if to_delete.is_empty() {
         return;
     }
     for missing in missing(job, runs.iter().copied()) {
-        gone.remove(missing.id);
+        to_delete.remove(missing.id);
     }
-    let mut forgotten = BTreeSet::new();
+    let mut deleted_periods = BTreeSet::new();
     for (id, run) in runs.iter().rev().filter(|(_, run)| run.state.is_over()) {
-        if gone.contains(id) {
-            forgotten.insert(period_of(job, run));
-        } else if run.has_failed() && !forgotten.is_empty() && forgotten.contains(&period_of(job, run)) {
-            gone.insert(id);
+        if to_delete.contains(id) {
+            deleted_periods.insert(period_of(job, run));
+        } else if run.has_failed()
+            && !deleted_periods.is_empty()
+            && deleted_periods.contains(&period_of(job, run))
+        {
+            to_delete.insert(id);
         }
     }
 }
@@ -165,8 +168,8 @@ mod tests {
             [run("01T03", RunStage::Failed), run("02T03", RunStage::Failed), run("02T09", RunStage::Done)];
         let runs = Vec::from_iter(["a", "b", "c"].into_iter().zip(&runs));
         assert_eq!(Vec::from_iter(missing(&job, runs.iter().copied()).iter().map(|it| it.id)), ["a"]);
-        let mut gone = BTreeSet::from(["a", "c"]);
-        keep_missing(&job, &runs, &mut gone);
-        assert_eq!(gone, ["b", "c"].into());
+        let mut to_delete = BTreeSet::from(["a", "c"]);
+        keep_missing(&job, &runs, &mut to_delete);
+        assert_eq!(to_delete, ["b", "c"].into());
     }
 }

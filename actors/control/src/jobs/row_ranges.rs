@@ -79,6 +79,7 @@ impl RowRanges {
             };
         };
         self.startup_crashes = 0;
+        // Bisects the fatal batch until one row is left. The rows before and after the batch are scored normally.
         let half = first + (end - first) / 2;
         let mut subranges = Vec::new();
         let mut add = |from: u64, to: Option<u64>, reports_each_batch: bool, is_poison_row: bool| {

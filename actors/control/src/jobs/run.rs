@@ -18,9 +18,9 @@ pub const PARTITIONS_MAX: u64 = 1_000;
 /// Number of ended runs that the log keeps for each job, besides those with a caller's id.
 pub const RUNS_KEPT: usize = 10;
 
-/// Suffix of [`Run::why`], after the user's name. It is the only sign in the Raft log that a user has cancelled a run.
+/// Suffix of [`Run::reason`], after the user's name. It is the only sign in the Raft log that a user cancelled a run.
 pub const CANCELLED_SUFFIX: &str = " cancelled it";
-/// Begins the `why` of a cancelled run that only records a period which the schedule has skipped.
+/// Begins the `reason` of a cancelled run that only records a period which the schedule has skipped.
 pub(super) const SKIPPED: &str = "it was skipped";
 /// Name of the detail that holds a [`StartedStream`].
 const STARTED: &str = "begun";

@@ -107,6 +107,7 @@ pub(super) fn next_steps(
         workers.iter().filter(|worker| !worker.is_full).map(|worker| (worker.assignee, worker)).collect();
     let staying = workers.iter().filter(|worker| !worker.is_stopping);
     let available: BTreeSet<Assignee> = staying.map(|worker| worker.assignee).collect();
+    // First, runs are created and ended. Each batch job with work left puts its oldest run into this list.
     let mut open = Vec::new();
     for parsed in jobs {
         let scheduled = scheduled_runs(parsed, now);
@@ -137,18 +138,19 @@ pub(super) fn next_steps(
             is_first = false;
         }
     }
-    // The next free node goes to the job that has the fewest nodes.
+    // The next free node goes to the job that has the fewest nodes. Both vectors are indexed like `open`.
     let mut node_counts: Vec<usize> = open.iter().map(|(_, run)| assignees(run).count()).collect();
     let mut work: Vec<_> =
         open.iter().map(|(parsed, run)| unassigned_work(parsed, run, &available, now)).collect();
     while !free.is_empty() {
-        let reaches = |index: usize| {
-            let job = open[index].0.job.as_ref()?;
+        let free_node_for = |index: usize| {
+            let (parsed, _) = open[index];
+            let job = parsed.job.as_ref()?;
             free.values().find(|worker| reaches_all(worker, job)).map(|worker| worker.assignee)
         };
-        let order = (0..open.len()).filter(|index| !work[*index].is_empty());
-        let next = order
-            .filter_map(|index| Some((index, reaches(index)?)))
+        let with_work = (0..open.len()).filter(|index| !work[*index].is_empty());
+        let next = with_work
+            .filter_map(|index| Some((index, free_node_for(index)?)))
             .min_by_key(|(index, _)| node_counts[*index]);
         let Some((index, assignee)) = next else { break };
         free.remove(&assignee);
@@ -197,7 +199,7 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let after = stored.map(|stored| stored.index).unwrap_or_default();
     let revision = resource.revision.get();
     let schedule = Vec::from_iter(job.schedule.iter().chain(&job.time_zone).map(String::as_str)).join(" in ");
-    let note = |last: Timestamp| {
+    let advance_schedule = |last: Timestamp| {
         let noted = Scheduled { last: last.to_string(), revision, schedule: schedule.clone() };
         set_detail(resource, SCHEDULE.to_owned(), after, &noted)
     };
@@ -206,9 +208,9 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let last = last.and_then(|noted| noted.last.parse::<Timestamp>().ok());
     // A leader with a wrong clock may have noted the time.
     let last = last.filter(|last| last.duration_since(now.wall) <= CLOCK_AHEAD_MAX);
-    let Some(last) = last else { return vec![note(now.wall)] };
+    let Some(last) = last else { return vec![advance_schedule(now.wall)] };
     let DueRuns { latest: Some(latest), run, .. } = cron::due(job, last, now.wall) else { return Vec::new() };
-    let mut updates = vec![note(latest)];
+    let mut updates = vec![advance_schedule(latest)];
     let Some(at) = run else { return updates };
     // A backfill neither replaces the scheduled run, nor is cancelled by it.
     let active =
@@ -276,7 +278,8 @@ pub(super) fn end_run(
     reason: &str,
     at: Timestamp,
 ) -> DetailUpdate {
-    let sum = |of: fn(&Partition) -> u64| stored.parts.values().map(|stored| of(&stored.part)).sum::<u64>();
+    let sum =
+        |field: fn(&Partition) -> u64| stored.parts.values().map(|stored| field(&stored.part)).sum::<u64>();
     let mut warning = stored.run.warning.clone();
     // A resumed run has its parts' warning already.
     let added = stored.parts.values().map(|it| it.part.warning.as_str()).find(|it| !warning.contains(*it));
@@ -367,12 +370,12 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
     let Some(stored) = active_run(runs) else {
         // A stream that was ended by hand stays ended. A stream that has failed continues after its document
         // was changed.
-        let goes_on = runs.last().is_none_or(|last| {
-            let is_mended =
+        let should_restart = runs.last().is_none_or(|last| {
+            let was_edited_after_failure =
                 last.run.state == RunStage::Failed && last.run.revision != resource.revision.get();
-            last.run.reason == CHANGED || is_mended
+            last.run.reason == CHANGED || was_edited_after_failure
         });
-        let begins = goes_on && !resource.is_terminating;
+        let begins = should_restart && !resource.is_terminating;
         return begins.then(|| new_run(resource, &next_id(runs, now.wall), now.wall)).into_iter().collect();
     };
     let end = |state: RunStage, reason: &str| vec![end_run(resource, stored, state, reason, now.wall)];

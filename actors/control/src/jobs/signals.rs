@@ -42,7 +42,8 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let ended = Vec::from_iter(
             runs.iter().map(|stored| &stored.run).filter(|run| run.state.is_over() && !run.is_skipped()),
         );
-        // The success of another date does not make up for a date of a backfill.
+        // A failure counts until a later run ends. A failed backfill counts for a day, unless its own date runs
+        // again.
         let still_counts = |run: &Run, later: &[&Run]| {
             let is_recent = run
                 .ended
@@ -138,7 +139,8 @@ fn consumer_reports(cluster: &ClusterView<'_>) -> BTreeMap<u64, (u64, String)> {
 fn stream_lags(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reported = consumer_reports(cluster);
     let lag = |job: &Arc<Resource>| {
-        Some(Reading::amount(subject(job), Some(reported.get(&job.uid.get())?.0 as f64)))
+        let (messages, _) = reported.get(&job.uid.get())?;
+        Some(Reading::amount(subject(job), Some(*messages as f64)))
     };
     all_of::<Job>(cluster.state).filter_map(lag).collect()
 }

@@ -146,7 +146,7 @@ fn wanted_run(
     Ok(Run { at: format_time(at), day, is_dated, run_id, asked: format_time(now), ..Run::default() })
 }
 
-/// Warns if the date of a run makes less of a difference than its caller expects. Follows the name of the job.
+/// Warns if the date of a run matters less than its caller expects. The job's name is put before the text.
 fn ignored_date(job: &Job) -> Option<String> {
     let has_placeholder = |text: &String| job.fill(text, &Run::default()) != *text;
     if job.placeholders.is_none() && job.query.iter().chain(&job.filter).any(has_placeholder) {
@@ -169,7 +169,7 @@ fn ignored_date(job: &Job) -> Option<String> {
     }
 }
 
-/// Warns if the job's zone puts a time on a different date than the one that is written. Follows the name of the job.
+/// Warns if the job's zone puts a time on another date than the written one. The job's name is put before the text.
 fn other_date(job: &Job, time: &str, run: &Run) -> Option<String> {
     let date = job.fill("{date}", run);
     (!time.replace('-', "").starts_with(&date.replace('-', ""))).then(|| {
@@ -243,6 +243,7 @@ pub(super) fn take_from(
     job: &Resource,
     state: &State,
 ) -> Option<ResourceCommand> {
+    // An update that is based on no log entry creates its detail, and one with `is_last` deletes it.
     let is_new = |it: &DetailUpdate| {
         it.uid == job.uid && it.about.starts_with("run ") && it.after == LogIndex::default()
     };

@@ -11,6 +11,7 @@ pub(super) struct StreamConsumerActor;
 
 impl Actor for StreamConsumerActor {
     type Msg = WorkerEvent;
+    /// The attempt, and the id of this node.
     type State = (Attempt, u64);
     type Arguments = (Attempt, u64);
 

@@ -18,15 +18,16 @@ pub(super) fn is_needed(parsed: &ParsedJob, job: &Job, stored: &StoredRun) -> bo
             && !later.run.has_failed()
             && job.fill(&job.to, &later.run) == job.fill(&job.to, run)
     };
-    parsed.level >= PARTITIONS_SINCE
-        && !parsed.resource.is_terminating
-        && (run.is_stale || run.is_dated || !run.run_id.is_empty())
-        && if replaces {
-            !parsed.runs.iter().any(has_same_output)
-        } else {
-            // The rows may be in the output already.
-            !run.has_started_commit && run.state != RunStage::Committing
-        }
+    let is_awaited = run.is_stale || run.is_dated || !run.run_id.is_empty();
+    if parsed.level < PARTITIONS_SINCE || parsed.resource.is_terminating || !is_awaited {
+        return false;
+    }
+    if replaces {
+        !parsed.runs.iter().any(has_same_output)
+    } else {
+        // The rows may be in the output already.
+        !run.has_started_commit && run.state != RunStage::Committing
+    }
 }
 
 /// Cancels the run, and creates one with the same date and run id. They must be written together.

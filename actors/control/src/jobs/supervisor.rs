@@ -55,6 +55,7 @@ impl Actor for JobSupervisor {
         match message {
             JobSupervisorMessage::Assign(assignments) => {
                 let mut new: HashMap<_, _> = assignments.into_iter().map(|one| (one.id(), one)).collect();
+                // This also removes the assignments that already have an actor from `new`.
                 for (_, revoked) in children.extract_if(|id, _| new.remove(id).is_none()) {
                     revoked.actor.iter().for_each(ActorCell::kill);
                 }

@@ -8,6 +8,8 @@ use starling_serving::lookups::StoredRow;
 
 /// Maximum number of calls after the first.
 const CALLS_MAX: usize = 32;
+/// A split needs two calls for its halves, one to check a working id, and one to retry a new suspect.
+const SPLIT_CALLS_MIN: usize = 4;
 const FAILING_ID_REASON: &str = "the store answers other ids, and fails for this one";
 
 /// The join keys and the request data of one row.
@@ -34,17 +36,17 @@ impl From<String> for CallFailure {
 }
 
 /// Bisects a call that has failed with `reason`. An id counts as missing only if it fails alone twice and the server
-/// responds for another id in between, so that an outage is not mistaken for missing ids. `answered` is an entity that
-/// has succeeded before.
+/// responds for another id in between, so that an outage is not mistaken for missing ids. `known_good` is an entity
+/// that has succeeded before.
 pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFailure>>>(
     entities: &[Entity],
-    mut answered: Option<Entity>,
+    mut known_good: Option<Entity>,
     reason: String,
     call: impl Fn(Vec<Entity>) -> Call,
 ) -> Result<Vec<StoredRow>, String> {
     let mut calls_left = CALLS_MAX;
     // In an outage, a server gets one further call and not dozens.
-    if let Some(known) = answered.as_ref()
+    if let Some(known) = known_good.as_ref()
         && entities.len() > 1
     {
         call(vec![known.clone()]).await.map_err(CallFailure::into_text)?;
@@ -57,7 +59,7 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
     while let Some(part) = failed.pop() {
         if part.len() == 1 {
             suspects.push(part.start);
-        } else if calls_left >= suspects.len() + 4 {
+        } else if calls_left >= suspects.len() + SPLIT_CALLS_MIN {
             let middle = part.start + part.len() / 2;
             let halves = [middle..part.end, part.start..middle];
             calls_left -= halves.len();
@@ -65,7 +67,7 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
             for (half, answer) in halves.into_iter().zip(answers) {
                 match answer {
                     Ok(found) => {
-                        answered = entities.get(half.start).cloned();
+                        known_good = entities.get(half.start).cloned();
                         drop(rows.splice(half, found));
                     }
                     Err(CallFailure::Raised(_)) => failed.push(half),
@@ -74,9 +76,9 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
             }
         }
     }
-    let Some(answered) = answered else { return Err(reason) };
+    let Some(known_good) = known_good else { return Err(reason) };
     if !suspects.is_empty() {
-        call(vec![answered]).await.map_err(CallFailure::into_text)?;
+        call(vec![known_good]).await.map_err(CallFailure::into_text)?;
         suspects.truncate(calls_left - 1);
     }
     let answers =

@@ -131,13 +131,13 @@ impl FeastClient {
             return Ok(features.rows(ids.len(), fields)?);
         }
         // Ids are grouped by the types they can have, so that an invalid one does not fail the other rows.
-        let fits = |part: &Value| {
+        let fits_i32_and_i64 = |part: &Value| {
             let part = part.as_str().unwrap_or("0");
             (part.parse::<i32>().is_ok(), part.parse::<i64>().is_ok())
         };
         let mut groups: BTreeMap<Vec<(bool, bool)>, Vec<usize>> = BTreeMap::new();
         for (index, id) in ids.iter().enumerate() {
-            groups.entry(id.iter().map(fits).collect()).or_default().push(index);
+            groups.entry(id.iter().map(fits_i32_and_i64).collect()).or_default().push(index);
         }
         let mut rows = vec![StoredRow::Missing(NOT_A_NUMBER); ids.len()];
         if groups.len() == 1 {

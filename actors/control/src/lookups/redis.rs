@@ -126,11 +126,11 @@ impl RedisClient {
         {
             replies = self.replies(core, &[ids, &[readable]].concat(), fields, until).await?;
         }
-        let read = replies.iter().position(|reply| matches!(reply, Ok(Value::Array(_))));
-        if let Some(id) = read.and_then(|at| ids.get(at)) {
+        let first_success = replies.iter().position(|reply| matches!(reply, Ok(Value::Array(_))));
+        if let Some(id) = first_success.and_then(|at| ids.get(at)) {
             self.readable.get_or_init(|| (*id).clone());
         }
-        let row = |reply: Reply| match read {
+        let row = |reply: Reply| match first_success {
             Some(_) if is_forbidden(&reply) => {
                 Ok(StoredRow::Missing("the user may not read the key of this id"))
             }

@@ -52,7 +52,7 @@ pub(super) enum Link {
 /// The reason why a cluster cannot be used.
 struct Diagnosis {
     reason: String,
-    is_of_certificate: bool,
+    is_certificate_error: bool,
 }
 
 pub(super) struct Connector {
@@ -123,7 +123,7 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
 async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> String {
     let mut cluster = match connector.open_cluster().await {
         Ok(cluster) => cluster,
-        Err(reason) => return connector.diagnose().await.map_or(reason, |found| found.reason),
+        Err(reason) => return connector.diagnose().await.map_or(reason, |diagnosis| diagnosis.reason),
     };
     let mut failures = 0;
     let mut has_answered = false;
@@ -135,14 +135,14 @@ async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> St
                 // The password may have changed.
                 let is_open = connector.open_cluster().await.map(|fresh| cluster = fresh).is_ok();
                 // The client also opens if only the address in `url` fits its certificate.
-                let found = if has_answered && failures < CLUSTER_FAILURES_MAX {
+                let diagnosis = if has_answered && failures < CLUSTER_FAILURES_MAX {
                     None
                 } else {
                     connector.diagnose().await
                 };
-                if let Some(found) = found.filter(|found| found.is_of_certificate) {
+                if let Some(diagnosis) = diagnosis.filter(|diagnosis| diagnosis.is_certificate_error) {
                     failures = CLUSTER_FAILURES_MAX;
-                    link.send_replace(Link::Down(found.reason));
+                    link.send_replace(Link::Down(diagnosis.reason));
                 } else if !is_open && failures >= CLUSTER_FAILURES_MAX {
                     link.send_replace(Link::Down(describe(&error)));
                 }
@@ -246,7 +246,7 @@ impl Connector {
     }
 
     async fn try_announced_node(&self) -> Option<Diagnosis> {
-        let other = |reason| Some(Diagnosis { reason, is_of_certificate: false });
+        let other = |reason| Some(Diagnosis { reason, is_certificate_error: false });
         let (mut connection, driver, address) = match self.open().await {
             Ok(opened) => opened,
             Err(reason) => return other(reason),
@@ -272,7 +272,7 @@ impl Connector {
         };
         Some(Diagnosis {
             reason: format!("the cluster announces a node at {host}:{port}: {reason}{cure}"),
-            is_of_certificate: is_certificate_error,
+            is_certificate_error,
         })
     }
 

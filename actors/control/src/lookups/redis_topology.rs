@@ -13,7 +13,8 @@ use super::spec::SentinelSpec;
 
 /// A read has a short deadline, so it follows a redirection and then gives up.
 const RETRIES: u32 = 3;
-const RETRY_WAIT_MILLIS: (u64, u64) = (10, 100);
+const RETRY_WAIT_MILLIS_MIN: u64 = 10;
+const RETRY_WAIT_MILLIS_MAX: u64 = 100;
 
 /// `None` without TLS.
 async fn certificates(address: &RedisAddress) -> Result<Option<TlsCertificates>, String> {
@@ -49,8 +50,8 @@ pub(super) async fn open_cluster(
     let others = others.iter().map(|other| address.at(other.clone()).info);
     let mut builder = ClusterClient::builder([address.info.clone()].into_iter().chain(others))
         .retries(RETRIES)
-        .min_retry_wait(RETRY_WAIT_MILLIS.0)
-        .max_retry_wait(RETRY_WAIT_MILLIS.1)
+        .min_retry_wait(RETRY_WAIT_MILLIS_MIN)
+        .max_retry_wait(RETRY_WAIT_MILLIS_MAX)
         .connection_timeout(address.connect_timeout.unwrap_or(timeout))
         .response_timeout(address.response_timeout.unwrap_or(timeout));
     if let Some(certificates) = certificates(address).await? {
@@ -62,6 +63,7 @@ pub(super) async fn open_cluster(
 
 /// The first primary in the reply to `CLUSTER SLOTS`.
 pub(super) fn announced_node(slots: &Value) -> Option<(String, u16)> {
+    // Each entry is `[first slot, last slot, [host, port, …], replicas…]`.
     let [host, port, ..] = slots.as_sequence()?.first()?.as_sequence()?.get(2)?.as_sequence()? else {
         return None;
     };

@@ -138,6 +138,7 @@ impl RedisSpec {
             invalid("must name a request field in braces, such as \"customer:{customer_id}\"")
         })?;
         let separates = |text: &String| !self.separator.is_empty() && text.contains(&self.separator);
+        // The first and the last literal surround the fields, and the others are between two of them.
         if !template.literals[1..template.fields.len()].iter().all(separates) {
             return Err(invalid(
                 "must have the `separator` between its fields; otherwise two ids could share a key",

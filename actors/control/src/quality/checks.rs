@@ -60,14 +60,14 @@ impl Quality {
             return Err(invalid("after", problem));
         }
         for (field, path) in self.logged_fields().chain(self.outputs()) {
-            if names::is_match(&capture.drop, split(path).1) {
+            if names::is_match(&capture.drop, field_name(path)) {
                 return Err(invalid(
                     field,
                     format!("names '{path}', which `capture.drop` keeps out of the inference log"),
                 ));
             }
         }
-        match self.outputs().find(|(_, path)| names::is_match(&capture.hash, split(path).1)) {
+        match self.outputs().find(|(_, path)| names::is_match(&capture.hash, field_name(path))) {
             Some((field, path)) => {
                 Err(invalid(field, format!("names '{path}', which `capture.hash` logs only as a hash")))
             }
@@ -136,7 +136,7 @@ impl Quality {
                 _ => is_among(fields, path),
             };
             if !is_known {
-                let name = split(path).1;
+                let name = field_name(path);
                 let problem = format!(
                     "names '{path}', which is not in the inference log; add `passThrough: [{name}]` to the model and send it with each request, or write parameters.{name} for a request parameter. Requests have {}",
                     listed(fields, path)
@@ -161,10 +161,16 @@ fn split(path: &str) -> (&str, &str) {
         .unwrap_or(("", full_name))
 }
 
+/// The path without its group and its element.
+fn field_name(path: &str) -> &str {
+    let (_, name) = split(path);
+    name
+}
+
 fn is_among(known: &[&str], path: &str) -> bool {
     // A class may have brackets of its own.
     let before_element = path.split('[').next().unwrap_or(path);
-    let wanted = [path, split(path).1, split(before_element).1].map(str::to_owned);
+    let wanted = [path, field_name(path), field_name(before_element)].map(str::to_owned);
     known.iter().any(|name| names::is_match(&wanted, name))
 }
 
@@ -175,7 +181,7 @@ fn unique<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
 
 fn listed(known: &[&str], path: &str) -> String {
     let more = if known.len() > LISTED_MAX { " and more" } else { "" };
-    let suggestion = did_you_mean(split(path).1, known.iter().copied());
+    let suggestion = did_you_mean(field_name(path), known.iter().copied());
     format!("{}{more}{suggestion}", known[..known.len().min(LISTED_MAX)].join(", "))
 }
 

@@ -40,7 +40,7 @@ impl Quality {
                 });
             }
             if is_ranker {
-                let first = first_with(gate, spec, &stages);
+                let first = first_stage_with(gate, spec, &stages);
                 if first.is_none_or(|stage| {
                     stage.weights.iter().filter(|(_, weight)| weight.get() > 0).count() < 2
                 }) {
@@ -57,7 +57,7 @@ impl Quality {
             if let Some(capture) = &capture {
                 [stable, candidate].into_iter().try_for_each(|version| check_logged(capture, version))?;
             }
-            let first = first_with(gate, spec, &stages);
+            let first = first_stage_with(gate, spec, &stages);
             let Some((stage, capture)) = first.filter(|stage| stage.shadow.is_none()).zip(capture.as_ref())
             else {
                 continue;
@@ -137,14 +137,14 @@ pub fn check_side_effects(spec: &RolloutSpec, with_effects: &[&Version]) -> Resu
                     .iter()
                     .any(|(ordinal, weight)| *ordinal == version.ordinal && weight.get() > 0)
         };
-        if !first_with(gate, spec, &stages).is_none_or(has_traffic) {
+        if !first_stage_with(gate, spec, &stages).is_none_or(has_traffic) {
             return Err(NeverReplayed::WithoutTraffic(version.label.clone()));
         }
     }
     Ok(())
 }
 
-fn first_with<'a>(gate: &Gate, spec: &RolloutSpec, stages: &'a [Stage]) -> Option<&'a Stage> {
+fn first_stage_with<'a>(gate: &Gate, spec: &RolloutSpec, stages: &'a [Stage]) -> Option<&'a Stage> {
     stages.iter().find(|stage| spec.gates.contains(gate) || stage.gates.contains(gate))
 }
 

@@ -22,6 +22,7 @@ pub struct OutputSemantics {
 }
 
 impl OutputSemantics {
+    /// `known` has the class names that the version itself gives to its outputs.
     pub fn new(quality: &Quality, outputs: &[TensorSpec], known: &[OutputClasses]) -> Self {
         let is_regression = quality.task == Some(QualityTask::Regression);
         let positive = quality.positive.as_ref().map(ClassLabel::text);
@@ -37,29 +38,31 @@ impl OutputSemantics {
             (None, Err(ScoreError::Unclear(candidates))) => candidates,
             (None, Err(_)) => Vec::new(),
         };
-        let written = if let [only] = &scores[..] { only.as_str() } else { "" };
+        let score_path = if let [only] = &scores[..] { only.as_str() } else { "" };
         let OutputRef { output, element } =
-            OutputRef::parse(written, |name| outputs.iter().any(|it| it.name == name));
+            OutputRef::parse(score_path, |name| outputs.iter().any(|it| it.name == name));
         let known = known.iter().find(|it| it.output.eq_ignore_ascii_case(output));
         let known = if quality.classes.is_empty() && !is_regression { known } else { None };
         let classes = known
             .map_or_else(|| quality.classes.iter().map(ClassLabel::text).collect(), |it| it.classes.clone());
         let has_columns = element.is_none()
             && outputs.iter().any(|it| it.name == output && matches!(it.shape[..], [_, (2..)]));
+        // Without a `positive` setting, the positive class comes from the element in the score's path (positions
+        // count from 1), from the class that the version has picked, or from the default for two classes.
         let missing = if positive.is_none() { quality.missing.as_ref().map(ClassLabel::text) } else { None };
         let is_stated = !quality.classes.is_empty() || quality.threshold.is_some();
         let hint = if is_stated { None } else { missing.as_deref() };
-        let default = positive_column(classes.get(1).map(String::as_str), hint);
-        let own = match (element, known.and_then(|it| it.pick.as_ref())) {
+        let default_column = positive_column(classes.get(1).map(String::as_str), hint);
+        let implied_positive = match (element, known.and_then(|it| it.pick.as_ref())) {
             (Some(Element::Class(class)), _) => Some(class.to_owned()),
             (Some(Element::Position(position)), _) => {
                 usize::try_from(position - 1).ok().and_then(|at| classes.get(at)).cloned()
             }
             (None, Some(pick)) => pick.class.clone(),
-            (None, None) if classes.len() == 2 => classes.get(default).cloned(),
+            (None, None) if classes.len() == 2 => classes.get(default_column).cloned(),
             (None, None) => None,
         };
-        let positive = positive.or(own);
+        let positive = positive.or(implied_positive);
         let has_classes = has_columns
             || outputs.iter().any(|output| is_label(&output.name) || is_probability(&output.name));
         let is_classifier = !is_regression

@@ -90,7 +90,8 @@ impl QualityMonitor {
                 tokio::time::sleep(POLL_EVERY).await;
                 continue;
             };
-            let outcome = (self.measure)(wanted.model.clone(), key.1).await;
+            let (_, window) = key;
+            let outcome = (self.measure)(wanted.model.clone(), window).await;
             if let Err(error) = &outcome {
                 tracing::warn!(model = wanted.model, error, "the quality of a model cannot be measured");
             }
@@ -199,18 +200,20 @@ impl Monitored for Quality {
 /// Returns each version's share of NaN and infinite predictions, in the shortest window that its model is measured over.
 fn non_finite(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let mut measured = Vec::from_iter(cluster.live_reports().flat_map(|report| &report.qualities));
-    measured.sort_by_key(|one| (one.failure.is_empty(), Reverse(one.over_ms)));
+    // The map keeps the last entry of each model, so successes and short windows are sorted last.
+    measured.sort_by_key(|result| (result.failure.is_empty(), Reverse(result.over_ms)));
     let measured: BTreeMap<u64, &MeasuredQuality> =
-        measured.into_iter().map(|one| (one.model_id, one)).collect();
+        measured.into_iter().map(|result| (result.model_id, result)).collect();
     let mut readings = Vec::new();
     for model in all_of::<Quality>(cluster.state)
         .filter_map(|quality| cluster.state.models.get(quality.key.name.as_str()))
     {
         let measured = measured.get(&model.id);
-        let is_incomplete = measured.is_none_or(|one| one.incomplete || !one.failure.is_empty());
+        let is_incomplete = measured.is_none_or(|result| result.incomplete || !result.failure.is_empty());
         for version in model.versions.values() {
-            let recent = measured
-                .and_then(|one| one.recent.iter().find(|recent| recent.version == version.label.as_str()));
+            let recent = measured.and_then(|result| {
+                result.recent.iter().find(|recent| recent.version == version.label.as_str())
+            });
             // A version without predictions has no bad ones, so that its alert resolves after a rollback.
             let (rows, non_finite) = recent.map_or((0, 0), |recent| (recent.rows, recent.non_finite));
             let value = (rows > 0 || !is_incomplete).then(|| non_finite as f64 / rows.max(1) as f64);
@@ -225,8 +228,8 @@ fn non_finite(cluster: &ClusterView<'_>) -> Vec<Reading> {
 fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let measured = cluster.live_reports().flat_map(|report| &report.qualities);
     let failures: BTreeMap<u64, &str> = measured
-        .filter(|one| !one.failure.is_empty())
-        .map(|one| (one.model_id, one.failure.as_str()))
+        .filter(|result| !result.failure.is_empty())
+        .map(|result| (result.model_id, result.failure.as_str()))
         .collect();
     let reading = |quality: &Arc<Resource>| {
         let model = cluster.state.models.get(quality.key.name.as_str())?;

@@ -59,6 +59,7 @@ pub(super) struct ServiceClient {
     endpoint: Mutex<Option<Arc<Endpoint>>>,
     /// The inputs in the server's metadata; `None` until that has been read.
     declared_inputs: Mutex<Option<Arc<[TensorSpec]>>>,
+    /// The error of the latest periodic health check, if it failed.
     problem: Mutex<Option<String>>,
     logged_at: Mutex<Option<Instant>>,
     /// The latest health check after a failed call: when it ended, and whether it passed.
@@ -180,9 +181,9 @@ impl ServiceClient {
         let is_grpc = self.spec.format == Format::V2Grpc;
         let request =
             if is_grpc { grpc(address.grpc_metadata()) } else { Request::get(address.metadata_url()) };
-        let call_service = self.send_request(endpoint, request).await;
+        let response = self.send_request(endpoint, request).await;
         let read = |body| if is_grpc { tensors::grpc_metadata(&body) } else { tensors::json_metadata(&body) };
-        let metadata = call_service.map_err(|error| error.into_reason().to_string()).and_then(read);
+        let metadata = response.map_err(|error| error.into_reason().to_string()).and_then(read);
         let metadata = metadata.map_err(|reason| format!("the model's metadata cannot be read: {reason}"))?;
         *self.declared_inputs.lock() = Some(metadata.inputs.as_slice().into());
         Ok(RemoteMetadata { notice: address.notice(), ..metadata })
@@ -228,12 +229,12 @@ impl ServiceClient {
             bytes: endpoint.without_secrets(response.body.clone()),
             underived: String::new(),
         };
-        let mut call_service =
+        let mut prediction =
             json_replies::relayed_outputs(self.spec.format, self.envelope.as_ref(), reply, body, call);
         if call.terms.parts.is_sample {
-            Box::pin(self.add_bentoml_route(endpoint, &response, &mut call_service)).await;
+            Box::pin(self.add_bentoml_route(endpoint, &response, &mut prediction)).await;
         }
-        Ok(call_service)
+        Ok(prediction)
     }
 
     /// If BentoML has answered the sample, records the description of the method that its client needs.
@@ -241,13 +242,13 @@ impl ServiceClient {
         &self,
         endpoint: &Endpoint,
         response: &Response,
-        call_service: &mut RemoteResponse,
+        prediction: &mut RemoteResponse,
     ) {
         let is_bentoml = response.headers.keys().any(|name| name.as_str().starts_with("x-bentoml-"));
         if !is_bentoml {
             return;
         }
-        let Some(exchange) = call_service.exchange.as_mut() else { return };
+        let Some(exchange) = prediction.exchange.as_mut() else { return };
         let path = endpoint.url.path();
         // A proxy may have added a prefix to the method's route.
         for (start, _) in path.match_indices('/') {
@@ -264,7 +265,7 @@ impl ServiceClient {
                 return;
             }
         }
-        call_service.notices.push("the service's /schema.json cannot be read or does not describe this path, so BentoML's client cannot call the model".to_owned());
+        prediction.notices.push("the service's /schema.json cannot be read or does not describe this path, so BentoML's client cannot call the model".to_owned());
     }
 
     /// Calls the service with JSON bodies that are built from the input tensors.
@@ -288,22 +289,22 @@ impl ServiceClient {
         let mut total_bytes = 0;
         let mut first_call = None;
         while let Some((body, response, rows)) = answers.try_next().await? {
-            let call_service = endpoint.without_secrets(response.body.clone());
-            total_bytes += call_service.len();
+            let response_body = endpoint.without_secrets(response.body.clone());
+            total_bytes += response_body.len();
             if total_bytes > self.response_bytes_max {
                 return Err(invalid_response(format!("it is larger than {} bytes", self.response_bytes_max)));
             }
             values.extend(
-                json_replies::values_of(format, &envelope, &call_service, rows).map_err(invalid_response)?,
+                json_replies::values_of(format, &envelope, &response_body, rows).map_err(invalid_response)?,
             );
             if call.terms.parts.is_sample && first_call.is_none() {
                 first_call = Some((body, response, rows));
             }
         }
-        let mut call_service = json_replies::outputs_of(format, &values, call);
+        let mut prediction = json_replies::outputs_of(format, &values, call);
         if let Some((body, response, rows)) = first_call {
             let rows = (format != Format::Row).then_some(rows);
-            call_service.exchange = Some(json_replies::exchange(
+            prediction.exchange = Some(json_replies::exchange(
                 format,
                 self.envelope.as_ref(),
                 &body,
@@ -312,9 +313,9 @@ impl ServiceClient {
                 &response.body,
                 values,
             ));
-            Box::pin(self.add_bentoml_route(endpoint, &response, &mut call_service)).await;
+            Box::pin(self.add_bentoml_route(endpoint, &response, &mut prediction)).await;
         }
-        Ok(call_service)
+        Ok(prediction)
     }
 
     async fn tensors(
@@ -473,7 +474,7 @@ impl RemoteService for ServiceClient {
                 () = until(call.terms.run_deadline) => {
                     Err(RunError::Failed("the service has not answered within the version's maxRunTime".into()))
                 }
-                call_service = Box::pin(self.call_service(call)) => call_service,
+                result = Box::pin(self.call_service(call)) => result,
             }
         })
     }

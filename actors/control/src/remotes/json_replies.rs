@@ -49,6 +49,8 @@ pub(super) fn relayed_outputs(
         Format::Json | Format::Row => body.rows,
         _ => body.rows.or(Some(1)),
     };
+    // A flat list in the request may be one feature vector. It counts as rows only if the response has as many
+    // entries.
     let is_vector = |length: usize| {
         call.terms.parts.may_be_vector
             && !parsed.as_ref().is_some_and(|answer| has_entries(envelope, answer, length))
@@ -91,6 +93,7 @@ fn is_rewritten(format: Format, envelope: Option<&Envelope>, answer: &Value) -> 
     }
 }
 
+/// Records the sample request of a push together with its response.
 pub(super) fn exchange(
     format: Format,
     envelope: Option<&Envelope>,
@@ -121,7 +124,7 @@ fn unwrapped(envelope: Option<&Envelope>, answer: Value) -> Result<Value, &'stat
     value_at(&answer, path).cloned().ok_or("it lacks the path that `envelope.response` names")
 }
 
-/// Without `rows`, the whole response is that for one row.
+/// Splits a response into one value for each row. If `rows` is `None`, the whole response belongs to one row.
 fn by_row(format: Format, mut answer: Value, rows: Option<usize>) -> Result<Vec<Value>, String> {
     let Some(rows) = rows else { return Ok(vec![answer]) };
     if rows == 0 {

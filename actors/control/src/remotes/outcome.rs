@@ -34,7 +34,8 @@ impl Outcome {
         Self::Unclear { error: RunError::Failed(reason.into()), has_response: false }
     }
 
-    /// `is_healthy` is `None` if the service has no health check.
+    /// Resolves an unclear outcome by the service's health. Without a health check (`None`), any response counts as
+    /// healthy.
     pub(super) fn given(self, is_healthy: Option<bool>) -> RunError {
         match self {
             Self::Unclear { error, has_response } if !is_healthy.unwrap_or(has_response) => {
@@ -86,7 +87,8 @@ pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerPa
     }
 }
 
-/// Callers of the formats other than `json` read a text in `error`, so their replies must be objects.
+/// Builds the error reply that is relayed to the caller, without MLflow's stack trace. For formats other than `json`,
+/// it gets a text in `error`. Returns `None` if the body is incomplete, or needs a change and is not an object.
 fn reply(rejection: &HttpRejection, format: Format, error: &RunError) -> Option<RawReply> {
     let object = Json::parse(rejection.body.as_bytes()).ok().filter(|it| it.kind() == JsonKind::Object);
     let kind_of = |key: &str| object?.entries().find(|(name, _)| name == key).map(|(_, value)| value.kind());

@@ -143,16 +143,17 @@ pub(super) fn for_server(
     declared: &[TensorSpec],
 ) -> Result<Vec<RemoteInput>, String> {
     let fitted = |input: &RemoteInput| {
-        let own = input.spec.data_type;
+        let input_type = input.spec.data_type;
         let mut input = input.clone();
-        let is_wide = input.has_floats && own == DataType::Fp32;
+        // With `has_floats`, `raw` holds 64-bit floats instead of the type in `spec`.
+        let needs_narrowing = input.has_floats && input_type == DataType::Fp32;
         if let Some(rounded) =
-            is_wide.then(|| starling_tensors::cast(DataType::Fp64, &input.raw, own)).flatten()
+            needs_narrowing.then(|| starling_tensors::cast(DataType::Fp64, &input.raw, input_type)).flatten()
         {
             input.raw = rounded.into();
             input.has_floats = false;
         }
-        let is_text = own == DataType::Bytes;
+        let is_text = input_type == DataType::Bytes;
         if input.has_floats || is_text && bytes_elements::slices(&input.raw).any(|text| text == MISSING_TEXT)
         {
             let TensorSpec { name, data_type, .. } = &input.spec;
@@ -218,6 +219,7 @@ pub(super) fn json_outputs(answer: &[u8]) -> Result<Vec<(String, OutputColumn)>,
         .ok()
         .and_then(|answer| answer.outputs);
     let output = |JsonTensor { name, datatype, shape, data }: JsonTensor| {
+        // Flattens nested lists, one level at a time.
         let mut values = vec![&data];
         while values.first().is_some_and(|first| first.is_array()) {
             values = values
@@ -304,6 +306,7 @@ impl ServerConfig {
     }
 }
 
+/// `tensors` has the inputs and then the outputs, each as (name, data type, shape).
 fn metadata(
     tensors: [impl Iterator<Item = (String, String, Vec<i64>)>; 2],
 ) -> Result<RemoteMetadata, String> {

@@ -40,7 +40,7 @@ pub(crate) struct RetentionController {
 enum Next {
     Delete(ModelName, Ordinal),
     /// Nothing is to be deleted. Contains the status.
-    Rest(String),
+    Done(String),
 }
 
 impl RetentionController {
@@ -83,22 +83,24 @@ impl Controller for RetentionController {
         }
         let started = Instant::now();
         let mut statuses = Vec::new();
-        let mut known = (Arc::clone(state), Uses::from_state(state));
+        let mut scanned_state = Arc::clone(state);
+        let mut uses = Uses::from_state(state);
         for key in Vec::from_iter(all_of::<VersionRetention>(state).map(|resource| &resource.key)) {
             while let Some(view) = self.complete_view() {
                 // Each deletion is decided on the newest state.
                 let state = self.consensus.applied().state;
-                if !state.resources.is_same(&known.0.resources) {
-                    known = (Arc::clone(&state), Uses::from_state(&state));
+                if !state.resources.is_same(&scanned_state.resources) {
+                    scanned_state = Arc::clone(&state);
+                    uses = Uses::from_state(&state);
                 }
                 let Some(resource) = state.resources.get(key) else { break };
-                match next(&state, resource, &known.1, &view) {
+                match next(&state, resource, &uses, &view) {
                     Next::Delete(model, ordinal) => {
                         if started.elapsed() < DELETING_MAX && self.delete(model, ordinal).await {
                             continue;
                         }
                     }
-                    Next::Rest(status) => statuses.extend(status_update(resource, status)),
+                    Next::Done(status) => statuses.extend(status_update(resource, status)),
                 }
                 break;
             }
@@ -110,7 +112,7 @@ impl Controller for RetentionController {
 fn next(state: &State, resource: &Resource, uses: &Uses, view: &ReadinessView) -> Next {
     let model = state.models.get(resource.key.name.as_str());
     let Some((model, rule)) = model.zip(spec_of::<VersionRetention>(resource)) else {
-        return Next::Rest(json!({ "state": "waiting", "reason": "there is no such model" }).to_string());
+        return Next::Done(json!({ "state": "waiting", "reason": "there is no such model" }).to_string());
     };
     let wanted = wanted_versions(state, model, view);
     let is_loaded = |ordinal| {
@@ -126,5 +128,5 @@ fn next(state: &State, resource: &Resource, uses: &Uses, view: &ReadinessView) -
         let more = reasons.split_off(NAMED_MAX).len();
         reasons.push(format!("and {more} more stay"));
     }
-    Next::Rest(json!({ "state": "ready", "reason": reasons.join("; ") }).to_string())
+    Next::Done(json!({ "state": "ready", "reason": reasons.join("; ") }).to_string())
 }

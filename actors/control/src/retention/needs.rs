@@ -79,13 +79,13 @@ impl Uses {
         uses
     }
 
-    fn add(&mut self, model: &str, version: Option<VersionRef>, need: KeepReason) {
-        self.0.entry(model.to_owned()).or_default().extend(version.map(|version| (version, need)));
+    fn add(&mut self, model: &str, version: Option<VersionRef>, keep_reason: KeepReason) {
+        self.0.entry(model.to_owned()).or_default().extend(version.map(|version| (version, keep_reason)));
     }
 }
 
-/// Returns the versions before the newest ones that always stay, the oldest first. Those without a need may be deleted,
-/// but only one at a time, because a deletion can change the needs of the others.
+/// Returns the versions before the newest ones that always stay, the oldest first. Those without a reason may go,
+/// but only one at a time, because a deletion can change the reasons of the others.
 pub(super) fn old_versions<'a>(
     state: &'a State,
     model: &'a Model,
@@ -97,7 +97,7 @@ pub(super) fn old_versions<'a>(
     let finished_rollouts = state.rollouts.for_model(model.name.as_str()).filter(|rollout| rollout.is_over());
     let last_rollout = finished_rollouts.max_by_key(|rollout| rollout.started_at);
     let target = state.rollback_target(model).map(|target| target.ordinal);
-    let need = move |version: &Version| {
+    let keep_reason = move |version: &Version| {
         let ordinal = version.ordinal;
         let label = &version.label;
         if route.is_some_and(|route| route.names(ordinal)) {
@@ -105,20 +105,20 @@ pub(super) fn old_versions<'a>(
         }
         if let Some(rollout) = state.rollouts.owner_of(&model.name)
             && (rollout.versions().contains(&ordinal)
-                || rollout.before.iter().any(|(had, _)| *had == ordinal))
+                || rollout.before.iter().any(|(routed, _)| *routed == ordinal))
         {
             return Some(KeepReason::Rollout(rollout.name.to_string()));
         }
         let is_before_last_rollout =
-            last_rollout.is_some_and(|last| last.before.iter().any(|(had, _)| *had == ordinal));
+            last_rollout.is_some_and(|last| last.before.iter().any(|(routed, _)| *routed == ordinal));
         if is_before_last_rollout || target == Some(ordinal) {
             return Some(KeepReason::Rollback);
         }
         let is_this = |used: &VersionRef| model.version(used).is_some_and(|used| used.ordinal == ordinal);
-        if let Some((_, need)) =
+        if let Some((_, keep_reason)) =
             uses.0.get(model.name.as_str()).into_iter().flatten().find(|(used, _)| is_this(used))
         {
-            return Some(need.clone());
+            return Some(keep_reason.clone());
         }
         let declared = route.and_then(|route| route.declared.as_ref());
         let has_label = |(declared, _): &(VersionLabel, _)| declared == label;
@@ -130,10 +130,11 @@ pub(super) fn old_versions<'a>(
         if is_loaded(ordinal) {
             return Some(KeepReason::Loaded);
         }
-        fields_lost(state, model, ordinal).0.into_iter().next().map(KeepReason::Field)
+        let (lost_fields, _) = fields_lost(state, model, ordinal);
+        lost_fields.into_iter().next().map(KeepReason::Field)
     };
     let old = model.versions.values().take(model.versions.len().saturating_sub(rule.keep));
-    old.map(move |version| (version, need(version)))
+    old.map(move |version| (version, keep_reason(version)))
 }
 
 /// Returns the unused fields that the model would no longer know without this version, and the required fields.

@@ -23,6 +23,7 @@ use crate::contacts::message::{Message, Severity, SubjectState};
 use crate::contacts::outbox::Notification;
 use crate::contacts::slack::escaped;
 
+/// Keyed by the name of the rollout.
 pub(crate) type AwaitingApproval<'a> = BTreeMap<&'a str, &'a WaitingRollout>;
 
 /// The entry for the leader's report; `None` if the rollout does not wait for a user.

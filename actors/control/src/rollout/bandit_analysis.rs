@@ -61,6 +61,8 @@ pub fn analyze(
             let loss = stop.expected_loss.map_or(f64::MAX, |loss| loss.0 as f64 / 1e6);
             match StopCriteria::new(probability_min, loss, stop.min_rewards)?.evaluate_stop(&publication) {
                 StopVerdict::Winner(winner) => {
+                    // The winner must also lead each rival within the same periods, because rewards may change over
+                    // time.
                     let mut waiting = Vec::new();
                     let since = first_counted_slice(rollout, bandit, now);
                     for (rival, rival_rewards) in

@@ -57,8 +57,8 @@ pub struct RolloutController {
     board: Arc<ReadinessBoard>,
     reports: Arc<NodeReports>,
     report_timeout: Duration,
-    kept: Mutex<SharedState>,
-    /// A copy for this node's reports, which must not wait for the lock of `kept` during a long pass.
+    shared: Mutex<SharedState>,
+    /// A copy for this node's reports, which must not wait for the lock of `shared` during a long pass.
     waiting: Arc<Mutex<Vec<WaitingRollout>>>,
     pub(super) gate_store: Arc<GateHistoryStore>,
     pub(super) quality: Mutex<ProgressByRun>,
@@ -98,7 +98,7 @@ impl RolloutController {
             board: Arc::clone(inference.board()),
             reports: Arc::clone(inference.reports()),
             report_timeout: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(POLL_INTERVAL),
-            kept: Mutex::default(),
+            shared: Mutex::default(),
             waiting,
             quality: Mutex::default(),
             gate_store: Arc::new(GateHistoryStore::open(cluster)),
@@ -123,7 +123,7 @@ impl RolloutController {
             has_caught_up =
                 leads && (has_caught_up || self.consensus.linearize(PROPOSE_TIMEOUT).await.is_ok());
             applied.mark_unchanged();
-            let wait = if has_caught_up { self.pass().await } else { self.rest() };
+            let wait = if has_caught_up { self.pass().await } else { self.stand_by() };
             tokio::time::sleep(PAUSE).await;
             tokio::select! {
                 changed = status.changed() => if changed.is_err() { return },
@@ -134,8 +134,8 @@ impl RolloutController {
     }
 
     /// Clears the leader's state while this node does not act as the leader. Returns the time until the next check.
-    fn rest(&self) -> Duration {
-        self.kept.lock().rounds.clear();
+    fn stand_by(&self) -> Duration {
+        self.shared.lock().rounds.clear();
         self.waiting.lock().clear();
         self.metrics.stop_leading();
         POLL_INTERVAL
@@ -146,7 +146,7 @@ impl RolloutController {
     async fn pass(self: &Arc<Self>) -> Duration {
         let applied = self.consensus.applied();
         let at = Instant::now();
-        let due = self.kept.lock().rounds.due(&applied.state, at);
+        let due = self.shared.lock().rounds.due(&applied.state, at);
         if !due.is_empty() {
             let this = Arc::clone(self);
             // A thousand rollouts take a while, so the evaluations do not run on the threads of Raft.
@@ -156,7 +156,7 @@ impl RolloutController {
                 Err(error) => tracing::error!(%error, "a pass over the rollouts failed; trying again"),
             }
         }
-        let next = self.kept.lock().rounds.next_due();
+        let next = self.shared.lock().rounds.next_due();
         let now = Instant::now();
         next.map_or(POLL_INTERVAL, |next| next.saturating_duration_since(now)).min(POLL_INTERVAL)
     }
@@ -171,7 +171,7 @@ impl RolloutController {
             return Vec::new();
         };
         let in_contact = self.peers.health().borrow().in_contact();
-        self.kept.lock().presence.update(&applied.state, &self.board.view(), &in_contact, at);
+        self.shared.lock().presence.update(&applied.state, &self.board.view(), &in_contact, at);
         let evaluated = self.with_view(&applied.state, &traffic, at, |view, rounds| {
             rounds.retain_active(view.state);
             let evaluated = rounds.evaluate(view, due, at);
@@ -201,8 +201,8 @@ impl RolloutController {
         let unreported = self.unreported(state, &health.healthy);
         let failing_lookups = self.failing_lookups(state, &health.healthy);
         let quality = self.quality.lock().clone();
-        let mut kept = self.kept.lock();
-        let SharedState { rounds, presence } = &mut *kept;
+        let mut shared = self.shared.lock();
+        let SharedState { rounds, presence } = &mut *shared;
         let presence = &*presence;
         let view = RoundInput {
             state,
@@ -371,7 +371,8 @@ fn state_if_started(
             principal: Principal::local(),
             request_id: RequestId::new(Uuid::from_u128(log_index.into())),
         };
-        state.apply(&context, &command).1
+        let (_, outcome) = state.apply(&context, &command);
+        outcome
     };
     let model = &spec.model;
     for version in spec.arms().iter().map(|arm| &arm.version).chain(spec.candidate()).chain([&spec.from]) {

@@ -206,7 +206,7 @@ fn reward_estimates(
     plan: &RolloutPlan,
     version: Ordinal,
 ) -> RewardEstimates {
-    let within = |(lower, upper): (f64, f64)| match rollout.spec.reward().map(|reward| reward.kind) {
+    let clamp_to_range = |(lower, upper): (f64, f64)| match rollout.spec.reward().map(|reward| reward.kind) {
         Some(RewardKind::Conversion) => (lower.max(0.0), upper.min(1.0)),
         Some(RewardKind::Bounded { floor, ceiling }) => {
             (lower.max(floor.0 as f64 / 1e6), upper.min(ceiling.0 as f64 / 1e6))
@@ -217,7 +217,10 @@ fn reward_estimates(
     let analysis = &plan.arms;
     if let Strategy::AbTest(experiment) = strategy {
         let interval = measures.rewards.get(&version).and_then(|sums| mean_interval(experiment, sums));
-        return RewardEstimates { reward_interval: interval.map(within), ..RewardEstimates::default() };
+        return RewardEstimates {
+            reward_interval: interval.map(clamp_to_range),
+            ..RewardEstimates::default()
+        };
     }
     let (Strategy::Bandit(bandit), ArmsAnalysis::Bandit(analysis)) = (strategy, analysis) else {
         return RewardEstimates::default();
@@ -230,7 +233,7 @@ fn reward_estimates(
     let interval = deviation.is_finite().then_some((mean - 2.0 * deviation, mean + 2.0 * deviation));
     RewardEstimates {
         reward_mean: bandit.half_life.and_then(|_| mean.is_finite().then_some(mean)),
-        reward_interval: interval.map(within),
+        reward_interval: interval.map(clamp_to_range),
         probability_best: estimate.probability_best,
     }
 }

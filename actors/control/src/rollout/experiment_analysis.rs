@@ -56,20 +56,16 @@ impl ExperimentAnalysis {
     /// Guardrails that arms provably fail. Empty if the units are not distributed as planned, because then no
     /// comparison can be trusted.
     pub fn failed_guardrails(&self) -> impl Iterator<Item = &GuardrailResult> {
-        let is_believed = !matches!(self.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
-        self.guardrails.iter().filter(move |guardrail_results| is_believed && guardrail_results.fails())
+        let is_trusted = !matches!(self.outcome.recommendation, Recommendation::SampleRatioMismatch { .. });
+        self.guardrails.iter().filter(move |guardrail| is_trusted && guardrail.fails())
     }
 
     /// Guardrails that still keep an arm from winning, although it is better than the control.
     pub fn open_guardrails(&self) -> impl Iterator<Item = &GuardrailResult> {
         let better = self.outcome.arms.iter().filter(|result| result.better.verdict == Verdict::Pass);
         let better: Vec<Ordinal> = better.filter_map(|result| self.arms.get(result.arm).copied()).collect();
-        let is_open =
-            |guardrail_results: &&GuardrailResult| guardrail_results.judgement.verdict != Verdict::Pass;
-        self.guardrails
-            .iter()
-            .filter(is_open)
-            .filter(move |guardrail_results| better.contains(&guardrail_results.version))
+        let is_open = |guardrail: &&GuardrailResult| guardrail.judgement.verdict != Verdict::Pass;
+        self.guardrails.iter().filter(is_open).filter(move |guardrail| better.contains(&guardrail.version))
     }
 
     /// Approximate number of units behind the rewards of an arm and of the control, if they are too few for a

@@ -22,6 +22,8 @@ use super::gate_history_file::GateHistoryFile;
 use super::report::RolloutReport;
 use super::rounds::PlannedRollout;
 
+/// Used instead of the log index that started a run, to select all runs.
+const ALL_RUNS: u64 = 0;
 const COPY_EVERY: Duration = Duration::from_secs(30);
 /// Shortest time between two copies, which matters when many rollouts finish in a row.
 const COPY_PAUSE: Duration = Duration::from_secs(1);
@@ -48,6 +50,7 @@ impl GateHistoryStore {
                 tracing::warn!(%error, "the file `gate-history` cannot be read, so earlier plots are lost")
             }
         }
+        // The loaded points need not be saved again.
         history.take_changed();
         let consensus = cluster.consensus.clone();
         let peers = cluster.peers.clone();
@@ -119,7 +122,7 @@ impl GateHistoryStore {
             .chain(points.last_looks.iter().map(|look| look.unix_us))
             .fold(after_unix_us, u64::max);
         self.history.lock().merge(points);
-        if started_at_index == 0 {
+        if started_at_index == ALL_RUNS {
             *self.copied.lock() = Some((leader, newest));
         }
         Ok(())
@@ -134,7 +137,7 @@ impl GateHistoryStore {
         loop {
             let mut active = active_count();
             if is_behind || active > 0 {
-                let copied = self.copy(0).await;
+                let copied = self.copy(ALL_RUNS).await;
                 if let Err(reason) = &copied {
                     tracing::debug!(%reason, "cannot copy the gate history from the leader");
                 }
@@ -160,7 +163,7 @@ impl GateHistoryStore {
     async fn write(self: &Arc<Self>) {
         let Some(changes) = self.history.lock().take_changed() else { return };
         let store = Arc::clone(self);
-        let save = move || store.file.lock().save(&changes, || store.history.lock().to_wire(0, 0));
+        let save = move || store.file.lock().save(&changes, || store.history.lock().to_wire(ALL_RUNS, 0));
         if let Err(error) =
             tokio::task::spawn_blocking(save).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
         {

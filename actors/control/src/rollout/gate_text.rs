@@ -132,7 +132,7 @@ impl Finding<'_> {
         let Self { version, judgement, period, .. } = self;
         let estimate = judgement.estimate.filter(|estimate| estimate.is_finite());
         let yet = if judgement.verdict == Verdict::Fail { "" } else { " yet" };
-        let describe_estimate =
+        let headline =
             estimate.map_or_else(|| format!("no result for {version}{yet}"), |it| self.describe_estimate(it));
         let bound = if self.quantity == Quantity::Agreement { "minimum" } else { "limit" };
         // After "0.02 worse", negative bounds would read as better.
@@ -142,7 +142,7 @@ impl Finding<'_> {
         let mut details = Vec::from_iter(estimate.and_then(|_| Some(format!("{title}{}", self.interval()?))));
         details.push(format!("{bound} {}", self.format_value(judgement.threshold)));
         details.push(format!("{}{period}", self.samples(judgement.samples)));
-        format!("{describe_estimate} ({})", details.join("; "))
+        format!("{headline} ({})", details.join("; "))
     }
 
     fn describe_estimate(&self, estimate: f64) -> String {

@@ -88,18 +88,18 @@ pub fn gates_of<'a>(rollout: &'a Rollout, stage: &'a Stage) -> impl Iterator<Ite
 }
 
 /// Evaluates every gate of the stage for every candidate version, in order. If the stage is older than a
-/// window, `lately` has the numbers of that window. `streaks` has the verdicts of earlier evaluations, which
+/// window, `last_windows` has the numbers of that window. `streaks` has the verdicts of earlier evaluations, which
 /// each new verdict is combined with.
 pub fn judge(
     rollout: &Rollout,
     stage: &Stage,
     measures: &Measures,
-    lately: &BTreeMap<Millis, LastWindow>,
+    last_windows: &BTreeMap<Millis, LastWindow>,
     streaks: &Streaks,
 ) -> Vec<GateResult> {
     let candidates = tried_versions(rollout);
     let rewards_are_rates = rollout.spec.reward().is_some_and(|reward| reward.kind == RewardKind::Conversion);
-    let mut evaluated_requests = Vec::new();
+    let mut results = Vec::new();
     for (index, gate) in gates_of(rollout, stage).enumerate() {
         for version in &candidates {
             let key = (index, *version);
@@ -107,25 +107,25 @@ pub fn judge(
             let effect = context.effect(gate);
             let uses_lookback = context.uses_lookback(&gate.test);
             let overall = context.judge(gate);
-            let lately = if has_window(&gate.test) { lately.get(&gate.window) } else { None };
-            let (judgement, span) = match lately {
+            let last_window = if has_window(&gate.test) { last_windows.get(&gate.window) } else { None };
+            let (judgement, span) = match last_window {
                 None => (overall, GateWindow::Stage),
-                Some(lately) => {
-                    let recent = GateInput { measures: &lately.measures, ..context }.judge(gate);
-                    for_which_time(gate, recent, overall, lately.only)
+                Some(window) => {
+                    let recent = GateInput { measures: &window.measures, ..context }.judge(gate);
+                    choose_window(gate, recent, overall, window.partial_span)
                 }
             };
-            let seen = lately.map_or(measures, |lately| &lately.measures);
+            let seen = last_window.map_or(measures, |window| &window.measures);
             let turned_away = GateInput { measures: seen, ..context }.excess_rejections(gate);
             let counts_rejections = turned_away.is_some();
             let judgement = turned_away.unwrap_or(judgement);
-            let span = if counts_rejections && lately.is_some() { GateWindow::Window } else { span };
+            let span = if counts_rejections && last_window.is_some() { GateWindow::Window } else { span };
             let before = streaks.get(&key).copied().unwrap_or_default();
             let (_, settled) = hysteresis(&gate.test).after(before, &judgement.verdict);
             let reason = rollout.verdict_of(gate).and_then(|(_, verdict)| verdict.reason);
             let quality = context.quality_progress(gate);
             let gate = gate.clone();
-            evaluated_requests.push(GateResult {
+            results.push(GateResult {
                 sees_only_successes: matches!(gate.test, GateTest::RewardDifference { .. })
                     && measures.only_successes([rollout.stable(), *version]).is_some(),
                 key,
@@ -143,7 +143,7 @@ pub fn judge(
             });
         }
     }
-    evaluated_requests
+    results
 }
 
 /// Rewards and labels are few and may come late, so all of them count.
@@ -153,19 +153,19 @@ fn has_window(test: &GateTest) -> bool {
 
 /// The last window decides if it gives a clear verdict. If not, the whole stage decides, because a model with
 /// little traffic would otherwise never advance. But the whole stage does not pass if the last requests point
-/// to a failure, or if the leader has seen `only` a part of the last window.
-fn for_which_time(
+/// to a failure, or if the leader has seen only a part (`partial_span`) of the last window.
+fn choose_window(
     gate: &Gate,
     recent: TestResult,
     overall: TestResult,
-    only: Option<Duration>,
+    partial_span: Option<Duration>,
 ) -> (TestResult, GateWindow) {
-    match (&recent.verdict, only) {
+    match (&recent.verdict, partial_span) {
         (Verdict::Fail, _) | (Verdict::Pass, None) => (recent, GateWindow::Window),
         _ if overall.verdict != Verdict::Pass => (overall, GateWindow::Stage),
-        (_, Some(only)) => {
+        (_, Some(partial_span)) => {
             let verdict = Verdict::Inconclusive(Reason::StillOpen);
-            (TestResult { verdict, ..overall }, GateWindow::NotAllSeen(only))
+            (TestResult { verdict, ..overall }, GateWindow::NotAllSeen(partial_span))
         }
         (_, None) if violates_threshold(gate, &recent) => (recent, GateWindow::Window),
         (_, None) => (overall, GateWindow::Stage),
@@ -189,14 +189,13 @@ fn is_minimum_threshold(test: &GateTest) -> bool {
 }
 
 /// Returns the verdicts in a row after this evaluation.
-pub fn streaks_after(before: &Streaks, evaluated_requests: &[GateResult]) -> Streaks {
-    evaluated_requests
+pub fn streaks_after(before: &Streaks, results: &[GateResult]) -> Streaks {
+    results
         .iter()
-        .map(|evaluated_requests| {
-            let streak = before.get(&evaluated_requests.key).copied().unwrap_or_default();
-            let (streak, _) = hysteresis(&evaluated_requests.gate.test)
-                .after(streak, &evaluated_requests.judgement.verdict);
-            (evaluated_requests.key, streak)
+        .map(|result| {
+            let streak = before.get(&result.key).copied().unwrap_or_default();
+            let (streak, _) = hysteresis(&result.gate.test).after(streak, &result.judgement.verdict);
+            (result.key, streak)
         })
         .collect()
 }

@@ -21,7 +21,7 @@ const MARKS_PER_WINDOW: u64 = 4;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Lookback {
     /// Log time at which the stage began. Another stage begins without counts.
-    of: Option<LogTime>,
+    stage_start: Option<LogTime>,
     marks: BTreeMap<Millis, VecDeque<Mark>>,
 }
 
@@ -45,11 +45,11 @@ pub struct LastWindow {
     pub measures: Measures,
     /// `None` if the numbers cover the whole window. Otherwise this leader is new, and has seen only this
     /// much of it.
-    pub only: Option<Duration>,
+    pub partial_span: Option<Duration>,
 }
 
 impl Lookback {
-    /// Adds the counts of this evaluation. `is_complete` tells whether they include those of every live node.
+    /// Adds the counts of this evaluation. `has_all_nodes` tells whether they include those of every live node.
     #[must_use]
     pub fn after(
         &self,
@@ -57,11 +57,11 @@ impl Lookback {
         windows: impl Iterator<Item = Millis>,
         measures: &Measures,
         now: LogTime,
-        is_complete: bool,
+        has_all_nodes: bool,
     ) -> Self {
-        let of = Some(stage_started(rollout));
-        let known = if self.of == of { self.marks.clone() } else { BTreeMap::new() };
-        let mut next = Self { of, marks: BTreeMap::new() };
+        let stage_start = Some(stage_started(rollout));
+        let known = if self.stage_start == stage_start { self.marks.clone() } else { BTreeMap::new() };
+        let mut next = Self { stage_start, marks: BTreeMap::new() };
         let mut counts = None;
         for window in windows {
             if next.marks.contains_key(&window) {
@@ -70,7 +70,7 @@ impl Lookback {
             let mut marks = known.get(&window).cloned().unwrap_or_default();
             let every = window.as_micros() / MARKS_PER_WINDOW;
             let is_due = marks.back().is_none_or(|newest| micros_between(newest.at, now) >= every);
-            if is_due && is_complete {
+            if is_due && has_all_nodes {
                 let counts = counts.get_or_insert_with(|| Arc::new(Counts::new(measures)));
                 marks.push_back(Mark { at: now, counts: Arc::clone(counts) });
             }
@@ -95,13 +95,13 @@ impl Lookback {
         if micros_between(started, now) <= window.as_micros() {
             return None;
         }
-        let marks = if self.of == Some(started) { self.marks.get(&window) } else { None };
+        let marks = if self.stage_start == Some(started) { self.marks.get(&window) } else { None };
         let Some(mark) = marks.and_then(VecDeque::front) else {
-            return Some(LastWindow { measures: Measures::default(), only: Some(Duration::ZERO) });
+            return Some(LastWindow { measures: Measures::default(), partial_span: Some(Duration::ZERO) });
         };
         let seen = Duration::from_micros(micros_between(mark.at, now));
-        let only = (!spans(window, mark.at, now)).then_some(seen);
-        Some(LastWindow { measures: mark.counts.since(measures), only })
+        let partial_span = (!spans(window, mark.at, now)).then_some(seen);
+        Some(LastWindow { measures: mark.counts.since(measures), partial_span })
     }
 }
 
@@ -129,8 +129,9 @@ impl Counts {
 /// first weights, the rollout is still in its first stage.
 fn stage_started(rollout: &Rollout) -> LogTime {
     let Some(newest) = rollout.epochs.last() else { return rollout.started };
+    // The epochs of one stage share a stratum number. The fold goes back in time, so it ends at the first of them.
     let stage_epochs = rollout.epochs.iter().rev().take_while(|known| known.stratum == newest.stratum);
-    let (count, first) = stage_epochs.fold((0, newest), |(count, _), known| (count + 1, known));
+    let (count, first) = stage_epochs.fold((0, newest), |(count, _), epoch| (count + 1, epoch));
     let is_first_stage = newest.stratum == 0 && count == rollout.epochs.len();
     if is_first_stage { rollout.started } else { first.since }
 }
@@ -156,8 +157,8 @@ mod tests {
         LogTime::from_micros(world.now_micros)
     }
 
-    fn looked(world: &World, before: &Lookback, is_complete: bool) -> Lookback {
-        before.after(&world.rollout(), [WINDOW].into_iter(), &world.measures(), at(world), is_complete)
+    fn looked(world: &World, before: &Lookback, has_all_nodes: bool) -> Lookback {
+        before.after(&world.rollout(), [WINDOW].into_iter(), &world.measures(), at(world), has_all_nodes)
     }
 
     /// Returns the candidate's requests in the last window. If not all of the window was seen, adds the
@@ -165,7 +166,7 @@ mod tests {
     fn lately(world: &World, lookback: &Lookback) -> Option<(u64, Option<u64>)> {
         let lately = lookback.last_window(&world.rollout(), WINDOW, &world.measures(), at(world))?;
         let requests = lately.measures.requests.get(&CANDIDATE).map_or(0, |cell| cell.requests);
-        Some((requests, lately.only.map(|only| only.as_secs())))
+        Some((requests, lately.partial_span.map(|partial_span| partial_span.as_secs())))
     }
 
     #[test]
@@ -188,10 +189,10 @@ mod tests {
             lookback = looked(&world, &lookback, true);
             assert!(lookback.marks[&WINDOW].len() <= 5, "{} marks", lookback.marks[&WINDOW].len());
         }
-        let (requests, only) = lately(&world, &lookback).unwrap();
+        let (requests, partial_span) = lately(&world, &lookback).unwrap();
         let last = |minutes: u64| (61 - minutes..=60).sum::<u64>();
         assert!((last(4)..=last(5)).contains(&requests), "{requests} requests");
-        assert_eq!(only, None);
+        assert_eq!(partial_span, None);
     }
 
     #[test]

@@ -75,18 +75,20 @@ impl Measures {
         }
         match rollout.spec.reward().and_then(|reward| reward.missing) {
             Some(missing) if rollout.is_clustered() => {
-                measures.learn(with_missing_by_unit(rollout, missing, now))
+                measures.add_rewards(with_missing_by_unit(rollout, missing, now))
             }
-            Some(missing) => measures.learn(with_missing(rollout, missing, now)),
-            None => measures.learn(rollout.learning.cells().map(|(cell, totals)| (*cell, *totals))),
+            Some(missing) => measures.add_rewards(with_missing(rollout, missing, now)),
+            None => measures.add_rewards(rollout.learning.cells().map(|(cell, totals)| (*cell, *totals))),
         }
         measures
     }
 
     /// If rewards were retracted before they arrived, a cell has a negative count. It is left out until the
     /// rest arrives.
-    fn learn(&mut self, cells: impl Iterator<Item = (RewardCell, RewardTotals)>) {
+    fn add_rewards(&mut self, cells: impl Iterator<Item = (RewardCell, RewardTotals)>) {
+        // Keyed by (arm, time slice).
         let mut slices: BTreeMap<(Ordinal, u32), RewardTotals> = BTreeMap::new();
+        // Keyed by (metric, arm, stratum, cluster).
         let mut strata: BTreeMap<(u8, Ordinal, u32, u8), RewardTotals> = BTreeMap::new();
         for (cell, totals) in cells.filter(|(cell, _)| cell.metric != DECISIONS) {
             let stratum = strata.entry((cell.metric, cell.arm, cell.stratum, cell.cluster)).or_default();

@@ -154,7 +154,7 @@ impl RolloutMetrics {
         for rollout in state.rollouts.active().take(ROLLOUTS_MAX) {
             active.insert(&rollout.name);
             let entry = published.entry(rollout.name.clone()).or_default();
-            self.show(state, rollout, &traffic, entry);
+            self.update_series(state, rollout, &traffic, entry);
         }
         let over: Vec<RolloutName> =
             published.keys().filter(|name| !active.contains(name)).cloned().collect();
@@ -165,7 +165,13 @@ impl RolloutMetrics {
         }
     }
 
-    fn show(&self, state: &State, rollout: &Arc<Rollout>, traffic: &Traffic, published: &mut RolloutSeries) {
+    fn update_series(
+        &self,
+        state: &State,
+        rollout: &Arc<Rollout>,
+        traffic: &Traffic,
+        published: &mut RolloutSeries,
+    ) {
         let Some(model) = state.models.get(rollout.spec.model.as_str()) else { return };
         published.model = model.name.to_string();
         let newest = Arc::downgrade(rollout);
@@ -212,10 +218,10 @@ impl RolloutMetrics {
     /// Adds the requests since the last call.
     fn count(&self, arm: &mut DisplayedArm, cell: TrafficCell) {
         let labels = arm.labels.each_ref().map(String::as_str);
-        let more = |now: u64, before: u64| now.saturating_sub(before);
-        self.requests.with_label_values(&labels).inc_by(more(cell.requests, arm.counted.requests));
-        self.errors.with_label_values(&labels).inc_by(more(cell.errors, arm.counted.errors));
-        let turned_away = more(cell.turned_away, arm.counted.turned_away);
+        let increase = |now: u64, before: u64| now.saturating_sub(before);
+        self.requests.with_label_values(&labels).inc_by(increase(cell.requests, arm.counted.requests));
+        self.errors.with_label_values(&labels).inc_by(increase(cell.errors, arm.counted.errors));
+        let turned_away = increase(cell.turned_away, arm.counted.turned_away);
         self.turned_away.with_label_values(&labels).inc_by(turned_away);
         let durations = self.durations.with_label_values(&labels).local();
         for (seconds, count) in cell.latency.since(&arm.counted.latency) {

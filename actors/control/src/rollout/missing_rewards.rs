@@ -27,19 +27,20 @@ pub fn with_missing_by_unit(
     missing: MissingReward,
     now: LogTime,
 ) -> impl Iterator<Item = (RewardCell, RewardTotals)> {
-    let waited = now.as_micros().saturating_sub(missing.after.as_micros() + SETTLING_MICROS);
-    let still_open = rollout.slice_of(LogTime::from_micros(waited));
+    let cutoff_micros = now.as_micros().saturating_sub(missing.after.as_micros() + SETTLING_MICROS);
+    let first_open_slice = rollout.slice_of(LogTime::from_micros(cutoff_micros));
     let metrics = (PRIMARY..).take(1 + rollout.spec.guardrails().len());
     let filled_metrics =
         BTreeMap::from_iter(metrics.filter_map(|metric| Some((metric, rollout.missing_of(metric)?))));
     let mut seen = BTreeMap::<RewardCell, SliceCounts>::new();
     let mut others = Vec::new();
     for (cell, totals) in rollout.learning.cells() {
+        // `PRIMARY` is the main reward, and the guardrails follow it. The pseudo-metric `DECISIONS` counts requests.
         match cell.metric {
             metric if metric != DECISIONS && !filled_metrics.contains_key(&metric) => {
                 others.push((*cell, *totals))
             }
-            _ if cell.slice >= still_open => {}
+            _ if cell.slice >= first_open_slice => {}
             DECISIONS => {
                 for metric in filled_metrics.keys() {
                     seen.entry(RewardCell { metric: *metric, ..*cell }).or_default().decisions = totals.count;
@@ -73,10 +74,11 @@ pub fn with_missing(
     missing: MissingReward,
     now: LogTime,
 ) -> impl Iterator<Item = (RewardCell, RewardTotals)> {
-    let waited = now.as_micros().saturating_sub(missing.after.as_micros());
-    let still_open = rollout.slice_of(LogTime::from_micros(waited));
+    let cutoff_micros = now.as_micros().saturating_sub(missing.after.as_micros());
+    let first_open_slice = rollout.slice_of(LogTime::from_micros(cutoff_micros));
+    // Keyed by (arm, slice, stratum). A stratum is a period with unchanged weights.
     let mut seen: BTreeMap<(Ordinal, u32, u32), SliceCounts> = BTreeMap::new();
-    for (cell, totals) in rollout.learning.cells().filter(|(cell, _)| cell.slice < still_open) {
+    for (cell, totals) in rollout.learning.cells().filter(|(cell, _)| cell.slice < first_open_slice) {
         let seen = seen.entry((cell.arm, cell.slice, cell.stratum)).or_default();
         match cell.metric {
             DECISIONS => seen.decisions = seen.decisions.saturating_add(totals.count),

@@ -80,13 +80,15 @@ async fn newest_plan(
             }
             page => page?,
         };
-        let mut after = 0;
+        let mut last_gap_start = 0;
         if let Some(gap) = lost.within(&(start..end)).iter().next_back() {
-            after = gap.indexes.start;
+            last_gap_start = gap.indexes.start;
             newest = PlanSearchResult::Gap(gap.clone());
         }
         let Some(last) = records.last().map(|record| record.log_index.get()) else { break };
-        for record in records.into_iter().filter(|record| (after..end).contains(&record.log_index.get())) {
+        for record in
+            records.into_iter().filter(|record| (last_gap_start..end).contains(&record.log_index.get()))
+        {
             if let Event::Rollout(RolloutEvent::RolloutStarted { name: started, spec, .. }) = record.event
                 && started == *name
             {

@@ -67,7 +67,7 @@ pub type AbsentVersions = BTreeMap<Ordinal, Availability>;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PlanMemory {
     /// The run and the stage that the memory belongs to.
-    of: Option<(LogIndex, u32)>,
+    run_and_stage: Option<(LogIndex, u32)>,
     /// Log entry of the last change to the rollout.
     revision: LogIndex,
     streaks: Streaks,
@@ -134,15 +134,15 @@ impl PlanMemory {
     fn still_valid(&self, rollout: &Rollout) -> Self {
         let run = rollout.started_at;
         let stage = rollout.stage;
-        let same_run = self.of.is_some_and(|(of, _)| of == run);
-        let same_stage = self.of == Some((run, stage));
+        let same_run = self.run_and_stage.is_some_and(|(known_run, _)| known_run == run);
+        let same_stage = self.run_and_stage == Some((run, stage));
         let p_values = match (same_run, self.revision == rollout.revision) {
             (false, _) => RunningPValues::default(),
             (true, false) => self.p_values.without_rewards(),
             (true, true) => self.p_values.clone(),
         };
         Self {
-            of: Some((run, stage)),
+            run_and_stage: Some((run, stage)),
             revision: rollout.revision,
             streaks: if same_stage { self.streaks.clone() } else { Streaks::new() },
             p_values,
@@ -158,11 +158,11 @@ pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
     let mut memory = input.memory.still_valid(rollout);
     let stage = rollout.current_stage().unwrap_or_else(|| empty_stage(rollout));
     let windows = || gates_of(rollout, &stage).map(|gate| gate.window);
-    let is_complete = input.unreported.is_empty();
-    memory.lookback = memory.lookback.after(rollout, windows(), input.measures, input.now, is_complete);
-    let last_windows =
+    let has_all_nodes = input.unreported.is_empty();
+    memory.lookback = memory.lookback.after(rollout, windows(), input.measures, input.now, has_all_nodes);
+    let with_counts =
         |window| Some((window, memory.lookback.last_window(rollout, window, input.measures, input.now)?));
-    let last_windows = windows().filter_map(last_windows).collect();
+    let last_windows = windows().filter_map(with_counts).collect();
     let gates = judge(rollout, &stage, input.measures, &last_windows, &memory.streaks);
     let arms = arms::analyze(input, &memory.p_values);
     let decided = absent::defer(input, decide(input, &stage, &gates, &arms, memory.declines_are_known));

@@ -56,8 +56,8 @@ impl MissingVersions {
         if placement.is_complete() {
             for rollout in state.rollouts.active() {
                 let Some(model) = state.models.get(rollout.spec.model.as_str()) else { continue };
-                let has = |ordinal| placement.is_held(VersionId { model_id: model.id, ordinal });
-                let judge = |ordinal| {
+                let is_loaded = |ordinal| placement.is_held(VersionId { model_id: model.id, ordinal });
+                let with_availability = |ordinal| {
                     (
                         ordinal,
                         placement.availability(
@@ -69,12 +69,17 @@ impl MissingVersions {
                 };
                 self.absent.insert(
                     model.id,
-                    rollout.versions().into_iter().filter(|it| !has(*it)).map(judge).collect(),
+                    rollout
+                        .versions()
+                        .into_iter()
+                        .filter(|it| !is_loaded(*it))
+                        .map(with_availability)
+                        .collect(),
                 );
-                if !has(rollout.stable()) {
+                if !is_loaded(rollout.stable()) {
                     continue;
                 }
-                for ordinal in rollout.versions().into_iter().filter(|ordinal| !has(*ordinal)) {
+                for ordinal in rollout.versions().into_iter().filter(|ordinal| !is_loaded(*ordinal)) {
                     let version = VersionId { model_id: model.id, ordinal };
                     let since = self.missed.get(&version).map_or(at, |missed| missed.since);
                     let failure = view.failure(version).filter(|(node, _)| live.contains(node));

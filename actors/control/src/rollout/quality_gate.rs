@@ -83,7 +83,7 @@ pub(super) fn conclude(
     };
     let failures = counts.candidate_failures + counts.live_failures;
     let labels = compared.rows + counts.candidate_failures;
-    let account = LabelCounts {
+    let label_counts = LabelCounts {
         with_label: counts.with_label,
         own_labels: compared.labeled,
         compared: labels,
@@ -102,7 +102,7 @@ pub(super) fn conclude(
         && (labels.saturating_sub(failures) as f64) < COMPARED_SHARE_MIN * labels as f64;
     let (outcome, judgement, reason) = match evidence(
         measured,
-        account,
+        label_counts,
         difference,
         gate.min_samples,
         from_millionths(margin),
@@ -208,6 +208,7 @@ fn difference<'a>(
     }
 }
 
+/// Converts a stored verdict to a test result. Without a verdict, the gate is inconclusive with `labels` samples.
 pub(super) fn judgement(
     gate: &Gate,
     margin: Micro,

@@ -39,6 +39,7 @@ pub(super) async fn run(controller: Arc<RolloutController>, compare: CompareQual
             waiting.map(|rollout| (rollout.started_at, rollout)).collect();
         due.retain(|run, _| waiting.contains_key(run));
         controller.quality.lock().retain(|run, _| waiting.contains_key(run));
+        // A rollout that was never measured has no due time, and so comes first.
         let next = waiting.into_iter().min_by_key(|(run, _)| due.get(run).copied());
         if let Some((run, rollout)) =
             next.filter(|(run, _)| due.get(run).is_none_or(|at| *at <= Instant::now()))
@@ -50,6 +51,7 @@ pub(super) async fn run(controller: Arc<RolloutController>, compare: CompareQual
     }
 }
 
+/// Proposes a verdict for each gate that can be decided. Returns the progress of the others, by gate index.
 async fn measure(
     controller: &RolloutController,
     compare: &CompareQuality,

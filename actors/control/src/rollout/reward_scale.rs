@@ -59,6 +59,7 @@ pub fn fixed(micro: Micro) -> Fixed {
     Fixed::from_f64(value.clamp(-Fixed::MAGNITUDE_MAX, Fixed::MAGNITUDE_MAX)).unwrap_or(Fixed::ZERO)
 }
 
+/// Converts a mean of [`oriented`] rewards back to the original scale.
 pub fn unoriented(reward: &Reward, mean: f64) -> f64 {
     match (reward.higher_is_better, reward.kind) {
         (true, _) => mean,
@@ -75,6 +76,7 @@ fn inverted_moments(reward: &Reward, moments: &Moments) -> Result<Moments, Bandi
     if reward.kind != RewardKind::Conversion {
         return Ok(Moments::from_parts(count, -sum, squares)?);
     }
+    // In fixed-point units: sum(1 - x) = n - sum(x), and sum((1 - x)²) = n - 2 sum(x) + sum(x²).
     let one = i128::from(Fixed::UNITS_PER_ONE);
     let ones = i128::from(count) * one;
     Ok(Moments::from_parts(count, ones - sum, ones * one - 2 * one * sum + squares)?)

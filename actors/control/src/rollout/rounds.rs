@@ -83,13 +83,17 @@ impl RoundInput<'_> {
         Some(PlannedRollout { rollout: Arc::clone(rollout), measures, plan })
     }
 
+    /// Describes the reasons why the rollout's counts are unreliable.
     fn outages(&self, rollout: &Rollout, model: &Model) -> Vec<String> {
         let mut outages = self.failing_stores(rollout, model);
         let Drops { through_index, are_continuing } = self.traffic.drops;
         // A/B tests and bandits have only one stage, so they would never continue.
         let lacks_counts = match rollout.spec.strategy {
             Strategy::AbTest(_) | Strategy::Bandit(_) => are_continuing,
-            _ => stage_epochs(rollout).0 <= through_index,
+            _ => {
+                let (first_epoch, _) = stage_epochs(rollout);
+                first_epoch <= through_index
+            }
         };
         outages.extend(
             lacks_counts.then(|| "counts that a node has dropped because a table was full".to_owned()),

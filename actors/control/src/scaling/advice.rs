@@ -39,6 +39,7 @@ impl<'a> Advisor<'a> {
         } else {
             (self.nodes, self.demand.serving, "")
         };
+        // With `replicas: 0`, every eligible node loads the model.
         let holders = if model.replicas == 0 { eligible_nodes } else { model.replicas.min(eligible_nodes) };
         if needed <= holders {
             return None;
@@ -49,8 +50,8 @@ impl<'a> Advisor<'a> {
             1 => Some(format!("1 more node{kind}")),
             more => Some(format!("{more} more nodes{kind}")),
         };
-        let replicas = (1..needed).contains(&model.replicas);
-        let replicas = replicas.then(|| format!("`replicas: {needed}` (now {})", model.replicas));
+        let needs_more_replicas = (1..needed).contains(&model.replicas);
+        let replicas = needs_more_replicas.then(|| format!("`replicas: {needed}` (now {})", model.replicas));
         let changes: Vec<String> = replicas.into_iter().chain(nodes).collect();
         Some(format!("{} would end the rejections", changes.join(" and ")))
     }

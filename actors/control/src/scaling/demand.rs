@@ -29,6 +29,7 @@ type VersionKey = (u64, u64);
 /// Work, in units of one fully used node.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Demand {
+    /// The work of online requests.
     pub serving: f64,
     /// Also the work that runs at a lower priority, which takes whatever CPU time is left.
     pub with_batch: f64,
@@ -47,6 +48,7 @@ pub(super) struct ClusterUsage<'a> {
 struct VersionUsage {
     answered: u64,
     rejected: u64,
+    /// The share of the time that the version's instances were busy, in units of one node.
     busy: f64,
     /// Like `busy`, but a node that is short of CPU counts with its CPU share.
     occupied: f64,
@@ -148,6 +150,7 @@ impl<'a> ClusterUsage<'a> {
         let mut rejected = 0.0;
         for version in self.versions.values() {
             answered += version.answered as f64;
+            // Rejections do not count if the version is limited by its replicas, because more nodes would not help.
             if version.busy_correction() >= version.correction() {
                 rejected += version.rejected as f64;
             }

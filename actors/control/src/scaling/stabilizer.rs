@@ -1,5 +1,7 @@
 //! Turns the demand into a number of nodes that an autoscaler can follow without oscillating. The number rises at once,
 //! and falls only when fewer nodes would have been enough for a whole stabilization window. Pure.
+//!
+//! An autoscaler adds and removes only nodes that run with `--non-voting`. The other nodes are called fixed.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,7 +15,10 @@ pub(super) const STABILIZATION_WINDOW: Duration = Duration::from_mins(5);
 /// The number falls only so far that the remaining nodes stay a tenth below the target. Without this margin, a load at
 /// the limit between two sizes would switch between them.
 const SCALE_IN_UTILIZATION: f64 = TARGET_UTILIZATION * 0.9;
+/// Load can raise the number to at most this multiple of the current size.
 const GROWTH_FACTOR_MAX: u32 = 2;
+/// The sufficient size while the load is unknown. Such a sample prevents scaling in until it leaves the window.
+const UNKNOWN_SIZE: u32 = u32::MAX;
 
 /// The cluster at one moment.
 #[derive(Debug, Clone, Copy, Default)]
@@ -37,7 +42,38 @@ pub(super) struct Observation {
     pub needs_gpu: bool,
     /// All members, including those that are down.
     pub members: u32,
+    /// Raft voters. The number never falls below this.
     pub voters: u32,
+}
+
+impl Observation {
+    fn minimum_size(&self) -> u32 {
+        self.voters.max(1)
+    }
+
+    /// The cluster size that includes enough GPU nodes to stay below `utilization`, or 0 if no GPU is needed.
+    fn size_for_gpus(&self, utilization: f64, fixed_cpu_nodes: u32) -> u32 {
+        let for_work = nodes_for(self.demand.on_gpus, utilization).min(self.gpu_nodes * GROWTH_FACTOR_MAX);
+        let gpu_nodes = for_work.max(u32::from(self.needs_gpu));
+        if gpu_nodes > 0 { gpu_nodes + fixed_cpu_nodes } else { 0 }
+    }
+
+    /// The size that the cluster could shrink to. Batch work counts here, so that it keeps its nodes.
+    fn scale_in_size(&self, fixed_cpu_nodes: u32) -> u32 {
+        nodes_for(self.demand.with_batch, SCALE_IN_UTILIZATION)
+            .max(self.nodes_for_memory)
+            .max(self.size_for_gpus(SCALE_IN_UTILIZATION, fixed_cpu_nodes))
+            .max(self.minimum_size())
+    }
+
+    /// The size that the cluster needs at once. A lack of memory adds one node at a time.
+    fn scale_out_size(&self, fixed_cpu_nodes: u32) -> u32 {
+        let for_requests =
+            nodes_for(self.demand.serving, TARGET_UTILIZATION).min(self.nodes * GROWTH_FACTOR_MAX);
+        let for_memory = if self.needs_memory { self.nodes_for_memory.min(self.nodes + 1) } else { 0 };
+        let for_gpus = self.size_for_gpus(TARGET_UTILIZATION, fixed_cpu_nodes);
+        for_requests.max(for_gpus).max(for_memory).max(self.minimum_size())
+    }
 }
 
 /// The state of one leader.
@@ -47,9 +83,10 @@ pub(super) struct Stabilizer {
     started: Instant,
     /// Whether the previous leader's number was known.
     is_continued: bool,
+    /// The latest result, which may come from the previous leader.
     wanted: Option<u32>,
     /// The last time at which all nodes had reported.
-    complete_at: Instant,
+    all_reported_at: Instant,
     /// The samples within the window, oldest first.
     history: VecDeque<Sample>,
 }
@@ -58,7 +95,7 @@ pub(super) struct Stabilizer {
 struct Sample {
     at: Instant,
     /// The smallest size that would have been enough.
-    enough: u32,
+    sufficient_size: u32,
     fixed_nodes: u32,
     fixed_cpu_nodes: u32,
 }
@@ -73,64 +110,65 @@ impl Stabilizer {
             started: now,
             is_continued: previous.is_some(),
             wanted: previous.map(|scale| scale.nodes_wanted),
-            complete_at: now,
-            history: VecDeque::from([Sample { at: now, enough: u32::MAX, fixed_nodes, fixed_cpu_nodes: 0 }]),
+            all_reported_at: now,
+            history: VecDeque::from([Sample {
+                at: now,
+                sufficient_size: UNKNOWN_SIZE,
+                fixed_nodes,
+                fixed_cpu_nodes: 0,
+            }]),
         }
     }
 
     /// Returns `None` as long as the number is unknown. The caller sets the Raft term in the result.
     pub(super) fn update(&mut self, now: Instant, observed: Observation) -> Option<Scale> {
-        let floor = observed.voters.max(1);
         if observed.is_complete {
-            self.complete_at = now;
+            self.all_reported_at = now;
         }
         self.history.retain(|sample| now.saturating_duration_since(sample.at) <= self.window);
-        // A voter that only restarts must not hide a missing GPU.
-        let fixed_cpu_nodes =
-            self.history.iter().map(|sample| sample.fixed_cpu_nodes).fold(observed.fixed_cpu_nodes, u32::max);
-        let for_gpus = |utilization| {
-            let for_work =
-                nodes_for(observed.demand.on_gpus, utilization).min(observed.gpu_nodes * GROWTH_FACTOR_MAX);
-            let gpu_nodes = for_work.max(u32::from(observed.needs_gpu));
-            if gpu_nodes > 0 { gpu_nodes + fixed_cpu_nodes } else { 0 }
-        };
+        // The peak is used, so that the restart of a fixed node does not lower the number of GPU nodes.
+        let fixed_cpu_nodes = self.peak(|sample| sample.fixed_cpu_nodes).max(observed.fixed_cpu_nodes);
         // A report covers a whole minute, so a shorter gap hides no load and need not restart the window.
-        let enough = if now.saturating_duration_since(self.complete_at) < LOAD_WINDOW {
-            nodes_for(observed.demand.with_batch, SCALE_IN_UTILIZATION)
-                .max(observed.nodes_for_memory)
-                .max(for_gpus(SCALE_IN_UTILIZATION))
-                .max(floor)
-        } else {
-            u32::MAX
-        };
+        let is_load_known = now.saturating_duration_since(self.all_reported_at) < LOAD_WINDOW;
         self.history.push_back(Sample {
             at: now,
-            enough,
+            sufficient_size: if is_load_known {
+                observed.scale_in_size(fixed_cpu_nodes)
+            } else {
+                UNKNOWN_SIZE
+            },
             fixed_nodes: observed.fixed_nodes,
             fixed_cpu_nodes: observed.fixed_cpu_nodes,
         });
-        let highest = |value: fn(&Sample) -> u32| self.history.iter().map(value).max().unwrap_or_default();
 
+        let mut nodes_wanted = self.baseline(now, &observed)?;
+        if observed.is_complete {
+            // Scale in to the smallest size that was sufficient throughout the window.
+            nodes_wanted = nodes_wanted.min(self.peak(|sample| sample.sufficient_size));
+        }
+        // This cap counts members instead of healthy nodes, so that a failure does not lower the number.
+        nodes_wanted = nodes_wanted.min(observed.members * GROWTH_FACTOR_MAX);
+        nodes_wanted = nodes_wanted.max(observed.scale_out_size(fixed_cpu_nodes));
+        // A fixed node that only restarts is not replaced by a non-voting one.
+        let non_voting_wanted = nodes_wanted.saturating_sub(self.peak(|sample| sample.fixed_nodes));
+        self.wanted = Some(nodes_wanted);
+        Some(Scale { nodes_wanted, nodes: observed.nodes, non_voting_wanted, term: 0 })
+    }
+
+    /// The number that an update starts from: the latest result, or else the current size once that is reliable.
+    fn baseline(&self, now: Instant, observed: &Observation) -> Option<u32> {
         let age = now.saturating_duration_since(self.started);
         // After a restart of the whole cluster, the first nodes that are back do not show how large it should be.
         let has_waited = observed.nodes == observed.members || age >= LOAD_WINDOW;
-        let mut last =
+        let latest =
             self.wanted.or_else(|| (observed.is_complete && has_waited).then_some(observed.nodes))?;
-        if !self.is_continued && age <= self.window {
-            last = last.max(observed.nodes);
-        }
-        let kept = if observed.is_complete { last.min(highest(|sample| sample.enough)) } else { last };
-        // A node that fails is still a member, so its failure does not lower the number.
-        let kept = kept.min(observed.members * GROWTH_FACTOR_MAX);
-        let needed =
-            nodes_for(observed.demand.serving, TARGET_UTILIZATION).min(observed.nodes * GROWTH_FACTOR_MAX);
-        let for_memory =
-            if observed.needs_memory { observed.nodes_for_memory.min(observed.nodes + 1) } else { 0 };
-        let nodes_wanted = kept.max(needed).max(for_gpus(TARGET_UTILIZATION)).max(for_memory).max(floor);
-        // A fixed node that only restarts is not replaced by a non-voting one.
-        let non_voting_wanted = nodes_wanted.saturating_sub(highest(|sample| sample.fixed_nodes));
-        self.wanted = Some(nodes_wanted);
-        Some(Scale { nodes_wanted, nodes: observed.nodes, non_voting_wanted, term: 0 })
+        let is_cold_start = !self.is_continued && age <= self.window;
+        Some(if is_cold_start { latest.max(observed.nodes) } else { latest })
+    }
+
+    /// The highest value of a field within the window.
+    fn peak(&self, field: fn(&Sample) -> u32) -> u32 {
+        self.history.iter().map(field).max().unwrap_or_default()
     }
 }
 

@@ -66,7 +66,8 @@ pub struct Reading {
     pub reason: String,
     /// The time at which a fact became true, if it is known.
     pub since: Option<Timestamp>,
-    /// Some of the rows could not be read, or some requests were not counted. Such a reading may fire an alert, but never resolves one.
+    /// Some rows could not be read, or some requests were not counted. Such a reading may fire an alert, but never
+    /// resolves one.
     pub is_incomplete: bool,
 }
 
@@ -99,7 +100,7 @@ impl Reading {
 
     /// A custom metric has a different name than its signal.
     pub(crate) fn describe_as(&self, signal: Signal, name: &str) -> String {
-        let gap = match (self.is_incomplete, signal.is_request_metric()) {
+        let caveat = match (self.is_incomplete, signal.is_request_metric()) {
             (false, _) => String::new(),
             (true, true) => format!(" ({})", self.reason),
             (true, false) => " (those of a node are missing)".to_owned(),
@@ -108,7 +109,7 @@ impl Reading {
             (Some(value), unit) if signal == Signal::NonFiniteRatio => {
                 let reason = if value > 0.0 { ": scores are NaN or infinite" } else { "" };
                 format!(
-                    "{name} is {}, of {} predictions{gap}{reason}",
+                    "{name} is {}, of {} predictions{caveat}{reason}",
                     unit.format_amount(value),
                     self.requests
                 )
@@ -116,7 +117,7 @@ impl Reading {
             (_, Unit::Fact) => self.reason.clone(),
             (Some(value), unit) if signal.is_drift() => {
                 format!(
-                    "{name} is {}, of {} rows{gap}: {}",
+                    "{name} is {}, of {} rows{caveat}: {}",
                     unit.format_amount(value),
                     self.requests,
                     self.reason
@@ -126,7 +127,7 @@ impl Reading {
                 let (low, high) = self.interval.unwrap_or((value, value));
                 let [value, low, high] = [value, low, high].map(|number| unit.format_amount(number));
                 let rows = if signal == Signal::LabelCoverage { "rows" } else { "labeled rows" };
-                format!("{name} is {value} ({low} to {high}), of {} {rows}{gap}", self.requests)
+                format!("{name} is {value} ({low} to {high}), of {} {rows}{caveat}", self.requests)
             }
             (Some(value), _) if signal.is_time_left() && value <= 0.0 => {
                 format!("{name} is 0s: {}", self.reason)
@@ -135,10 +136,14 @@ impl Reading {
             (None, _) => format!("{name} has no data: {}", self.reason),
             (Some(value), unit) if signal.is_request_metric() && signal != Signal::RequestRate => {
                 let plural = if self.requests == 1 { "" } else { "s" };
-                format!("{name} is {}, of {} request{plural}{gap}", unit.format_amount(value), self.requests)
+                format!(
+                    "{name} is {}, of {} request{plural}{caveat}",
+                    unit.format_amount(value),
+                    self.requests
+                )
             }
             (Some(value), unit) if signal.is_request_metric() => {
-                format!("{name} is {}{gap}", unit.format_amount(value))
+                format!("{name} is {}{caveat}", unit.format_amount(value))
             }
             (Some(value), unit) => format!("{name} is {}", unit.format_amount(value)),
         }

@@ -19,7 +19,7 @@ const FOREIGN_EXTENSIONS: [&str; 14] = [
     "bin", "ckpt", "gguf", "h5", "md", "mlmodel", "msgpack", "ot", "pb", "pt", "pth", "tflite", "xml", "zip",
 ];
 /// Files that only models with code of their own have.
-const CODE: [&str; 2] = ["model.py", "MLmodel"];
+const CODE_FILES: [&str; 2] = ["model.py", "MLmodel"];
 const GRAPH: &str = "model.onnx";
 /// Paths of a graph that holds the same weights as `WEIGHTS`.
 const GRAPHS: [&str; 2] = [GRAPH, "onnx/model.onnx"];
@@ -195,7 +195,7 @@ impl Repository {
     }
 }
 
-/// Chooses the files that the engines here may need, each with its name in the model's folder.
+/// Chooses the files that the engines may need, as (path in the repository, path in the model's folder).
 fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> {
     let inside = |name: &'a str| match folder {
         None => Some((name, name)),
@@ -204,7 +204,7 @@ fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> 
     let inner: Vec<(&str, &str)> = all.iter().copied().filter_map(inside).collect();
     let has = |wanted: &str| inner.iter().any(|(_, name)| *name == wanted);
     // The code of a model may read any file in its folder.
-    let is_code = CODE.into_iter().any(has);
+    let is_code = CODE_FILES.into_iter().any(has);
     let is_wanted = |(_, name): &(&str, &str)| {
         let (prefix, file) = name.rsplit_once('/').unwrap_or(("", name));
         let extension = file.rsplit_once('.').map_or("", |(_, extension)| extension);
@@ -213,8 +213,8 @@ fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> 
         let is_variant =
             file.contains(".onnx") && !file.starts_with(GRAPH) && has(usual.trim_start_matches('/'));
         let is_shard = name.starts_with("model-") && extension == "safetensors";
-        let is_twice = (*name == WEIGHTS || is_shard) && GRAPHS.into_iter().any(has);
-        is_code || !(FOREIGN_EXTENSIONS.contains(&extension) || is_variant || is_twice)
+        let duplicates_graph = (*name == WEIGHTS || is_shard) && GRAPHS.into_iter().any(has);
+        is_code || !(FOREIGN_EXTENSIONS.contains(&extension) || is_variant || duplicates_graph)
     };
     let is_visible = |(_, name): &(&str, &str)| !name.split('/').any(|part| part.starts_with('.'));
     inner.iter().copied().filter(is_visible).filter(is_wanted).collect()

@@ -55,6 +55,7 @@ impl ResolvedSource {
         }
         let digits: String = sha256.chars().take(LABEL_DIGITS).collect();
         let hashed = format!("{}-{digits}", self.default_label);
+        // Numbers start at 2. There are more candidates than taken labels, so one is free.
         let numbered = (2..taken.len() + 2).map(|number| format!("{hashed}-{number}"));
         let mut labels = [self.default_label.clone(), hashed.clone()].into_iter().chain(numbered);
         labels.find(|label| taken.iter().all(|(other, _)| other != label)).unwrap_or_default()

@@ -38,7 +38,7 @@ pub(super) async fn location_of(servers: &Servers, name: &str, version: &str) ->
         let rest = rest.trim_matches('/');
         let (first, rest) = rest.split_once('/').unwrap_or((rest, ""));
         location = match scheme {
-            "runs" => in_run(&servers.tracking, first, rest).await?,
+            "runs" => location_in_run(&servers.tracking, first, rest).await?,
             "models" if rest.is_empty() => {
                 let model = get(&servers.tracking, ["logged-models", first], &[]).await?;
                 text_at(&model, "/model/info/artifact_uri")?.to_owned()
@@ -57,7 +57,7 @@ async fn download_uri(registry: &SourceServer, name: &str, version: &str) -> Res
 }
 
 /// Since MLflow 3, `runs:/ID/NAME` also means the model that the run has logged under that name.
-async fn in_run(tracking: &SourceServer, run_id: &str, path: &str) -> Result<String, SourceError> {
+async fn location_in_run(tracking: &SourceServer, run_id: &str, path: &str) -> Result<String, SourceError> {
     let run = get(tracking, ["runs", "get"], &[("run_id", run_id)]).await?;
     let (name, below) = path.split_once('/').unwrap_or((path, ""));
     let query = json!({
@@ -152,6 +152,7 @@ fn artifact_server(tracking: &SourceServer, location: &str) -> Option<(SourceSer
     Some((server, percent_decode_str(root).decode_utf8_lossy().into_owned()))
 }
 
+/// Downloads the file or folder `root` from an MLflow artifact server. Returns the model's local path.
 async fn copy_served(server: &SourceServer, root: &str, folder: &Path) -> Result<PathBuf, SourceError> {
     let url = |path: &str, parameters: &[(&str, &str)]| {
         server.url(ARTIFACTS.split('/').chain(path.split('/')).filter(|part| !part.is_empty()), parameters)

@@ -35,14 +35,14 @@ impl Poller {
         folder: &Path,
         (known, quiet): (&str, Duration),
     ) -> Result<ResolvedSource, SourceError> {
-        let mut before = self.complete(source, first, config, folder).await?;
+        let mut before = self.with_external_data(source, first, config, folder).await?;
         for _ in 0..PERIODS_MAX {
             let has_several_files = before.layout == FileLayout::Folder || !before.data_files().is_empty();
             if !has_several_files || before.fingerprint == known {
                 return Ok(before);
             }
             tokio::time::sleep(shortened(quiet)).await;
-            let now = self.complete(source, source.resolve(config).await?, config, folder).await?;
+            let now = self.with_external_data(source, source.resolve(config).await?, config, folder).await?;
             if now.fingerprint == before.fingerprint {
                 return Ok(now);
             }
@@ -52,7 +52,7 @@ impl Poller {
     }
 
     /// Extends the fingerprint of a single ONNX file to its external data.
-    async fn complete(
+    async fn with_external_data(
         &mut self,
         source: &ModelSource,
         resolved: ResolvedSource,

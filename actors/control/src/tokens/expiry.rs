@@ -56,7 +56,10 @@ fn expiries(state: &State) -> impl Iterator<Item = (ObjectRef, Timestamp)> {
 
 fn expiry(resource: &Resource) -> Option<Timestamp> {
     // Most tokens never expire, and need not be parsed.
-    resource.document.contains("\"expires\"").then(|| spec_of::<Token>(resource))??.expires?.parse().ok()
+    if !resource.document.contains("\"expires\"") {
+        return None;
+    }
+    spec_of::<Token>(resource)?.expires?.parse().ok()
 }
 
 #[cfg(test)]

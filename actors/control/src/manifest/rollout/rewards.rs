@@ -51,10 +51,10 @@ macro_rules! with_reward {
         }
 
         impl $name {
-            /// `usually` is the kind if none is named.
-            fn reward(&self, usually: RewardKind) -> Parsed<Reward> {
+            /// `default_kind` is the kind if none is named.
+            fn reward(&self, default_kind: RewardKind) -> Parsed<Reward> {
                 let kind = match (self.conversion, self.mean) {
-                    (None, None) => usually,
+                    (None, None) => default_kind,
                     (Some(_), None) => RewardKind::Conversion,
                     (None, Some(bounds)) => at("mean", bounds.kind())?,
                     (Some(_), Some(_)) => {

@@ -7,7 +7,8 @@ use starling_serving::placement::availability::{Availability, TrafficChange};
 
 use super::{PlanInput, StepDecision};
 
-/// A rollback is deferred only if it would move traffic from a version that can serve to one that cannot.
+/// Returns `decided`, or a decision to wait instead. A rollback is deferred only if it would move traffic from a
+/// version that can serve to one that cannot.
 pub(super) fn defer(input: &PlanInput<'_>, decided: StepDecision) -> StepDecision {
     if input.absent.is_empty() {
         return decided;
@@ -22,8 +23,9 @@ pub(super) fn defer(input: &PlanInput<'_>, decided: StepDecision) -> StepDecisio
     if absent.is_empty() {
         return decided;
     }
-    let loads =
-        Vec::from_iter(absent.iter().map(|(version, availability)| load_of(input, **version, availability)));
+    let loads = Vec::from_iter(
+        absent.iter().map(|(version, availability)| describe_awaited_load(input, **version, availability)),
+    );
     let (RolloutCommand::RollBack { step } | RolloutCommand::Quarantine { step, .. }) = command else {
         return StepDecision::waiting(decided.next.what, loads);
     };
@@ -44,7 +46,7 @@ pub(super) fn defer(input: &PlanInput<'_>, decided: StepDecision) -> StepDecisio
     }
 }
 
-fn load_of(input: &PlanInput<'_>, version: Ordinal, availability: &Availability) -> String {
+fn describe_awaited_load(input: &PlanInput<'_>, version: Ordinal, availability: &Availability) -> String {
     let label = input.label(version);
     match availability {
         Availability::Lost(reason) => format!("a node to load {label} ({reason})"),

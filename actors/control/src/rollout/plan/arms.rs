@@ -143,6 +143,7 @@ fn users_needed(analysis: &experiment_analysis::ExperimentAnalysis, measures: &M
     };
     let rewards: u64 = analysis.arms.iter().map(|arm| measures.rewards_of(*arm).count()).sum();
     let users = ((growth - 1.0) * rewards as f64 / closest.rewards_per_unit) as u64;
+    // Rounds up to two significant digits.
     let rounded = users.next_multiple_of(10_u64.pow(users.checked_ilog10()?.saturating_sub(1)));
     Some(format!(" (about {rounded} more users to detect the observed one)"))
 }
@@ -184,6 +185,7 @@ fn only_successes(input: &PlanInput<'_>, experiment: &Experiment) -> Option<Stri
     })
 }
 
+/// Describes the guardrails that cannot be evaluated because clients report only the value 1.
 fn guardrails_of_events(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {
     let blind = (PRIMARY + 1..).zip(&experiment.guardrails).filter(|(metric, guardrail)| {
         input.rollout.arms_taking_part().any(|arm| {
@@ -421,11 +423,16 @@ fn bandit_evidence(analysis: &bandit_analysis::BanditAnalysis, stop: Option<&Sto
 }
 
 fn plain_measure(what: &str, version: Option<Ordinal>, value: f64, samples: u64) -> Measure {
-    let lower = None;
-    let upper = None;
-    let threshold = None;
-    let alpha = None;
-    Measure { what: what.to_owned(), version, value: micro(value), lower, upper, samples, threshold, alpha }
+    Measure {
+        what: what.to_owned(),
+        version,
+        value: micro(value),
+        lower: None,
+        upper: None,
+        samples,
+        threshold: None,
+        alpha: None,
+    }
 }
 
 fn bound(value: f64) -> Option<Micro> {

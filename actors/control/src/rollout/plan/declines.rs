@@ -26,6 +26,7 @@ pub(super) fn are_reported(rollout: &Rollout) -> bool {
 pub(super) fn hold(input: &PlanInput<'_>) -> Option<StepDecision> {
     let measures = input.measures;
     let stable = input.rollout.stable();
+    // Each pair of counts is (declined requests, all requests).
     let counts = |cell: &TrafficCell| (cell.declined, cell.declined + cell.evaluated_requests());
     let stable_counts = if measures.earlier.requests == 0 { measures.requests.get(&stable) } else { None };
     let stable_counts = counts(stable_counts.unwrap_or(&measures.earlier));
@@ -34,16 +35,20 @@ pub(super) fn hold(input: &PlanInput<'_>) -> Option<StepDecision> {
         // A shadow gets only requests that the live version has served, so the baseline has declined none of them.
         let copied =
             measures.copies.get(&version).map(|it| (it.declined, it.declined + it.compared + it.errors));
-        let mut pairs = live.into_iter().chain(copied.map(|own| ((0, own.1), own)));
-        let (base, own) = pairs.find(|(base, own)| {
-            rate_difference(*base, *own, MARGIN, &TEST_SETTINGS).verdict == Verdict::Fail
+        let mut pairs =
+            live.into_iter().chain(copied.map(|(declined, total)| ((0, total), (declined, total))));
+        let ((stable_declined, stable_total), (declined, total)) = pairs.find(|(base, candidate)| {
+            rate_difference(*base, *candidate, MARGIN, &TEST_SETTINGS).verdict == Verdict::Fail
         })?;
         let label = input.label(version);
         let stable = input.label(stable);
-        Some(format!("{label} declined {} of {}, and {stable} {} of {}", own.0, own.1, base.0, base.1))
+        Some(format!(
+            "{label} declined {declined} of {total}, and {stable} {stable_declined} of {stable_total}"
+        ))
     };
-    let found: Vec<String> = tried_versions(input.rollout).into_iter().filter_map(describe).collect();
-    let reason = (!found.is_empty()).then(|| format!("{HOLD_REASON_PREFIX}{}", found.join("; ")))?;
+    let descriptions: Vec<String> = tried_versions(input.rollout).into_iter().filter_map(describe).collect();
+    let reason =
+        (!descriptions.is_empty()).then(|| format!("{HOLD_REASON_PREFIX}{}", descriptions.join("; ")))?;
     let what = format!("the rollout is held: {reason}");
     Some(StepDecision::with_command(RolloutCommand::Hold { step: input.step(reason, Vec::new()) }, what))
 }

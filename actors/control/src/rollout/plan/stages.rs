@@ -41,6 +41,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         };
         return advance_or_finish(input, &gates, reason, what);
     }
+    // The stage cannot end yet. It waits until a timeout, unless more time cannot change any gate's verdict.
     let is_final = too_few.is_none()
         && input.outages.is_empty()
         && gates.iter().all(|gate| gate.is_cleared() || gate.is_final());
@@ -59,8 +60,8 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     let waiting =
         StepDecision { command: None, next: NextStep { what, waits_for, not_before }, needs_person };
     let all_nodes_current = input.unreported.is_empty() && input.fence_conditions.is_empty();
-    let is_only_open = not_before.is_none() && approval.is_none() && all_nodes_current;
-    if !is_only_open || keeps_waiting {
+    let lacks_only_evidence = not_before.is_none() && approval.is_none() && all_nodes_current;
+    if !lacks_only_evidence || keeps_waiting {
         return waiting;
     }
 
@@ -73,6 +74,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
             format!("a person is asked: {reason}"),
         );
     }
+    // The wait is over without a verdict, so the plan's `onInconclusive` applies.
     let mut missing: Vec<String> = too_few.iter().cloned().collect();
     missing.extend(open.iter().cloned());
     let message = if open.is_empty() { "there was too little traffic" } else { "the gates could not tell" };
