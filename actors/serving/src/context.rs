@@ -123,6 +123,7 @@ pub(crate) enum Trace<'a> {
     None,
     Span(&'a OpenSpan),
     InHeaders(&'a HeaderMap),
+    /// The `traceparent` that a peer has forwarded with the request.
     OfPeer(&'a str),
 }
 

@@ -107,6 +107,7 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
         None
     }
 
+    /// Fails if the group was evicted.
     pub(crate) fn check(&self, group: &str) -> Result<(), GroupDropped> {
         self.0.lock().check(group)
     }

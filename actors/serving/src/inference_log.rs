@@ -161,10 +161,10 @@ impl CaptureEntry {
 /// Stores the inference log. Called while requests are served, so it must not block.
 pub trait CaptureSink: Send + Sync {
     /// Stores an entry, or drops it and counts that.
-    fn take(&self, noted: CaptureEntry);
+    fn take(&self, entry: CaptureEntry);
 
     /// Stores an entry and reports when it is on disk, or the reason why it is not.
-    fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>>;
+    fn take_surely(&self, entry: CaptureEntry) -> oneshot::Receiver<Result<(), String>>;
 
     /// Stores entries regardless of the queue's limit. Reports when they, and all earlier ones, would survive the
     /// end of the process or are counted as missing.
@@ -337,6 +337,7 @@ impl PendingLogEntry<'_> {
         }
     }
 
+    /// Builds the log entry. Only the first call returns one.
     fn captured(
         &mut self,
         latency: Duration,
@@ -396,19 +397,19 @@ mod tests {
     struct Sink(Mutex<Vec<String>>);
 
     impl CaptureSink for Sink {
-        fn take(&self, noted: CaptureEntry) {
-            if let CaptureEntry::Prediction(one) = noted {
+        fn take(&self, entry: CaptureEntry) {
+            if let CaptureEntry::Prediction(one) = entry {
                 self.0.lock().push(one.request.id);
             }
         }
 
-        fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
-            self.take(noted);
+        fn take_surely(&self, entry: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
+            self.take(entry);
             oneshot::channel().1
         }
 
         fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>> {
-            group.into_iter().for_each(|noted| self.take(noted));
+            group.into_iter().for_each(|entry| self.take(entry));
             oneshot::channel().1
         }
     }

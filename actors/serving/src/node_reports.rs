@@ -80,7 +80,7 @@ struct Latest {
 }
 
 /// Whether a report has all sections. Those that come in between have only counts.
-fn is_complete(report: &NodeReport) -> bool {
+fn has_all_sections(report: &NodeReport) -> bool {
     !report.windows.is_empty()
 }
 
@@ -95,11 +95,11 @@ fn keep(
     let node_id = NodeId::new(report.node_id);
     let full_report = latest.get(&node_id).and_then(|known| known.full_report.as_ref());
     let before = full_report.map_or(&[][..], |(_, full_report)| &full_report.windows);
-    let is_kept = take_counts(&mut report) && changes::complete(&mut report.windows, before);
+    let is_kept = take_counts(&mut report) && changes::fill_unchanged(&mut report.windows, before);
     if is_kept {
         let known = latest.entry(node_id).or_insert(Latest { last_seen: now, full_report: None });
         known.last_seen = now;
-        if is_complete(&report) {
+        if has_all_sections(&report) {
             known.full_report = Some((now, report));
         }
     }
@@ -226,10 +226,10 @@ impl NodeReports {
         true
     }
 
-    /// Records that the leader has taken the report that was `made` at this time.
-    fn confirm(&self, leader: Listener, made: Instant, units: &[Exposures], delivered: &Delivered) {
-        *self.confirmed.lock() = made;
-        self.traffic.requests.exposures.confirm(leader, units);
+    /// Records that the leader has taken the report that was built at `built_at`.
+    fn confirm(&self, leader: Listener, built_at: Instant, exposures: &[Exposures], delivered: &Delivered) {
+        *self.confirmed.lock() = built_at;
+        self.traffic.requests.exposures.confirm(leader, exposures);
         self.traffic.free(&delivered.ledgers);
     }
 
@@ -266,7 +266,7 @@ impl NodeReports {
     fn own_report(&self) -> (NodeReport, Ledgers) {
         let mut report = self.empty_report();
         let ledgers = self.traffic.fill(&mut report);
-        if is_complete(&report) {
+        if has_all_sections(&report) {
             for fill in self.sections.lock().iter() {
                 fill(&mut report);
             }
@@ -309,7 +309,7 @@ mod tests {
     fn the_last_whole_report_stays_until_a_newer_one_arrives() {
         let mut latest = LatestReports::new();
         let started = Instant::now();
-        for (second, is_complete, is_changed, kept) in [
+        for (second, has_all_sections, is_changed, kept) in [
             (0, false, true, None),
             (1, true, true, Some(1)),
             (2, false, true, Some(1)),
@@ -317,7 +317,7 @@ mod tests {
             (4, true, true, Some(4)),
         ] {
             let now = started + Duration::from_secs(second);
-            let windows = if is_complete { vec![Window::default()] } else { Vec::new() };
+            let windows = if has_all_sections { vec![Window::default()] } else { Vec::new() };
             let report = NodeReport { node_id: 1, sequence: second, windows, ..NodeReport::default() };
             keep(&mut latest, report, now, |_| is_changed);
             let Latest { last_seen, full_report } = &latest[&NodeId::new(1)];

@@ -19,16 +19,16 @@ pub(crate) struct QueuePolicy {
 impl QueuePolicy {
     /// Reads `priority` (0 for the default class) and `timeout` (in microseconds, 0 for the version's own).
     /// Refuses values that are not integers of 0 or more, and classes that the version does not have. Leaves
-    /// out the parameters that the model declares, which are `of_model`.
+    /// out the `model_parameters`, which the model declares for its own use.
     pub(crate) fn read(
         model: &str,
         settings: &VersionSettings,
         parameters: &HashMap<String, InferParameter>,
-        of_model: &[String],
+        model_parameters: &[String],
     ) -> Result<Self, InferError> {
         let queue_parameter = |name: &str| {
             let parameter = parameters.get(name)?;
-            of_model.iter().all(|taken| taken != name).then_some(parameter)
+            model_parameters.iter().all(|taken| taken != name).then_some(parameter)
         };
         let requested = match queue_parameter("priority") {
             Some(parameter) => integer("priority", parameter)?,

@@ -26,6 +26,7 @@ pub fn fingerprint(id: &[u8]) -> u32 {
 pub(crate) struct RememberedList {
     pub decision: Decision,
     pub unix_micros: u64,
+    /// The fingerprints of the returned ids.
     pub items: Box<[u32]>,
 }
 
@@ -52,7 +53,7 @@ impl ServedLists {
         let help = "Clicks on the requests of rollouts, by whether their item was among the returned ones";
         let clicks = registry.counters("starling_checked_clicks_total", &["result"], help)?;
         for result in [Some(true), Some(false), None] {
-            clicks.with_label_values(&[name(result)]);
+            clicks.with_label_values(&[result_label(result)]);
         }
         Ok(Self { shards: Default::default(), clicks })
     }
@@ -80,7 +81,7 @@ impl ServedLists {
         let origin = |decision: &Decision| -> (NodeId, u32) { (decision.node, decision.boot) };
         let list = shard.lists.get(&decision.sequence).filter(|it| origin(&it.decision) == origin(decision));
         let result = list.map(|list| list.items.contains(&item));
-        self.clicks.with_label_values(&[name(result)]).inc();
+        self.clicks.with_label_values(&[result_label(result)]).inc();
         result
     }
 
@@ -102,7 +103,7 @@ fn is_hash_assigned(decision: &Decision) -> bool {
     decision.arm.is_some() || decision.enrolment.is_some()
 }
 
-fn name(result: Option<bool>) -> &'static str {
+fn result_label(result: Option<bool>) -> &'static str {
     match result {
         Some(true) => "served",
         Some(false) => "not_served",

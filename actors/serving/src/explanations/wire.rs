@@ -28,7 +28,7 @@ fn row(signature: &Signature, factors: Attribution, direction: FactorSign, top: 
     let contributing = values.iter().take_while(|factor| direction.includes(factor.value)).count();
     let others = values.split_off(contributing.min(top));
     RowFactors {
-        output: named(signature, &target),
+        output: output_name(signature, &target),
         scale: match scale {
             Scale::Answer => "answer",
             Scale::LogOdds => "logOdds",
@@ -44,8 +44,8 @@ fn row(signature: &Signature, factors: Attribution, direction: FactorSign, top: 
     }
 }
 
-/// Formats the explained output. The name has no index if each row is a single number.
-fn named(signature: &Signature, target: &ExplainedOutput) -> String {
+/// Formats the explained output. Its index counts from 1, and is omitted if each row is a single number.
+fn output_name(signature: &Signature, target: &ExplainedOutput) -> String {
     let declared = signature.outputs.iter().find(|output| output.name == target.output);
     let is_single = declared.is_some_and(|output| matches!(output.shape[..], [] | [_] | [_, 1]));
     if is_single { target.output.clone() } else { format!("{}[{}]", target.output, target.element + 1) }

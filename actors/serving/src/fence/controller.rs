@@ -23,6 +23,7 @@ pub async fn run(consensus: Consensus, lease_reports: Arc<LeaseReports>) {
     let mut status = consensus.watch_status();
     let mut applied = consensus.watch_applied();
     let mut change_signal = lease_reports.watch_changes();
+    // While this node leads: the Raft term, and when it began to lead in that term.
     let mut leading: Option<(u64, Instant)> = None;
     let mut seen = FirstSeen::new();
     let mut departures = Departures::default();
@@ -37,8 +38,8 @@ pub async fn run(consensus: Consensus, lease_reports: Arc<LeaseReports>) {
         change_signal.mark_unchanged();
         let now = Instant::now();
         departures.record(&state, now);
-        let known = leading.filter(|(known, _)| leads && *known == term);
-        if known.is_none() {
+        let still_leads = leading.is_some_and(|(led_term, _)| leads && led_term == term);
+        if !still_leads {
             seen.clear();
             leading = leads.then_some((term, now));
         }
@@ -72,6 +73,7 @@ pub async fn run(consensus: Consensus, lease_reports: Arc<LeaseReports>) {
     }
 }
 
+/// Returns whether the command was accepted. Pauses after a failure.
 async fn propose(consensus: &Consensus, command: FenceCommand) -> bool {
     tracing::info!(?command, "proposing the next step behind a fence");
     let principal = Principal::node(consensus.node_id());

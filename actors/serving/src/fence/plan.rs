@@ -150,11 +150,13 @@ impl FenceInput<'_> {
         if has_applied && obstacle.is_none() {
             return NodeStatus::Acknowledged;
         }
-        let newest = report.map_or(self.leads_since, |report| report.at.max(self.leads_since));
+        // Find the latest time at which the node may have got a lease that this step must outlast.
+        let last_lease_at = report.map_or(self.leads_since, |report| report.at.max(self.leads_since));
         // Only nodes that have applied the entry get a lease that was requested after its commit.
-        let newest = if due.activates { newest } else { newest.min(due.seen) };
-        let newest = self.departures.since.get(&node).map_or(newest, |departed| newest.min(*departed));
-        let lease_ends = newest + LEASE_EXPIRED_AFTER;
+        let last_lease_at = if due.activates { last_lease_at } else { last_lease_at.min(due.seen) };
+        let last_lease_at =
+            self.departures.since.get(&node).map_or(last_lease_at, |departed| last_lease_at.min(*departed));
+        let lease_ends = last_lease_at + LEASE_EXPIRED_AFTER;
         let is_cut_off = self.now >= lease_ends;
         if is_cut_off && knows_fence_rule(node, due.fence) {
             return NodeStatus::CutOff;
@@ -174,6 +176,7 @@ impl FenceInput<'_> {
 /// which a node does even if it has not learned of the fence. For the other rules it must have learned of the
 /// fence, so it must have been a member when every member had.
 fn knows_fence_rule(node: NodeId, fence: &Fence) -> bool {
+    // A node's id is derived from the index of the log entry that added it.
     let joined_at = LogIndex::new(node.get().saturating_sub(NODE_ID_OFFSET));
     let has_received = fence.settled >= fence.since && joined_at <= fence.settled;
     fence.when_cut_off == WhenCutOff::Freeze || has_received

@@ -64,6 +64,7 @@ struct UrgentFacts {
     leader: Option<NodeId>,
     /// Index of the newest entry that concerns a fenced route.
     newest_change: LogIndex,
+    /// By model id, the reason why this node cannot reach all versions of the model's route.
     obstacles: BTreeMap<u64, String>,
 }
 
@@ -114,7 +115,7 @@ impl LeaseManager {
             applied.mark_unchanged();
             // The index is read before the table, so that a report about the table also holds for this entry.
             let routed_index = self.parts.routing.applied_index();
-            let Some(update) = self.update() else {
+            let Some(facts) = self.urgent_facts() else {
                 // The last result belongs to an earlier fence.
                 self.lease.send_replace(LeaseState::unanswered(Instant::now()));
                 if applied.changed().await.is_err() {
@@ -123,7 +124,7 @@ impl LeaseManager {
                 continue;
             };
             let requested_at = Instant::now();
-            let renewed = self.renew(routed_index, &update, requested_at).await;
+            let renewed = self.renew(routed_index, &facts, requested_at).await;
             if let Err(reason) = &renewed {
                 tracing::debug!(%reason, "this node could not get a lease");
             }
@@ -139,8 +140,8 @@ impl LeaseManager {
                     changed = status.changed() => if changed.is_err() { return },
                 }
                 // The table may contain the newest change a moment before the applied index shows it.
-                let reported_too_little = routed_index < update.newest_change.get();
-                if renewed.is_ok() && (reported_too_little || self.update().as_ref() != Some(&update)) {
+                let reported_too_little = routed_index < facts.newest_change.get();
+                if renewed.is_ok() && (reported_too_little || self.urgent_facts().as_ref() != Some(&facts)) {
                     break;
                 }
             }
@@ -148,7 +149,7 @@ impl LeaseManager {
     }
 
     /// Facts for the leader; `None` if no route has a fence.
-    fn update(&self) -> Option<UrgentFacts> {
+    fn urgent_facts(&self) -> Option<UrgentFacts> {
         let table = self.parts.routing.table();
         let newest_change = table.fenced().iter().filter_map(|model| model.newest_fenced_entry()).max()?;
         let obstacles = obstacles(&table, &self.parts.board.view());
@@ -163,11 +164,11 @@ impl LeaseManager {
     async fn renew(
         &self,
         routed_index: u64,
-        update: &UrgentFacts,
+        facts: &UrgentFacts,
         requested_at: Instant,
     ) -> Result<(), String> {
-        let leader = update.leader.ok_or("no leader is known")?;
-        let obstacles = update.obstacles.iter();
+        let leader = facts.leader.ok_or("no leader is known")?;
+        let obstacles = facts.obstacles.iter();
         let request = RenewLeaseRequest {
             node_id: self.parts.consensus.node_id().get(),
             routed_index,
@@ -209,7 +210,7 @@ impl LeaseManager {
         let is_unhealthy =
             self.parts.peers.health().borrow().problems.contains_key(&NodeId::new(request.node_id));
         let is_behind =
-            || self.update().is_some_and(|update| request.routed_index < update.newest_change.get());
+            || self.urgent_facts().is_some_and(|facts| request.routed_index < facts.newest_change.get());
         if is_unhealthy && (is_behind() || !request.obstacles.is_empty()) {
             return Err(format!("node {} is unhealthy, and not ready for the newest route", request.node_id));
         }

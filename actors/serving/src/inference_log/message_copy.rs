@@ -58,6 +58,7 @@ pub struct MessageCopy {
 #[derive(Debug)]
 enum Tensors {
     Row(Row),
+    /// Any message that is not one small row: its tensors and their raw contents.
     Cloned(Vec<InferInputTensor>, Vec<Bytes>),
 }
 
@@ -206,7 +207,9 @@ impl Row {
         let layout = LAYOUTS.with_borrow_mut(|known| shared_layout(known, tensors))?;
         let mut contents = Vec::with_capacity(raw_bytes + raw.len() * bytes_elements::LENGTH_BYTES);
         for (column, raw) in layout.iter().zip(raw) {
-            (elements::count(column.data_type, raw)? == column.elements).then_some(())?;
+            if elements::count(column.data_type, raw)? != column.elements {
+                return None;
+            }
             bytes_elements::push(&mut contents, raw);
         }
         let parameters = tensors.clone().map(|(_, _, _, parameters, _)| parameters).enumerate();
@@ -221,6 +224,7 @@ impl Row {
     /// The rows must have equal layouts.
     fn concatenate(rows: &[&Self]) -> (Vec<InferInputTensor>, Vec<Bytes>) {
         let layout = rows.first().map_or(&[][..], |row| &row.layout);
+        // A string has no fixed size, so 16 bytes are a guess.
         let capacity =
             |column: &Column| rows.len() * column.elements * column.data_type.element_bytes().unwrap_or(16);
         let mut raw: Vec<Vec<u8>> =

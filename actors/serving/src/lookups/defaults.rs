@@ -26,7 +26,7 @@ pub(crate) struct LookupRecord {
 pub(super) struct UsedDefaults {
     /// Each input with the rows in which it got its default.
     inputs: Vec<(String, Vec<usize>)>,
-    /// Empty if the request has a single row.
+    /// The rows that got any default. Empty if the request has a single row.
     rows: BTreeSet<usize>,
 }
 
@@ -62,6 +62,7 @@ impl UsedDefaults {
         list(self.inputs.iter().map(|(input, _)| input.clone()))
     }
 
+    /// The parameters that list the inputs and the rows with defaults, such as `age,income` and `0-2,7`.
     pub(super) fn names(&self) -> DefaultNames {
         let rows: Vec<usize> = self.rows.iter().copied().collect();
         let ranges = rows.chunk_by(|row, next| row + 1 == *next).map(|run| match run {

@@ -80,6 +80,7 @@ impl Task<'_> {
             let next = indexes.len();
             *indexes.entry(id).or_insert(next)
         };
+        // For each row, the index of its id among the distinct ids. A single id needs no deduplication.
         let distinct_indexes: Vec<usize> =
             if self.ids.len() > 1 { self.ids.iter().map(position_of).collect() } else { Vec::new() };
         if indexes.len() == distinct_indexes.len() {
@@ -87,20 +88,22 @@ impl Task<'_> {
         }
         let mut distinct = vec![EntityId::new(); indexes.len()];
         indexes.into_iter().for_each(|(id, index)| distinct[index].clone_from(id));
-        let found = self.fetch_distinct(&distinct, fetching).await?;
+        let distinct_rows = self.fetch_distinct(&distinct, fetching).await?;
         // The copies take memory like the rows that were fetched.
-        let sizes = Vec::from_iter(found.iter().map(|row| self.sizes(std::slice::from_ref(row))));
-        let (text_bytes, min_tensor_bytes) = distinct_indexes
-            .iter()
-            .fold((0, 0), |sums, index| (sums.0 + sizes[*index].0, sums.1 + sizes[*index].1));
+        let sizes = Vec::from_iter(distinct_rows.iter().map(|row| self.sizes(std::slice::from_ref(row))));
+        let mut text_bytes = 0;
+        let mut min_tensor_bytes = 0;
+        for index in &distinct_indexes {
+            let (row_text_bytes, row_tensor_bytes) = sizes[*index];
+            text_bytes += row_text_bytes;
+            min_tensor_bytes += row_tensor_bytes;
+        }
         if min_tensor_bytes > ADDED_BYTES_MAX {
             return Err(too_large(self.lookup));
         }
-        fetching
-            .permit
-            .lock()
-            .grow((text_bytes - sizes.iter().map(|(text_bytes, _)| text_bytes).sum::<usize>()) as u64)?;
-        Ok(distinct_indexes.into_iter().map(|index| found[index].clone()).collect())
+        let fetched_bytes: usize = sizes.iter().map(|(text_bytes, _)| text_bytes).sum();
+        fetching.permit.lock().grow((text_bytes - fetched_bytes) as u64)?;
+        Ok(distinct_indexes.into_iter().map(|index| distinct_rows[index].clone()).collect())
     }
 
     async fn fetch_distinct(
@@ -121,7 +124,7 @@ impl Task<'_> {
             if distinct_ids.len() <= FIRST_ROWS || is_small() { distinct_ids.len() } else { FIRST_ROWS };
         let mut rows = Vec::with_capacity(distinct_ids.len());
         let mut text_bytes = 0;
-        let mut least_bytes = 0;
+        let mut min_tensor_bytes = 0;
         while rows.len() < distinct_ids.len() {
             let ids = &distinct_ids[rows.len()..distinct_ids.len().min(rows.len() + part_rows)];
             let deadline = fetching.deadline;
@@ -139,8 +142,8 @@ impl Task<'_> {
             let (part_text_bytes, part_tensor_bytes) = self.sizes(&part);
             fetching.permit.lock().grow(part_text_bytes as u64)?;
             text_bytes += part_text_bytes;
-            least_bytes += part_tensor_bytes;
-            if least_bytes > ADDED_BYTES_MAX {
+            min_tensor_bytes += part_tensor_bytes;
+            if min_tensor_bytes > ADDED_BYTES_MAX {
                 return Err(too_large(self.lookup));
             }
             // In an outage, each further part would wait for its deadline too.

@@ -54,7 +54,9 @@ pub(crate) struct FilledRequest {
     /// Whether each row has got what it would get alone. A missing value in one row can change the type of its whole
     /// column, or leave the column out.
     pub(super) is_by_row: bool,
+    /// The defaults used for the inputs of all versions.
     pub(super) defaults: UsedDefaults,
+    /// The defaults used for the inputs of the chosen version.
     pub(super) own_defaults: UsedDefaults,
 }
 
@@ -243,6 +245,7 @@ fn sent_fields<'a>(lookup: &'a BoundLookup, schema: &RequestSchema) -> Vec<(&'a 
 }
 
 impl<'a> FillState<'a> {
+    /// Returns a task for each lookup that must supply inputs to this request.
     fn plan(
         &mut self,
         stores: &FeatureStores,
@@ -292,6 +295,8 @@ impl<'a> FillState<'a> {
         Ok(tasks)
     }
 
+    /// Builds one input and adds it to the request. Each row takes the first that exists of the sent value, the stored
+    /// value and the default.
     fn add<'t>(
         &mut self,
         request: &mut ModelInferRequest,
@@ -363,6 +368,7 @@ impl<'a> FillState<'a> {
         push_input(request, name, contents.data_type, shape, contents.raw.into());
         request.inputs.last_mut().into_iter().for_each(|added| added.parameters.extend(parameters.clone()));
         if wanted.sent.is_some() {
+            // The new tensor is the last one, so `swap_remove` puts it where the sent one was.
             let sent = request.inputs.iter().position(|input| input.name == *name).unwrap_or_default();
             request.inputs.swap_remove(sent);
             if sent < request.raw_input_contents.len() {
@@ -424,6 +430,7 @@ fn sent_inputs<'a>(request: &'a ModelInferRequest, matrices: &'a [NamedMatrix]) 
     sent
 }
 
+/// The inputs that a lookup must supply. Fails if the request has one of them that is not overridable.
 fn wanted<'a>(
     routed: &'a Routed,
     lookup: &'a BoundLookup,

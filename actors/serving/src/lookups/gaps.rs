@@ -18,7 +18,7 @@ pub(super) enum MissReason<'a> {
     Failed(&'a str),
 }
 
-/// Appends the stored value of one row.
+/// Appends the stored value of one row. `index` selects the field.
 pub(super) fn push<'a>(
     column: &mut InputBuilder<'_>,
     row: &'a StoredRow,
@@ -38,6 +38,7 @@ pub(super) fn push<'a>(
 }
 
 /// The error contains neither the id nor a stored value. Only a failure of the store is worth a retry.
+/// `row` counts from 1, and is `None` for a single row. `waits` means that a stream waits for the failed store.
 pub(super) fn no_value(
     lookup: &BoundLookup,
     wanted: &MissingInput<'_>,

@@ -33,8 +33,8 @@ pub(super) fn from_request(
     fields: &[(&String, ValueFormat)],
 ) -> Result<Vec<EntityId>, String> {
     let mut ids: Vec<EntityId> = Vec::new();
-    for (index, (field, form)) in fields.iter().enumerate() {
-        let mut values = values(request, field, *form)?;
+    for (index, (field, value_format)) in fields.iter().enumerate() {
+        let mut values = values(request, field, *value_format)?;
         // A single value belongs to all rows.
         if index == 0 {
             ids.resize_with(values.len(), Vec::new);
@@ -58,13 +58,18 @@ fn repeated<T: Clone>(value: &T, rows: usize, bytes: usize) -> Result<Vec<T>, St
     }
 }
 
-fn values(request: &ModelInferRequest, field: &str, form: ValueFormat) -> Result<Vec<String>, String> {
+/// The field's value in each row, as text.
+fn values(
+    request: &ModelInferRequest,
+    field: &str,
+    value_format: ValueFormat,
+) -> Result<Vec<String>, String> {
     let mut indexes = (0..request.inputs.len()).filter(|index| request.inputs[*index].name == field);
     let index = indexes.next().ok_or_else(|| format!("the request needs the field '{field}'"))?;
     if indexes.next().is_some() {
         return Err(format!("the request has the field '{field}' twice"));
     }
-    let kinds = if form == ValueFormat::Json { "one value" } else { "one string or one integer" };
+    let kinds = if value_format == ValueFormat::Json { "one value" } else { "one string or one integer" };
     let invalid = || format!("the field '{field}' must have {kinds} in each row");
     let tensor = message_tensors::input(request, index);
     let rows = match tensor.shape {
@@ -89,7 +94,7 @@ fn values(request: &ModelInferRequest, field: &str, form: ValueFormat) -> Result
         ),
     };
     let elements = Elements::new(data_type, raw);
-    let write = |element: &[u8]| match form {
+    let write = |element: &[u8]| match value_format {
         ValueFormat::Id => text(data_type, element),
         // A large integer may be an id that has lost digits.
         ValueFormat::Number => {
@@ -97,9 +102,10 @@ fn values(request: &ModelInferRequest, field: &str, form: ValueFormat) -> Result
         }
         ValueFormat::Json => json(data_type, element),
     };
-    let gap = || if form == ValueFormat::Json { "null".to_owned() } else { String::new() };
-    let value =
-        |(row, element)| if missing.contains(&row) { Ok(gap()) } else { write(element).ok_or_else(invalid) };
+    let missing_value = || if value_format == ValueFormat::Json { "null".to_owned() } else { String::new() };
+    let value = |(row, element)| {
+        if missing.contains(&row) { Ok(missing_value()) } else { write(element).ok_or_else(invalid) }
+    };
     elements.iter().enumerate().map(value).collect()
 }
 

@@ -25,14 +25,15 @@ pub(super) fn with_missing_values(
 ) -> Option<SentRows> {
     let index = request.inputs.iter().position(|input| input.name == name)?;
     let tensor = message_tensors::input(request, index);
-    let (sent, raw) = tensor.data_type().zip(tensor.raw)?;
+    let (sent_type, raw) = tensor.data_type().zip(tensor.raw)?;
+    // The contents in the declared type, and the sorted positions of the missing elements.
     let (raw, missing) = if declared.is_float() {
-        let is_nan = |element: &[u8]| float(sent, element).is_some_and(f64::is_nan);
-        let elements = Elements::new(sent, &raw);
+        let is_nan = |element: &[u8]| float(sent_type, element).is_some_and(f64::is_nan);
+        let elements = Elements::new(sent_type, &raw);
         let missing: Vec<usize> =
             elements.iter().enumerate().filter(|(_, it)| is_nan(it)).map(|(at, _)| at).collect();
-        let is_ready = sent == declared || missing.is_empty();
-        (if is_ready { raw.clone() } else { cast(sent, &raw, declared)?.into() }, missing)
+        let needs_no_cast = sent_type == declared || missing.is_empty();
+        (if needs_no_cast { raw.clone() } else { cast(sent_type, &raw, declared)?.into() }, missing)
     } else {
         gaps::read(&request.inputs[index], &raw, declared).map(|it| (Bytes::from(it.raw), it.missing))?
     };
@@ -51,7 +52,7 @@ pub(super) fn with_missing_values(
     };
     let rows: Vec<_> = (0..rows).map(row).collect();
     // A row with some missing values among other values cannot be written back, except among floats.
-    let is_complete =
+    let has_no_partial_rows =
         declared.is_float() || rows.iter().filter(|row| row.is_none()).count() * width == missing.len();
-    (is_complete && rows.contains(&None)).then_some(SentRows { rows, width })
+    (has_no_partial_rows && rows.contains(&None)).then_some(SentRows { rows, width })
 }

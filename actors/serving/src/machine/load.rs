@@ -33,8 +33,10 @@ const BUSY_MIN: f64 = 0.000_1;
 #[derive(Debug, Default)]
 struct Interval {
     length: Duration,
+    /// The share of the usable cores that was busy, without low-priority batch work.
     cpu: f64,
     cpu_with_batch: f64,
+    /// The share of each version's instances that was running.
     busy: Vec<(VersionId, f64)>,
     /// The versions that needed a higher setting `instances`.
     short_of_instances: Vec<VersionId>,
@@ -57,6 +59,7 @@ struct Meter {
     processes: ProcessTree,
     /// For each version that has had runs.
     counters: HashMap<VersionId, Counters>,
+    /// The number of loaded versions at the last reading.
     versions: usize,
     is_loading: bool,
 }
@@ -109,7 +112,8 @@ impl Meter {
                 continue;
             }
             let run_time = version.run_time();
-            let queue_time = Duration::from_micros(version.queued().1);
+            let (_, queue_micros) = version.queued();
+            let queue_time = Duration::from_micros(queue_micros);
             self.counters.insert(*id, Counters { runs, run_time, queue_time });
             let times =
                 (run_time.saturating_sub(before.run_time), queue_time.saturating_sub(before.queue_time));

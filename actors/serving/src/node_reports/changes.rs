@@ -40,10 +40,11 @@ pub(super) fn write(report: &mut NodeReport, ledgers: Ledgers, delivered: Option
     Delivered { sequence, ledgers, windows: if windows.is_empty() { before.windows } else { windows } }
 }
 
+/// Removes the counts that equal those in `known`. A version that has left the window gets zero counts.
 fn keep_changes(window: &mut Window, known: &Window) {
     let mut unmatched: BTreeMap<_, _> =
-        known.counts.iter().map(|counts| (version_of(counts), counts)).collect();
-    window.counts.retain(|counts| unmatched.remove(&version_of(counts)) != Some(counts));
+        known.counts.iter().map(|counts| (version_key(counts), counts)).collect();
+    window.counts.retain(|counts| unmatched.remove(&version_key(counts)) != Some(counts));
     window.counts.extend(unmatched.into_keys().map(|(model_id, ordinal)| Counts {
         model_id,
         ordinal,
@@ -53,13 +54,13 @@ fn keep_changes(window: &mut Window, known: &Window) {
 }
 
 /// Fills in the unchanged parts of a report's windows from `before`. Returns false if one is missing there.
-pub(super) fn complete(windows: &mut [Window], before: &[Window]) -> bool {
+pub(super) fn fill_unchanged(windows: &mut [Window], before: &[Window]) -> bool {
     for window in windows.iter_mut().filter(|window| window.only_changes) {
         let Some(known) = before.iter().find(|known| known.over_ms == window.over_ms) else { return false };
         let all = known.counts.iter().cloned().chain(std::mem::take(&mut window.counts));
         let mut newest = BTreeMap::new();
         for counts in all {
-            newest.insert(version_of(&counts), counts);
+            newest.insert(version_key(&counts), counts);
         }
         window.counts =
             newest.into_values().filter(|counts| counts.requests > 0 || counts.queued > 0).collect();
@@ -68,7 +69,7 @@ pub(super) fn complete(windows: &mut [Window], before: &[Window]) -> bool {
     true
 }
 
-fn version_of(counts: &Counts) -> (u64, u64) {
+fn version_key(counts: &Counts) -> (u64, u64) {
     (counts.model_id, counts.ordinal)
 }
 
@@ -132,7 +133,7 @@ mod tests {
             }
             if fate != Fate::Lost
                 && self.leader.accept(&report)
-                && complete(&mut report.windows, &self.leader_windows)
+                && fill_unchanged(&mut report.windows, &self.leader_windows)
             {
                 self.leader_windows = report.windows;
                 assert_eq!(self.leader_windows, windows);

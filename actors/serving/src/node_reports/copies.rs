@@ -36,7 +36,7 @@ const NOT_AWAITED: Position = Position { term: u64::MAX, number: 0 };
 
 pub(crate) struct CountCopies {
     file: Mutex<CountsFile>,
-    /// The last write of the file, if it has failed.
+    /// The time and the error of the file's last write, if it has failed.
     unsaved: Mutex<Option<(Instant, String)>>,
     /// Positions that the voters have confirmed to this node.
     confirmed: watch::Sender<BTreeMap<NodeId, Position>>,
@@ -139,6 +139,7 @@ impl NodeReports {
     /// Keeps one voter's copy up to date, or this node's file, until a newer term is seen.
     async fn copy_to(self: &Arc<Self>, node: NodeId, term: u64) {
         let mut newest = self.traffic.position.subscribe();
+        // The position of the node's copy. While it is unknown, the node is only asked for it.
         let mut known = None;
         while self.traffic.leads_in() == Some(term) {
             let wanted = *newest.borrow_and_update();
@@ -197,7 +198,8 @@ impl NodeReports {
         let is_position_query = message.position.is_none();
         // A new leader must not wait for a fetch from the one before.
         let _guard = if is_position_query { None } else { Some(self.copies.receiving.lock().await) };
-        if self.traffic.change(|holder, _| holder.receive(message, Instant::now()))? {
+        let needs_snapshot = self.traffic.change(|holder, _| holder.receive(message, Instant::now()))?;
+        if needs_snapshot {
             self.fetch_snapshot(leader, term).await?;
         }
         let position = *self.traffic.position.borrow();

@@ -17,8 +17,9 @@ use crate::traffic::windows::{MARK_EVERY, has_windows};
 
 /// The leader's own report is renewed for a reader if it is older than this.
 const OWN_REPORT_MAX_AGE: Duration = Duration::from_millis(100);
-/// A healthy node counts as unreported after this many report intervals, and no earlier than after this time.
-const UNREPORTED_AFTER: (u32, Duration) = (5, Duration::from_secs(5));
+/// A healthy node counts as unreported after this many report intervals, and no earlier than after the minimum.
+const UNREPORTED_AFTER_INTERVALS: u32 = 5;
+const UNREPORTED_AFTER_MIN: Duration = Duration::from_secs(5);
 /// How long reports are cached for read-only queries.
 const READING_TTL: Duration = Duration::from_secs(1);
 
@@ -43,17 +44,17 @@ impl NodeReports {
     }
 
     /// Adds the windows of the cluster to this node's report.
-    fn with_cluster_windows(&self, mut reports: Vec<NodeReport>, of_model: Option<u64>) -> Vec<NodeReport> {
+    fn with_cluster_windows(&self, mut reports: Vec<NodeReport>, model_id: Option<u64>) -> Vec<NodeReport> {
         if !self.traffic.has_cluster_windows() {
             return reports;
         }
-        let within = (self.interval * UNREPORTED_AFTER.0).max(UNREPORTED_AFTER.1);
+        let within = (self.interval * UNREPORTED_AFTER_INTERVALS).max(UNREPORTED_AFTER_MIN);
         let applied = self.consensus.applied();
         let healthy = self.peers.health().borrow().healthy.clone();
         let is_unreported = |node: &NodeId| {
             applied.state.members.get(*node).is_some() && !self.reported_within(*node, within)
         };
-        let mut windows = self.traffic.cluster_windows(of_model);
+        let mut windows = self.traffic.cluster_windows(model_id);
         if let Some(node) = healthy.into_iter().find(is_unreported) {
             windows
                 .iter_mut()
@@ -208,6 +209,7 @@ impl NodeReports {
 
 /// Copies a report without the entries of other models in its long lists. The report is the same afterwards.
 fn sections_of_model(report: &mut NodeReport, model_id: u64) -> NodeReport {
+    // The long lists are moved out for a moment, so that `clone` does not copy them.
     let windows = take(&mut report.windows);
     let drifts = take(&mut report.drifts);
     let qualities = take(&mut report.qualities);

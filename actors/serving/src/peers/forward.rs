@@ -107,6 +107,7 @@ impl Forwarder {
         Err(refusal)
     }
 
+    /// Forwards a request to one peer, and traces and counts the outcome.
     pub(crate) async fn request(
         &self,
         forwarded: Forwarded<'_>,
@@ -187,6 +188,7 @@ impl Forwarder {
             self.by_transport.with_label_values(&["ordinary"]).inc();
             self.forward_over_grpc(peer.node_id, forwarded, remaining).await
         };
+        // Ends with true if the peer is lost, and with false after `limit`.
         let is_lost = async {
             tokio::time::sleep(limit.min(WATCH_PEER_AFTER)).await;
             tokio::time::timeout(limit.saturating_sub(WATCH_PEER_AFTER), peer.load.lost.cancelled())
@@ -245,6 +247,7 @@ fn too_late(model: &str) -> InferError {
 
 /// The data for the peer, without the request itself.
 pub(crate) fn envelope(forwarded: Forwarded<'_>, remaining: Option<Duration>) -> ForwardRequest {
+    // A timeout of 0 means that there is no deadline.
     let micros = |remaining: Duration| starling_timing::as_micros(remaining).max(1);
     ForwardRequest {
         request: None,

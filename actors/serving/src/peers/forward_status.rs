@@ -71,14 +71,14 @@ pub fn from_status(status: &Status) -> InferError {
     if status.metadata().get(ANSWERED_KEY).is_none() {
         return InferError::Unavailable(status.message().to_owned());
     }
-    let named = status.metadata().get(OVERLOAD_KEY).and_then(|value| value.to_str().ok());
+    let overload_name = status.metadata().get(OVERLOAD_KEY).and_then(|value| value.to_str().ok());
     let traceback = status.metadata().get_bin(TRACEBACK_KEY).and_then(|value| value.to_bytes().ok());
     from_refusal(ForwardRefusal {
         traceback: String::from_utf8_lossy(&traceback.unwrap_or_default()).into_owned(),
         code: status.code().into(),
         text: status.message().to_owned(),
         description: String::from_utf8_lossy(status.details()).into_owned(),
-        overload: named.unwrap_or_default().to_owned(),
+        overload: overload_name.unwrap_or_default().to_owned(),
         retry_after_ms: number(status, RETRY_AFTER_MILLIS_KEY),
         declined_status: number(status, DECLINED_KEY).try_into().unwrap_or_default(),
         is_outage: number(status, OUTAGE_KEY) > 0,
@@ -92,7 +92,7 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
         code,
         text,
         description,
-        overload: named,
+        overload: overload_name,
         retry_after_ms,
         declined_status,
         traceback,
@@ -111,7 +111,7 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
         Code::FailedPrecondition => run_error(RunFault::Refused, text),
         Code::NotFound => InferError::NotFound(text),
         Code::ResourceExhausted => InferError::Overloaded {
-            reason: overload(&named),
+            reason: overload(&overload_name),
             text,
             retry_after: Duration::from_millis(retry_after_ms),
         },
@@ -121,12 +121,15 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
         Code::Unimplemented => InferError::Unimplemented(text),
         _ => run_error(if is_outage { RunFault::Outage } else { RunFault::Failed }, text),
     };
-    reply.into_iter().fold(error, InferError::with_reply)
+    match reply {
+        Some(reply) => error.with_reply(reply),
+        None => error,
+    }
 }
 
 /// A newer peer may send reasons that this node does not know. They count as a full queue.
-fn overload(named: &str) -> Overload {
-    Overload::ALL.into_iter().find(|reason| reason.as_str() == named).unwrap_or(Overload::QueueFull)
+fn overload(overload_name: &str) -> Overload {
+    Overload::ALL.into_iter().find(|reason| reason.as_str() == overload_name).unwrap_or(Overload::QueueFull)
 }
 
 fn number(status: &Status, key: &str) -> u64 {

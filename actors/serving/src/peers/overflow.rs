@@ -21,20 +21,20 @@ pub(crate) struct Overflow {
 }
 
 impl Overflow {
-    /// Chooses one of the peers that have the version. `inside` is the number of requests on this node, and
+    /// Chooses one of the peers that have the version. `in_flight` is the number of requests on this node, and
     /// `random` any number.
     pub(crate) fn choose(
         &self,
         mut holders: Vec<Replica>,
         version: VersionId,
-        inside: usize,
+        in_flight: usize,
         now: Instant,
         random: u64,
     ) -> Option<Replica> {
         let full = self.full.lock();
         holders.retain(|holder| {
             let is_full = full.get(&(holder.node_id, version)).is_some_and(|until| now < *until);
-            !is_full && (holder.load.estimate() as usize) < inside
+            !is_full && (holder.load.estimate() as usize) < in_flight
         });
         drop(full);
         less_loaded_of_two(&holders, random).cloned()

@@ -87,9 +87,10 @@ pub struct PlacementView<'a> {
     live: &'a BTreeSet<NodeId>,
     view: &'a ReadinessView,
     reports: &'a [NodeReport],
+    /// The nodes that may get versions, and the assignment of versions to them.
     placement: OnceCell<(Vec<NodeId>, Assignments)>,
     /// For each node with a strict budget: the budget, and the versions that it never unloads for memory.
-    rooms: OnceCell<BTreeMap<NodeId, Capacity>>,
+    capacities: OnceCell<BTreeMap<NodeId, Capacity>>,
 }
 
 struct Capacity {
@@ -99,7 +100,7 @@ struct Capacity {
 
 impl<'a> PlacementView<'a> {
     pub fn new(state: &'a State, live: &'a BTreeSet<NodeId>, view: &'a ReadinessView) -> Self {
-        Self { state, live, view, reports: &[], placement: OnceCell::new(), rooms: OnceCell::new() }
+        Self { state, live, view, reports: &[], placement: OnceCell::new(), capacities: OnceCell::new() }
     }
 
     /// Also takes the health checks of remote services into account.
@@ -141,7 +142,7 @@ impl<'a> PlacementView<'a> {
         let mut reasons: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
         for node in self.nodes_of(model, ordinal) {
             let failure = self.view.node(node).and_then(|report| report.failed.get(&id));
-            let capacity = self.rooms().get(&node);
+            let capacity = self.capacities().get(&node);
             let fits = |freed: &[Ordinal]| {
                 capacity.is_none_or(|capacity| capacity.fits_budget(id, footprint, freed))
             };
@@ -206,10 +207,11 @@ impl<'a> PlacementView<'a> {
         })
     }
 
-    fn rooms(&self) -> &BTreeMap<NodeId, Capacity> {
-        self.rooms.get_or_init(|| {
+    fn capacities(&self) -> &BTreeMap<NodeId, Capacity> {
+        self.capacities.get_or_init(|| {
             let mut capacities = BTreeMap::new();
-            for (node, budget) in budgets(self.state, &self.placement().0) {
+            let (nodes, _) = self.placement();
+            for (node, budget) in budgets(self.state, nodes) {
                 let Some(report) = self.view.node(node).filter(|report| report.has_strict_budget) else {
                     continue;
                 };

@@ -100,15 +100,16 @@ pub(super) enum Capacity {
     Exhausted,
 }
 
-/// Chooses which `held` versions to evict so that `needed` bytes fit.
+/// Chooses which `held` versions to evict so that `needed` bytes fit. Each comes with its size in bytes.
 pub(super) fn free_capacity(budget: u64, needed: u64, held: &[(VersionId, u64, EvictionOrder)]) -> Capacity {
-    if held.iter().all(|(_, _, hold)| *hold == EvictionOrder::Fixed) {
+    if held.iter().all(|(_, _, order)| *order == EvictionOrder::Fixed) {
         return Capacity::Exhausted;
     }
-    let mut evictable: Vec<_> = held.iter().filter(|(_, _, hold)| *hold < EvictionOrder::Unloading).collect();
-    evictable.sort_unstable_by_key(|(id, _, hold)| (*hold, *id));
+    let mut evictable: Vec<_> =
+        held.iter().filter(|(_, _, order)| *order < EvictionOrder::Unloading).collect();
+    evictable.sort_unstable_by_key(|(id, _, order)| (*order, *id));
     let staying =
-        held.iter().filter(|(_, _, hold)| *hold != EvictionOrder::Unloading).map(|(_, bytes, _)| *bytes);
+        held.iter().filter(|(_, _, order)| *order != EvictionOrder::Unloading).map(|(_, bytes, _)| *bytes);
     let mut excess = staying.fold(needed, u64::saturating_add).saturating_sub(budget);
     let mut unloads = Vec::new();
     for (id, bytes, _) in evictable {

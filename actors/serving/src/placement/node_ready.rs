@@ -61,16 +61,16 @@ impl NodeReady {
     pub(crate) fn evaluate_readiness(&mut self, input: &ReadinessInput<'_>) -> bool {
         let known_for = input.now.duration_since(*self.known_since.get_or_insert(input.now));
         let was_ready = self.was_ready;
-        let is_nowhere = |version: &RoutedVersion| {
+        let can_stop_waiting = |version: &RoutedVersion| {
             if was_ready { input.has_quorum } else { input.has_been_given_up(version, known_for) }
         };
         // An older node reports a failure only between two attempts, so it is noted as soon as it appears.
         for version in self.update(input.table, input.view) {
-            if is_nowhere(&version) {
+            if can_stop_waiting(&version) {
                 self.awaited.remove(&version.id);
             }
         }
-        while self.awaited.first_key_value().is_some_and(|(_, version)| is_nowhere(version)) {
+        while self.awaited.first_key_value().is_some_and(|(_, version)| can_stop_waiting(version)) {
             self.awaited.pop_first();
         }
         self.loading_here = None;
@@ -111,14 +111,14 @@ impl NodeReady {
         let mut changed = Vec::new();
         for name in self.changes.take(table.state(), view) {
             let before = self.missing.remove(&name).unwrap_or_default();
-            let mut excused = Vec::new();
+            let mut not_awaited = Vec::new();
             for version in before {
                 if self.awaited.remove(&version.id).is_none() {
-                    excused.push(version.id);
+                    not_awaited.push(version.id);
                 }
             }
             for version in missing(table.model(name.as_str()).into_iter(), view) {
-                if !excused.contains(&version.id) {
+                if !not_awaited.contains(&version.id) {
                     self.awaited.insert(version.id, Arc::clone(version));
                 }
                 self.missing.entry(name.clone()).or_default().push(Arc::clone(version));

@@ -64,6 +64,7 @@ fn surely_fits(state: &State, budget: u64) -> bool {
     needed <= budget
 }
 
+/// An upper bound: all versions that may stay loaded, plus the most that one load adds.
 fn bytes_for_everything(state: &State) -> u64 {
     let mut fixed = 0_u64;
     let mut extra = 0;
@@ -151,6 +152,8 @@ impl Capacity {
     }
 }
 
+/// Places the versions in priority order, each on its most preferred nodes that still have memory for it. A model with
+/// 0 replicas goes on every node.
 /// `order` gives the nodes that can run a version, the most preferred first.
 pub(super) fn pack(
     state: &State,
@@ -163,6 +166,7 @@ pub(super) fn pack(
     }
     let mut capacities: BTreeMap<NodeId, Capacity> =
         budgets.iter().map(|(node, budget)| (*node, Capacity::new(state, *budget))).collect();
+    // A hypothetical added node, which shows whether scaling out would end a shortage.
     let mut new_node = Capacity::new(state, budgets.values().copied().max().unwrap_or(0));
     for claim in in_priority_order(state) {
         let Claim { memory_priority, model, version, footprint } = claim;
@@ -222,16 +226,16 @@ pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u3
         in_priority_order(state).into_iter().filter(|claim| claim.memory_priority.rank != Rank::Spare)
     {
         let replicas = u64::from(claim.model.replicas);
-        let is_fixed = u64::from(claim.stays());
+        let stays_factor = u64::from(claim.stays());
         if replicas == 0 {
-            capacity = capacity.saturating_sub(claim.footprint.stays * is_fixed);
+            capacity = capacity.saturating_sub(claim.footprint.stays * stays_factor);
         } else if let Some(spare) = capacity.checked_sub(claim.footprint.while_loading()) {
             // A node is too full for this version only if it holds more than `spare`.
             let full = (placed_bytes / spare.saturating_add(1)).min(placed_replicas);
             enough = enough.max(if full > 0 { full + replicas } else { 0 });
             placed_bytes =
-                placed_bytes.saturating_add(claim.footprint.stays.saturating_mul(replicas * is_fixed));
-            placed_replicas += replicas * is_fixed;
+                placed_bytes.saturating_add(claim.footprint.stays.saturating_mul(replicas * stays_factor));
+            placed_replicas += replicas * stays_factor;
         }
     }
     let smaller = budgets.values().filter(|budget| enough > 0 && **budget < largest / 10 * 9).count();

@@ -106,7 +106,7 @@ pub(crate) struct PlacementFollower {
     pub max_run_time: Duration,
 }
 
-/// Position in the queue of loads.
+/// Position in the queue of loads. The fields are compared in order, and the lowest ticket loads first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Ticket {
     is_unrequested: bool,
@@ -138,6 +138,7 @@ struct ModelWork {
     turn_at: Option<Instant>,
 }
 
+/// The result of a background task for one version.
 enum Done {
     Load(Result<Arc<LoadedVersion>, LoadFailure>),
     /// The files and packages are ready for a version that stays unloaded for lack of memory.
@@ -273,7 +274,7 @@ impl PlacementFollower {
                     Ok(()) => work.changed.extend(work.models.keys().cloned()),
                     Err(_) => return,
                 },
-                Some(finished) = work.tasks.join_next_with_id() => self.note(&mut work, finished),
+                Some(finished) = work.tasks.join_next_with_id() => self.finish_task(&mut work, finished),
                 sizes = work.measuring.next() => work.note_sizes(sizes),
                 () = self.usage.added() => {}
                 () = sleep_until(next_due) => {}
@@ -424,6 +425,7 @@ impl PlacementFollower {
         work.queue.insert(ticket, order);
     }
 
+    /// Starts queued loads in order, until one must wait for memory or for running loads.
     fn begin_loads(&self, work: &mut Work, input: &PlacementInput<'_>) {
         while let Some((ticket, order)) = work.queue.first_key_value() {
             let is_requested = order.urgency == Urgency::Requested;
@@ -514,7 +516,7 @@ impl PlacementFollower {
         });
     }
 
-    fn note(&self, work: &mut Work, finished: Result<(TaskId, Done), JoinError>) {
+    fn finish_task(&self, work: &mut Work, finished: Result<(TaskId, Done), JoinError>) {
         let (task_id, done) = match finished {
             Ok(finished) => finished,
             Err(panicked) => {

@@ -201,6 +201,7 @@ fn plan_wanted(
         }
         let placed = input.nodes.get(model, ordinal);
         if !placed.contains(&input.this_node) && !is_stranded(input, &placed, id) {
+            // A loaded version stays until one of its new nodes has it. A stopping node keeps it to the end.
             let has_moved = placed.iter().any(|node| input.view.has(*node, id));
             if matches!(phase, Some(LocalPhase::Loaded { .. })) && (!has_moved || input.nodes.is_stopping) {
                 wanted.insert(id);

@@ -208,10 +208,10 @@ impl ReadinessView {
 
     /// The nodes that serve a version in the environment that its files describe.
     pub(super) fn holders_as_declared(&self, id: VersionId) -> impl Iterator<Item = NodeId> {
-        let is_sound = move |node: &NodeId| {
+        let has_declared_packages = move |node: &NodeId| {
             self.node(*node).is_some_and(|node| !node.installs_nothing && !node.has_fallen_back(id))
         };
-        self.holders(id).iter().map(|holder| holder.node_id).filter(is_sound)
+        self.holders(id).iter().map(|holder| holder.node_id).filter(has_declared_packages)
     }
 
     /// Whether some node serves these files in the environment that they describe. A worker process must then not
@@ -291,12 +291,12 @@ impl ReadinessView {
     pub fn is_available_on_demand(&self, version: &RoutedVersion) -> bool {
         let id = version.id;
         let is_loading = || self.nodes().any(|node_id| self.is_loading(node_id, id));
-        let has_given_way = || self.nodes().any(|node_id| self.is_displaced(node_id, id));
+        let is_evicted = || self.nodes().any(|node_id| self.is_displaced(node_id, id));
         self.holders(id).is_empty()
             && if version.loads_on_demand {
                 self.failure(id).is_none() || is_loading()
             } else {
-                version.version.phase == Phase::Ready && has_given_way()
+                version.version.phase == Phase::Ready && is_evicted()
             }
     }
 

@@ -172,10 +172,13 @@ fn unstored_classes(model: &Model, view: &ReadinessView) -> Vec<ModelCommand> {
     commands.collect()
 }
 
+/// The node's failure, if it has refused the version and is not trying again right now.
 fn refusal(view: &ReadinessView, node: NodeId, id: VersionId) -> Option<&LoadFailure> {
     view.node(node)?.failed.get(&id).filter(|failure| failure.refused && !view.is_loading(node, id))
 }
 
+/// The command that marks a version as ready or failed; `None` while that is undecided. `placed` are its nodes, and
+/// `is_overdue` means that the wait for slow ones has ended.
 fn verdict(
     model: &ModelName,
     id: VersionId,

@@ -22,6 +22,7 @@ pub struct VersionUsage {
     was_added: Notify,
 }
 
+/// The time of a version's last request, stored as an offset from the first so that it fits into an atomic.
 #[derive(Debug)]
 struct LastRequest {
     first: Instant,
@@ -119,6 +120,7 @@ impl VersionUsage {
         // No request can begin to wait while this lock is held.
         let mut versions = self.versions.write();
         let last = versions.get(&id)?;
+        // Each waiting request holds a reference in its `UsageGuard`.
         let is_waited_for = Arc::strong_count(last) > 1;
         let until = if is_waited_for { now + idle } else { last.at() + idle };
         if until <= now {

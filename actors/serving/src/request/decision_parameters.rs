@@ -107,7 +107,7 @@ fn append_entry(name: &str, parameter: ParamValue<'_>, message: &mut BytesMut) {
     const PARAMETERS: u32 = 4;
     const NAME: u32 = 1;
     const VALUE: u32 = 2;
-    // Names and values are short, so every length takes one byte, except that of a long label.
+    // Each 1 is the byte of a field's key. A flag takes that byte and one for its value.
     let value_length = match parameter {
         ParamValue::Text(text) => 1 + encoded_len_varint(text.len() as u64) + text.len(),
         ParamValue::Number(number) => 1 + encoded_len_varint(as_int64(number)),

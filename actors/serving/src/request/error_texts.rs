@@ -35,7 +35,7 @@ pub(crate) struct ErrorTexts {
 /// Requests that failed for the same reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErrorText {
-    /// See [`reason_of`].
+    /// A hash of the message without its numbers, from [`reason_of`].
     reason: u64,
     model: ModelName,
     /// The text and the traceback of the newest request. The next fields are its `x-request-id` and its prediction id.
@@ -80,12 +80,12 @@ impl ErrorTexts {
         if log_limiters.len() > VERSIONS_MAX {
             log_limiters.clear();
         }
-        let pace = log_limiters
+        let limiter = log_limiters
             .entry(routed.version.id.model_id)
             .or_insert_with(|| LogRateLimiter::new(now, LOGGED_PER_SECOND_MAX));
-        if pace.admits(now) {
+        if limiter.admits(now) {
             let model = routed.version.key.model.as_str();
-            let left_out = pace.left_out();
+            let left_out = limiter.left_out();
             drop(log_limiters);
             let id = Some(id).filter(|id| !id.is_empty());
             tracing::error!(model, reason, request_id, id, left_out, "prediction failed");

@@ -81,16 +81,17 @@ impl InferenceInner {
         let mut view = self.board.watch_view();
         let mut waiter = None;
         let mut waiting_since = None;
-        let mut waits_in_place = false;
-        let mut has_failed_in_place = false;
+        // True while the version is being loaded into the memory of the version that it replaces.
+        let mut awaits_replacement = false;
+        let mut replacement_has_failed = false;
         loop {
             view.mark_unchanged();
-            if has_failed_in_place && let Some(successor) = self.successor_of(version) {
+            if replacement_has_failed && let Some(successor) = self.successor_of(version) {
                 drop(waiter);
-                let run_or_forward =
+                let response =
                     Box::pin(self.run_or_forward(request, &Attempt { version: &successor, ..*attempt }))
                         .await?;
-                return Ok(NodeResponse { retried_on: Some(successor), ..run_or_forward });
+                return Ok(NodeResponse { retried_on: Some(successor), ..response });
             }
             let mut candidates = self.forwarder.candidates(version, is_serving);
             let here = self.local.get(version.id);
@@ -101,7 +102,7 @@ impl InferenceInner {
             let refusal =
                 match self.forwarder.forward(attempt.forwarded(&request, &decision), candidates).await {
                     Err(refusal @ InferError::Unavailable(_)) => refusal,
-                    run_or_forward => return run_or_forward,
+                    response => return response,
                 };
             if let Some(here) = here {
                 // This version would refuse again, and count the refusal twice.
@@ -110,8 +111,8 @@ impl InferenceInner {
                 {
                     return Err(refused);
                 }
-                let (run_or_forward, timer) = here.infer_timed(*request, run).await?;
-                return Ok(self.local_response(run_or_forward, timer, run));
+                let (response, timer) = here.infer_timed(*request, run).await?;
+                return Ok(self.local_response(response, timer, run));
             }
             if waiter.is_none() {
                 let permit = self.waiters.try_acquire().map_err(|_| no_replica(version))?;
@@ -120,11 +121,11 @@ impl InferenceInner {
             let is_on_demand = self.board.view().is_available_on_demand(version);
             // If a version has failed to load after evicting the live one, the earlier split is about to
             // return.
-            if waits_in_place && !is_on_demand {
+            if awaits_replacement && !is_on_demand {
                 waiting_since = None;
-                has_failed_in_place = true;
+                replacement_has_failed = true;
             }
-            waits_in_place = is_on_demand && !version.loads_on_demand && request.model_version.is_empty();
+            awaits_replacement = is_on_demand && !version.loads_on_demand && request.model_version.is_empty();
             let longest = if is_on_demand { self.config.load_timeout } else { time_limit };
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
             let remaining = bounded_by(run.deadline, longest.saturating_sub(waited));

@@ -97,11 +97,11 @@ impl Candidates {
         if rows > 1 {
             repeat_single_rows(request, rows as usize, has_rows)?;
         }
+        // If the request lists the outputs that it wants, the score must be among them.
         let score = version
             .rank_score
-            .iter()
-            .flatten()
-            .next()
+            .as_ref()
+            .and_then(|score| score.as_ref().ok())
             .map(|score| &version.version.signature.outputs[score.output].name);
         if let Some(name) = score
             .filter(|name| !request.outputs.is_empty() && request.outputs.iter().all(|it| it.name != **name))
@@ -138,6 +138,7 @@ impl Candidates {
         rows.iter().map(id).collect()
     }
 
+    /// Sorts the rows by their scores, and picks the best. `None` if the model has no ranking.
     pub(crate) fn choose(
         &self,
         version: &RoutedVersion,

@@ -151,6 +151,7 @@ impl RecentDecisions {
     }
 }
 
+/// Returns the parameters that fit the limits, sorted by name, and the number of those left out.
 fn within_bounds(
     parameters: &ParameterMap,
     defaults: &DefaultNames,

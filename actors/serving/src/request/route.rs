@@ -22,16 +22,16 @@ const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) const WAITERS_MAX: usize = 1_024;
 
 impl InferenceInner {
-    /// `drawn` is the version of a row that has been routed already.
+    /// `already_routed` is set for a row of a stream whose version has been chosen.
     pub(super) async fn route(
         &self,
         request: &mut ModelInferRequest,
         context: &RequestContext<'_>,
-        drawn: Option<&Routed>,
+        already_routed: Option<&Routed>,
     ) -> Result<(AdmissionPermit, Routed), InferError> {
         parameters::remove_internal(request);
         let permit = self.admission.enter(request)?;
-        if let Some(routed) = drawn {
+        if let Some(routed) = already_routed {
             return Ok((permit, routed.clone()));
         }
         if let Some(epoch) = context.min_epoch {

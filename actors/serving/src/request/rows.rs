@@ -34,6 +34,7 @@ const TIMED_FOR_MAX: Duration = Duration::from_millis(25);
 
 #[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each row")]
 pub enum RowsOutcome {
+    /// The index of one row in the request, and its result.
     Alone(usize, Result<Prediction, InferError>),
     Together(ServedRows),
 }
@@ -65,6 +66,7 @@ struct Row<'a> {
     routed: Routed,
 }
 
+/// The state of one call of [`Inference::predict_rows`].
 struct Call<'a> {
     inference: &'a Inference,
     request: &'a RequestRows,
@@ -133,9 +135,8 @@ impl<'a> Call<'a> {
         set_routing_key(&mut request.parameters, key_of(context));
         // Time spent waiting for earlier rows must not count as the version's latency.
         let context = RequestContext { arrived: Instant::now(), ..context.clone() };
-        let serve_batch =
-            Box::pin(self.inference.predict_as(request, &context, routed, fetched.as_ref())).await;
-        (self.emit)(RowsOutcome::Alone(index, serve_batch));
+        let response = Box::pin(self.inference.predict_as(request, &context, routed, fetched.as_ref())).await;
+        (self.emit)(RowsOutcome::Alone(index, response));
     }
 
     /// A version with more traffic has longer runs, which would make it look slower. So for a latency gate the first
@@ -155,6 +156,7 @@ impl<'a> Call<'a> {
         rows.iter_mut().for_each(|row| row.routed.is_in_stream_batch = true);
     }
 
+    /// Serves the rows of one version: first in shared runs, then one by one those that have no outcome yet.
     async fn serve_group(&self, rows: &[Row<'a>]) {
         let inner = &*self.inference.inner;
         let Row { routed, context, .. } = &rows[0];
@@ -206,32 +208,32 @@ impl<'a> Call<'a> {
                 outcomes.into_iter().flatten().for_each(self.emit);
             }
         }
-        let single_row_permits =
-            rows.iter().zip(pending).enumerate().filter_map(|(index, (row, is_counted))| {
-                let is_counted = is_counted?;
-                let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: index, is_counted });
-                Some(self.serve_single_row(row.index, row.context, Some(&row.routed), fetched))
-            });
-        join_all(Vec::from_iter(single_row_permits)).await;
+        let single_rows = rows.iter().zip(pending).enumerate().filter_map(|(index, (row, is_counted))| {
+            let is_counted = is_counted?;
+            let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: index, is_counted });
+            Some(self.serve_single_row(row.index, row.context, Some(&row.routed), fetched))
+        });
+        join_all(Vec::from_iter(single_rows)).await;
     }
 }
 
 impl Batch<'_> {
     /// `None` if each row must be answered alone. None of them has been counted then.
     async fn serve_batch(self, inner: &InferenceInner, prepared: Prepared) -> Option<Vec<RowsOutcome>> {
+        // All rows have the same version. Reading the second one makes a batch of a single row return `None`.
         let Row { routed, context, .. } = *self.rows.get(1)?;
         let run = context.for_run(Instant::now(), &prepared.facts);
         let facts = RequestFacts { context, routed, prepared: &prepared, run: &run };
         let request = Box::new(self.group.request.take(&Vec::from_iter(self.range.clone())));
-        let mut serve_batch = inner.run_shared(request, facts).await.ok()?;
+        let mut response = inner.run_shared(request, facts).await.ok()?;
         let latency = run.arrived.elapsed();
-        let Some(by_row) = ResponseRows::new(serve_batch.response.clone(), self.rows.len()) else {
-            serve_batch.account.into_iter().for_each(RequestTimer::discard);
+        let Some(by_row) = ResponseRows::new(response.response.clone(), self.rows.len()) else {
+            response.account.into_iter().for_each(RequestTimer::discard);
             return None;
         };
         let mut outcomes = Vec::new();
         let mut answered = Vec::with_capacity(self.rows.len());
-        for (index, recorded) in self.record(inner, facts, latency, &serve_batch, &by_row).await {
+        for (index, recorded) in self.record(inner, facts, latency, &response, &by_row).await {
             match recorded {
                 Ok(()) => answered.push(index),
                 Err(error) => outcomes.push(RowsOutcome::Alone(self.rows[index].index, Err(error))),
@@ -239,9 +241,9 @@ impl Batch<'_> {
         }
         answered.sort_unstable();
         if !outcomes.is_empty() {
-            serve_batch.response = by_row.take(&answered);
+            response.response = by_row.take(&answered);
         }
-        match inner.respond(Ok(serve_batch), latency, context, routed.clone(), prepared).await {
+        match inner.respond(Ok(response), latency, context, routed.clone(), prepared).await {
             Ok(_) if answered.is_empty() => {}
             Ok(prediction) => outcomes.push(RowsOutcome::Together(self.served_rows(prediction, &answered))),
             Err(error) => {
@@ -258,7 +260,7 @@ impl Batch<'_> {
         inner: &InferenceInner,
         facts: RequestFacts<'_>,
         latency: Duration,
-        serve_batch: &NodeResponse,
+        response: &NodeResponse,
         by_row: &ResponseRows,
     ) -> Vec<(usize, Result<(), InferError>)> {
         let mut recorded = Vec::with_capacity(self.rows.len());
@@ -270,11 +272,7 @@ impl Batch<'_> {
             let rules = inner.inference_logger.rules_for(&routed.decision);
             let own_request = rules.as_ref().map(|_| self.group.request.take(&[index_in_group]));
             let own_answer = rules.as_ref().map(|_| {
-                Box::new(NodeResponse::new(
-                    by_row.row(index),
-                    serve_batch.notes.clone(),
-                    serve_batch.serving_node,
-                ))
+                Box::new(NodeResponse::new(by_row.row(index), response.notes.clone(), response.serving_node))
             });
             let request = own_request.as_ref().unwrap_or_else(|| self.group.request.frame());
             let open = inner.open_record(
@@ -283,7 +281,7 @@ impl Batch<'_> {
                 self.group.record(index_in_group),
             );
             let outcome = async move {
-                (index, open.record(latency, Ok(own_answer.as_deref().unwrap_or(serve_batch))).await)
+                (index, open.record(latency, Ok(own_answer.as_deref().unwrap_or(response))).await)
             };
             // Only rows whose logging is required wait for the disk. They wait together, to share its syncs.
             if rules.is_some_and(|rules| rules.is_required) {

@@ -60,7 +60,7 @@ impl InferenceInner {
         let error = match facts.prepared.missing_input_error() {
             Some(error) => error.clone(),
             None => match self.run_or_forward(request, &attempt).await {
-                Ok(run_or_forward) => return self.complete(run_or_forward, facts),
+                Ok(response) => return self.finish_response(response, facts),
                 Err(error) => error,
             },
         };
@@ -75,8 +75,8 @@ impl InferenceInner {
         self.metrics.retried_on_stable(&routed.version);
         tracing::debug!(%error, decision = %routed.decision, "retried on the stable version");
         let attempt = Attempt { version: stable, timeout: HOLDER_WAIT_MAX, ..attempt };
-        let run_or_forward = Box::pin(self.run_or_forward(request, &attempt)).await?;
-        self.complete(NodeResponse { retried_on: Some(Arc::clone(stable)), ..run_or_forward }, facts)
+        let response = Box::pin(self.run_or_forward(request, &attempt)).await?;
+        self.finish_response(NodeResponse { retried_on: Some(Arc::clone(stable)), ..response }, facts)
     }
 
     /// Runs the rows of a stream. If that fails, each of them gets the waits and the retry of [`Self::run`].
@@ -85,27 +85,27 @@ impl InferenceInner {
         request: Box<ModelInferRequest>,
         facts: RequestFacts<'_>,
     ) -> Result<NodeResponse, InferError> {
-        let run_or_forward = self.run_or_forward(request, &Attempt::new(facts, Duration::ZERO)).await?;
-        self.complete(run_or_forward, facts)
+        let response = self.run_or_forward(request, &Attempt::new(facts, Duration::ZERO)).await?;
+        self.finish_response(response, facts)
     }
 
     /// Records a fallback version, and ranks the candidates. This comes before `record`, so a failure to rank counts as
     /// an error.
-    fn complete(
+    fn finish_response(
         &self,
-        mut run_or_forward: NodeResponse,
+        mut response: NodeResponse,
         facts: RequestFacts<'_>,
     ) -> Result<NodeResponse, InferError> {
         let RequestFacts { routed, prepared, .. } = facts;
         if let Some(stand_in) = prepared.stand_in() {
             self.metrics.retried_on_stable(&routed.version);
-            run_or_forward.retried_on = Some(Arc::clone(&stand_in.version));
+            response.retried_on = Some(Arc::clone(&stand_in.version));
         }
         if let Some(candidates) = &prepared.candidates {
-            let version = run_or_forward.retried_on.as_ref().unwrap_or(&routed.version);
-            run_or_forward.list = candidates.choose(version, &run_or_forward.response)?.map(Arc::new);
+            let version = response.retried_on.as_ref().unwrap_or(&routed.version);
+            response.list = candidates.choose(version, &response.response)?.map(Arc::new);
         }
-        Ok(run_or_forward)
+        Ok(response)
     }
 
     /// Runs the request on this node or on a peer. A draining node tries its peers first.
@@ -123,9 +123,7 @@ impl InferenceInner {
             && loaded.is_healthy()
         {
             return match loaded.infer_timed(*request, attempt.run).await {
-                Ok((run_or_forward, account)) => {
-                    Ok(self.local_response(run_or_forward, account, attempt.run))
-                }
+                Ok((response, account)) => Ok(self.local_response(response, account, attempt.run)),
                 // The version was given up or unloaded while the request waited.
                 Err(ServeError { error: error @ InferError::Unavailable(_), overflow: Some(overflow) }) => {
                     let request = Box::new(loaded.restore(&overflow));
@@ -140,17 +138,17 @@ impl InferenceInner {
 
     pub(super) fn local_response(
         &self,
-        run_or_forward: TimedResponse,
+        response: TimedResponse,
         account: RequestTimer,
         run: &RunContext<'_>,
     ) -> NodeResponse {
         if let Some(span) = run.span() {
-            span.add_run(&run_or_forward);
+            span.add_run(&response);
         }
         NodeResponse {
             account: Some(account),
-            reply: run_or_forward.reply,
-            ..NodeResponse::new(run_or_forward.response, run_or_forward.notes, self.this_node)
+            reply: response.reply,
+            ..NodeResponse::new(response.response, response.notes, self.this_node)
         }
     }
 }

@@ -122,9 +122,11 @@ pub(crate) struct InferenceInner {
     pub(crate) underived: Arc<SignatureMismatches>,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
+    /// The versions that each node has loaded.
     pub(crate) board: Arc<ReadinessBoard>,
     pub(crate) usage: Arc<VersionUsage>,
     pub(crate) forwarder: Forwarder,
+    /// Chooses a peer for a request that this node is too busy for.
     pub(crate) overflow: Overflow,
     pub(crate) reports: Arc<NodeReports>,
     pub(crate) leases: Arc<LeaseManager>,
@@ -159,12 +161,13 @@ impl Inference {
         &self,
         mut request: Box<ModelInferRequest>,
         context: &RequestContext<'_>,
-        drawn: Option<&Routed>,
+        already_routed: Option<&Routed>,
         fetched: Option<&FetchedRow<'_>>,
     ) -> Result<Prediction, InferError> {
         let inner = &*self.inner;
         let refused = |error: &InferError| inner.metrics.refused(error);
-        let (mut permit, routed) = inner.route(&mut request, context, drawn).await.inspect_err(refused)?;
+        let (mut permit, routed) =
+            inner.route(&mut request, context, already_routed).await.inspect_err(refused)?;
         let prepared =
             inner.prepare(&mut request, context, &routed, &mut permit, fetched).await.inspect_err(refused)?;
         let run = context.for_run(context.arrived + prepared.lookup_time(), &prepared.facts);

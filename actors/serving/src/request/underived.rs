@@ -21,6 +21,7 @@ const RESPONSE: &str = "response";
 /// Unlike `REQUEST` and `RESPONSE`, this is not a value of the metric's label `side`, because no value is lost.
 const FRACTION: &str = "fraction";
 
+/// A model's name, and one of the three constants above.
 type ModelSide = (String, &'static str);
 
 pub(crate) struct SignatureMismatches {
@@ -76,7 +77,8 @@ impl SignatureMismatches {
         let key = (model.to_owned(), side);
         let now = Instant::now();
         if recent.len() < DISPLAYED_MAX || recent.contains_key(&key) {
-            recent.entry(key).or_insert_with(|| (reason(), now)).1 = now;
+            let (_, last_seen) = recent.entry(key).or_insert_with(|| (reason(), now));
+            *last_seen = now;
         }
     }
 

@@ -235,7 +235,9 @@ impl RequestSchema {
 /// Adds an input as if each row of plain JSON had left it out.
 fn push_missing(request: &mut ModelInferRequest, input: &TensorSpec, rows: usize) -> Option<()> {
     let mut column = JsonColumn::new(input.data_type, &input.shape, false);
-    (0..rows).all(|_| column.push_gap(false)).then_some(())?;
+    if !(0..rows).all(|_| column.push_gap(false)) {
+        return None;
+    }
     let shape = column.shape_of_rows()?;
     let has_null = column.first_null_row > 0;
     let contents = column.finish().ok()?;

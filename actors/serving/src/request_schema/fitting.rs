@@ -17,10 +17,12 @@ impl RequestSchema {
     pub(crate) fn correct_names(&self, request: &mut ModelInferRequest) {
         for index in 0..request.inputs.len() {
             let name = &request.inputs[index].name;
-            let is_next =
+            let is_in_schema_order =
                 index < self.main.field_count && self.fields.get(index).is_some_and(|it| it.name == *name);
-            let is_known = is_next || self.knows(name);
-            if is_next || is_known && (!self.has_rival_spellings || self.position(name).is_none()) {
+            let is_known = is_in_schema_order || self.knows(name);
+            // A known name is checked further only if it may be another spelling of an input of the main version.
+            if is_in_schema_order || is_known && (!self.has_rival_spellings || self.position(name).is_none())
+            {
                 continue;
             }
             let Some(matching) = self.resolve_name(name) else { continue };
@@ -94,12 +96,13 @@ impl RequestSchema {
         let sent = NameFinder::new(&request.inputs, |input| input.name.as_str());
         let has_all =
             |form: &Signature| form.inputs.iter().all(|spec| spec.optional || sent.contains(&spec.name));
-        let is_complete =
+        let has_required_inputs =
             self.is_plain() || has_all(&signature.by_column()) || has_all(&signature.by_matrix());
-        is_complete.then_some(request)
+        has_required_inputs.then_some(request)
     }
 }
 
+/// For each numeric input that the versions take in several types, these types.
 pub(super) fn number_types<'a>(
     versions: impl Iterator<Item = &'a Version>,
 ) -> HashMap<String, HashSet<DataType>> {

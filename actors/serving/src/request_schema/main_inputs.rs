@@ -29,17 +29,17 @@ impl MainInputs {
         declared: &DeclaredFields,
     ) -> Self {
         let main = &version.signature;
-        let is_named =
+        let has_named_columns =
             |input: &&TensorSpec| schema.matrices.iter().any(|it| it.is(&input.name, &input.shape));
         let own = main.matrix.as_ref().map(|matrix| &matrix.input);
-        let named = own.or_else(|| main.inputs.iter().find(is_named));
+        let named = own.or_else(|| main.inputs.iter().find(has_named_columns));
         let mut matrix = named.cloned();
         for other in active {
             let inputs = other.signature.matrix.iter().map(|it| &it.input).chain(&other.signature.inputs);
-            let is_rival =
+            let has_other_shape =
                 |input: &TensorSpec| named.is_some_and(|it| it.name == input.name && it.shape != input.shape);
             if let Some(matrix) = matrix.as_mut()
-                && inputs.clone().any(is_rival)
+                && inputs.clone().any(has_other_shape)
             {
                 matrix.shape = vec![-1, -1];
             }
@@ -48,6 +48,7 @@ impl MainInputs {
         let mut bound = declared.lookups.iter().flat_map(|lookup| &lookup.inputs);
         let needs_key = bound.any(|input| !input.is_overridable && main.knows_input(&input.name));
         let required: Vec<&TensorSpec> = main.inputs.iter().filter(|input| !input.optional).collect();
+        // Values without a name go to the only required input, or else to the only input.
         let unnamed = match (&required[..], &main.inputs[..]) {
             ([only], _) => Some(*only),
             (_, [only]) => Some(only),

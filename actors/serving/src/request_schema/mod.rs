@@ -171,7 +171,7 @@ impl RequestSchema {
         schema.main = MainInputs { field_count, matrix, has_column_names, unnamed: None };
         schema.outputs = signature.outputs.clone();
         schema.batchable = signature.batchable;
-        schema.index();
+        schema.build_indexes();
         schema
     }
 
@@ -235,9 +235,9 @@ impl RequestSchema {
                     field.shape = input.shape;
                 }
                 // JSON must not be rounded for a version that takes all its digits.
-                let takes_all = *role >= Role::Shadow && input.data_type == DataType::Fp64
+                let needs_fp64 = *role >= Role::Shadow && input.data_type == DataType::Fp64
                     || !declared.remote_labels.is_empty() && field.shape.len() == 1;
-                if takes_all && field.data_type == Some(DataType::Fp32) {
+                if needs_fp64 && field.data_type == Some(DataType::Fp32) {
                     field.data_type = Some(DataType::Fp64);
                 }
                 field.is_used |= *role > Role::Idle;
@@ -265,7 +265,7 @@ impl RequestSchema {
         let others = versions.iter().filter(|(role, _)| *role > Role::Idle).map(|(_, version)| *version);
         schema.main = MainInputs::new(main, &schema, others, &declared);
         schema.declare(declared);
-        schema.index();
+        schema.build_indexes();
         if schema.versions_differ {
             schema.join_spellings(versions);
         }
@@ -354,8 +354,9 @@ impl RequestSchema {
     }
 
     /// Precomputes the indexes and flags that every request needs.
-    fn index(&mut self) {
+    fn build_indexes(&mut self) {
         let is_in_use = |field: &RequestField| field.is_used || field.is_kept || field.is_lookup_key;
+        // An empty name leaves a field out, and keeps the positions of the others.
         self.similar =
             self.fields.iter().map(|it| if is_in_use(it) { it.name.as_str() } else { "" }).collect();
         let is_of_main = |(index, it): &(usize, &RequestField)| {
@@ -454,6 +455,7 @@ fn takes_the_same(one: &Version, other: &Version) -> bool {
     one.signature.inputs == other.signature.inputs && one.signature.matrix == other.signature.matrix
 }
 
+/// Returns a function that gives each version's role. Later assignments below override earlier ones.
 fn roles(state: &State, model: &Model, pinned: Option<Ordinal>) -> impl Fn(Ordinal) -> Role + use<> {
     let mut roles: HashMap<Ordinal, Role> = HashMap::new();
     let route = if pinned.is_none() { state.routes.get(model.name.as_str()) } else { None };

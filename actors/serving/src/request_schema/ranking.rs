@@ -48,6 +48,7 @@ impl ItemAxis {
         if signature.batchable { Self::InAll } else { Self::Declared(score.shape.first().copied()) }
     }
 
+    /// Whether a tensor with this declared shape has a row for each item.
     pub fn is_in(self, declared: &[i64]) -> bool {
         self == Self::InAll || self == Self::Declared(declared.first().copied())
     }

@@ -12,6 +12,7 @@ use starling_tensors::names::letters;
 use super::{RequestSchema, Role};
 
 impl RequestSchema {
+    /// Finds the fields whose names differ only in case and punctuation, and reconciles their numeric types.
     /// Two names that one version takes side by side are different inputs.
     pub(super) fn join_spellings(&mut self, versions: &[(Role, &Version)]) {
         let mut by_letters = HashMap::<String, Vec<usize>>::new();
@@ -24,27 +25,30 @@ impl RequestSchema {
         }
         let takes = Vec::from_iter(versions.iter().map(|(_, version)| version.signature.known_inputs()));
         for indexes in by_letters.values() {
-            for &one in indexes {
+            for &field_index in indexes {
                 let name = |index: usize| self.fields[index].name.as_str();
-                let is_separate =
-                    |other: &usize| !takes.iter().any(|takes| takes(name(one)) && takes(name(*other)));
-                let others =
-                    Vec::from_iter(indexes.iter().copied().filter(|other| *other != one).filter(is_separate));
-                self.spellings.extend((!others.is_empty()).then_some((one, others)));
+                let is_separate = |other: &usize| {
+                    !takes.iter().any(|takes| takes(name(field_index)) && takes(name(*other)))
+                };
+                let others = Vec::from_iter(
+                    indexes.iter().copied().filter(|other| *other != field_index).filter(is_separate),
+                );
+                self.spellings.extend((!others.is_empty()).then_some((field_index, others)));
             }
         }
-        let declared = Vec::from_iter(self.fields.iter().map(|field| (field.data_type, field.is_used)));
-        for (&one, others) in &self.spellings {
+        let declared_types = Vec::from_iter(self.fields.iter().map(|field| field.data_type));
+        for (&field_index, others) in &self.spellings {
             // JSON must not be rounded for a version that takes all its digits.
-            let is_wider = |other: &usize| declared[*other] == (Some(DataType::Fp64), true);
-            if declared[one].0 == Some(DataType::Fp32) && others.iter().any(is_wider) {
-                self.fields[one].data_type = Some(DataType::Fp64);
+            let is_wider =
+                |other: &usize| declared_types[*other] == Some(DataType::Fp64) && self.fields[*other].is_used;
+            if declared_types[field_index] == Some(DataType::Fp32) && others.iter().any(is_wider) {
+                self.fields[field_index].data_type = Some(DataType::Fp64);
             }
-            let numbers = others.iter().chain([&one]).filter_map(|index| declared[*index].0);
+            let numbers = others.iter().chain([&field_index]).filter_map(|index| declared_types[*index]);
             let numbers: HashSet<_> =
                 numbers.filter(|it| !matches!(it, DataType::Bytes | DataType::Bool)).collect();
             if numbers.len() > 1 {
-                self.number_types.entry(self.fields[one].name.clone()).or_default().extend(numbers);
+                self.number_types.entry(self.fields[field_index].name.clone()).or_default().extend(numbers);
             }
         }
     }

@@ -59,7 +59,7 @@ impl RequestSchema {
             batchable: wire.batchable,
             ..Self::default()
         };
-        schema.index();
+        schema.build_indexes();
         schema
     }
 }

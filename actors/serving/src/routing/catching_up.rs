@@ -18,19 +18,19 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Catching up ends permanently. A node that later loses its quorum continues with the state that it has.
 #[derive(Debug, Default)]
 pub struct CatchUpState {
-    over: watch::Sender<bool>,
+    caught_up: watch::Sender<bool>,
 }
 
 impl CatchUpState {
     /// Whether the routing table has all that was committed when this node started.
     pub fn is_caught_up(&self) -> bool {
-        *self.over.borrow()
+        *self.caught_up.borrow()
     }
 
     /// Returns true once the node has caught up, or false after `timeout`.
     pub async fn wait(&self, timeout: Duration) -> bool {
-        let mut over = self.over.subscribe();
-        let ended = over.wait_for(|over| *over);
+        let mut caught_up = self.caught_up.subscribe();
+        let ended = caught_up.wait_for(|caught_up| *caught_up);
         matches!(tokio::time::timeout(timeout, ended).await, Ok(Ok(_)))
     }
 
@@ -41,7 +41,7 @@ impl CatchUpState {
             tracing::debug!(%reason, "this node has not caught up with the cluster yet");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-        self.over.send_replace(true);
+        self.caught_up.send_replace(true);
         std::future::pending().await
     }
 }

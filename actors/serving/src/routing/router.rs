@@ -46,11 +46,11 @@ pub struct Routed {
     pub is_in_stream_batch: bool,
 }
 
-/// Chooses a version. Calls `ticket` for the serial number of the decision, once a version or a route is found.
+/// Chooses a version. Calls `serial` for the serial number of the decision, once a version or a route is found.
 pub fn route(
     table: &RoutingTable,
     request: RouteRequest<'_>,
-    ticket: impl FnOnce() -> DecisionSerial,
+    serial: impl FnOnce() -> DecisionSerial,
 ) -> Result<Routed, InferError> {
     let model = find_model(table, request.model)?;
     if !request.version.is_empty() {
@@ -58,7 +58,7 @@ pub fn route(
         return Ok(Routed {
             model: Arc::clone(model),
             version: Arc::clone(version),
-            decision: decision_of(model, ticket()),
+            decision: decision_of(model, serial()),
             propensity: 1.0,
             sticky: false,
             cut_off: false,
@@ -66,10 +66,10 @@ pub fn route(
         });
     }
     let Some(route) = &model.route else { return Err(no_route(model)) };
-    let ticket = ticket();
-    let own_key = ticket.as_key();
+    let serial = serial();
+    let own_key = serial.as_key();
     let key = request.key.map_or(&own_key[..], str::as_bytes);
-    let mut decision = decision_of(model, ticket);
+    let mut decision = decision_of(model, serial);
     let chosen = |version: &Arc<RoutedVersion>, decision, propensity| Routed {
         model: Arc::clone(model),
         version: Arc::clone(version),
@@ -187,11 +187,11 @@ fn no_route(model: &RoutedModel) -> InferError {
 }
 
 /// The decision for a request before any random assignment.
-fn decision_of(model: &RoutedModel, ticket: DecisionSerial) -> Decision {
+fn decision_of(model: &RoutedModel, serial: DecisionSerial) -> Decision {
     Decision {
-        node: ticket.node,
-        boot: ticket.boot,
-        sequence: ticket.sequence,
+        node: serial.node,
+        boot: serial.boot,
+        sequence: serial.sequence,
         model_id: model.model.id,
         epoch: Epoch::new(model.epoch()),
         rule: None,

@@ -27,7 +27,7 @@ pub struct Admission {
     bytes: AtomicU64,
     refused: IntCounter,
     /// Notified when a request ends after the admission was closed.
-    left: Notify,
+    request_ended: Notify,
 }
 
 /// An admitted request. Dropping it releases its memory.
@@ -95,7 +95,7 @@ impl Admission {
     /// together. `refused` counts requests refused for lack of memory.
     pub fn new(inside: IntGauge, max_bytes: u64, refused: IntCounter) -> Self {
         let closed = AtomicBool::new(false);
-        Self { closed, inside, max_bytes, bytes: AtomicU64::new(0), refused, left: Notify::new() }
+        Self { closed, inside, max_bytes, bytes: AtomicU64::new(0), refused, request_ended: Notify::new() }
     }
 
     /// Admits a request, unless the node is shutting down or the contents of all admitted requests would
@@ -163,7 +163,7 @@ impl Admission {
     pub async fn wait_until_empty(&self, timeout: Duration) -> bool {
         let empty = async {
             loop {
-                let request_ended = self.left.notified();
+                let request_ended = self.request_ended.notified();
                 tokio::pin!(request_ended);
                 request_ended.as_mut().enable();
                 if self.inside() == 0 {
@@ -181,7 +181,7 @@ impl Drop for AdmissionPermit {
         self.admission.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.admission.inside.dec();
         if self.admission.is_closed() {
-            self.admission.left.notify_waiters();
+            self.admission.request_ended.notify_waiters();
         }
     }
 }

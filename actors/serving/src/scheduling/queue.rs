@@ -203,6 +203,7 @@ pub(crate) enum TakeResult {
 
 /// Position of a request that was queued, and how it gets an instance.
 struct Queued {
+    /// The request's class and id.
     sort_key: (u32, u64),
     limits: TimeLimits,
     call: Wakeup,
@@ -368,6 +369,7 @@ impl RequestQueue {
     ) -> Result<Option<QueuedRequest>, InferError> {
         let parallelism = state.parallelism;
         let now = limits.queued_at;
+        // Three limits apply in turn: the request's own time, the queue's waiting time, and the queue's length.
         let (requests, rows) = state.waiting.ahead_of(class);
         let wait = state.run_estimator.wait(Backlog { requests, rows }, parallelism, now);
         if let (Some(wait), Some(run)) = (wait, state.run_estimator.for_coming_run(own_rows)) {
@@ -561,7 +563,8 @@ impl RequestQueue {
 
     /// Number of waiting requests without copies.
     pub(crate) fn live_len(&self) -> usize {
-        self.state.lock().waiting.ahead_of(COPY_CLASS - 1).0
+        let (requests, _) = self.state.lock().waiting.ahead_of(COPY_CLASS - 1);
+        requests
     }
 
     /// Number of instances that wait for work, with or without a thread.

@@ -50,7 +50,7 @@ pub(crate) struct RowLimits {
     /// Requests are joined up to this many rows.
     pub joined: usize,
     /// A request with more rows is split.
-    pub complete: usize,
+    pub unsplit: usize,
 }
 
 impl RunCost {
@@ -98,7 +98,7 @@ impl RunCost {
         let rows = ((time / per_row) as usize).min(trusted).max(1);
         let unsplit_rows = (1 << rows.ilog2()).max(self.measured_rows);
         let joined = (self.largest_real * 2).next_power_of_two().clamp(self.measured_rows, unsplit_rows);
-        RowLimits { joined, complete: unsplit_rows }
+        RowLimits { joined, unsplit: unsplit_rows }
     }
 }
 
@@ -135,9 +135,9 @@ mod tests {
 
     #[test]
     fn a_request_stays_whole_if_each_part_would_pay_a_high_fixed_cost() {
-        assert_eq!(PANDAS.measured(64, 64).limits(), RowLimits { joined: 64, complete: 1_024 });
+        assert_eq!(PANDAS.measured(64, 64).limits(), RowLimits { joined: 64, unsplit: 1_024 });
         for by_rows in [Model(0, 20_000), Model(200, 20_000)] {
-            assert_eq!(by_rows.under_load(by_rows.measured(1, 4), 100), RowLimits { joined: 1, complete: 1 });
+            assert_eq!(by_rows.under_load(by_rows.measured(1, 4), 100), RowLimits { joined: 1, unsplit: 1 });
         }
     }
 
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!([1, 32, 400, 1_000_000].map(joined), [64, 64, 1_024, 16_384]);
         assert!(PANDAS.time(16_384) < ROWS_TIME_MAX);
         let hurried = RunCost { max_run_time: Duration::from_millis(100), ..PANDAS.measured(64, 64) };
-        assert_eq!(PANDAS.under_load(hurried, 1_000_000).complete, 1_024);
+        assert_eq!(PANDAS.under_load(hurried, 1_000_000).unsplit, 1_024);
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
         let long_texts = Model(7_000, 5_000);
         assert_eq!(
             long_texts.under_load(PANDAS.measured(64, 64), 400),
-            RowLimits { joined: 64, complete: 64 }
+            RowLimits { joined: 64, unsplit: 64 }
         );
     }
 }

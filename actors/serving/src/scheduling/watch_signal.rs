@@ -26,6 +26,7 @@ impl WatchSignal {
         let _ = self.call.set(Box::new(call));
     }
 
+    /// Records a request, and calls the callback if no task watches.
     pub(crate) fn request(&self) {
         if self.state.load(SeqCst) != REQUESTED
             && self.state.swap(REQUESTED, SeqCst) == NONE

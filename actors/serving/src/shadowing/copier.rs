@@ -141,7 +141,9 @@ impl Copier {
     async fn run_copy(&self, copy: PendingCopy) {
         let started = Instant::now();
         match self.send_request(&copy, started + self.deadline).await {
-            CopyOutcome::Answered(live_response) => self.compare(&copy, &live_response, started.elapsed()),
+            CopyOutcome::Answered(shadow_response) => {
+                self.compare(&copy, &shadow_response, started.elapsed())
+            }
             CopyOutcome::Dropped(reason) => self.drop_copy(&copy, reason),
             CopyOutcome::Failed(error) if Fault::new(&error) == Fault::Declined => {
                 self.recorder.count(key_of(&copy), ShadowCell::declined);
@@ -168,15 +170,15 @@ impl Copier {
             let _ = tokio::time::timeout_at(start_by.into(), loaded).await;
         }
         let run = RunContext::new(&copy.original.facts, Some(start_by));
-        let live_response = match self.local.get(copy.shadow()) {
+        let shadow_response = match self.local.get(copy.shadow()) {
             Some(version) => version.infer_copy(request, &run).await,
             None => match self.send_to_peer(copy, &request, run).await {
-                Ok(live_response) => live_response,
+                Ok(shadow_response) => shadow_response,
                 Err(reason) => return CopyOutcome::Dropped(reason),
             },
         };
-        match live_response {
-            Ok(live_response) => CopyOutcome::Answered(live_response),
+        match shadow_response {
+            Ok(shadow_response) => CopyOutcome::Answered(shadow_response),
             Err(InferError::InvalidArgument(_))
                 if run.facts.body.as_ref().is_some_and(|it| it.is_partial) =>
             {
@@ -189,6 +191,7 @@ impl Copier {
         }
     }
 
+    /// The outer error means that the copy was dropped. The inner result is the peer's.
     async fn send_to_peer(
         &self,
         copy: &PendingCopy,
@@ -217,14 +220,14 @@ impl Copier {
             principal: &copy.original.principal,
             run,
         };
-        let live_response = self.forwarder.send_copy(forwarded, &candidates);
+        let shadow_response = self.forwarder.send_copy(forwarded, &candidates);
         let timeout = self.deadline + self.forwarder.timeout(version);
-        tokio::time::timeout(timeout, live_response).await.map_err(|_| DropReason::TooLate)
+        tokio::time::timeout(timeout, shadow_response).await.map_err(|_| DropReason::TooLate)
     }
 
-    fn compare(&self, copy: &PendingCopy, live_response: &ModelInferResponse, latency: Duration) {
+    fn compare(&self, copy: &PendingCopy, shadow_response: &ModelInferResponse, latency: Duration) {
         let original = &copy.original;
-        let verdicts = compare(&original.live_response, live_response, &copy.shadow.comparison);
+        let verdicts = compare(&original.live_response, shadow_response, &copy.shadow.comparison);
         let agrees = |verdict: &OutputVerdict| verdict.difference.is_none();
         let outputs: Vec<_> =
             verdicts.iter().map(|verdict| (verdict.output.as_str(), agrees(verdict))).collect();
@@ -241,7 +244,7 @@ impl Copier {
                 decision: original.decision,
                 shadow: Arc::clone(&copy.shadow.version),
                 live: Arc::clone(&original.version),
-                response: live_response.clone(),
+                response: shadow_response.clone(),
                 difference: Reason::quoting(
                     joined(OutputMismatch::without_values),
                     joined(ToString::to_string),
@@ -258,7 +261,7 @@ impl Copier {
             live: &original.version,
             live_answer: &original.live_response,
             shadow: &copy.shadow.version,
-            shadow_answer: live_response,
+            shadow_answer: shadow_response,
             verdicts: &verdicts,
         };
         self.examples.keep(&disagreement, Instant::now());

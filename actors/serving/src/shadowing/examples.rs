@@ -89,7 +89,7 @@ struct ExampleRing {
 }
 
 impl ExampleRing {
-    fn has_rested(&self, now: Instant) -> bool {
+    fn may_replace(&self, now: Instant) -> bool {
         self.newest_at.is_none_or(|newest| now.saturating_duration_since(newest) >= REPLACE_INTERVAL)
     }
 }
@@ -132,9 +132,9 @@ impl ShadowExamples {
         }
         let by_shadow = self.by_shadow.lock();
         match by_shadow.get(&shadow) {
-            Some(kept) => kept.examples.len() < self.max_each || kept.has_rested(now),
+            Some(kept) => kept.examples.len() < self.max_each || kept.may_replace(now),
             None => {
-                by_shadow.len() < SHADOWS_MAX || oldest(&by_shadow).is_some_and(|(_, it)| it.has_rested(now))
+                by_shadow.len() < SHADOWS_MAX || oldest(&by_shadow).is_some_and(|(_, it)| it.may_replace(now))
             }
         }
     }
@@ -174,7 +174,7 @@ fn example_of(disagreement: &Disagreement<'_>) -> ShadowExample {
     let since_1970 = starling_timing::since_epoch();
     ShadowExample {
         decision: disagreement.decision,
-        request_id: cut(&disagreement.request.id, REQUEST_ID_BYTES_MAX),
+        request_id: truncated(&disagreement.request.id, REQUEST_ID_BYTES_MAX),
         live: Arc::clone(disagreement.live),
         shadow: Arc::clone(disagreement.shadow),
         compared_unix_micros: starling_timing::as_micros(since_1970),
@@ -202,15 +202,15 @@ fn excerpt(name: &str, tensor: &MessageTensor<'_>) -> Excerpt {
         }
     }
     Excerpt {
-        name: cut(name, NAME_BYTES_MAX),
-        datatype: cut(tensor.datatype, NAME_BYTES_MAX),
+        name: truncated(name, NAME_BYTES_MAX),
+        datatype: truncated(tensor.datatype, NAME_BYTES_MAX),
         shape: tensor.shape.iter().copied().take(DIMENSIONS_MAX).collect(),
         cut: values.len() < count,
         values,
     }
 }
 
-fn cut(text: &str, bytes_max: usize) -> String {
+fn truncated(text: &str, bytes_max: usize) -> String {
     text[..text.floor_char_boundary(bytes_max)].to_owned()
 }
 

@@ -21,6 +21,7 @@ const SECONDS_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
+// The name and the help text of each metric.
 const COPIES: (&str, &str) = (
     "starling_shadow_copies_total",
     "Copies of requests whose outcome is known: compared, failed or dropped",
@@ -106,9 +107,9 @@ impl Collector for ShadowCollector {
         if cells.is_empty() {
             return Vec::new();
         }
-        let counters = |what: (&str, &str), count: fn(&ShadowCell) -> u64| {
+        let counters = |name_and_help: (&str, &str), count: fn(&ShadowCell) -> u64| {
             let series = cells.iter().map(|(name, cell)| counter(labels(name, None), count(cell)));
-            family(what, MetricType::COUNTER, series.collect())
+            family(name_and_help, MetricType::COUNTER, series.collect())
         };
         let dropped = cells.iter().flat_map(|(name, cell)| {
             let reason_counter = |(reason, copies): (&crate::traffic::shadow_cells::DropReason, &u64)| {
@@ -130,11 +131,11 @@ impl Collector for ShadowCollector {
     }
 }
 
-fn family((name, help): (&str, &str), of_type: MetricType, series: Vec<Metric>) -> MetricFamily {
+fn family((name, help): (&str, &str), metric_type: MetricType, series: Vec<Metric>) -> MetricFamily {
     let mut family = MetricFamily::default();
     family.set_name(name.to_owned());
     family.set_help(help.to_owned());
-    family.set_field_type(of_type);
+    family.set_field_type(metric_type);
     family.set_metric(series);
     family
 }

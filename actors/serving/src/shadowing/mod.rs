@@ -142,9 +142,10 @@ impl Shadowing {
             shadow.version.id != routed.version.id && shadow.picks(attributes, &routed.decision)
         });
         let mut shadows: Vec<_> = picked.cloned().collect();
+        // A shadow that is missing a looked-up input gets no copy. That is its error, unless the store is down.
         shadows.retain(|shadow| {
-            let missing_inputs = || lacking.iter().filter(|gap| gap.version == shadow.version.id);
-            if missing_inputs().any(|gap| !gap.is_outage) {
+            let missing_inputs = || lacking.iter().filter(|skipped| skipped.version == shadow.version.id);
+            if missing_inputs().any(|skipped| !skipped.is_outage) {
                 let key = CellKey { version: shadow.version.id, epoch: routed.decision.epoch.get() };
                 self.sink.recorder.count(key, ShadowCell::failed);
             }

@@ -29,6 +29,7 @@ pub(crate) struct CountsFile {
     tail: Option<Tail>,
 }
 
+/// The file while it is open for appending, with its size and the size at which it is rewritten.
 struct Tail {
     file: File,
     bytes: u64,
@@ -44,8 +45,8 @@ impl CountsFile {
         now: Instant,
     ) -> (Self, CountsReplica) {
         let read = std::fs::read(&path).map(|content| read(&content, &cluster_id, wall, now));
-        let holder = match read {
-            Ok(Some(holder)) => holder,
+        let replica = match read {
+            Ok(Some(replica)) => replica,
             Err(error) if error.kind() == io::ErrorKind::NotFound => CountsReplica::new(wall, now),
             unread => {
                 let reason = unread.err().map_or_else(
@@ -56,28 +57,28 @@ impl CountsFile {
                 CountsReplica::new(wall, now)
             }
         };
-        (Self { path, cluster_id, saved: holder.position(), tail: None }, holder)
+        (Self { path, cluster_id, saved: replica.position(), tail: None }, replica)
     }
 
-    /// Brings the file up to date. The holder is not locked while it is written.
+    /// Brings the file up to date. The replica is not locked while it is written.
     pub(crate) fn save(
         &mut self,
-        holder: &Mutex<CountsReplica>,
+        replica: &Mutex<CountsReplica>,
         wall: Duration,
         now: Instant,
     ) -> io::Result<()> {
-        let holder = holder.lock();
-        let position = holder.position();
-        let clock_ms = as_millis(holder.time(now));
+        let replica = replica.lock();
+        let position = replica.position();
+        let clock_ms = as_millis(replica.time(now));
         let unix_ms = as_millis(wall);
         if position == self.saved {
             return Ok(());
         }
         let tail = self.tail.take().filter(|tail| tail.bytes < tail.rewrite_at);
         if let Some((mut tail, updates)) =
-            tail.and_then(|tail| Some((tail, holder.updates_after(self.saved)?)))
+            tail.and_then(|tail| Some((tail, replica.updates_after(self.saved)?)))
         {
-            drop(holder);
+            drop(replica);
             let parts = updates.into_iter().map(|update| CountsPart {
                 update: Some(update),
                 clock_ms,
@@ -87,14 +88,14 @@ impl CountsFile {
             tail.bytes += write(&tail.file, parts)?;
             self.tail = Some(tail);
         } else {
-            let snapshot = holder.snapshot(now).map(|mut part| {
+            let snapshot = replica.snapshot(now).map(|mut part| {
                 if let Some(head) = &mut part.head {
                     head.cluster_id = self.cluster_id.clone();
                     part.unix_ms = unix_ms;
                 }
                 part
             });
-            drop(holder);
+            drop(replica);
             let (bytes, file) =
                 atomic_file::replace(&self.path, |file| Ok((write(file, snapshot)?, file.try_clone()?)))?;
             self.tail = Some(Tail { file, bytes, rewrite_at: (2 * bytes).max(REWRITE_BYTES_MIN) });
@@ -129,15 +130,16 @@ fn read(content: &[u8], cluster_id: &str, wall: Duration, now: Instant) -> Optio
     let mut snapshot = SnapshotAssembler::default();
     snapshot.add(&first);
     parts.by_ref().take(usize::try_from(count).ok()?).for_each(|part| snapshot.add(&part));
-    let mut holder = snapshot.finish(now)?;
+    let mut replica = snapshot.finish(now)?;
     let mut written = [first.clock_ms, first.unix_ms];
     for part in parts {
         written = [part.clock_ms, part.unix_ms];
-        holder.apply(part.update?);
+        replica.apply(part.update?);
     }
     let [clock, written_at] = written.map(Duration::from_millis);
-    holder.set_time(clock + wall.saturating_sub(written_at), now);
-    Some(holder)
+    // The replica's clock continues from the last write, plus the wall time since then.
+    replica.set_time(clock + wall.saturating_sub(written_at), now);
+    Some(replica)
 }
 
 #[cfg(test)]
@@ -175,10 +177,10 @@ mod tests {
             let reports = sizes.iter().filter(|size| **size <= cut).count() as u64;
             let expected = (reports > 0).then_some((2 * reports, reports));
             for tail in [&[][..], &[0xFF; 64]] {
-                let holder = read([&bytes[..cut], tail].concat().as_slice(), "one", WALL, now);
-                assert_eq!(holder.as_ref().map(for_gates), expected, "cut at {cut}");
+                let replica = read([&bytes[..cut], tail].concat().as_slice(), "one", WALL, now);
+                assert_eq!(replica.as_ref().map(for_gates), expected, "cut at {cut}");
                 assert_eq!(
-                    holder.map(|holder| for_alerts(&holder, now, WINDOWS[0])),
+                    replica.map(|replica| for_alerts(&replica, now, WINDOWS[0])),
                     expected,
                     "cut at {cut}"
                 );
@@ -192,8 +194,8 @@ mod tests {
         let (bytes, _) = saved(2);
         let now = Instant::now();
         for (wall, expected) in [(WALL + WINDOWS[0] * 2, [0, 4]), (WALL / 2, [4, 4])] {
-            let holder = read(bytes.as_slice(), "one", wall, now).unwrap();
-            assert_eq!([0, 1].map(|window| for_alerts(&holder, now, WINDOWS[window]).0), expected);
+            let replica = read(bytes.as_slice(), "one", wall, now).unwrap();
+            assert_eq!([0, 1].map(|window| for_alerts(&replica, now, WINDOWS[window]).0), expected);
         }
     }
 

@@ -67,7 +67,10 @@ impl ClusterTraffic {
     /// Applies a report without regard to time. Returns false, and changes nothing, if the report is stale.
     pub fn accept(&mut self, report: &NodeReport) -> bool {
         let update = self.update_for(report, Duration::ZERO);
-        update.map(|update| update.inspect(|update| self.apply(update))).is_ok()
+        if let Ok(Some(update)) = &update {
+            self.apply(update);
+        }
+        update.is_ok()
     }
 
     /// Returns the update that applies a report; `None` if it changes no count.
@@ -78,6 +81,7 @@ impl ClusterTraffic {
     ) -> Result<Option<CountsUpdate>, StaleReport> {
         let known = self.by_node.get(&NodeId::new(report.node_id));
         let newest = known.map_or((0, 0), |known| (known.boot, known.sequence));
+        // `changes_since` is the sequence number of the report that this one builds on, or 0 for a full report.
         let lacks_base = report.changes_since > 0 && (report.boot, report.changes_since) != newest;
         if lacks_base || (report.boot, report.sequence) <= newest {
             return Err(StaleReport);
@@ -88,7 +92,7 @@ impl ClusterTraffic {
         ledgers.apply_changes(report);
         let NodeReport { node_id, boot, sequence, .. } = *report;
         let unchanged = NodeReport { node_id, boot, sequence, ..NodeReport::default() };
-        let dropped = report.dropped.filter(|dropped| self.is_new(*dropped, now));
+        let dropped = report.dropped.filter(|dropped| self.is_new_drop(*dropped, now));
         let mut changes = NodeReport { exposures: report.exposures.clone(), dropped, ..unchanged.clone() };
         ledgers.changes_since(&before).write(&mut changes);
         let booked_ms = self.time_of_changes(report, base, now).map(as_millis);
@@ -124,7 +128,7 @@ impl ClusterTraffic {
         (booted >= started || self.windows.missing_until.is_none()).then_some(booted.max(started))
     }
 
-    fn is_new(&self, dropped: Dropped, now: Duration) -> bool {
+    fn is_new_drop(&self, dropped: Dropped, now: Duration) -> bool {
         let at = now.saturating_sub(Duration::from_millis(dropped.ago_ms));
         dropped.through_index > self.dropped_through
             || self.dropped_at.is_none_or(|known| at > known + SAME_DROP_WITHIN)
@@ -197,10 +201,10 @@ impl ClusterTraffic {
     }
 
     /// The requests of a recent period.
-    pub(super) fn window(&self, now: Duration, over: Duration, of_model: Option<u64>) -> ClusterWindow {
+    pub(super) fn window(&self, now: Duration, over: Duration, model_id: Option<u64>) -> ClusterWindow {
         let members =
             Vec::from_iter(self.by_node.iter().map(|(node_id, known)| (*node_id, known.known_since)));
-        self.windows.read(now, over, &members, of_model)
+        self.windows.read(now, over, &members, model_id)
     }
 
     /// Whether any node has counted a request that is still needed.

@@ -38,16 +38,16 @@ impl ClusterWindows {
     }
 
     /// One window. `members` has the nodes that are listed, each with the time since which it is known. With
-    /// `of_model`, the versions of other models are left out.
+    /// `only_model`, the versions of other models are left out.
     pub(super) fn read(
         &self,
         now: Duration,
         over: Duration,
         members: &[(NodeId, Duration)],
-        of_model: Option<u64>,
+        only_model: Option<u64>,
     ) -> ClusterWindow {
-        let first = VersionId { model_id: of_model.unwrap_or(0), ordinal: Ordinal::new(0) };
-        let last = VersionId { model_id: of_model.unwrap_or(u64::MAX), ordinal: Ordinal::new(u64::MAX) };
+        let first = VersionId { model_id: only_model.unwrap_or(0), ordinal: Ordinal::new(0) };
+        let last = VersionId { model_id: only_model.unwrap_or(u64::MAX), ordinal: Ordinal::new(u64::MAX) };
         let by_version = self.by_version.counts_of(first..=last, now, over);
         let by_node = self.by_node.counts_in(now, over);
         let start = by_version.start.max(self.started.unwrap_or(now));

@@ -53,9 +53,9 @@ impl ExposureRecorder {
         let mut fresh = self.fresh.take_all().concat();
         fresh.sort_unstable();
         let mut kept = self.kept.lock();
-        for of_route in fresh.chunk_by(|(one, _), (next, _)| one == next) {
-            let Some((route, _)) = of_route.first() else { continue };
-            let units: RoaringBitmap = of_route.iter().map(|(_, unit)| *unit).collect();
+        for route_units in fresh.chunk_by(|(one, _), (next, _)| one == next) {
+            let Some((route, _)) = route_units.first() else { continue };
+            let units: RoaringBitmap = route_units.iter().map(|(_, unit)| *unit).collect();
             kept.all.add(*route, &units);
         }
     }
@@ -77,6 +77,7 @@ impl ExposureRecorder {
         self.kept.lock().all.dropped()
     }
 
+    /// Records that the listener has received these units.
     pub fn confirm(&self, listener: Listener, updates: &[WireExposures]) {
         let mut kept = self.kept.lock();
         if kept.listener != Some(listener) {

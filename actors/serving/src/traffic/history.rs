@@ -72,7 +72,7 @@ impl PlotSteps {
         let bucket_s = if span_s <= MINUTES_KEPT_S { MINUTE_S } else { TEN_MINUTES_S };
         let step_s = bucket_s * span_s.div_ceil(bucket_s * points.clamp(POINTS_MIN, POINTS_MAX));
         let count = span_s.div_ceil(step_s);
-        let end_s = begin_of(now_s.saturating_sub(SETTLED_AFTER_S), step_s);
+        let end_s = round_down(now_s.saturating_sub(SETTLED_AFTER_S), step_s);
         Self { start_s: end_s.saturating_sub(count * step_s), step_s, count: count as usize }
     }
 
@@ -91,7 +91,7 @@ impl PlotSteps {
 impl TrafficHistory {
     /// Adds the requests of the time that has just passed.
     fn add(&mut self, now_s: u64, passed: Duration, new_counts: &ByVersion) {
-        let start_s = begin_of(now_s, MINUTE_S);
+        let start_s = round_down(now_s, MINUTE_S);
         if start_s != self.open.start_s {
             self.close();
             self.tidy(now_s);
@@ -124,22 +124,22 @@ impl TrafficHistory {
         let requests = received_requests.values().map(|recent| recent.requests).sum();
         let (versions, is_cut) = busiest(received_requests);
         let seen_ms = starling_timing::as_millis(observed_time);
-        let rest = Piece { start_s, seen_ms, requests, versions, is_cut, machine, streams };
+        let latest = Piece { start_s, seen_ms, requests, versions, is_cut, machine, streams };
         let known = self.minutes.remove(&start_s);
-        let buckets: Vec<&Piece> = known.iter().chain([&rest]).collect();
+        let buckets: Vec<&Piece> = known.iter().chain([&latest]).collect();
         self.minutes.insert(start_s, merged(start_s, &buckets));
     }
 
     /// Merges old minutes into ten-minute buckets, and drops expired ones. Buckets in the future come from a
     /// wrong clock.
     fn tidy(&mut self, now_s: u64) {
-        let over_s = begin_of(now_s, TEN_MINUTES_S);
+        let current_ten_s = round_down(now_s, TEN_MINUTES_S);
         self.minutes.retain(|start_s, _| *start_s <= now_s);
-        self.tens.retain(|start_s, _| *start_s < over_s);
+        self.tens.retain(|start_s, _| *start_s < current_ten_s);
         let from_s = self.tens.last_key_value().map_or(0, |(start_s, _)| start_s + TEN_MINUTES_S);
-        let complete =
-            downsample(self.minutes.range(from_s..over_s).map(|(_, bucket)| bucket), TEN_MINUTES_S);
-        self.tens.extend(complete.into_iter().map(|bucket| (bucket.start_s, bucket)));
+        let new_tens =
+            downsample(self.minutes.range(from_s..current_ten_s).map(|(_, bucket)| bucket), TEN_MINUTES_S);
+        self.tens.extend(new_tens.into_iter().map(|bucket| (bucket.start_s, bucket)));
         self.minutes.retain(|start_s, _| start_s + MINUTES_KEPT_S + 2 * MINUTE_S >= now_s);
         self.tens.retain(|start_s, _| start_s + TENS_KEPT_S + 2 * TEN_MINUTES_S >= now_s);
     }
@@ -158,7 +158,7 @@ impl TrafficHistory {
             let start_s = bucket.start_s.saturating_add_signed(ahead_s.saturating_neg());
             Piece { start_s, ..bucket }
         };
-        let wanted = buckets.range(from_s..until_s).filter_map(|(_, bucket)| about(bucket, request));
+        let wanted = buckets.range(from_s..until_s).filter_map(|(_, bucket)| requested_part(bucket, request));
         let wanted: Vec<Piece> = wanted.map(by_their_clock).collect();
         downsample(wanted.iter(), request.step_s.max(bucket_s))
     }
@@ -170,7 +170,7 @@ impl TrafficHistory {
 
     fn from_file(file: PiecesFile) -> Self {
         let all = |buckets: Vec<Piece>, bucket_s: u64| {
-            let buckets = buckets.into_iter().map(|bucket| (begin_of(bucket.start_s, bucket_s), bucket));
+            let buckets = buckets.into_iter().map(|bucket| (round_down(bucket.start_s, bucket_s), bucket));
             buckets.collect::<BTreeMap<u64, Piece>>()
         };
         let PiecesFile { minutes, tens } = file;
@@ -178,7 +178,7 @@ impl TrafficHistory {
     }
 }
 
-fn begin_of(at_s: u64, length_s: u64) -> u64 {
+fn round_down(at_s: u64, length_s: u64) -> u64 {
     at_s - at_s % length_s
 }
 
@@ -190,19 +190,19 @@ fn ahead(ours_s: u64, theirs_s: u64, bucket_s: u64) -> i64 {
     (ours - theirs + bucket / 2).div_euclid(bucket) * bucket
 }
 
-/// The requested part of a time bucket. `None` if it was not among the busiest, and so was not recorded.
-fn about(bucket: &Piece, request: &PiecesRequest) -> Option<Piece> {
+/// The requested part of a time bucket. `None` if the model was not among the busiest, and so was not recorded.
+fn requested_part(bucket: &Piece, request: &PiecesRequest) -> Option<Piece> {
     let Piece { start_s, seen_ms, requests, is_cut, .. } = *bucket;
     let known = Piece { start_s, seen_ms, requests, is_cut, ..Piece::default() };
     if request.rates {
         let wanted = bucket.versions.iter().filter(|version| request.model_ids.contains(&version.model_id));
-        let in_short = |&Version { model_id, ordinal, requests, .. }: &Version| Version {
+        let only_requests = |&Version { model_id, ordinal, requests, .. }: &Version| Version {
             model_id,
             ordinal,
             requests,
             ..Version::default()
         };
-        let versions = wanted.map(in_short).collect();
+        let versions = wanted.map(only_requests).collect();
         let streams = bucket.streams.clone();
         return Some(Piece { versions, streams, ..known });
     }

@@ -39,7 +39,7 @@ impl From<Position> for CountsPosition {
     }
 }
 
-fn before(update: &CountsUpdate) -> Position {
+fn position_before(update: &CountsUpdate) -> Position {
     update.after.unwrap_or_default().into()
 }
 
@@ -65,6 +65,7 @@ pub(crate) struct CountsReplica {
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotAssembler {
     traffic: ClusterTraffic,
+    /// The first message, with the time on the sender's clock.
     head: Option<(Head, Duration)>,
     parts: u64,
 }
@@ -102,7 +103,8 @@ impl CountsReplica {
     }
 
     pub(crate) fn time(&self, now: Instant) -> Duration {
-        Duration::from_millis(as_millis(self.clock.0 + now.saturating_duration_since(self.clock.1)))
+        let (time, set_at) = self.clock;
+        Duration::from_millis(as_millis(time + now.saturating_duration_since(set_at)))
     }
 
     pub(crate) fn set_time(&mut self, clock: Duration, now: Instant) {
@@ -137,7 +139,7 @@ impl CountsReplica {
         let lacks_past = state.models.iter().next().is_some();
         // Without disk flushes, a power failure can take Raft back to a term before that of the copy.
         let term = term.max(self.position.term + 1);
-        self.make(CountsUpdate { term, lacks_past, ..CountsUpdate::default() }, 0, now);
+        self.append(CountsUpdate { term, lacks_past, ..CountsUpdate::default() }, 0, now);
         Ok(())
     }
 
@@ -152,21 +154,24 @@ impl CountsReplica {
         if !self.leads || state.members.get(NodeId::new(report.node_id)).is_none() {
             return false;
         }
-        let update = self.traffic.update_for(report, self.time(now));
-        update.map(|update| update.map(|update| self.make(update, index, now))).is_ok()
+        let Ok(update) = self.traffic.update_for(report, self.time(now)) else { return false };
+        if let Some(update) = update {
+            self.append(update, index, now);
+        }
+        true
     }
 
     /// Frees counts that are no longer needed. The leader also ends the boots of removed nodes.
     pub(crate) fn tidy(&mut self, term: u64, (state, index): (&State, u64), now: Instant) {
         let ended_nodes = self.traffic.removed_nodes(state);
         if self.leads_in(term) && !ended_nodes.is_empty() {
-            self.make(CountsUpdate { ended_nodes, ..CountsUpdate::default() }, index, now);
+            self.append(CountsUpdate { ended_nodes, ..CountsUpdate::default() }, index, now);
         }
         self.traffic.free(state, index);
     }
 
     /// Stamps an update with the current position and time, and applies it as the leader.
-    fn make(&mut self, update: CountsUpdate, log_index: u64, now: Instant) {
+    fn append(&mut self, update: CountsUpdate, log_index: u64, now: Instant) {
         let after = Some(self.position.into());
         let at_ms = as_millis(self.time(now));
         self.apply(CountsUpdate {
@@ -180,7 +185,7 @@ impl CountsReplica {
 
     /// Does nothing unless the update is the next one.
     pub(crate) fn apply(&mut self, update: CountsUpdate) {
-        if before(&update) != self.position {
+        if position_before(&update) != self.position {
             return;
         }
         self.traffic.apply(&update);
@@ -198,7 +203,7 @@ impl CountsReplica {
     pub(crate) fn updates_after(&self, known: Position) -> Option<Vec<CountsUpdate>> {
         let behind = usize::try_from(self.position.number.checked_sub(known.number)?).ok()?;
         let mut updates = self.recent.range(self.recent.len().checked_sub(behind)?..).peekable();
-        let first = updates.peek().map_or(self.position, |first| before(first));
+        let first = updates.peek().map_or(self.position, |first| position_before(first));
         (first == known).then(|| updates.cloned().collect())
     }
 

@@ -51,14 +51,17 @@ impl<'a> InUse<'a> {
 
 /// The models and routes for which cells were last freed. Looking at all cells takes long with many models.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LastSweep(Models, Routes);
+pub(super) struct LastSweep {
+    models: Models,
+    routes: Routes,
+}
 
 impl LastSweep {
     /// Returns true once after each change.
     pub(super) fn is_due(&mut self, state: &State) -> bool {
-        let has_changed = self.0 != state.models || self.1 != state.routes;
+        let has_changed = self.models != state.models || self.routes != state.routes;
         if has_changed {
-            *self = Self(state.models.clone(), state.routes.clone());
+            *self = Self { models: state.models.clone(), routes: state.routes.clone() };
         }
         has_changed
     }

@@ -70,20 +70,23 @@ impl Ledgers {
         let differences =
             self.drawn.differences(&before.drawn).chain(self.directed.differences(&before.directed));
         // A merged cell that is gone was freed. Its counts have not moved to another cell.
-        for (key, was, is) in differences.filter(|(key, _, is)| key.epoch != OLDER_EPOCHS || is.is_some()) {
+        for (key, old_cell, new_cell) in
+            differences.filter(|(key, _, new_cell)| key.epoch != OLDER_EPOCHS || new_cell.is_some())
+        {
             let (older, newer) = changed.entry(key.version).or_default();
-            older.merge(&was.map(WindowCounts::from).unwrap_or_default());
-            newer.merge(&is.map(WindowCounts::from).unwrap_or_default());
+            older.merge(&old_cell.map(WindowCounts::from).unwrap_or_default());
+            newer.merge(&new_cell.map(WindowCounts::from).unwrap_or_default());
         }
-        for (key, was, is) in self.queues.differences(&before.queues) {
-            let is = is.copied().unwrap_or_default();
+        for (key, old_cell, new_cell) in self.queues.differences(&before.queues) {
+            let new_cell = new_cell.copied().unwrap_or_default();
             // A version that was loaded again counts from zero.
-            let was = was.copied().filter(|was| was.queued <= is.queued).unwrap_or_default();
+            let old_cell =
+                old_cell.copied().filter(|old_cell| old_cell.queued <= new_cell.queued).unwrap_or_default();
             let (older, newer) = changed.entry(key.version).or_default();
-            older.queued = was.queued;
-            older.queue_micros = was.micros;
-            newer.queued = is.queued;
-            newer.queue_micros = is.micros;
+            older.queued = old_cell.queued;
+            older.queue_micros = old_cell.micros;
+            newer.queued = new_cell.queued;
+            newer.queue_micros = new_cell.micros;
         }
         let increments =
             changed.into_iter().map(|(version, (older, newer))| (version, newer.without(&older)));

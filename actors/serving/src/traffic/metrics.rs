@@ -53,6 +53,7 @@ pub(crate) struct RequestSeries {
     pub queue_seconds: Histogram,
     pub compute_seconds: Histogram,
     pub batch_rows: Histogram,
+    /// In the order of `Overload::ALL`.
     refusals: Vec<IntCounter>,
     too_late: IntCounter,
 }

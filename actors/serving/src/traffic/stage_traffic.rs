@@ -115,7 +115,7 @@ impl Traffic {
         model_id: u64,
         rollout: &Rollout,
     ) -> Self {
-        let epoch = stage_epochs(rollout).0;
+        let (epoch, _) = stage_epochs(rollout);
         let moved =
             |key: CellKey| if key.version.model_id == model_id { CellKey { epoch, ..key } } else { key };
         let mut in_stage = Self::default();
@@ -130,6 +130,7 @@ impl Traffic {
 }
 
 /// The first and the last epoch at which the current stage may have traffic.
+/// The last is `u64::MAX` while the rollout runs, and both are if it has no epoch yet.
 pub fn stage_epochs(rollout: &Rollout) -> (u64, u64) {
     let Some(newest) = rollout.epochs.last() else { return (u64::MAX, u64::MAX) };
     let stage = rollout.epochs.iter().rev().take_while(|known| known.stratum == newest.stratum);
@@ -152,7 +153,8 @@ pub fn stage_epochs(rollout: &Rollout) -> (u64, u64) {
 pub fn stage_starts(state: &State) -> StageStarts {
     let start = |rollout: &Arc<Rollout>| {
         let model = state.models.get(rollout.spec.model.as_str())?;
-        Some((model.id, stage_epochs(rollout).0))
+        let (first_epoch, _) = stage_epochs(rollout);
+        Some((model.id, first_epoch))
     };
     state.rollouts.active().filter_map(start).collect()
 }

@@ -20,6 +20,7 @@ struct Tier<K> {
     every: Duration,
     /// How long buckets are kept.
     kept: Duration,
+    /// How long buckets keep their latencies; zero if they get none.
     latency_kept: Duration,
     buckets: BTreeMap<Duration, Arc<TimeBucket<K>>>,
 }
@@ -64,6 +65,7 @@ impl<K: Ord + Copy> Tiers<K> {
         self.counts_of(.., now, over)
     }
 
+    /// Sums the counts of these keys in the window of length `over`, from the finest tier that reaches back so far.
     pub(super) fn counts_of(
         &self,
         keys: impl RangeBounds<K> + Clone,

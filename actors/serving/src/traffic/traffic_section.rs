@@ -145,14 +145,15 @@ impl TrafficSection {
     }
 
     /// The windows of the whole cluster that are wanted now.
-    pub(crate) fn cluster_windows(&self, of_model: Option<u64>) -> Vec<ClusterWindow> {
+    pub(crate) fn cluster_windows(&self, only_model: Option<u64>) -> Vec<ClusterWindow> {
         let holder = self.holder.lock();
         let traffic = holder.traffic().clone();
         let now = holder.time(Instant::now());
         drop(holder);
-        self.wanted_windows().into_iter().map(|over| traffic.window(now, over, of_model)).collect()
+        self.wanted_windows().into_iter().map(|over| traffic.window(now, over, only_model)).collect()
     }
 
+    /// If a reading is due, adds it to the windows and the history, and returns the windows. Otherwise returns none.
     fn due_windows(&self, ledgers: &mut Ledgers) -> Vec<Window> {
         let now = Instant::now();
         let mut windows = self.windows.lock();
@@ -178,7 +179,7 @@ impl TrafficSection {
     /// Moves the counts from a node's report to those of the cluster. Returns false unless this node has taken over
     /// and [`CountsReplica::accept`] takes them.
     pub(crate) fn take_counts(&self, report: &mut NodeReport) -> bool {
-        let is_changed = self.leads_in().is_some()
+        let is_accepted = self.leads_in().is_some()
             && self.change(|holder, state| holder.accept(report, state, Instant::now()));
         report.cells = Vec::new();
         report.directed = Vec::new();
@@ -186,7 +187,7 @@ impl TrafficSection {
         report.exposures = Vec::new();
         report.queues = Vec::new();
         report.changes_since = 0;
-        is_changed
+        is_accepted
     }
 
     /// Returns the report of each member with its counts. `without_counts` returns its other sections.
@@ -241,11 +242,11 @@ impl TrafficSection {
         self.requests.drawn.read_by_stage(&stage_starts(&self.consensus.applied().state))
     }
 
-    /// Reported counts of the `leader_windows` models for all nodes.
-    pub fn counts_of(&self, leader_windows: impl Fn(u64) -> bool) -> ClusterCounts {
+    /// Reported counts of the `wanted` models for all nodes.
+    pub fn counts_of(&self, wanted: impl Fn(u64) -> bool) -> ClusterCounts {
         let holder = self.holder.lock();
         let drops = holder.traffic().drops(holder.time(Instant::now()));
-        ClusterCounts { drops, ..holder.traffic().counts_of(leader_windows) }
+        ClusterCounts { drops, ..holder.traffic().counts_of(wanted) }
     }
 
     /// Reported requests to versions of one model that were not assigned by weight.

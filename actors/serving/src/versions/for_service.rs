@@ -17,7 +17,8 @@ impl RemoteCallContext {
         request: &mut ModelInferRequest,
         run: &RunContext<'_>,
     ) -> Option<Box<Self>> {
-        let service = version.plan.remote.as_ref()?.0.service().ok()?;
+        let (link, _) = version.plan.remote.as_ref()?;
+        let service = link.service().ok()?;
         let mut parts = service.parts_of(request, run.facts.body.as_deref());
         parts.is_complete &= !version.effective.batchable && !run.facts.is_shared;
         if parts.is_complete && version.plan.input_rules.takes_any_output {
@@ -26,6 +27,7 @@ impl RemoteCallContext {
             parts.outputs.clear()
         }
         if let Some(body) = &parts.body {
+            // `body.unread` is empty if the whole body could be converted to tensors.
             let fits = |spec: &TensorSpec| {
                 let allows_missing = body.unread.is_empty()
                     && (spec.data_type.is_float() || spec.data_type == DataType::Bytes);

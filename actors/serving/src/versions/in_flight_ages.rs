@@ -38,7 +38,7 @@ impl InFlightAges {
 
     /// Counts a new request. The result must be passed to `leave`.
     pub(crate) fn enter(&self, now: Instant) -> AgeBucket {
-        let bucket = self.number(now) as usize % AGE_BUCKETS;
+        let bucket = self.bucket_number(now) as usize % AGE_BUCKETS;
         self.counts[bucket].fetch_add(1, Relaxed);
         AgeBucket(bucket)
     }
@@ -64,16 +64,18 @@ impl InFlightAges {
 
     /// Age of the oldest request in flight, too low by one time bucket at most.
     pub(crate) fn oldest(&self, now: Instant) -> Option<Duration> {
-        let newest = self.number(now);
-        let older = (0..AGE_BUCKETS as u64).rev().filter(|back| *back <= newest);
-        let is_filled = |back: &u64| self.counts[(newest - back) as usize % AGE_BUCKETS].load(Relaxed) > 0;
-        let back = older.into_iter().find(is_filled)?;
+        let newest = self.bucket_number(now);
+        let older = (0..AGE_BUCKETS as u64).rev().filter(|buckets_ago| *buckets_ago <= newest);
+        let is_filled =
+            |buckets_ago: &u64| self.counts[(newest - buckets_ago) as usize % AGE_BUCKETS].load(Relaxed) > 0;
+        let buckets_ago = older.into_iter().find(is_filled)?;
         // The age counts from the end of the time bucket.
-        let end = self.bucket_length.saturating_mul(u32::try_from(newest - back + 1).unwrap_or(u32::MAX));
+        let end =
+            self.bucket_length.saturating_mul(u32::try_from(newest - buckets_ago + 1).unwrap_or(u32::MAX));
         Some(now.saturating_duration_since(self.started).saturating_sub(end))
     }
 
-    fn number(&self, now: Instant) -> u64 {
+    fn bucket_number(&self, now: Instant) -> u64 {
         let since = now.saturating_duration_since(self.started);
         nanos(since) / nanos(self.bucket_length).max(1)
     }

@@ -31,6 +31,7 @@ pub(super) struct OpenedVersion {
     pub max_batch: usize,
     pub run_cost: Option<RunCost>,
     pub local_instances: Option<LocalInstances>,
+    /// The measured time of a run of one row.
     pub one_row: Option<Duration>,
     /// A row with categories that the model knows, for a version without a sample.
     pub example: Option<Arc<CheckedRequest>>,
@@ -54,6 +55,7 @@ pub(super) fn open_on_any(plan: &VersionPlan, devices: &[Device]) -> Result<Open
     Err(first_error.unwrap_or_default())
 }
 
+/// Opens and times one session, copies what it shows into the plan, and then chooses the mode and the batch size.
 fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<OpenedVersion, String> {
     plan.check_settings()?;
     let _at_work = CrashSuspect::new(&plan.key).is_working();

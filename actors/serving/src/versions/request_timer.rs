@@ -26,6 +26,7 @@ pub struct RequestTimer {
 
 impl RequestTimer {
     /// Starts the timer of a request that was received at `arrived`.
+    /// With `is_shared`, its rows are messages of a stream, and each counts as a request.
     pub(crate) fn open(
         version: Arc<ServedVersion>,
         arrived: Instant,
@@ -43,6 +44,7 @@ impl RequestTimer {
         Self { version, phases, requests, rows, arrived, answered_at, encoded_from: None, refused: None }
     }
 
+    /// Drops the timer without counting anything.
     pub(crate) fn discard(mut self) {
         self.requests = 0;
     }

@@ -23,7 +23,7 @@ pub(crate) struct OverflowRequest {
     pub request: Arc<CheckedRequest>,
     pub terms: QueuePolicy,
     /// Names of the parameters that the model declares.
-    pub of_model: Vec<String>,
+    pub model_parameter_names: Vec<String>,
     /// Only for a remote version.
     pub parts: Option<Arc<CallerParts>>,
 }
@@ -81,7 +81,7 @@ impl OverflowRequest {
         let named = [("priority", Some(u64::from(class))), ("timeout", timeout_micros)];
         named
             .into_iter()
-            .filter(|(name, _)| !self.of_model.iter().any(|taken| taken == name))
+            .filter(|(name, _)| !self.model_parameter_names.iter().any(|taken| taken == name))
             .filter_map(|(name, number)| Some((name.to_owned(), integer(number?))))
             .collect()
     }
@@ -129,7 +129,7 @@ mod tests {
         let settings = VersionSettings { priority_levels: 3, ..VersionSettings::default() };
         let terms = QueuePolicy::read("m", &settings, &request.parameters, &[]).unwrap();
         let checked = Arc::new(check("m", &signature(), request.clone()).unwrap());
-        OverflowRequest { parts: None, of_model: Vec::new(), request: checked, terms }
+        OverflowRequest { parts: None, model_parameter_names: Vec::new(), request: checked, terms }
             .restore("m", &signature())
     }
 
@@ -169,8 +169,9 @@ mod tests {
             ..ModelInferRequest::default()
         };
         let checked = Arc::new(check("m", &signature(), request).unwrap());
-        let restored = OverflowRequest { parts: None, of_model: Vec::new(), request: checked, terms }
-            .restore("m", &signature());
+        let restored =
+            OverflowRequest { parts: None, model_parameter_names: Vec::new(), request: checked, terms }
+                .restore("m", &signature());
         assert_eq!(QueuePolicy::read("m", &settings, &restored.parameters, &[]).unwrap(), terms);
     }
 
@@ -190,9 +191,13 @@ mod tests {
         request.parameters.insert("threshold".to_owned(), threshold.clone());
         let checked = table.check("m", &integers, request).unwrap();
         let terms = QueuePolicy { class: 1, timeout: None };
-        let restored =
-            OverflowRequest { parts: None, of_model: Vec::new(), request: Arc::new(checked), terms }
-                .restore("m", &integers);
+        let restored = OverflowRequest {
+            parts: None,
+            model_parameter_names: Vec::new(),
+            request: Arc::new(checked),
+            terms,
+        }
+        .restore("m", &integers);
         assert_eq!(restored.parameters["threshold"], threshold);
         assert!(table.check("m", &integers, restored).unwrap().inputs[0].has_floats());
     }

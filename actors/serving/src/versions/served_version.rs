@@ -351,7 +351,7 @@ impl ServedVersion {
         match &self.run_cost {
             Some(cost) if request.rows > self.max_batch && arrival.kind != ArrivalKind::Copy => {
                 let by_bytes = UNSPLIT_BYTES_MAX / request.bytes().div_ceil(request.rows).max(1);
-                cost.lock().limits().complete.min(by_bytes).max(self.max_batch)
+                cost.lock().limits().unsplit.min(by_bytes).max(self.max_batch)
             }
             _ => self.max_batch,
         }
@@ -380,7 +380,8 @@ impl ServedVersion {
                 Ok(arrival) => self.run_or_give_back(arrival).await,
                 Err(refused) => Err(refused.clone().into()),
             };
-            in_flight.has_ended();
+            in_flight.mark_ended();
+            // The rows of a failed shared run are retried one by one, and are counted then.
             if run.facts.is_shared && outcome.is_err() {
                 return outcome;
             }
@@ -467,7 +468,7 @@ impl ServedVersion {
             let overflow = || OverflowRequest {
                 request: Arc::clone(&arrival.request),
                 terms: arrival.terms,
-                of_model: self.plan.input_rules.parameters.clone(),
+                model_parameter_names: self.plan.input_rules.parameters.clone(),
                 parts: arrival.for_service.as_ref().map(|it| Arc::clone(&it.parts)),
             };
             ServeError { error, overflow: may_run_elsewhere.then(overflow) }
@@ -602,7 +603,7 @@ impl<'a> InFlight<'a> {
         Self { version, arrived, age_bucket: version.liveness.ages.enter(arrived), ended: false }
     }
 
-    fn has_ended(&mut self) {
+    fn mark_ended(&mut self) {
         self.ended = true;
     }
 }

@@ -76,7 +76,7 @@ impl ServedVersion {
             .await?;
         let answer = self.merge_parts(answers, &part_rows)?;
         // Time after the last response counts towards the request.
-        Ok(within(answer.answered_at.saturating_duration_since(started), answer))
+        Ok(scale_phases(answer.answered_at.saturating_duration_since(started), answer))
     }
 
     fn merge_parts(
@@ -110,7 +110,7 @@ impl ServedVersion {
 
 /// Scales the time of each phase to the time that has passed. Parts run at the same time, so the sum of their
 /// times is larger.
-fn within(passed: Duration, answer: TimedResponse) -> TimedResponse {
+fn scale_phases(passed: Duration, answer: TimedResponse) -> TimedResponse {
     let phases = [answer.queue, answer.compute_input, answer.compute_infer, answer.compute_output];
     let sum: Duration = phases.iter().sum();
     if sum <= passed {

@@ -84,7 +84,7 @@ pub(crate) struct SupervisorState {
     versions: HashMap<ActorId, (VersionKey, ActorRef<VersionMessage>)>,
     /// Number of actors of each version. One may still drain while the next one loads.
     actors: HashMap<VersionKey, usize>,
-    /// Callers that wait for a load.
+    /// For each version that is loading: its actor, and the callers that wait for it.
     loading: HashMap<VersionKey, (ActorId, Vec<LoadReply>)>,
     /// Whether `GiveBackMemory` is already scheduled.
     memory_is_due: bool,

@@ -64,10 +64,12 @@ pub(crate) struct VersionState {
     supervisor: ActorRef<SupervisorMessage>,
     instances: HashMap<ActorId, (ActorRef<InstanceMessage>, Arc<InstanceLifecycle>)>,
     failures: HashMap<Device, DeviceFailures>,
+    /// The callers that wait for the drain to end; `None` until it begins.
     draining: Option<Vec<RpcReplyPort<()>>>,
 }
 
 enum Phase {
+    /// Not loaded yet. The load takes the contents.
     Planned(Option<Box<(VersionPlan, InferenceMetrics)>>),
     Served(Arc<ServedVersion>),
 }
@@ -188,11 +190,11 @@ impl VersionState {
             local_instances.on_use(move || drop(myself.cast(VersionMessage::WatchLocalInstances)));
         }
         self.phase = Phase::Served(Arc::clone(&version));
-        let mut further: Vec<_> = (1..instances).map(|_| session.another()).collect();
-        further.push(Some(session));
+        let mut sessions: Vec<_> = (1..instances).map(|_| session.another()).collect();
+        sessions.push(Some(session));
         for device in devices.iter().cycle().take(instances) {
             let lifecycle = InstanceLifecycle::new(*device, false);
-            self.start_instance(myself, &version, lifecycle, further.pop().flatten()).await?;
+            self.start_instance(myself, &version, lifecycle, sessions.pop().flatten()).await?;
         }
         if let Some(sample) = &sample {
             version.example_input.offer(&version.effective, sample);

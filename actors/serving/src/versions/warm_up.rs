@@ -113,20 +113,20 @@ impl RunTimer<'_> {
 enum Clock {
     /// CPU time of the thread, which does not advance while other threads have the core. Under load, mostly
     /// long runs are interrupted. By any other clock, many rows would therefore seem more expensive than few.
-    OfThread,
+    ThreadCpu,
     /// Time since this moment, for runs in which other threads take part.
-    OnTheWall(Instant),
+    Wall(Instant),
 }
 
 impl Clock {
     fn new(session: &ModelSession) -> Self {
-        if session.runs_on_one_thread() { Self::OfThread } else { Self::OnTheWall(Instant::now()) }
+        if session.runs_on_one_thread() { Self::ThreadCpu } else { Self::Wall(Instant::now()) }
     }
 
     fn now(self) -> Duration {
         match self {
-            Self::OnTheWall(started) => started.elapsed(),
-            Self::OfThread => {
+            Self::Wall(started) => started.elapsed(),
+            Self::ThreadCpu => {
                 let now = clock_gettime(ClockId::ThreadCPUTime);
                 Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or_default())
             }
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn while_others_have_the_core_the_clock_of_the_thread_stands_still() {
-        assert!(measure_a_pause(Clock::OfThread) < PAUSE / 2);
-        assert!(measure_a_pause(Clock::OnTheWall(Instant::now())) >= PAUSE);
+        assert!(measure_a_pause(Clock::ThreadCpu) < PAUSE / 2);
+        assert!(measure_a_pause(Clock::Wall(Instant::now())) >= PAUSE);
     }
 }

@@ -98,7 +98,7 @@ impl BatchWorker<'_> {
     pub(crate) fn serve(&mut self, jobs: Vec<QueuedRequest>) -> BatchOutcome {
         let taken_at = Instant::now();
         let requests: Vec<Arc<CheckedRequest>> = jobs.iter().map(|job| Arc::clone(&job.request)).collect();
-        self.session.set_call_metadata(|| terms_of(&jobs, taken_at, self.version.plan.max_run_time()));
+        self.session.set_call_metadata(|| call_metadata(&jobs, taken_at, self.version.plan.max_run_time()));
         if let Err(jobs) = self.slot.begin(jobs) {
             return BatchOutcome::NotStarted(jobs);
         }
@@ -142,8 +142,8 @@ impl BatchWorker<'_> {
             outcome,
             Err(RunError::Overloaded(_) | RunError::Outage(_) | RunError::DeadlineExceeded)
         );
-        let is_over = requests.len() == 1 || is_final || self.session.loss().is_some();
-        if is_over || (succeeded && self.outputs_have_all_rows(requests, &outcome)) {
+        let cannot_retry = requests.len() == 1 || is_final || self.session.loss().is_some();
+        if cannot_retry || (succeeded && self.outputs_have_all_rows(requests, &outcome)) {
             return vec![Group { jobs: 0..requests.len(), input_started: taken, outcome }];
         }
         if succeeded && !self.version.concatenation_off.swap(true, Relaxed) {
@@ -195,9 +195,9 @@ impl BatchWorker<'_> {
         if evident.is_some() || self.slot.is_closed() || self.session.loss().is_some() {
             return evident;
         }
-        let (difference, equalize_lengths) = input_lengths::equalize_lengths(specs, request)?;
+        let (difference, equalized) = input_lengths::equalize_lengths(specs, request)?;
         self.slot.begin_again();
-        self.run_together(&[Arc::new(equalize_lengths)]).is_ok().then_some(difference)
+        self.run_together(&[Arc::new(equalized)]).is_ok().then_some(difference)
     }
 
     fn run_together(&mut self, requests: &[Arc<CheckedRequest>]) -> Result<RunOutput, RunError> {
@@ -214,7 +214,7 @@ impl BatchWorker<'_> {
         outcome: &Result<RunOutput, RunError>,
     ) -> bool {
         let rows: usize = requests.iter().map(|request| request.rows).sum();
-        outcome.as_ref().is_ok_and(|ran| ran.columns.iter().all(|column| column.rows() == Some(rows)))
+        outcome.as_ref().is_ok_and(|output| output.columns.iter().all(|column| column.rows() == Some(rows)))
     }
 
     fn send_responses(&self, jobs: Vec<QueuedRequest>, groups: Vec<Group>) {
@@ -222,20 +222,20 @@ impl BatchWorker<'_> {
         for group in groups {
             let jobs: Vec<QueuedRequest> = jobs.by_ref().take(group.jobs.len()).collect();
             match group.outcome {
-                Ok(ran) => self.respond_to_group(jobs, group.input_started, &ran),
+                Ok(output) => self.respond_to_group(jobs, group.input_started, &output),
                 Err(error) => self.refuse_group(jobs, &error),
             }
         }
     }
 
-    fn respond_to_group(&self, jobs: Vec<QueuedRequest>, input_started: Instant, ran: &RunOutput) {
+    fn respond_to_group(&self, jobs: Vec<QueuedRequest>, input_started: Instant, output: &RunOutput) {
         let rows: usize = jobs.iter().map(|job| job.request.rows).sum();
-        let responses = self.responses(&jobs, ran);
+        let responses = self.responses(&jobs, output);
         let answered_at = Instant::now();
         let run_phases = Phases {
-            compute_input: ran.started - input_started,
-            compute_infer: ran.ended - ran.started,
-            compute_output: answered_at - ran.ended,
+            compute_input: output.started - input_started,
+            compute_infer: output.ended - output.started,
+            compute_output: answered_at - output.ended,
             ..Phases::default()
         };
         let mut metrics = None;
@@ -259,9 +259,9 @@ impl BatchWorker<'_> {
             {
                 metrics.queue_seconds.observe(phases.queue.as_secs_f64());
             }
-            let send_responses = TimedResponse {
+            let timed_response = TimedResponse {
                 notes: None,
-                reply: ran.relayed.as_ref().and_then(|send_responses| send_responses.reply.clone()),
+                reply: output.relayed.as_ref().and_then(|relayed| relayed.reply.clone()),
                 response,
                 queue: phases.queue,
                 compute_input: phases.compute_input,
@@ -271,18 +271,18 @@ impl BatchWorker<'_> {
                 request_rows: job.request.rows,
                 answered_at,
             };
-            replies.add(job.home, job.reply, send_responses);
+            replies.add(job.home, job.reply, timed_response);
         }
         replies.send();
     }
 
-    fn responses(&self, jobs: &[QueuedRequest], ran: &RunOutput) -> Vec<ModelInferResponse> {
+    fn responses(&self, jobs: &[QueuedRequest], output: &RunOutput) -> Vec<ModelInferResponse> {
         let ranges =
             starling_engine::batching::single_row_models::row_ranges(jobs.iter().map(|job| job.request.rows));
         let alone = jobs.len() == 1;
         let respond_to = |(job, rows): (&QueuedRequest, &Range<usize>)| {
             let rows = (!alone).then_some(rows);
-            let mut response = respond(&self.version.effective, &job.request, ran, rows);
+            let mut response = respond(&self.version.effective, &job.request, output, rows);
             response.model_name = self.version.model().to_owned();
             response.model_version.clone_from(&self.version.ordinal_text);
             response
@@ -329,7 +329,7 @@ impl BatchWorker<'_> {
 }
 
 /// A shared call continues as long as one of its callers waits, and belongs to no trace.
-fn terms_of(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallMetadata {
+fn call_metadata(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallMetadata {
     let deadlines: Option<Vec<Instant>> = jobs.iter().map(|job| job.limits.deadline).collect();
     let for_service = jobs.first().and_then(|job| job.for_service.as_deref());
     let trace = if jobs.len() == 1 { for_service.and_then(|it| it.trace.as_ref()) } else { None };

@@ -47,7 +47,7 @@ struct State {
     last_id: u64,
     waiting: HashMap<u64, oneshot::Sender<DirectFrame>>,
     /// Reason why the connection has ended and takes no more requests.
-    over: Option<String>,
+    close_reason: Option<String>,
     /// The peer accepts no new requests.
     is_leaving: bool,
 }
@@ -96,14 +96,14 @@ impl DirectClient {
     /// Fails all waiting requests, because no more responses will arrive.
     pub(super) fn end(&self, reason: &CloseReason) {
         let mut state = self.state.lock();
-        state.over.get_or_insert_with(|| reason.to_string());
+        state.close_reason.get_or_insert_with(|| reason.to_string());
         state.waiting.clear();
     }
 
     /// Whether the connection takes no more requests, now or later.
     pub(super) fn is_closed(&self) -> bool {
         let state = self.state.lock();
-        state.is_leaving || state.over.is_some()
+        state.is_leaving || state.close_reason.is_some()
     }
 
     /// Sends a request. `None` if it does not suit this connection or too many are in flight.
@@ -115,6 +115,7 @@ impl DirectClient {
         let request = forwarded.request;
         let envelope = envelope(forwarded, remaining);
         let request_bytes = request.encoded_len();
+        // The request follows the envelope as a protobuf field: one byte for `REQUEST_KEY`, the length, the message.
         let body_bytes =
             envelope.encoded_len() + 1 + prost::length_delimiter_len(request_bytes) + request_bytes;
         if body_bytes > REQUEST_BYTES_MAX || self.outgoing.is_congested() {
@@ -129,7 +130,7 @@ impl DirectClient {
 
     fn register_call(&self, sender: oneshot::Sender<DirectFrame>) -> Option<u64> {
         let mut state = self.state.lock();
-        if state.is_leaving || state.over.is_some() || state.waiting.len() >= REQUESTS_MAX {
+        if state.is_leaving || state.close_reason.is_some() || state.waiting.len() >= REQUESTS_MAX {
             return None;
         }
         state.last_id += 1;
@@ -163,7 +164,7 @@ impl DirectClient {
     }
 
     fn close_reason(&self) -> String {
-        self.state.lock().over.clone().unwrap_or_else(|| CloseReason::Closed.to_string())
+        self.state.lock().close_reason.clone().unwrap_or_else(|| CloseReason::Closed.to_string())
     }
 }
 
@@ -209,6 +210,7 @@ pub(crate) struct PendingCall {
     connection: Arc<DirectClient>,
     id: u64,
     reply: oneshot::Receiver<DirectFrame>,
+    /// The call has ended, so there is nothing to cancel.
     is_settled: bool,
 }
 

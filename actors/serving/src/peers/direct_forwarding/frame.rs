@@ -63,8 +63,8 @@ pub(super) fn start_frame(kind: FrameKind, id: u64, body_bytes: usize) -> BytesM
 }
 
 /// Removes the first frame from the buffer, if it is complete.
-pub(super) fn take(read: &mut BytesMut, body_bytes_max: usize) -> Result<Option<DirectFrame>, CloseReason> {
-    let Some(mut head) = read.get(..HEAD_BYTES) else { return Ok(None) };
+pub(super) fn take(buffer: &mut BytesMut, body_bytes_max: usize) -> Result<Option<DirectFrame>, CloseReason> {
+    let Some(mut head) = buffer.get(..HEAD_BYTES) else { return Ok(None) };
     let body_bytes = head.get_u32() as usize;
     let kind = head.get_u8();
     let id = head.get_u64();
@@ -74,11 +74,11 @@ pub(super) fn take(read: &mut BytesMut, body_bytes_max: usize) -> Result<Option<
     let Some(kind) = FrameKind::ALL.into_iter().find(|known| *known as u8 == kind) else {
         return Err(CloseReason::Frame(format!("kind {kind} is not known")));
     };
-    if read.len() < HEAD_BYTES + body_bytes {
+    if buffer.len() < HEAD_BYTES + body_bytes {
         return Ok(None);
     }
-    read.advance(HEAD_BYTES);
-    Ok(Some(DirectFrame { kind, id, body: read.split_to(body_bytes).freeze() }))
+    buffer.advance(HEAD_BYTES);
+    Ok(Some(DirectFrame { kind, id, body: buffer.split_to(body_bytes).freeze() }))
 }
 
 #[cfg(test)]
@@ -95,11 +95,11 @@ mod tests {
     fn frames_are_read_in_whatever_pieces_they_come() {
         let sent = [framed(FrameKind::Hello, 0, &hello()), bare(FrameKind::Cancel, u64::MAX)].concat();
         for size in [1, 5, 13, sent.len()] {
-            let mut read = BytesMut::new();
+            let mut buffer = BytesMut::new();
             let mut frames = Vec::new();
             for chunk in sent.chunks(size) {
-                read.extend_from_slice(chunk);
-                while let Some(frame) = take(&mut read, 100).unwrap() {
+                buffer.extend_from_slice(chunk);
+                while let Some(frame) = take(&mut buffer, 100).unwrap() {
                     frames.push(frame);
                 }
             }
@@ -107,7 +107,7 @@ mod tests {
             assert_eq!((frames[0].kind, frames[0].id), (FrameKind::Hello, 0));
             assert_eq!(ForwardHello::decode(frames[0].body.clone()).unwrap(), hello());
             assert_eq!(frames[1], DirectFrame { kind: FrameKind::Cancel, id: u64::MAX, body: Bytes::new() });
-            assert!(read.is_empty());
+            assert!(buffer.is_empty());
         }
     }
 

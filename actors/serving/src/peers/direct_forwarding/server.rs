@@ -38,13 +38,13 @@ pub(crate) async fn serve<A>(
 ) where
     A: Future<Output = Result<ForwardResponse, InferError>> + Send + 'static,
 {
-    let Err(over) = try_serve(stream, own, answer, end).await;
-    match over {
+    let Err(close_reason) = try_serve(stream, own, answer, end).await;
+    match close_reason {
         CloseReason::Closed | CloseReason::Io(_) => {
-            tracing::debug!(reason = %over, "a connection from a peer has ended")
+            tracing::debug!(reason = %close_reason, "a connection from a peer has ended")
         }
-        over => {
-            tracing::warn!(reason = %over, "a connection of forwarded requests was closed after an error")
+        close_reason => {
+            tracing::warn!(reason = %close_reason, "a connection of forwarded requests was closed after an error")
         }
     }
 }
@@ -130,6 +130,7 @@ async fn accept_handshake(
 /// The peer's requests that are running.
 #[derive(Default)]
 struct Running {
+    /// Each task returns the id of its request, which is its key in `handles`.
     tasks: JoinSet<u64>,
     handles: HashMap<u64, AbortHandle>,
 }

@@ -28,6 +28,7 @@ pub(super) enum Phase {
     Loaded {
         version: Arc<LoadedVersion>,
         loaded_at: Instant,
+        /// When the version will be unloaded; `None` while it is wanted here.
         release_at: Option<Instant>,
         recent: Recent,
     },
@@ -54,6 +55,7 @@ pub(super) struct Entry {
     pub(super) key: VersionKey,
     pub(super) phase: Phase,
     backoff: Backoff,
+    /// The number of refused loads since the last success.
     pub(super) refusals: u32,
     pub(super) file_bytes: u64,
     /// The memory that it took when it was last measured; `None` before its first load.
@@ -165,10 +167,12 @@ impl Entry {
             Phase::Failed { retry_at } => {
                 let demand = demand();
                 // Requests always wait for a version with a weight, which would never get a backoff.
-                let is_hurried = demand.is_awaited
+                let skips_backoff = demand.is_awaited
                     && !demand.has_weight
                     && self.forced_retry_at.is_none_or(|at| at + FORCED_RETRY_INTERVAL <= now);
-                LocalPhase::Failed { retry_due: *retry_at <= now || is_hurried || self.may_fit_now(demand) }
+                LocalPhase::Failed {
+                    retry_due: *retry_at <= now || skips_backoff || self.may_fit_now(demand),
+                }
             }
         }
     }

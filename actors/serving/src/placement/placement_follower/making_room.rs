@@ -96,7 +96,8 @@ impl PlacementFollower {
             return if work.loads_running > 0 { Admission::Wait } else { Admission::LeaveOut };
         }
         // A version that fits now may still take memory that a queued version with a higher priority needs.
-        let shortage = (budget.is_strict && !work.has_capacity_for_queue(budget.bytes, needed) || !fits_now)
+        let may_block_queue = budget.is_strict && !work.has_capacity_for_queue(budget.bytes, needed);
+        let shortage = (may_block_queue || !fits_now)
             .then(|| self.memory_shortage(work, input, &order.key.model, order.id, order.turn))
             .flatten();
         if let Some(failure) = shortage.clone()

@@ -24,6 +24,7 @@ impl Work {
         let mut loaded: Vec<_> = loaded.collect();
         // A running instance does not end for the sake of a new one.
         loaded.sort_by_cached_key(|(version, _)| Reverse(version.extra_instances()));
+        // The memory of the running extra instances of the versions that the loop has not reached yet.
         let mut reserved: u64 =
             loaded.iter().map(|(version, bytes)| version.extra_instances() as u64 * bytes).sum();
         let mut lent = 0;
@@ -31,8 +32,9 @@ impl Work {
             let present = version.extra_instances();
             reserved = reserved.saturating_sub(present as u64 * bytes);
             let fitting = |free: u64| usize::try_from(free / bytes).unwrap_or(usize::MAX);
-            let max_instances =
-                fitting(spare - lent).min(present).max(fitting((spare - lent).saturating_sub(reserved)));
+            let may_keep = fitting(spare - lent).min(present);
+            let may_grow_to = fitting((spare - lent).saturating_sub(reserved));
+            let max_instances = may_keep.max(may_grow_to);
             lent += version.adjust_extra_instances(max_instances) as u64 * bytes;
         }
         self.extra_instance_bytes = lent;

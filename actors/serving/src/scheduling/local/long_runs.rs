@@ -20,10 +20,12 @@ pub(crate) struct LongRuns {
 struct Observation {
     /// Start of the run, which identifies it.
     run: Instant,
+    /// The check that first saw the run.
     first: Instant,
 }
 
 impl LongRuns {
+    /// Returns whether the current run is long. `running_since` is `None` if the core runs nothing.
     pub(crate) fn evaluate(&mut self, running_since: Option<Instant>, now: Instant) -> bool {
         let Some(run) = running_since else {
             self.seen = None;

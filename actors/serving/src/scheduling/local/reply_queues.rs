@@ -90,6 +90,7 @@ pub async fn send_replies() {
 /// The responses of one run, on their way to the cores that sent the requests.
 #[derive(Default)]
 pub(crate) struct RunReplies {
+    /// Each with the index of its core.
     replies: Vec<(usize, Reply)>,
 }
 

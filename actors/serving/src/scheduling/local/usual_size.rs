@@ -30,6 +30,7 @@ impl UsualSize {
         if signature.inputs.iter().any(varies) { Self::Varies } else { Self::Fixed }
     }
 
+    /// Whether the request is small enough to run on a core.
     pub(crate) fn has(self, request: &CheckedRequest) -> bool {
         self == Self::Fixed || request.bytes() <= request.rows.max(1).saturating_mul(ROW_BYTES)
     }

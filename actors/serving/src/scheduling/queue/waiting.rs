@@ -26,18 +26,18 @@ impl WaitList {
     /// Inserts the request behind those that are more urgent or arrived earlier.
     pub(super) fn insert(&mut self, job: QueuedRequest) {
         self.rows += job.request.rows;
-        let sort_key = position_of(&job);
-        if self.jobs.back().is_none_or(|last| position_of(last) < sort_key) {
+        let sort_key = class_and_id(&job);
+        if self.jobs.back().is_none_or(|last| class_and_id(last) < sort_key) {
             self.jobs.push_back(job);
             return;
         }
-        let index = self.jobs.partition_point(|waiting| position_of(waiting) < sort_key);
+        let index = self.jobs.partition_point(|waiting| class_and_id(waiting) < sort_key);
         self.jobs.insert(index, job);
     }
 
     /// Returns false if the request is not here.
     pub(super) fn remove(&mut self, sort_key: (u32, u64)) -> bool {
-        let Ok(index) = self.jobs.binary_search_by_key(&sort_key, position_of) else { return false };
+        let Ok(index) = self.jobs.binary_search_by_key(&sort_key, class_and_id) else { return false };
         let Some(job) = self.jobs.remove(index) else { return false };
         self.rows -= job.request.rows;
         true
@@ -118,6 +118,6 @@ impl WaitList {
     }
 }
 
-fn position_of(job: &QueuedRequest) -> (u32, u64) {
+fn class_and_id(job: &QueuedRequest) -> (u32, u64) {
     (job.class, job.id)
 }

@@ -11,6 +11,7 @@ use super::{BUCKETS_MAX, LatencySketch};
 const JOINED: usize = 5;
 
 impl LatencySketch {
+    /// Writes two varints for each joined bucket that is not empty: its distance from the previous one, and its count.
     pub(crate) fn pack(&self) -> Vec<u8> {
         let mut joined: BTreeMap<usize, u64> = BTreeMap::new();
         for (offset, count) in self.counts.iter().enumerate().filter(|(_, count)| **count > 0) {

@@ -39,7 +39,7 @@ pub(crate) struct Cooldown {
 /// Versions that are in a cooldown, because they crashed earlier processes of this node.
 #[derive(Debug, Default)]
 pub struct CrashHistory {
-    rests: BTreeMap<VersionKey, Cooldown>,
+    cooldowns: BTreeMap<VersionKey, Cooldown>,
 }
 
 impl CrashHistory {
@@ -60,12 +60,12 @@ impl CrashHistory {
                 tracing::warn!(%error, file = %file.display(), "the list of crashes cannot be written");
             }
         }
-        Self { rests: rests(&crashes, now, Instant::now()) }
+        Self { cooldowns: cooldowns(&crashes, now, Instant::now()) }
     }
 
     /// Returns the cooldown of a version that must not be loaded now; else `None`.
     pub(crate) fn cooldown(&self, version: &VersionKey, now: Instant) -> Option<&Cooldown> {
-        self.rests.get(version).filter(|rest| rest.until > now)
+        self.cooldowns.get(version).filter(|cooldown| cooldown.until > now)
     }
 }
 
@@ -99,7 +99,7 @@ fn remembered(text: &str, now: Duration) -> Vec<Crash> {
     crashes.split_off(too_many)
 }
 
-fn rests(crashes: &[Crash], now: Duration, instant: Instant) -> BTreeMap<VersionKey, Cooldown> {
+fn cooldowns(crashes: &[Crash], now: Duration, instant: Instant) -> BTreeMap<VersionKey, Cooldown> {
     let mut by_version: BTreeMap<&VersionKey, Vec<&Crash>> = BTreeMap::new();
     for crash in crashes {
         by_version.entry(&crash.version).or_default().push(crash);
@@ -147,8 +147,11 @@ mod tests {
     /// The cooldown of version 3 of `digits`, in seconds.
     fn rest_seconds(text: &str) -> Option<u64> {
         let instant = Instant::now();
-        let rests = rests(&remembered(text, NOW), NOW, instant);
-        rests.get(&version("digits", 3)).map(|rest| (rest.until - instant).as_secs()).filter(|left| *left > 0)
+        let cooldowns = cooldowns(&remembered(text, NOW), NOW, instant);
+        cooldowns
+            .get(&version("digits", 3))
+            .map(|cooldown| (cooldown.until - instant).as_secs())
+            .filter(|left| *left > 0)
     }
 
     #[test]
@@ -176,16 +179,16 @@ mod tests {
     fn a_file_is_read_with_what_is_damaged_in_it_and_keeps_when_each_crash_was() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("crashes");
-        assert!(CrashHistory::open(&file).rests.is_empty());
+        assert!(CrashHistory::open(&file).cooldowns.is_empty());
         assert!(!file.exists());
         std::fs::write(&file, "8 digits 3\n11 dig\n8 digits 3\n1 11 digits 3\n").unwrap();
         let history = CrashHistory::open(&file);
-        let rest = history.cooldown(&version("digits", 3), Instant::now()).unwrap();
+        let cooldown = history.cooldown(&version("digits", 3), Instant::now()).unwrap();
         assert_eq!(
-            rest.reason,
+            cooldown.reason,
             "it has ended the process of this node 2 times within a day, the last time by SIGFPE; it is tried again later"
         );
-        assert_eq!(history.cooldown(&version("digits", 3), rest.until), None);
+        assert_eq!(history.cooldown(&version("digits", 3), cooldown.until), None);
         let kept = std::fs::read_to_string(&file).unwrap();
         let lines: Vec<Vec<&str>> = kept.lines().map(|line| line.split(' ').collect()).collect();
         assert_eq!(lines.len(), 2);
