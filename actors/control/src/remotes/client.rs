@@ -310,7 +310,7 @@ impl ServiceClient {
                 &body,
                 rows,
                 response.status.as_u16().into(),
-                &response.body,
+                &endpoint.without_secrets(response.body.clone()),
                 values,
             ));
             Box::pin(self.add_bentoml_route(endpoint, &response, &mut prediction)).await;
