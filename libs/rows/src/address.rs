@@ -209,8 +209,7 @@ impl Partition {
         }
     }
 
-    /// Whether this is the entire table.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub(crate) fn is_entire_table(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -236,7 +235,7 @@ impl Partition {
                 Some(text) => format!("{} = {}", quoted(name), literal(text)),
                 None => format!("{} IS NULL", quoted(name)),
             };
-        (!self.is_complete()).then(|| Vec::from_iter(self.0.iter().map(comparison)).join(" AND "))
+        (!self.is_entire_table()).then(|| Vec::from_iter(self.0.iter().map(comparison)).join(" AND "))
     }
 }
 

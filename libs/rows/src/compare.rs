@@ -58,14 +58,14 @@ impl ModelPair {
 
     /// For a replay, which reads each model's inputs from the log in its own spellings and types.
     pub fn separate(one: Model, other: Model) -> Self {
-        let of_other = other.inputs().iter().filter_map(|input| {
+        let second_inputs = other.inputs().iter().filter_map(|input| {
             if input.name == PARAMETERS_INPUT {
                 (!by_name(&one).contains_key(PARAMETERS_INPUT)).then(|| input.clone())
             } else {
                 Some(ColumnSpec { name: format!("{}{SECOND_INPUT_SUFFIX}", input.name), ..input.clone() })
             }
         });
-        let inputs = one.inputs().iter().cloned().chain(of_other).collect();
+        let inputs = one.inputs().iter().cloned().chain(second_inputs).collect();
         Self { outputs: outputs_of(&one, &other), one, other, inputs, is_separate: true }
     }
 
@@ -80,10 +80,10 @@ impl ModelPair {
 
     /// Each model gets the inputs that it takes. Fails if they share none, or one with different types.
     fn overlapping(one: Model, other: Model) -> Result<Self, RowsError> {
-        let of_one = by_name(&one);
-        let of_other = by_name(&other);
+        let first_inputs = by_name(&one);
+        let second_inputs = by_name(&other);
         let has_same_type = |ours: &ColumnSpec| {
-            let theirs = of_other.get(ours.name.as_str())?;
+            let theirs = second_inputs.get(ours.name.as_str())?;
             Some(theirs.element == ours.element)
         };
         let shared: Vec<bool> = one
@@ -96,7 +96,7 @@ impl ModelPair {
             return Err(different_inputs(&one, &other));
         }
         let merge_specs = |ours: &ColumnSpec| {
-            let Some(theirs) = of_other.get(ours.name.as_str()).copied() else {
+            let Some(theirs) = second_inputs.get(ours.name.as_str()).copied() else {
                 return ours.clone();
             };
             let categories = match (&ours.categories, &theirs.categories) {
@@ -123,7 +123,7 @@ impl ModelPair {
             .inputs()
             .iter()
             .filter(|input| !input.optional || input.name == PARAMETERS_INPUT)
-            .filter(|input| !of_one.contains_key(input.name.as_str()));
+            .filter(|input| !first_inputs.contains_key(input.name.as_str()));
         let inputs = one.inputs().iter().map(merge_specs).chain(added.cloned()).collect();
         Ok(Self { outputs: outputs_of(&one, &other), one, other, inputs, is_separate: false })
     }

@@ -59,6 +59,7 @@ pub struct FeatureSet {
     pub by_name: BTreeMap<String, Feature>,
     /// Columns that are ignored as a whole or in part, each with the reason.
     pub left_out: BTreeMap<String, String>,
+    /// Whether these are the current rows, and not the baseline.
     is_current: bool,
 }
 

@@ -12,15 +12,15 @@ pub(crate) fn identifier(name: &str) -> String {
 
 /// A different identifier for each name. Those in `taken` are avoided.
 pub(crate) fn identifiers<'a>(names: impl IntoIterator<Item = &'a String>, taken: &[&str]) -> Vec<String> {
-    let mut found: Vec<String> = Vec::new();
+    let mut assigned: Vec<String> = Vec::new();
     for name in names {
         let mut name = identifier(name);
-        while taken.contains(&name.as_str()) || found.contains(&name) {
+        while taken.contains(&name.as_str()) || assigned.contains(&name) {
             name.push('_');
         }
-        found.push(name);
+        assigned.push(name);
     }
-    found
+    assigned
 }
 
 #[cfg(test)]

@@ -4,22 +4,22 @@ use std::sync::OnceLock;
 
 const BYTES_MAX: u64 = 1 << 30;
 
-static OF_PROCESS: OnceLock<u64> = OnceLock::new();
+static PROCESS_BYTES: OnceLock<u64> = OnceLock::new();
 
 /// Sets the memory that this process may use. Only the first call counts. Without a call, queries may use 1
 /// GiB.
 pub fn set_limit(bytes: u64) {
-    let _ = OF_PROCESS.set(bytes);
+    let _ = PROCESS_BYTES.set(bytes);
 }
 
 /// Limit for all queries of this process together.
 pub(crate) fn for_queries() -> usize {
-    share(OF_PROCESS.get().copied())
+    share(PROCESS_BYTES.get().copied())
 }
 
 /// A quarter of the memory, because the other processes of a node need the rest.
-fn share(of_process: Option<u64>) -> usize {
-    let bytes = of_process.map_or(BYTES_MAX, |bytes| (bytes / 4).min(BYTES_MAX));
+fn share(process_bytes: Option<u64>) -> usize {
+    let bytes = process_bytes.map_or(BYTES_MAX, |bytes| (bytes / 4).min(BYTES_MAX));
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 

@@ -212,6 +212,7 @@ fn bitmap_for_decoder(file: &[u8]) -> Option<Cow<'_, [u8]>> {
     const OLDEST_HEADER_BYTES: usize = 12;
     const RUN_LENGTH_CODES: [usize; 2] = [1, 2];
     let number = |at: usize, length: usize| number_at(file, at, length, true);
+    // Offsets in the file: 10 has the start of the pixels, 14 the header's size, and 30 the compression.
     let (width, height, depth) = match number(14, 4)? {
         OLDEST_HEADER_BYTES => (number(18, 2)?, number(20, 2)?, number(24, 2)?),
         _ if RUN_LENGTH_CODES.contains(&number(30, 4)?) => return Some(file.into()),

@@ -239,8 +239,9 @@ impl RowScorer {
         if answered.is_empty() {
             return Ok(None);
         }
-        let is_complete = answered.len() == batch.len() || kept.num_columns() == 0;
-        let kept = if is_complete { kept } else { take_record_batch(&kept, &UInt32Array::from(answered))? };
+        let needs_no_filter = answered.len() == batch.len() || kept.num_columns() == 0;
+        let kept =
+            if needs_no_filter { kept } else { take_record_batch(&kept, &UInt32Array::from(answered))? };
         answers.with_columns(kept).map(Some)
     }
 
@@ -270,8 +271,10 @@ impl RowScorer {
         let as_logged = |((input, feed), is_in_one_row): ((&ColumnSpec, &InputColumns), &bool)| {
             let shape = if is_by_item(input, feed) {
                 [&[-1], &input.shape[1..]].concat()
+            } else if *is_in_one_row {
+                [&[1], &input.shape[..]].concat()
             } else {
-                [&[1][..usize::from(*is_in_one_row)], &input.shape].concat()
+                input.shape.clone()
             };
             ColumnSpec { shape, ..input.clone() }
         };

@@ -52,6 +52,8 @@ impl Precision {
     }
 }
 
+/// Whether the number needs at most `integer` digits before the decimal point, and `fraction` after it. `from` is the
+/// type that it was printed from.
 fn fits_digits(numeral: &str, integer: i32, fraction: i32, from: &DataType) -> bool {
     let Some(value) = number(numeral).map(f64::abs) else { return false };
     if value.is_nan() || value == 0.0 {
@@ -59,6 +61,7 @@ fn fits_digits(numeral: &str, integer: i32, fraction: i32, from: &DataType) -> b
     }
     let (mantissa, exponent) = numeral.split_once(['e', 'E']).unwrap_or((numeral, "0"));
     let Ok(exponent) = exponent.parse::<i32>() else { return false };
+    // `point`, `first` and `last` are positions in `digits`. For `1.50e1` they are 2, 0 and 1.
     let point = mantissa.find('.').unwrap_or(mantissa.len()) as i64 + i64::from(exponent);
     let digits = mantissa.replace('.', "");
     let is_significant = |digit: char| ('1'..='9').contains(&digit);

@@ -152,7 +152,7 @@ impl DatabaseAddress {
             ));
         }
         let mut session = self.connect()?;
-        if !self.partition.is_complete() {
+        if !self.partition.is_entire_table() {
             if query.is_some() {
                 return Err(RowsError::file(
                     self,
@@ -389,7 +389,7 @@ impl DatabaseAddress {
         if existing.is_some_and(|existing| existing != IfExists::Refuse) || !self.has_rows_in(session)? {
             return Ok(());
         }
-        let what = if self.partition.is_complete() { "table" } else { "partition" };
+        let what = if self.partition.is_entire_table() { "table" } else { "partition" };
         Err(RowsError::file(
             self,
             format!("the {what} already exists; --write append adds to it, --write replace empties it"),

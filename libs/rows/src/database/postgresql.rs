@@ -245,9 +245,9 @@ pub(super) fn as_storable(column: &ArrayRef, to: &Field) -> Result<ArrayRef, Row
 }
 
 /// SQL that converts a staged column to the type in the table. PostgreSQL converts all other types by itself.
-pub(super) fn value(staged: &Field, of_table: Option<&Field>) -> String {
+pub(super) fn value(staged: &Field, table_field: Option<&Field>) -> String {
     let name = sql::quoted(staged.name());
-    let target = of_table.map_or("", |field| if is_numeric(field) { "numeric" } else { type_of(field) });
+    let target = table_field.map_or("", |field| if is_numeric(field) { "numeric" } else { type_of(field) });
     match (type_of(staged), target) {
         ("text", to @ ("uuid" | "json" | "jsonb" | "inet" | "interval" | "numeric")) => {
             format!("CAST({name} AS {to})")
@@ -311,9 +311,9 @@ mod tests {
 
     #[test]
     fn a_column_is_converted_where_postgresql_would_refuse_it() {
-        let value = |staged: &str, of_table: Option<&str>| {
+        let value = |staged: &str, table_field: Option<&str>| {
             let field = |of: &str| noted("id", DataType::Utf8, &[(TYPE, of)]);
-            value(&field(staged), of_table.map(field).as_ref())
+            value(&field(staged), table_field.map(field).as_ref())
         };
         assert_eq!(value("text", Some("uuid")), "CAST(\"id\" AS uuid)");
         assert_eq!(value("uuid", Some("bytea")), "uuid_send(\"id\")");

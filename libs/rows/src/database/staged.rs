@@ -46,11 +46,11 @@ impl DatabaseAddress {
         };
         // The driver would report an error in the rows as its own, so the rows end early and the reason is kept here.
         let bad_value = Arc::new(OnceLock::new());
-        let found = Arc::clone(&bad_value);
+        let reported = Arc::clone(&bad_value);
         let rows = rows.take_while(move |rows| {
             let checked = vectors.iter().try_for_each(|column| column.check(rows));
             let problem = checked.err().or_else(|| rounded_column(&rounding, rows));
-            problem.map(|reason| found.set(reason)).is_none()
+            problem.map(|reason| reported.set(reason)).is_none()
         });
         let is_nested = |field: &FieldRef| field.data_type().is_nested();
         let is_postgresql = session.vendor == Vendor::PostgreSql;
@@ -67,11 +67,11 @@ impl DatabaseAddress {
         let staged_schema = Arc::clone(&flat);
         let rows = rows.map(move |rows| {
             let fields = schema.fields().iter().zip(staged_schema.fields());
-            let columns = fields.zip(rows.columns()).map(|((field, staged_schema), column)| {
+            let columns = fields.zip(rows.columns()).map(|((field, staged_field), column)| {
                 if is_nested(field) {
                     as_json(field, column)
                 } else if is_postgresql {
-                    postgresql::as_storable(column, staged_schema)
+                    postgresql::as_storable(column, staged_field)
                 } else {
                     Ok(Arc::clone(column))
                 }
@@ -199,19 +199,19 @@ impl DatabaseAddress {
     }
 
     fn has_run(&self, session: &mut DbSession, runs: &str, run: &RunKey) -> Result<bool, RowsError> {
-        let is_noted = self.is_noted(session, runs, run)?;
-        if is_noted || runs == RUNS {
-            return Ok(is_noted);
+        let is_recorded = self.is_recorded(session, runs, run)?;
+        if is_recorded || runs == RUNS {
+            return Ok(is_recorded);
         }
         // Earlier versions recorded the runs of all schemas in one table. If this role cannot read it, it has
         // recorded nothing there.
-        match self.is_noted(session, RUNS, run) {
+        match self.is_recorded(session, RUNS, run) {
             Err(RowsError::File { .. }) => Ok(false),
             found => found,
         }
     }
 
-    fn is_noted(&self, session: &mut DbSession, runs: &str, run: &RunKey) -> Result<bool, RowsError> {
+    fn is_recorded(&self, session: &mut DbSession, runs: &str, run: &RunKey) -> Result<bool, RowsError> {
         let condition = format!("job = '{}' AND run = {}", run.job, run.number);
         let query = format!("SELECT run FROM {} WHERE {condition}", session.name(runs));
         let mut statement = self.statement(session, &query)?;

@@ -59,15 +59,19 @@ pub(super) fn facts<'a>(files: impl Iterator<Item = Option<&'a [u8]>>) -> Result
     object(FACTS.into_iter().zip([formats].into_iter().chain(numbers)), None)
 }
 
-/// `of` is the column whose missing rows stay missing.
+/// `original` is the column whose missing rows stay missing.
 fn object<'a>(
     fields: impl IntoIterator<Item = (&'a str, ArrayRef)>,
-    of: Option<&ArrayRef>,
+    original: Option<&ArrayRef>,
 ) -> Result<ArrayRef> {
     let field =
         |(name, values): (&str, ArrayRef)| (Field::new(name, values.data_type().clone(), true), values);
     let (fields, values): (Vec<Field>, Vec<ArrayRef>) = fields.into_iter().map(field).unzip();
-    Ok(Arc::new(StructArray::try_new(Fields::from(fields), values, of.and_then(|of| of.nulls().cloned()))?))
+    Ok(Arc::new(StructArray::try_new(
+        Fields::from(fields),
+        values,
+        original.and_then(|original| original.nulls().cloned()),
+    )?))
 }
 
 /// Replaces all bytes, also within objects and lists, by their format, their length and a small picture.
@@ -106,20 +110,20 @@ fn thumbnails(column: &ArrayRef) -> Result<ArrayRef> {
 }
 
 pub(crate) fn functions() -> [ScalarUDF; 2] {
-    [false, true].map(|draws| {
-        ScalarUDF::from(FileFunction { draws, signature: Signature::any(1, Volatility::Immutable) })
+    [false, true].map(|is_thumbnail| {
+        ScalarUDF::from(FileFunction { is_thumbnail, signature: Signature::any(1, Volatility::Immutable) })
     })
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct FileFunction {
-    draws: bool,
+    is_thumbnail: bool,
     signature: Signature,
 }
 
 impl FileFunction {
     fn apply(&self, column: &ArrayRef) -> Result<ArrayRef> {
-        if self.draws {
+        if self.is_thumbnail {
             thumbnails(column)
         } else {
             facts(cast(column, &DataType::LargeBinary)?.as_binary::<i64>().iter())
@@ -129,7 +133,7 @@ impl FileFunction {
 
 impl ScalarUDFImpl for FileFunction {
     fn name(&self) -> &str {
-        if self.draws { "thumbnail" } else { "image_facts" }
+        if self.is_thumbnail { "thumbnail" } else { "image_facts" }
     }
 
     fn signature(&self) -> &Signature {

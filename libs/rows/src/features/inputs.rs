@@ -107,7 +107,7 @@ fn convert(
     quarantine: &Quarantine,
 ) -> Result<Vec<Part>, RowsError> {
     let all = located.fed()?;
-    let mut is_kept = sampling_keys.iter().map(|draw| *draw <= limit).collect::<Vec<bool>>();
+    let mut is_kept = sampling_keys.iter().map(|key| *key <= limit).collect::<Vec<bool>>();
     loop {
         let kept: Vec<usize> = (0..is_kept.len()).filter(|row| is_kept[*row]).collect();
         if kept.is_empty() {
@@ -162,11 +162,12 @@ fn parts(
                 && !lists.contains(&tensor.name)
                 && 2 * media::binary_elements(&tensor.raw) > rows
         };
-        let (of_files, tensors): (Vec<Tensor>, Vec<Tensor>) = values.iter().map(tensor).partition(has_files);
+        let (file_tensors, tensors): (Vec<Tensor>, Vec<Tensor>) =
+            values.iter().map(tensor).partition(has_files);
         let columns = from_tensors::columns(&tensors, rows, &[], &lists).map_err(RowsError::Refused)?;
         let mut columns =
             Vec::from_iter(columns.into_iter().map(|(field, column)| (field.name().clone(), column)));
-        for tensor in of_files {
+        for tensor in file_tensors {
             columns.push((tensor.name, files::facts(bytes_elements::slices(&tensor.raw).map(Some))?));
         }
         parts.push(Part { sampling_keys: sampling_keys[begin..begin + rows].to_vec(), columns });
@@ -189,11 +190,11 @@ impl Part {
     }
 
     fn thinned(mut self, limit: u64) -> Result<Self, RowsError> {
-        let stays: BooleanArray = self.sampling_keys.iter().map(|draw| Some(*draw <= limit)).collect();
+        let stays: BooleanArray = self.sampling_keys.iter().map(|key| Some(*key <= limit)).collect();
         for (_, column) in &mut self.columns {
             *column = filter(column, &stays)?;
         }
-        self.sampling_keys.retain(|draw| *draw <= limit);
+        self.sampling_keys.retain(|key| *key <= limit);
         Ok(self)
     }
 }

@@ -252,6 +252,7 @@ impl Measured {
         let Some(ColumnValues::Categories(formats)) = self.by_name.get(FORMAT) else { return };
         let are_images = 2 * formats.get(NO_IMAGE).copied().unwrap_or_default() < self.count;
         self.kind = if are_images { Kind::Image } else { Kind::Bytes };
+        // Images keep everything but the length, and other files keep only the length.
         self.by_name.retain(|name, _| (name == LENGTH) != are_images);
     }
 }

@@ -104,14 +104,13 @@ pub(super) fn value_columns<'a>(fields: &'a [FieldRef], name: &str) -> ValueColu
         {
             continue;
         }
-        for column in [field.name().as_str()].into_iter().chain(first_of_types(field, fields)) {
+        for column in [field.name().as_str()].into_iter().chain(without_type_suffix(field, fields)) {
             let collided = own_name(column);
             let logged = collided.as_deref().unwrap_or(column);
             if column == name || are_same_name(logged, name) {
-                match (
-                    column == name || folded(logged) == wanted,
-                    collided.is_some() && has_own && column != own,
-                ) {
+                let is_same_spelling = column == name || folded(logged) == wanted;
+                let belongs_to_other_name = collided.is_some() && has_own && column != own;
+                match (is_same_spelling, belongs_to_other_name) {
                     (true, true) => {}
                     (true, false) => found.own.push(field),
                     (false, _) => found.respelled.push(field),
@@ -125,17 +124,17 @@ pub(super) fn value_columns<'a>(fields: &'a [FieldRef], name: &str) -> ValueColu
 
 /// `customer` for the column `customer_text`, which has the strings if the first values of that name had
 /// another type.
-fn first_of_types<'a>(field: &'a FieldRef, fields: &[FieldRef]) -> Option<&'a str> {
+fn without_type_suffix<'a>(field: &'a FieldRef, fields: &[FieldRef]) -> Option<&'a str> {
     let mut name = field.name().as_str();
     // Few names end with a type, and all types begin with a letter.
     name.rsplit_once('_').filter(|(_, end)| end.starts_with(char::is_alphabetic))?;
     let suffix = format!("_{}", type_name(&storable(field.data_type())));
     loop {
         name = name.strip_suffix(&suffix)?;
-        let is_it = |other: &FieldRef| {
+        let is_base_column = |other: &FieldRef| {
             other.name().eq_ignore_ascii_case(name) && other.data_type() != field.data_type()
         };
-        if fields.iter().any(is_it) {
+        if fields.iter().any(is_base_column) {
             return Some(name);
         }
     }

@@ -142,7 +142,7 @@ impl RowCondition {
         predicate: &mut TableCondition,
     ) -> Result<String, RowsError> {
         match equality(expr) {
-            Some((path, values)) if is_widened(path) => {
+            Some((path, values)) if may_have_variants(path) => {
                 let twin_columns = counterpart_path(path)
                     .map(|counterpart_path| columns(table, &counterpart_path))
                     .unwrap_or_default();
@@ -169,15 +169,15 @@ impl RowCondition {
 }
 
 fn names_only_parameters(expr: &Expr) -> bool {
-    let mut has_one = false;
+    let mut has_parameter = false;
     let other = visit_expressions(expr, |part| match path(part) {
-        Some([of, ..]) if of.value != PARAMETERS => ControlFlow::Break(()),
+        Some([parent, ..]) if parent.value != PARAMETERS => ControlFlow::Break(()),
         found => {
-            has_one |= found.is_some();
+            has_parameter |= found.is_some();
             ControlFlow::Continue(())
         }
     });
-    has_one && other.is_continue()
+    has_parameter && other.is_continue()
 }
 
 /// Refuses a condition that would miss rows, and suggests what to write instead.
@@ -259,7 +259,7 @@ fn named(path: &[Ident]) -> String {
 
 /// Whether the path names an input, output, parameter or routing key. Only these may be hashed or have
 /// columns for several types.
-fn is_widened(path: &[Ident]) -> bool {
+fn may_have_variants(path: &[Ident]) -> bool {
     match path {
         [name] => name.value == KEY,
         [_, _] => true,
@@ -269,8 +269,8 @@ fn is_widened(path: &[Ident]) -> bool {
 
 /// `kept.x` for `inputs.x`, and the reverse. A field can be an input at one time and a pass-through field at another.
 fn counterpart_path(path: &[Ident]) -> Option<[Ident; 2]> {
-    let [of, name] = path else { return None };
-    let other = match of.value.as_str() {
+    let [parent, name] = path else { return None };
+    let other = match parent.value.as_str() {
         "inputs" => "kept",
         "kept" => "inputs",
         _ => return None,
@@ -293,9 +293,9 @@ fn columns<'a>(table: &'a Schema, path: &[Ident]) -> Vec<Column<'a>> {
             let found = table.fields().iter().filter(|field| *field.name() == name.value);
             found.map(|field| Column { sql: quoted(field.name()), field, unless: Vec::new() }).collect()
         }
-        [of, name] => {
-            let ValueColumns { own, respelled } = value_columns(fields_of(table, &of.value), &name.value);
-            let sql = |field: &FieldRef| format!("{}.{}", quoted(&of.value), quoted(field.name()));
+        [parent, name] => {
+            let ValueColumns { own, respelled } = value_columns(fields_of(table, &parent.value), &name.value);
+            let sql = |field: &FieldRef| format!("{}.{}", quoted(&parent.value), quoted(field.name()));
             let unless: Vec<String> = own.iter().map(|field| sql(field)).collect();
             let own = own.into_iter().map(|field| (field, Vec::new()));
             let all = own.chain(respelled.into_iter().map(|field| (field, unless.clone())));
@@ -326,9 +326,9 @@ impl Literal {
             }
             Expr::Value(value) => match &value.value {
                 Value::Number(number, _) => {
-                    let is_short = number.contains(['e', 'E']);
+                    let has_exponent = number.contains(['e', 'E']);
                     let text =
-                        if is_short { number.parse::<f64>().ok()?.to_string() } else { number.clone() };
+                        if has_exponent { number.parse::<f64>().ok()?.to_string() } else { number.clone() };
                     Some(Self { text, is_number: true })
                 }
                 Value::Boolean(value) => Some(Self { text: value.to_string(), is_number: false }),
@@ -342,8 +342,8 @@ impl Literal {
     /// `None` also for ids such as `1e5`, which are strings.
     fn as_number<T: std::str::FromStr>(&self) -> Option<T> {
         let digits = self.text.strip_prefix('-').unwrap_or(&self.text);
-        let is_one = digits.chars().all(|letter| letter.is_ascii_digit() || letter == '.');
-        if is_one { self.text.parse().ok() } else { None }
+        let is_decimal = digits.chars().all(|letter| letter.is_ascii_digit() || letter == '.');
+        if is_decimal { self.text.parse().ok() } else { None }
     }
 
     fn as_integer(&self) -> Option<i128> {
@@ -494,9 +494,9 @@ impl FallbackTranslator<'_> {
         let known = self.table.field_with_name(&path[0].value).map(Field::data_type);
         match (&path[..], known) {
             // The condition names the entire struct, so all its fields are checked.
-            ([of], Ok(DataType::Struct(fields))) => {
+            ([parent], Ok(DataType::Struct(fields))) => {
                 for field in fields {
-                    self.check_field(&[of.clone(), Ident::with_quote('"', field.name())])?;
+                    self.check_field(&[parent.clone(), Ident::with_quote('"', field.name())])?;
                 }
             }
             ([name], Ok(_)) if name.value != KEY => {}
@@ -507,9 +507,9 @@ impl FallbackTranslator<'_> {
                 }
                 found => {
                     // The table may spell the name differently.
-                    if let ([of, _], [Column { field, .. }]) = (&path[..], found) {
+                    if let ([parent, _], [Column { field, .. }]) = (&path[..], found) {
                         let name = Ident::with_quote('"', field.name());
-                        *expr = Expr::CompoundIdentifier(vec![of.clone(), name]);
+                        *expr = Expr::CompoundIdentifier(vec![parent.clone(), name]);
                     }
                     self.check_field(&path)?;
                 }

@@ -83,6 +83,8 @@ fn stored_columns(plan: &LogicalPlan) -> Result<HashSet<String>> {
     Ok(names)
 }
 
+/// Wraps logged floats in `nan_as_null`. The argument of `isnan` and `nanvl` is unwrapped again, because these
+/// functions must see the NaN.
 fn rewrite(expr: Expr, schema: &DFSchema, scope: &Scope) -> Result<Transformed<Expr>> {
     let is_float = |expr: &Expr| expr.get_type(schema).is_ok_and(|data_type| has_floats(&data_type));
     expr.transform_up(|mut expr| {

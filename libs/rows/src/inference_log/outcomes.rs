@@ -43,7 +43,7 @@ struct MatchedPredictions {
 }
 
 /// Keyed by model name.
-type Index = HashMap<String, HashMap<Id, MatchedPredictions>>;
+type PredictionsByModel = HashMap<String, HashMap<Id, MatchedPredictions>>;
 
 /// One row of a table of feedback or labels.
 struct Outcome {
@@ -75,7 +75,7 @@ impl InferenceLogTable {
     ) -> Result<(), RowsError> {
         let mut files = self.named_files().await?.into_iter().peekable();
         while files.peek().is_some() {
-            let mut index = Index::new();
+            let mut index = PredictionsByModel::new();
             let mut indexed = Vec::new();
             while let Some(file) =
                 files.next_if(|_| index.values().map(HashMap::len).sum::<usize>() < IDS_AT_ONCE)
@@ -101,7 +101,7 @@ impl InferenceLogTable {
         &self,
         files: &[LogicalFileView],
         logs: &BTreeMap<String, RetainedLog>,
-        index: &mut Index,
+        index: &mut PredictionsByModel,
     ) -> Result<(), RowsError> {
         let mut batches = self.read(files).await?.execute_stream().await?;
         while let Some(batch) = batches.next().await {
@@ -117,20 +117,20 @@ impl InferenceLogTable {
     async fn remove_from(
         &self,
         files @ [file]: &[LogicalFileView; 1],
-        index: &Index,
+        index: &PredictionsByModel,
         logs: &BTreeMap<String, RetainedLog>,
         complete_until: Option<i64>,
     ) -> Result<(), RowsError> {
         let written = file.modification_time().saturating_mul(1_000);
         let is_removed = |outcome: &Outcome| {
-            let found = index.get(&outcome.model)?.get(&outcome.id)?;
+            let matched = index.get(&outcome.model)?.get(&outcome.id)?;
             let is_overdue = complete_until.is_some_and(|until| match outcome.id {
                 Id::Decision(_) => written < until,
                 Id::Request(_) => {
                     outcome.time < logs[&outcome.model].before.max(until - EARLY_LABEL_MICROS).min(until)
                 }
             });
-            Some(found.removes_outcome(outcome, is_overdue))
+            Some(matched.removes_outcome(outcome, is_overdue))
         };
         let staying = |batch: &RecordBatch| -> Result<BooleanArray, RowsError> {
             let stays = |outcome: &Option<Outcome>| Some(outcome.as_ref().and_then(is_removed) != Some(true));
@@ -190,9 +190,9 @@ impl RetainedLog {
                 for id in text(&decisions, row).map(Id::Decision).into_iter().chain(request.map(Id::Request))
                 {
                     match ids.get_mut(&id) {
-                        Some(found) if *time < self.before => found.has_expired = true,
-                        Some(found) => {
-                            found.oldest_kept = Some(found.oldest_kept.map_or(*time, |it| it.min(*time)))
+                        Some(matched) if *time < self.before => matched.has_expired = true,
+                        Some(matched) => {
+                            matched.oldest_kept = Some(matched.oldest_kept.map_or(*time, |it| it.min(*time)))
                         }
                         None => {}
                     }

@@ -257,12 +257,14 @@ async fn with_tables(
         let Some(context) = &context else { continue };
         let Some((table, schema)) = joined(context, tables, &NAMED).await? else { continue };
         let all = COMMON.iter().map(|name| col(format!("\"{name}\"")));
-        let of_model = [lit(model.as_str()).alias("model")].into_iter().chain(all).collect::<Vec<_>>();
-        let of_model = context.read_table(Arc::clone(&table))?.select(of_model)?;
+        let selected = [lit(model.as_str()).alias("model")].into_iter().chain(all).collect::<Vec<_>>();
+        let model_rows = context.read_table(Arc::clone(&table))?.select(selected)?;
         let for_labels = labels::logged(model, context.read_table(Arc::clone(&table))?)?;
         common = Some(match common {
-            None => (of_model, for_labels),
-            Some((others, of_others)) => (of_model.union(others)?, for_labels.union(of_others)?),
+            None => (model_rows, for_labels),
+            Some((others, other_for_labels)) => {
+                (model_rows.union(others)?, for_labels.union(other_for_labels)?)
+            }
         });
         if BUILT_IN.contains(&model.as_str()) {
             let name = shadowed::second_name(model);
@@ -309,8 +311,8 @@ pub(super) async fn joined(
     let mut files = Vec::new();
     let mut columns = Vec::new();
     for address in tables {
-        if let Some((of_table, schema)) = InferenceLogTable::at(address)?.files().await? {
-            files.push(of_table);
+        if let Some((table_files, schema)) = InferenceLogTable::at(address)?.files().await? {
+            files.push(table_files);
             columns.push(Schema::new(schema.fields().clone()));
         }
     }

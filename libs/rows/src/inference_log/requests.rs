@@ -409,6 +409,7 @@ fn named_values<T: HasRows>(
     let mut columns: IndexMap<(&str, Element, usize), ValueCollector> = IndexMap::new();
     let mut rows = 0;
     for requests in groups {
+        // For each value, caches its element type and depth in the previous request, and its index in `columns`.
         let mut last_columns = vec![None; values(&requests[0]).len()];
         for one in requests {
             for (value, last) in values(one).iter().zip(&mut last_columns) {
@@ -508,6 +509,7 @@ struct ValueCollector {
 }
 
 impl ValueCollector {
+    /// Adds the value of a request with `rows` rows, which follow `before` earlier rows of the batch.
     fn add(&mut self, before: usize, rows: usize, value: &LoggedValue, lengths: &[usize]) {
         let is_shared = value.shape.is_empty();
         let value_count = if is_shared { 1 } else { rows as u32 };

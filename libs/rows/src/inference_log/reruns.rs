@@ -24,8 +24,8 @@ impl SupersededRuns {
     /// Takes the principal, the time or the period, and the id of each run. The ids of a job's runs increase.
     fn among(runs: BTreeSet<[String; 3]>) -> Self {
         let mut superseded = Self::default();
-        for ([job, time, run], later) in runs.iter().zip(runs.iter().skip(1)) {
-            if job.starts_with(JOB) && (job, time) == (&later[0], &later[1]) {
+        for ([job, time, run], [next_job, next_time, _]) in runs.iter().zip(runs.iter().skip(1)) {
+            if job.starts_with(JOB) && (job, time) == (next_job, next_time) {
                 superseded.0.entry(job.clone()).or_default().insert(run.clone());
             }
         }
@@ -57,6 +57,7 @@ impl SupersededRuns {
                 let batch = batch?;
                 let columns = batch.fields.iter().map(|types| texts(types)).collect::<Option<Vec<_>>>();
                 let Some([jobs, times, ids]) = columns.as_deref() else { break };
+                // Adjacent rows mostly belong to one run, which is inserted only once.
                 let mut last = None;
                 for ((job, time), id) in jobs.iter().zip(times).zip(ids) {
                     if let (Some(job), Some(time), Some(id)) = (job, time, id)

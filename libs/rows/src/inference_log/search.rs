@@ -47,16 +47,16 @@ pub async fn find(
     segments: &[InferenceLogRows],
     condition: &RowCondition,
 ) -> Result<SearchResult, RowsError> {
-    let mut found = SearchResult::default();
+    let mut result = SearchResult::default();
     for table in tables {
         let Some((files, schema)) = table.files().await? else { continue };
         let rows = context(table.folder())?.read_table(files_table(files, schema)?)?;
-        found.add(&rows, condition).await?;
+        result.add(&rows, condition).await?;
     }
     for segment in segments {
-        found.add(&in_memory(batch_of(segment)?)?, condition).await?;
+        result.add(&in_memory(batch_of(segment)?)?, condition).await?;
     }
-    Ok(found)
+    Ok(result)
 }
 
 /// Returns for each row of a segment of the journal whether it matches.
@@ -117,6 +117,7 @@ pub(super) async fn translated(
             let condition = parse_condition(rows, &format!("\"row\" {which} 0 AND ({part}) IS {holds}"))?;
             rows.clone().filter(condition)?.select([ident("decision")])
         };
+        // Lists the requests whose first row disagrees with a later one, and includes or excludes them by their ids.
         let mut sql = part.clone();
         for (first, others, joined) in
             [("TRUE", "NOT TRUE", "OR decision IN"), ("NOT TRUE", "TRUE", "AND decision NOT IN")]

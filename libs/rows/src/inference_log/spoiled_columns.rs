@@ -23,33 +23,35 @@ pub(super) async fn find(
     table: Arc<dyn TableProvider>,
 ) -> Result<Replacements, RowsError> {
     let schema: SchemaRef = table.schema();
-    let mut found = Replacements::new();
+    let mut replacements = Replacements::new();
     let logical_columns = layout::logical_columns(&schema, "inputs");
+    // For each input, its further fields, which have a type suffix.
     let mut others = HashMap::<&str, Vec<(&str, &DataType)>>::new();
     for ((name, data_type), field) in logical_columns.iter().filter(|((name, _), field)| name != *field) {
         others.entry(name).or_default().push((field, data_type));
     }
-    let is_answered = async |field: &str| -> Result<bool, RowsError> {
+    let has_served_value = async |field: &str| -> Result<bool, RowsError> {
         let wanted = ident("outcome").eq(lit("OK")).and(get_field(ident("inputs"), field).is_not_null());
         Ok(context.read_table(Arc::clone(&table))?.filter(wanted)?.limit(0, Some(1))?.count().await? > 0)
     };
-    for (&(name, own), _) in logical_columns.iter().filter(|((name, _), field)| name == *field) {
+    for (&(name, own_type), _) in logical_columns.iter().filter(|((name, _), field)| name == *field) {
         let mut others = others.remove(name).unwrap_or_default();
-        others.retain(|(_, other)| shape(other) != shape(own));
-        if others.is_empty() || is_answered(name).await? {
+        others.retain(|(_, other)| shape(other) != shape(own_type));
+        if others.is_empty() || has_served_value(name).await? {
             continue;
         }
         for (field, data_type) in &others {
-            if is_answered(field).await? {
+            if has_served_value(field).await? {
                 let compatible = others
                     .iter()
                     .filter(|(it, other)| it == field || data_type.is_numeric() && other.is_numeric());
-                found.insert(name.to_owned(), compatible.map(|(field, _)| (*field).to_owned()).collect());
+                replacements
+                    .insert(name.to_owned(), compatible.map(|(field, _)| (*field).to_owned()).collect());
                 break;
             }
         }
     }
-    Ok(found)
+    Ok(replacements)
 }
 
 /// The depth of the lists, and whether the elements are bytes that are not text.

@@ -250,6 +250,7 @@ impl InferenceLogTable {
         let files = self.named_files().await?;
         let mut by_size: std::collections::BTreeMap<u32, Vec<LogicalFileView>> = Default::default();
         for file in files.into_iter().filter(|file| file.size() < FILE_BYTES_MAX) {
+            // Each size class spans a factor of 8.
             by_size.entry(file.size().max(1).ilog2() / 3).or_default().push(file);
         }
         for files in by_size.into_values().filter(|files| files.len() >= FILES_PER_MERGE) {

@@ -105,11 +105,11 @@ impl WildcardExpander<'_> {
     fn use_columns(&self, scope: &Select, part: &mut impl VisitMut) {
         let _ = visit_expressions_mut(part, |expr| {
             if let Expr::CompoundIdentifier(parts) = &*expr
-                && let Some((name, of)) = parts.split_last()
-                && let Some(fields) = self.fields(scope, of)
+                && let Some((name, parent)) = parts.split_last()
+                && let Some(fields) = self.fields(scope, parent)
                 && let columns = fields.for_name(&name.value)
                 && columns.iter().any(|column| *column.name() != name.value)
-                && let Some(stored) = first_value(of, &columns)
+                && let Some(stored) = first_value(parent, &columns)
             {
                 *expr = stored;
             }
@@ -123,8 +123,8 @@ impl WildcardExpander<'_> {
             SelectItem::ExprWithAlias { alias, .. } => Some(alias.value.clone()),
             SelectItem::UnnamedExpr(Expr::Identifier(name)) => Some(name.value.clone()),
             SelectItem::UnnamedExpr(Expr::CompoundIdentifier(parts)) => {
-                let (field, of) = parts.split_last()?;
-                let is_known = !self.fields(select, of)?.for_name(&field.value).is_empty();
+                let (field, parent) = parts.split_last()?;
+                let is_known = !self.fields(select, parent)?.for_name(&field.value).is_empty();
                 is_known.then(|| field.value.clone())
             }
             _ => None,
@@ -220,10 +220,12 @@ fn main_column<'a>(
     suffixed.filter(|suffixed| suffixed.data_type() == data_type).or(first).copied()
 }
 
-/// The first value that is not NULL among these fields of the column `of`; `None` without fields.
-fn first_value(of: &[Ident], fields: &[&FieldRef]) -> Option<Expr> {
+/// The first value that is not NULL among these fields of the column `parent`; `None` without fields.
+fn first_value(parent: &[Ident], fields: &[&FieldRef]) -> Option<Expr> {
     let mut all = fields.iter().map(|field| {
-        Expr::CompoundIdentifier(of.iter().cloned().chain([Ident::with_quote('"', field.name())]).collect())
+        Expr::CompoundIdentifier(
+            parent.iter().cloned().chain([Ident::with_quote('"', field.name())]).collect(),
+        )
     });
     if fields.len() < 2 {
         return all.next();

@@ -200,10 +200,11 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
     };
     let missing: Vec<usize> =
         (0..inputs.len()).filter(|index| feeds[*index].is_none() && !may_lack(&inputs[*index])).collect();
-    let is_only = inputs.iter().filter(|input| !input.optional).count() == 1;
+    let has_one_required_input = inputs.iter().filter(|input| !input.optional).count() == 1;
+    // `--map` and matching names come first. A model's only required input may then take the remaining columns.
     match missing[..] {
         [] => {}
-        [index] if is_only => {
+        [index] if has_one_required_input => {
             let fed = feeds.iter().flatten().flat_map(InputColumns::columns);
             let mut used: HashSet<&String> = fed.collect();
             if options.keep.is_some() {
@@ -338,8 +339,8 @@ fn is_row_label(name: &str) -> bool {
 /// Whether the column can feed the input: a single number in each row cannot fill an input that takes
 /// several.
 fn can_fill(column: &FieldRef, input: &ColumnSpec) -> bool {
-    let is_one = kind_of(column.data_type()) == Kind::Number || odd_value(column).is_some();
-    !is_one || values_of_row(input).is_none_or(|values| values == 1)
+    let is_single_number = kind_of(column.data_type()) == Kind::Number || odd_value(column).is_some();
+    !is_single_number || values_of_row(input).is_none_or(|values| values == 1)
 }
 
 /// Number of values that the input takes from each row; `None` for any number.

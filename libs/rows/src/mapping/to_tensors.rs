@@ -71,7 +71,7 @@ pub fn convert<'a>(
     let mut invalid = InvalidRows::new();
     let mut converted = Vec::new();
     for (spec, feed) in inputs.iter().zip(feeds) {
-        let of_absent = match (feed, &spec.absent_as) {
+        let substituted = match (feed, &spec.absent_as) {
             (InputColumns::Default, None) => continue,
             (InputColumns::Default, Some(substitute)) => {
                 let cells = StringArray::from_iter(std::iter::repeat_n(substitute.cell(), batch.num_rows()));
@@ -80,7 +80,7 @@ pub fn convert<'a>(
             }
             _ => None,
         };
-        let (batch, feed) = of_absent.as_ref().map_or((batch, feed), |(column, feed)| (column, feed));
+        let (batch, feed) = substituted.as_ref().map_or((batch, feed), |(column, feed)| (column, feed));
         let (mut columns, mut invalid_rows) = input_values(batch, spec, feed.columns(), missing)?;
         let fields = feed.columns().iter().filter_map(|name| batch.schema_ref().field_with_name(name).ok());
         let resolve =
@@ -98,8 +98,8 @@ pub fn convert<'a>(
         }
         let mut values = InputValues { spec, unknown_categories, columns, widened, common_shape: None };
         values.common_shape = values.shape_of_all(batch.num_rows());
-        let may_differ = if values.common_shape.is_none() { batch.num_rows() } else { 0 };
-        for row in 0..may_differ {
+        let rows_to_check = if values.common_shape.is_none() { batch.num_rows() } else { 0 };
+        for row in 0..rows_to_check {
             if !invalid.contains_key(&row)
                 && let Err(reason) = values.shape(row)
             {
@@ -170,8 +170,8 @@ fn input_values(
         for (row, reason) in reasons {
             invalid.entry(row).or_insert_with(|| (name.clone(), reason));
         }
-        let needs_all = if spec.optional && !spec.takes_gaps { column.len() } else { 0 };
-        for row in (0..needs_all).filter(|row| column.is_null(*row)) {
+        let required_rows = if spec.optional && !spec.takes_gaps { column.len() } else { 0 };
+        for row in (0..required_rows).filter(|row| column.is_null(*row)) {
             let reason = "the value is missing; the model has a default for it, which applies only if the entire column is left out";
             invalid.entry(row).or_insert_with(|| (name.clone(), reason.to_owned()));
         }

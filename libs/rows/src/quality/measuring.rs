@@ -89,7 +89,7 @@ impl ScoreCollector {
             ));
         }
         if metric == Metric::Accuracy {
-            Ok(self.share(self.right, None))
+            Ok(self.accuracy(self.right, None))
         } else {
             self.read_and_measure(metric, self.positive(), None)
         }
@@ -101,7 +101,7 @@ impl ScoreCollector {
         scores.require_numbers()?;
         let are_classes = scores.are_classes() && scores.column.is_none();
         if are_classes && metric == Metric::Accuracy {
-            return Ok(self.share(scores.right.as_class, None));
+            return Ok(self.accuracy(scores.right.as_class, None));
         }
         let is_single = scores.width == 1;
         let is_named = self.labels.iter().any(|label| scores.classes.contains(label))
@@ -122,7 +122,7 @@ impl ScoreCollector {
             if is_single { "it is read as a logit and cut at 0" } else { "its largest column is the class" };
         let note = (!range.are_probabilities()).then(|| format!("{}, so {way}", range.no_probability()));
         if !is_single && metric == Metric::Accuracy {
-            return Ok(self.share(
+            return Ok(self.accuracy(
                 if is_named { scores.right.largest_by_name } else { scores.right.largest_by_index },
                 note,
             ));
@@ -132,7 +132,7 @@ impl ScoreCollector {
     }
 
     /// A plain count works for any number of classes, and counts unknown labels as errors.
-    fn share(&self, right: u64, note: Option<String>) -> Measurement {
+    fn accuracy(&self, right: u64, note: Option<String>) -> Measurement {
         Measurement { value: right as f64 / self.rows as f64, notes: note.into_iter().collect() }
     }
 
@@ -185,11 +185,11 @@ impl ScoreCollector {
             None if reads_scores => self.scores.classes.clone(),
             None => Vec::new(),
         };
-        let (sample, of_reader) = table::read(&self.scores.range.name, classes, rows)
+        let (sample, reader_notes) = table::read(&self.scores.range.name, classes, rows)
             .map_err(|error| for_flags(&error.to_string()))?;
         let mut notes = Vec::from_iter(note);
         match positive {
-            None => notes.extend(of_reader.iter().map(|note| for_flags(note))),
+            None => notes.extend(reader_notes.iter().map(|note| for_flags(note))),
             // Scores of the other class look like those of a very bad model.
             Some(positive)
                 if positive.parse::<f64>().is_err()

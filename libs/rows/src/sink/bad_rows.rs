@@ -15,7 +15,7 @@ const PREFIX_BYTES_MAX: usize = 160;
 
 /// All partitions of a Delta table share one folder of bad rows.
 fn shares_folder(target: &SinkTarget) -> bool {
-    target.format == Some(SinkFormat::Delta) && !target.partition().is_complete()
+    target.format == Some(SinkFormat::Delta) && !target.partition().is_entire_table()
 }
 
 pub(super) fn file_name(target: &SinkTarget, run: &RunKey, part: &str) -> String {

@@ -94,7 +94,7 @@ impl DeltaSink {
                     own.fields()
                         .iter()
                         .zip(delta_columns)
-                        .map(|(field, delta_columns)| stays(field).unwrap_or(delta_columns)),
+                        .map(|(field, new_column)| stays(field).unwrap_or(new_column)),
                 );
                 let all =
                     StructType::try_new(columns.clone()).map_err(|error| incompatible(error.to_string()))?;
@@ -137,9 +137,9 @@ impl DeltaSink {
     }
 
     pub(super) async fn finish(mut self) -> Result<(), RowsError> {
-        let close_files = self.close_files().await?;
+        let files = self.close_files().await?;
         let replaced = bad_rows::replaced(&self.folder, &self.target).await?;
-        delta_commit::commit(&self.folder, &self.target, &close_files, None).await?;
+        delta_commit::commit(&self.folder, &self.target, &files, None).await?;
         self.folder.remove(replaced).await
     }
 
@@ -270,7 +270,7 @@ pub(super) fn require_free(
     if target.existing != Some(IfExists::Refuse) || !table.is_some_and(|table| has_rows(table, target)) {
         return Ok(());
     }
-    let what = if target.partition().is_complete() { "table" } else { "partition" };
+    let what = if target.partition().is_entire_table() { "table" } else { "partition" };
     Err(RowsError::file(&folder.name, format!("the {what} already exists")))
 }
 

@@ -45,6 +45,7 @@ impl UncommittedFiles {
         self.columns.len() == table.fields().len() && self.columns.iter().all(is_there)
     }
 
+    /// Whether the files still match the table's partition columns and schema.
     fn fit(&self, table: &DeltaTable, target: &SinkTarget) -> bool {
         let Ok(snapshot) = table.snapshot() else { return false };
         let columns = snapshot.metadata().partition_columns();
@@ -95,8 +96,12 @@ pub(super) async fn commit(
             return Ok(());
         }
         let version = table.as_ref().and_then(DeltaTable::version);
-        if let Some((read, error)) = failed.take() {
-            *(if read == version { &mut failures } else { &mut races }) += 1;
+        if let Some((tried_version, error)) = failed.take() {
+            if tried_version == version {
+                failures += 1;
+            } else {
+                races += 1;
+            }
             // Without a run key, a failed request that still arrives would add the rows twice.
             if races >= RACES_MAX || failures >= if run.is_some() { FAILURES_MAX } else { 1 } {
                 return Err(invalid(error));

@@ -26,6 +26,7 @@ impl EarlierFolders {
     /// `None` unless the address has placeholders such as `{date}`.
     pub(super) fn from_template(template: &str) -> Option<Self> {
         let (root, rest) = template.split_at(template[..template.find('{')?].rfind('/')? + 1);
+        // Each placeholder becomes a wildcard: `dt={date}` gives `dt=[0-9]*`.
         let pattern = |segment: &str| {
             Vec::from_iter(segment.split(['{', '}']).step_by(2).map(Pattern::escape)).join("[0-9]*")
         };

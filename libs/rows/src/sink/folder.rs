@@ -31,7 +31,8 @@ pub(super) struct FolderSink {
     pub warning: Option<String>,
     /// Start time in nanoseconds. It makes the file names of this run differ from those of other runs.
     run: u128,
-    complete: Vec<(String, NamedTempFile)>,
+    /// The final name and the content of each file that waits to be published.
+    closed_files: Vec<(String, NamedTempFile)>,
     current: Option<CurrentFile>,
 }
 
@@ -87,7 +88,7 @@ impl FolderSink {
             binding,
             warning: None,
             run,
-            complete: Vec::new(),
+            closed_files: Vec::new(),
             current: None,
         };
         sink.current = Some(sink.next_file()?);
@@ -105,7 +106,7 @@ impl FolderSink {
         };
         current.write(&self.binding.without_columns(rows)?)?;
         if current.rows >= FILE_ROWS {
-            self.complete.push(current.end()?)
+            self.closed_files.push(current.end()?)
         } else {
             self.current = Some(current)
         }
@@ -117,7 +118,7 @@ impl FolderSink {
         let unbound = PartitionBinding::new(&Partition::default(), self.binding.schema_with_columns());
         let binding = std::mem::replace(&mut self.binding, unbound);
         let current = self.current.take().map(CurrentFile::end).transpose()?;
-        for (_, file) in std::mem::take(&mut self.complete).into_iter().chain(current) {
+        for (_, file) in std::mem::take(&mut self.closed_files).into_iter().chain(current) {
             let reader = ParquetRecordBatchReaderBuilder::try_new(file.reopen()?).and_then(|it| it.build());
             for rows in reader.map_err(RowsError::unusable)? {
                 self.write(&binding.with_columns(&rows?)?)?;
@@ -128,7 +129,7 @@ impl FolderSink {
 
     pub(super) async fn finish(mut self) -> Result<(), RowsError> {
         if let Some(current) = self.current.take() {
-            self.complete.push(tokio::task::block_in_place(|| current.end())?);
+            self.closed_files.push(tokio::task::block_in_place(|| current.end())?);
         }
         let _locked = self.folder.lock().await?;
         // Another run may have written files in the meantime.
@@ -141,7 +142,7 @@ impl FolderSink {
             _ => empty,
         };
         self.folder.remove(vec![DONE.to_owned()]).await?;
-        for (name, temp_file) in self.complete.drain(..) {
+        for (name, temp_file) in self.closed_files.drain(..) {
             self.folder.put_file(&name, temp_file).await?;
         }
         self.folder.remove(old).await?;
@@ -150,7 +151,8 @@ impl FolderSink {
     }
 
     fn next_file(&self) -> Result<CurrentFile, RowsError> {
-        let name = format!("part-{:x}-{:05}.{}", self.run, self.complete.len(), self.format.file_extension());
+        let name =
+            format!("part-{:x}-{:05}.{}", self.run, self.closed_files.len(), self.format.file_extension());
         CurrentFile::new(&self.folder, name, self.format, &self.binding.schema_without_columns()?)
     }
 }
@@ -179,7 +181,7 @@ impl Drop for FolderSink {
     fn drop(&mut self) {
         if self.is_new {
             self.current = None;
-            self.complete.clear();
+            self.closed_files.clear();
             self.folder.remove_if_empty();
         }
     }

@@ -53,6 +53,7 @@ const PART: &str = "0";
 pub struct Sink(Kind);
 
 enum Kind {
+    /// The flag is set once the reader has closed the pipe.
     Stdout(FileEncoder, Arc<AtomicBool>),
     File(FileSink),
     Folder(Box<FolderSink>),

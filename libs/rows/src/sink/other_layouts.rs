@@ -13,6 +13,8 @@ pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<Str
     if wanted.is_empty() {
         return None;
     }
+    // The search descends through folders with equal values, such as `month=3` for `month=03`. `own` has the
+    // partition folders of `name`, the innermost first.
     let own = Vec::from_iter(name.trim_end_matches('/').rsplit('/').take(wanted.len()));
     let mut paths = vec![Vec::<String>::new()];
     while let Some(path) = paths.pop() {

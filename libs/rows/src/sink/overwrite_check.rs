@@ -28,7 +28,7 @@ impl SinkTarget {
         let from: Vec<String> = from.iter().filter(may_overlap).cloned().collect();
         // Missing files are reported when they are read.
         let mut read = source_file_names(&from).await.unwrap_or_default();
-        if self.format == Some(SinkFormat::Delta) && !self.partition().is_complete() {
+        if self.format == Some(SinkFormat::Delta) && !self.partition().is_entire_table() {
             let replaced = self.replaced_file_names(to).await?;
             read.retain(|file| replaced.contains(file_name(file)));
         }

@@ -21,10 +21,10 @@ const ROW_GROUP_BYTES: usize = 32 << 20;
 const ROW_GROUP_ROWS: usize = 1 << 20;
 /// Rows are encoded together once they have this size. Smaller chunks cost more to distribute among the cores
 /// than they save.
-const SHARED_BYTES: usize = 4 << 20;
+const ENCODE_BYTES_MIN: usize = 4 << 20;
 /// Integers are looked up in a dictionary until it has this size. Identifiers fill it soon, and are then
 /// written as they are.
-const NUMBERS_BYTES: usize = 64 << 10;
+const INTEGER_DICTIONARY_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) struct ParquetFile {
     file: SerializedFileWriter<FileWriter>,
@@ -65,7 +65,7 @@ impl ParquetFile {
             self.waiting_bytes += rows.get_array_memory_size();
             self.waiting.push(rows.clone());
         }
-        if self.waiting_bytes >= SHARED_BYTES { self.encode() } else { Ok(()) }
+        if self.waiting_bytes >= ENCODE_BYTES_MIN { self.encode() } else { Ok(()) }
     }
 
     /// Writes the end of the file, and returns the stream.
@@ -140,7 +140,7 @@ fn properties(schema: &SchemaRef) -> Result<WriterProperties> {
         properties = match leaf.physical_type() {
             Type::FLOAT | Type::DOUBLE => properties.set_column_dictionary_enabled(path(), false),
             Type::INT32 | Type::INT64 => {
-                properties.set_column_dictionary_page_size_limit(path(), NUMBERS_BYTES)
+                properties.set_column_dictionary_page_size_limit(path(), INTEGER_DICTIONARY_BYTES_MAX)
             }
             _ => properties,
         };

@@ -16,12 +16,12 @@ use crate::address::{Partition, typed};
 pub(super) struct PartitionBinding {
     partition: Partition,
     /// The rows with all partition columns, in the types of the destination.
-    complete: SchemaRef,
+    full_schema: SchemaRef,
 }
 
 impl PartitionBinding {
     pub(super) fn new(partition: &Partition, rows: SchemaRef) -> Self {
-        Self { partition: partition.clone(), complete: rows }
+        Self { partition: partition.clone(), full_schema: rows }
     }
 
     /// Adds the columns that the rows do not have. `table` has their types, if it exists.
@@ -40,17 +40,18 @@ impl PartitionBinding {
     }
 
     pub(super) fn schema_with_columns(&self) -> SchemaRef {
-        Arc::clone(&self.complete)
+        Arc::clone(&self.full_schema)
     }
 
     pub(super) fn schema_without_columns(&self) -> Result<SchemaRef, RowsError> {
-        Ok(Arc::new(self.complete.project(&self.other_indexes())?))
+        Ok(Arc::new(self.full_schema.project(&self.other_indexes())?))
     }
 
     fn other_indexes(&self) -> Vec<usize> {
-        let is_other =
-            |index: &usize| self.partition.columns().all(|name| name != self.complete.field(*index).name());
-        (0..self.complete.fields().len()).filter(is_other).collect()
+        let is_other = |index: &usize| {
+            self.partition.columns().all(|name| name != self.full_schema.field(*index).name())
+        };
+        (0..self.full_schema.fields().len()).filter(is_other).collect()
     }
 
     /// The first column in which a row has a different value than the address.
@@ -60,7 +61,7 @@ impl PartitionBinding {
         }
         for (name, wanted) in &self.partition.0 {
             let Some((values, field)) =
-                rows.column_by_name(name).zip(self.complete.field_with_name(name).ok())
+                rows.column_by_name(name).zip(self.full_schema.field_with_name(name).ok())
             else {
                 continue;
             };
@@ -81,11 +82,11 @@ impl PartitionBinding {
 
     /// The partition columns get the address's values.
     pub(super) fn with_columns(&self, rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
-        if self.partition.is_complete() {
+        if self.partition.is_entire_table() {
             return Ok(rows.clone());
         }
         let mut columns = Vec::new();
-        for field in self.complete.fields() {
+        for field in self.full_schema.fields() {
             let name = field.name();
             let data_type = field.data_type();
             let bound = self.partition.0.iter().find(|(column, _)| column == name);
@@ -100,13 +101,13 @@ impl PartitionBinding {
     }
 
     pub(super) fn without_columns(&self, rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
-        Ok(if self.partition.is_complete() { rows.clone() } else { rows.project(&self.other_indexes())? })
+        Ok(if self.partition.is_entire_table() { rows.clone() } else { rows.project(&self.other_indexes())? })
     }
 }
 
 /// Strings are read in the destination's type. Other values keep their own, so that no cast hides a
 /// difference.
-fn differs(values: &ArrayRef, of_destination: &DataType, wanted: Option<&str>) -> Result<bool, RowsError> {
+fn differs(values: &ArrayRef, destination_type: &DataType, wanted: Option<&str>) -> Result<bool, RowsError> {
     let own = storable(values.data_type());
     let Some(wanted) = wanted else {
         return Ok(cast(values, &DataType::Utf8)?
@@ -115,7 +116,7 @@ fn differs(values: &ArrayRef, of_destination: &DataType, wanted: Option<&str>) -
             .flatten()
             .any(|text| !text.is_empty()));
     };
-    let data_type = if own == DataType::Utf8 { storable(of_destination) } else { own };
+    let data_type = if own == DataType::Utf8 { storable(destination_type) } else { own };
     let Some(wanted) = typed(Some(wanted), &data_type) else { return Ok(true) };
     Ok(distinct(&cast(values, &data_type)?, &wanted.to_scalar().map_err(RowsError::unusable)?)?.true_count()
         > 0)

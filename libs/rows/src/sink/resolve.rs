@@ -41,10 +41,10 @@ impl SinkTarget {
         match EnclosingTable::new(&name, TableKind::ALL).await?.filter(holds_rows) {
             Some(table) => self.enter(&name, table, is_folder)?,
             None if !is_folder => {}
-            None if self.format == Some(SinkFormat::Delta) => self.place_new_table(&name).await?,
-            None => self.place_files(&name, kept).await?,
+            None if self.format == Some(SinkFormat::Delta) => self.resolve_new_table(&name).await?,
+            None => self.resolve_plain_folder(&name, kept).await?,
         }
-        if self.placement.is_shared_with_older_nodes && !self.partition().is_complete() {
+        if self.placement.is_shared_with_older_nodes && !self.partition().is_entire_table() {
             return Err(RowsError::file(name, "it is a partition of a Delta table; upgrade all nodes first"));
         }
         Ok(self)
@@ -76,10 +76,10 @@ impl SinkTarget {
         Ok(())
     }
 
-    async fn place_new_table(&mut self, name: &str) -> Result<(), RowsError> {
+    async fn resolve_new_table(&mut self, name: &str) -> Result<(), RowsError> {
         let (root, partition) =
             Partition::at_end_of(name, |column| self.partition_by.iter().any(|it| it == column));
-        let replaces_all = partition.is_complete() && self.existing == Some(IfExists::Replace);
+        let replaces_all = partition.is_entire_table() && self.existing == Some(IfExists::Replace);
         if !replaces_all && let Some(file) = other_layouts::outside_new_table(root).await? {
             let reason = format!(
                 "it has files such as {file}, which a new Delta table would hide; convert the folder first, as with `deltalake.convert_to_deltalake`, or write to another one"
@@ -95,7 +95,9 @@ impl SinkTarget {
         Ok(())
     }
 
-    async fn place_files(&mut self, name: &str, kept: &[String]) -> Result<(), RowsError> {
+    /// Refuses a folder whose layout conflicts with the output, and decides which partition columns Parquet files
+    /// leave to the names of their folders.
+    async fn resolve_plain_folder(&mut self, name: &str, kept: &[String]) -> Result<(), RowsError> {
         let folder = Folder::existing(name)?;
         if let Some(folder) = &folder
             && let Some(below) = folder.partition_folders().await?.first()
@@ -116,7 +118,7 @@ impl SinkTarget {
             return Err(RowsError::file(name, reason));
         }
         if format != SinkFormat::Parquet
-            || partition.is_complete()
+            || partition.is_entire_table()
             || self.placement.is_shared_with_older_nodes
         {
             return Ok(());

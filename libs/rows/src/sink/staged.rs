@@ -53,13 +53,14 @@ impl fmt::Display for RunKey {
 /// Job name of runs that no cluster started. Their number is the time when they started, in nanoseconds.
 pub(crate) const LOCAL: &str = "run";
 /// A local run that started this much earlier is over.
-const LOCAL_RUN_MAX: i64 = 7 * 24 * 3600 * 1_000_000_000;
+const LOCAL_RUN_NANOS_MAX: i64 = 7 * 24 * 3600 * 1_000_000_000;
 
 impl RunKey {
     /// Whether the run with this number of the same job is over. The runs of one job come one after the other,
     /// but local runs may overlap.
     pub(crate) fn has_outlived(&self, number: i64) -> bool {
-        let newest = if self.job == LOCAL { self.number.saturating_sub(LOCAL_RUN_MAX) } else { self.number };
+        let newest =
+            if self.job == LOCAL { self.number.saturating_sub(LOCAL_RUN_NANOS_MAX) } else { self.number };
         number < newest
     }
 
@@ -108,9 +109,10 @@ impl StagedSink {
             let destination = table.to_string();
             let (sender, receiver) = sync_channel(BATCHES_AHEAD);
             let table = table.clone();
-            let of_run = run.clone();
+            let staged_run = run.clone();
             let name = part.to_owned();
-            let staging = spawn_blocking(move || table.stage(&of_run, &name, schema, receiver.into_iter()));
+            let staging =
+                spawn_blocking(move || table.stage(&staged_run, &name, schema, receiver.into_iter()));
             let run = run.clone();
             let part = part.to_owned();
             let kind = Kind::Table(sender, staging);
@@ -171,9 +173,9 @@ impl StagedSink {
                 folder.put_file(&name, temp_file).await
             }
             (Kind::Delta(mut sink), Some(folder)) => {
-                let close_files =
+                let file_list =
                     serde_json::to_vec(&sink.close_files().await?).map_err(std::io::Error::other)?;
-                folder.put(&run.staged(&format!("{part}.json")), close_files).await
+                folder.put(&run.staged(&format!("{part}.json")), file_list).await
             }
             (_, None) => Ok(()),
         }
@@ -373,11 +375,10 @@ async fn commit_table(
                 Err(RowsError::file(&folder.name, format!("{name} is gone")))
             };
         };
-        let close_files: UncommittedFiles =
-            serde_json::from_slice(&content).map_err(std::io::Error::other)?;
+        let part_files: UncommittedFiles = serde_json::from_slice(&content).map_err(std::io::Error::other)?;
         match &mut all {
-            Some(all) => all.add(close_files),
-            None => all = Some(close_files),
+            Some(all) => all.add(part_files),
+            None => all = Some(part_files),
         }
     }
     match all {
@@ -465,6 +466,7 @@ async fn tidy(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
         folder.remove_folder(&format!("{prefix}{number}")).await?;
     }
     marks.sort();
+    // A run leaves up to two files: its receipt and its list of input files.
     marks.truncate(marks.len().saturating_sub(2 * RECEIPTS_KEPT));
     folder.remove(marks.into_iter().map(|(_, name)| name).collect()).await
 }

@@ -171,7 +171,7 @@ impl SinkTarget {
 
     /// Whether the run replaces a whole table, which alone may change its columns.
     pub(super) fn replaces_all(&self) -> bool {
-        self.existing == Some(IfExists::Replace) && self.partition().is_complete()
+        self.existing == Some(IfExists::Replace) && self.partition().is_entire_table()
     }
 
     /// Whether the output is text, so that copied columns can keep the text of the file.

@@ -17,7 +17,7 @@ use crate::written_numbers::WrittenNumbers;
 use crate::{RowsError, cores};
 
 /// A core formats at least this many rows. Smaller chunks cost more to distribute than they save.
-const SHARED_ROWS: usize = 1_024;
+const CHUNK_ROWS_MIN: usize = 1_024;
 
 pub(crate) struct TextFile {
     lines: LineFormat,
@@ -48,7 +48,7 @@ impl TextFile {
         let rows = unmarked_text::render(rows)?;
         let lines = self.lines;
         let count = rows.num_rows();
-        let chunk_rows = rows.num_rows().div_ceil(cores::count()).max(SHARED_ROWS);
+        let chunk_rows = rows.num_rows().div_ceil(cores::count()).max(CHUNK_ROWS_MIN);
         let parts =
             (0..count).step_by(chunk_rows).map(|begin| rows.slice(begin, chunk_rows.min(count - begin)));
         for text in cores::parallel_map(parts.collect(), |part: RecordBatch| lines.formatted(&part, false)) {

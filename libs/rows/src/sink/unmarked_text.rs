@@ -29,15 +29,18 @@ fn text(column: &ArrayRef) -> Option<ArrayRef> {
     let is_binary =
         matches!(column.data_type(), DataType::Binary | DataType::LargeBinary | DataType::BinaryView);
     let bytes = is_binary.then(|| cast(column, &DataType::Binary).ok()).flatten()?;
-    let texts: Option<StringArray> =
-        bytes.as_binary::<i32>().iter().map(|value| value.map_or(Some(None), read)).collect();
+    let texts: Option<StringArray> = bytes
+        .as_binary::<i32>()
+        .iter()
+        .map(|value| value.map_or(Some(None), |bytes| readable_text(bytes).map(Some)))
+        .collect();
     Some(Arc::new(texts?))
 }
 
-fn read(bytes: &[u8]) -> Option<Option<&str>> {
+fn readable_text(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     let is_readable = !text.chars().any(|c| c.is_control() && !c.is_whitespace());
-    is_readable.then_some(Some(text))
+    is_readable.then_some(text)
 }
 
 #[cfg(test)]

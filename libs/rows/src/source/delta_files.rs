@@ -71,6 +71,7 @@ pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Resul
     let schema = snapshot.snapshot().arrow_schema();
     let columns = snapshot.metadata().partition_columns();
     let filters = Vec::from_iter(wanted.iter().map(|segments| FileFilter::new(segments, columns)));
+    // The partitions in the table's own path. `partitions` expects a file, so a dummy name is added.
     let above = files::partitions(&Path::new(address).join("file"));
     let file = |file: LogicalFileView| {
         if file.deletion_vector_descriptor().is_some() {

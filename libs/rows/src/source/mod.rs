@@ -238,6 +238,8 @@ impl Source {
         Ok(Self { notes, ..Self::over(opened, selection, 0..u64::MAX).await? })
     }
 
+    /// Applies the query, the filter and the limit of `selection`. `range` selects among the resulting rows, and
+    /// `0..u64::MAX` means all.
     async fn over(opened: CatalogTable, selection: &Selection, range: Range<u64>) -> Result<Self, RowsError> {
         let CatalogTable { table, origins, bucket, mut known_rows, bytes, bytes_read, folder } = opened;
         // Filters gather rows until a batch is full, which would be gigabytes of images.
@@ -417,7 +419,7 @@ impl Source {
             stream,
             layout,
             origins: self.origins,
-            passed: 0,
+            rows_before: 0,
             _spooled: self._spooled,
             _folder: self._folder,
         })
@@ -460,7 +462,7 @@ pub struct RowStream {
     stream: SendableRecordBatchStream,
     layout: Arc<Layout>,
     origins: RowOrigins,
-    passed: u64,
+    rows_before: u64,
     _spooled: Option<NamedTempFile>,
     _folder: Option<Arc<TempDir>>,
 }
@@ -471,7 +473,7 @@ pub struct LocatedBatch {
     batch: RecordBatch,
     layout: Arc<Layout>,
     origins: RowOrigins,
-    passed: u64,
+    rows_before: u64,
 }
 
 impl RowStream {
@@ -482,11 +484,11 @@ impl RowStream {
             Ok(batch) => batch,
             Err(error) => return Some(Err(error.into())),
         };
-        let passed = self.passed;
-        self.passed += batch.num_rows() as u64;
+        let rows_before = self.rows_before;
+        self.rows_before += batch.num_rows() as u64;
         let layout = Arc::clone(&self.layout);
         let origins = self.origins.clone();
-        Some(Ok(LocatedBatch { batch, layout, origins, passed }))
+        Some(Ok(LocatedBatch { batch, layout, origins, rows_before }))
     }
 }
 
@@ -497,7 +499,7 @@ impl LocatedBatch {
         let schema = Arc::new(Schema::new([fields(fed), fields(kept)].concat()));
         let batch = RecordBatch::try_new(schema, [fed.columns(), kept.columns()].concat())?;
         let layout = Arc::new(Layout { fed: fields(fed), kept: fields(kept), ..Layout::default() });
-        Ok(Self { batch, layout, origins: RowOrigins::default(), passed: 0 })
+        Ok(Self { batch, layout, origins: RowOrigins::default(), rows_before: 0 })
     }
 
     /// Columns that feed the model.
@@ -543,12 +545,12 @@ impl LocatedBatch {
 
     /// Index of a row among all rows read so far, from 0.
     pub fn position(&self, row: usize) -> u64 {
-        self.passed + row as u64
+        self.rows_before + row as u64
     }
 
     /// File and line, or file and row number, of a row.
     pub fn origin(&self, row: usize) -> RowOrigin {
-        self.origins.get(&self.batch, row, self.passed)
+        self.origins.get(&self.batch, row, self.rows_before)
     }
 }
 

@@ -20,15 +20,15 @@ pub(super) async fn refuse_among(address: &str, files: &[InputFile]) -> Result<(
     let folders = Vec::from_iter(BTreeSet::from_iter(listed.map(|file| above_partitions(&file.name))));
     let mut checked = BTreeSet::new();
     let mut roots = BTreeSet::new();
-    let mut found = Vec::new();
-    for some in folders.chunks(CHECKS_AT_ONCE) {
+    let mut results = Vec::new();
+    for chunk in folders.chunks(CHECKS_AT_ONCE) {
         let check = |folder| {
             let table = EnclosingTable::from_unchecked(folder, TableKind::ALL, &mut checked);
             join(uncommitted_by_spark(folder, files), table)
         };
-        found.extend(join_all(Vec::from_iter(some.iter().copied().map(check))).await);
+        results.extend(join_all(Vec::from_iter(chunk.iter().copied().map(check))).await);
     }
-    for (folder, (uncommitted, table)) in folders.into_iter().zip(found) {
+    for (folder, (uncommitted, table)) in folders.into_iter().zip(results) {
         if let Some(file) = uncommitted {
             let reason = format!(
                 "Spark's stream has not committed it in {folder}/{SPARK_LOG}; read the folder with Spark, or delete the file"
@@ -54,7 +54,7 @@ fn above_partitions(file: &str) -> &str {
     folders.find(|folder| folder.rsplit('/').next().and_then(partition_value).is_none()).unwrap_or(".")
 }
 
-/// `None` also if the folder has no such log, or it cannot be read.
+/// Returns a file that Spark's commit log does not list. `None` also if there is no readable log.
 async fn uncommitted_by_spark<'a>(folder: &str, files: &'a [InputFile]) -> Option<&'a InputFile> {
     let log = Folder::existing(&format!("{folder}/{SPARK_LOG}")).ok()??;
     let last_part = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
@@ -76,7 +76,7 @@ async fn uncommitted_by_spark<'a>(folder: &str, files: &'a [InputFile]) -> Optio
         .find(|file| above_partitions(&file.name) == folder && !committed.contains(&last_part(&file.name)))
 }
 
-/// `None` if the newest metadata cannot be read.
+/// Whether the history of an Iceberg table has only appends. `None` if the newest metadata cannot be read.
 async fn only_appends(root: &str) -> Option<bool> {
     let folder = Folder::existing(&format!("{root}/{}", TableKind::Iceberg.folder())).ok()??;
     // The names look like `v3.metadata.json` and `00003-UUID.metadata.json`.

@@ -32,13 +32,13 @@ impl RowOrigins {
         [FILE, NUMBER]
     }
 
-    /// `passed` is the number of rows before this batch. It gives the row number if the batch does not have
+    /// `rows_before` is the number of rows before this batch. It gives the row number if the batch does not have
     /// the two columns.
-    pub(super) fn get(&self, batch: &RecordBatch, row: usize, passed: u64) -> RowOrigin {
+    pub(super) fn get(&self, batch: &RecordBatch, row: usize, rows_before: u64) -> RowOrigin {
         let file = batch.column_by_name(FILE).and_then(|column| column.as_primitive_opt::<Int32Type>());
         let number = batch.column_by_name(NUMBER).and_then(|column| column.as_primitive_opt::<Int64Type>());
         let (Some(file), Some(number)) = (file, number) else {
-            return RowOrigin { file: None, unit: "row", number: passed + row as u64 + 1 };
+            return RowOrigin { file: None, unit: "row", number: rows_before + row as u64 + 1 };
         };
         let name = self.files.get(file.value(row) as usize).cloned();
         let number = number.value(row).cast_unsigned();

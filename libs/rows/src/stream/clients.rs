@@ -99,13 +99,16 @@ impl ConsumerContext for ReaderContext {
 type Report = (usize, Result<(), KafkaError>);
 
 /// Collects the delivery reports of the writer.
-pub(super) struct Reports(Arc<TokenProvider>, Mutex<Vec<Report>>);
+pub(super) struct Reports {
+    tokens: Arc<TokenProvider>,
+    deliveries: Mutex<Vec<Report>>,
+}
 
 impl ClientContext for Reports {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
-        self.0.fetch()
+        self.tokens.fetch()
     }
 }
 
@@ -119,19 +122,19 @@ impl ProducerContext for Reports {
 
 impl Reports {
     pub(super) fn add(&self, index: usize, result: Result<(), KafkaError>) {
-        self.1.lock().push((index, result));
+        self.deliveries.lock().push((index, result));
     }
 
     pub(super) fn take(&self) -> Vec<Report> {
-        std::mem::take(&mut self.1.lock())
+        std::mem::take(&mut self.deliveries.lock())
     }
 
     pub(super) fn has_taken_any(&self) -> bool {
-        self.1.lock().iter().any(|(_, result)| result.is_ok())
+        self.deliveries.lock().iter().any(|(_, result)| result.is_ok())
     }
 
     pub(super) fn first_error(&self) -> Option<KafkaError> {
-        let reports = self.1.lock();
+        let reports = self.deliveries.lock();
         reports.iter().find_map(|(_, result)| result.as_ref().err().cloned())
     }
 }
@@ -175,7 +178,7 @@ impl<'a> Setup<'a> {
     }
 
     /// Extra time that calls of these clients may take, because they may fetch a token.
-    pub(super) fn extra(&self) -> Duration {
+    pub(super) fn token_timeout(&self) -> Duration {
         if self.tokens.are_configured() { tokens::TIMEOUT } else { Duration::ZERO }
     }
 
@@ -322,7 +325,7 @@ impl<'a> Setup<'a> {
                 .set("transactional.id", &self.stream.writer)
                 .set("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS);
         }
-        let context = Reports(Arc::clone(&self.tokens), Mutex::default());
+        let context = Reports { tokens: Arc::clone(&self.tokens), deliveries: Mutex::default() };
         let writer: KafkaProducer = config.create_with_context(context)?;
         self.fetch_token(watchdog, || writer.poll(TOKEN_TIMEOUT))?;
         if self.stream.is_exactly_once {

@@ -96,9 +96,9 @@ pub(super) type SendAttempts = HashMap<(i32, i64), SendResult>;
 pub(super) enum SendResult {
     /// The broker refused the prediction together with others. Another one may be at fault, because brokers
     /// refuse whole batches for their size.
-    WithOthers,
+    RejectedWithOthers,
     /// The broker refused the prediction when it was sent alone.
-    Alone,
+    RejectedAlone,
     /// The broker has the prediction. Without a transaction, sending it again would duplicate it.
     Taken,
 }
@@ -112,10 +112,10 @@ impl<'a> Exchange<'a> {
         tried: &'a mut SendAttempts,
     ) -> Result<Self, String> {
         let (brokers, from) = topic(&stream.from).map_err(|error| error.to_string())?;
-        let (brokers_of_answers, to) = topic(&stream.to).map_err(|error| error.to_string())?;
+        let (output_brokers, to) = topic(&stream.to).map_err(|error| error.to_string())?;
         // The writer is opened first. This ends a transaction that was left open, so the offsets are settled
         // before they are read.
-        let writer = watchdog.watch(|| setup.writer(brokers_of_answers, watchdog));
+        let writer = watchdog.watch(|| setup.writer(output_brokers, watchdog));
         let writer = writer.map_err(|error| setup.describe(&error))?;
         let reader = watchdog.watch(|| setup.reader(brokers, from, watchdog));
         let (reader, group) = reader.map_err(|error| setup.describe(&error))?;
@@ -223,10 +223,10 @@ impl<'a> Exchange<'a> {
         scorer: &mut dyn MessageScorer,
         messages: &[OwnedMessage],
     ) -> Result<(ScoredBatch, Duration), String> {
-        let needs_answer = |message: &OwnedMessage| {
+        let needs_scoring = |message: &OwnedMessage| {
             message.payload().is_some() && self.sent(message) != Some(SendResult::Taken)
         };
-        let requests = messages.iter().filter(|message| needs_answer(message));
+        let requests = messages.iter().filter(|message| needs_scoring(message));
         let requests: Vec<Cow<'_, OwnedMessage>> = if self.setup.has_schemas {
             requests.map(registry::with_id_in_value).collect()
         } else {
@@ -242,16 +242,16 @@ impl<'a> Exchange<'a> {
                     .next()
                     .unwrap_or_else(|| OutgoingMessage::Refused("the message was not scored".to_owned()))
             };
-            let score_catching_panics = needs_answer(message).then(next);
-            if self.sent(message) == Some(SendResult::Alone) {
+            let outgoing = needs_scoring(message).then(next);
+            if self.sent(message) == Some(SendResult::RejectedAlone) {
                 Some(OutgoingMessage::TooLarge)
             } else {
-                score_catching_panics
+                outgoing
             }
         });
         let scoring_results: Vec<Option<OutgoingMessage>> = scoring_results.collect();
-        let is_dead = |score_catching_panics: &&Option<OutgoingMessage>| {
-            matches!(score_catching_panics, Some(OutgoingMessage::Refused(_) | OutgoingMessage::TooLarge))
+        let is_dead = |outgoing: &&Option<OutgoingMessage>| {
+            matches!(outgoing, Some(OutgoingMessage::Refused(_) | OutgoingMessage::TooLarge))
         };
         let dead = scoring_results.iter().filter(is_dead).count();
         Ok((ScoredBatch { scoring_results, dead, before_commit }, started.elapsed()))
@@ -322,23 +322,22 @@ impl<'a> Exchange<'a> {
         if self.stream.is_exactly_once {
             self.writer.begin_transaction()?;
         }
-        for (index, (message, score_catching_panics)) in messages.iter().zip(scoring_results).enumerate() {
+        for (index, (message, outgoing)) in messages.iter().zip(scoring_results).enumerate() {
             let tried = self.sent(message);
             if tried == Some(SendResult::Taken) {
                 continue;
             }
-            let is_suspect = tried == Some(SendResult::WithOthers);
+            // A suspect is sent alone, between two flushes, to find out whether it caused the rejection.
+            let is_suspect = tried == Some(SendResult::RejectedWithOthers);
             if is_suspect {
                 self.flush()?;
             }
-            let has_schema =
-                self.setup.has_schemas && matches!(score_catching_panics, Some(OutgoingMessage::Message(..)));
-            let output_record =
-                output_record(message, score_catching_panics, self.to, &self.stream.dead_letters);
+            let has_schema = self.setup.has_schemas && matches!(outgoing, Some(OutgoingMessage::Message(..)));
+            let output_record = output_record(message, outgoing, self.to, &self.stream.dead_letters);
             let message =
                 if has_schema { registry::without_id_in_headers(message) } else { Cow::Borrowed(message) };
             if let Err(error) =
-                send(&self.writer, &message, index, &output_record, tried == Some(SendResult::Alone))
+                send(&self.writer, &message, index, &output_record, tried == Some(SendResult::RejectedAlone))
             {
                 self.writer.context().add(index, Err(error.clone()));
                 return Err(error);
@@ -376,19 +375,23 @@ impl<'a> Exchange<'a> {
         if self.tried.len() > TRIED_MAX {
             self.tried.clear();
         }
-        let mut has_found = false;
+        let mut has_new_rejection = false;
         for (index, result) in self.writer.context().take() {
             let Some(message) = messages.get(index) else { continue };
             let sent = match result {
                 // A prediction that is not in the log is computed again.
                 Ok(()) if !is_exactly_once && matches!(error, CommitError::Kafka(_)) => SendResult::Taken,
                 Err(error) if error.rdkafka_error_code().is_some_and(is_message_rejected) => {
-                    if self.sent(message).is_some() { SendResult::Alone } else { SendResult::WithOthers }
+                    if self.sent(message).is_some() {
+                        SendResult::RejectedAlone
+                    } else {
+                        SendResult::RejectedWithOthers
+                    }
                 }
                 _ => continue,
             };
             let before = self.tried.insert((message.partition(), message.offset()), sent);
-            has_found |= sent != SendResult::Taken && before != Some(sent);
+            has_new_rejection |= sent != SendResult::Taken && before != Some(sent);
         }
         let is_fatal =
             matches!(error, CommitError::Kafka(KafkaError::Transaction(error)) if error.is_fatal());
@@ -405,7 +408,7 @@ impl<'a> Exchange<'a> {
         };
         if is_undone {
             match self.rewind_reader(messages, reason) {
-                BatchError::RetryLater(_) if has_found => BatchError::RetryNow,
+                BatchError::RetryLater(_) if has_new_rejection => BatchError::RetryNow,
                 trouble => trouble,
             }
         } else {
@@ -440,11 +443,11 @@ impl<'a> Exchange<'a> {
     /// response.
     fn has_topic(&self, topic: &str) -> Result<bool, String> {
         let client = self.writer.client();
-        let Ok(found) = self.watchdog.watch(|| client.fetch_metadata(Some(topic), CHECK_TIMEOUT)) else {
+        let Ok(metadata) = self.watchdog.watch(|| client.fetch_metadata(Some(topic), CHECK_TIMEOUT)) else {
             return Ok(false);
         };
         let unknown = Some(RDKafkaErrorCode::UnknownTopicOrPartition);
-        if found.topics().iter().any(|one| one.error().map(Into::into) == unknown) {
+        if metadata.topics().iter().any(|one| one.error().map(Into::into) == unknown) {
             Err(format!("the brokers have no topic {topic}"))
         } else {
             Ok(true)

@@ -205,7 +205,7 @@ pub fn run(
         }
         None => scorer,
     };
-    let watchdog = ClientWatchdog::start(on_hang, setup.extra());
+    let watchdog = ClientWatchdog::start(on_hang, setup.token_timeout());
     let to = topic(&stream.to)?;
     std::thread::scope(|scope| {
         let status_thread = StatusThread::start(scope, &setup, (brokers, from), to);
@@ -223,7 +223,7 @@ fn exchange_for_ever(
     let mut status = StreamStatus::default();
     let mut tried = SendAttempts::new();
     let mut backoff = Backoff::new(TRY_AGAIN_MIN, TRY_AGAIN_MAX);
-    let mut last_logged = Instant::now();
+    let mut last_reported = Instant::now();
     let mut early_deletion = None;
     report_status(&status);
     loop {
@@ -246,7 +246,7 @@ fn exchange_for_ever(
                     break;
                 }
             }
-            if last_logged.elapsed() < REPORT_EVERY / stream.speedup.get() {
+            if last_reported.elapsed() < REPORT_EVERY / stream.speedup.get() {
                 continue;
             }
             if let Some(measured) = status_thread.take() {
@@ -260,7 +260,7 @@ fn exchange_for_ever(
                 early_deletion = measured.warning;
             }
             exchange.request_status(status_thread, &status.reason);
-            last_logged = Instant::now();
+            last_reported = Instant::now();
             status.started_in = setup.started_in();
             let mut warnings = setup.resets.warnings();
             warnings.extend([early_deletion.clone(), scorer.warning()].into_iter().flatten());

@@ -26,7 +26,7 @@ fn committed(
 ) -> Result<TopicPartitionList, KafkaError> {
     let committed = reader.committed_offsets(partitions, timeout)?;
     // A partition with an error also has `Offset::Invalid`.
-    committed.elements().iter().try_for_each(|one| one.error())?;
+    committed.elements().iter().try_for_each(|entry| entry.error())?;
     Ok(committed)
 }
 
@@ -67,7 +67,7 @@ pub(super) fn has_none(reader: &KafkaConsumer, topic: &str) -> bool {
 }
 
 pub(super) fn is_started(committed: &TopicPartitionList) -> bool {
-    committed.elements().iter().any(|one| matches!(one.offset(), Offset::Offset(_)))
+    committed.elements().iter().any(|entry| matches!(entry.offset(), Offset::Offset(_)))
 }
 
 /// Whether the reader's group has committed an offset in the topic. If the brokers refuse access to the
@@ -114,16 +114,16 @@ pub(super) fn begin(
     }
     // The start is the current end of the partition for `Start::Latest`, and if no message is as new as the
     // start time.
-    let mut found = TopicPartitionList::new();
+    let mut start_offsets = TopicPartitionList::new();
     for partition in partitions.elements() {
         let end = || reader.fetch_watermarks(partition.topic(), partition.partition(), BROKER_TIMEOUT);
         let offset = match partition.offset() {
             at @ Offset::Offset(_) => at,
             _ => Offset::Offset(watchdog.watch(end)?.1),
         };
-        found.add_partition_offset(partition.topic(), partition.partition(), offset)?;
+        start_offsets.add_partition_offset(partition.topic(), partition.partition(), offset)?;
     }
-    match watchdog.watch(|| reader.commit(&found, CommitMode::Sync)) {
+    match watchdog.watch(|| reader.commit(&start_offsets, CommitMode::Sync)) {
         // Other members of the group are active already, and commit the start position.
         Err(KafkaError::ConsumerCommit(
             RDKafkaErrorCode::UnknownMemberId | RDKafkaErrorCode::IllegalGeneration,

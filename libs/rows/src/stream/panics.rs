@@ -73,7 +73,7 @@ mod tests {
         let answers = score_catching_panics(&mut Fragile, &Vec::from_iter(&messages), &mut before_commit)
             .unwrap_or_default();
         assert_eq!(before_commit.len(), 2, "both halves around it are counted");
-        let panic_message = answers.into_iter().map(|score_catching_panics| match score_catching_panics {
+        let panic_message = answers.into_iter().map(|outgoing| match outgoing {
             OutgoingMessage::Message(value, _) => String::from_utf8_lossy(&value).into_owned(),
             OutgoingMessage::Refused(reason) => reason,
             OutgoingMessage::Deletion | OutgoingMessage::TooLarge | OutgoingMessage::Outputs(_) => {

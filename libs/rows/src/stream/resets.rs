@@ -51,9 +51,9 @@ impl OffsetResets {
     /// Finds the causes of new resets. `oldest` queries the brokers for the oldest offset of a partition.
     pub(super) fn find_causes(&self, oldest: impl Fn(&str, i32) -> Option<i64>) {
         let resets = self.out_of_range.lock().clone();
-        for (partition, _) in resets.iter().filter(|(_, reset)| reset.cause.is_none()) {
-            let Some(oldest) = oldest(&partition.0, partition.1) else { return };
-            if let Some(reset) = self.out_of_range.lock().get_mut(partition) {
+        for (key @ (topic, partition), _) in resets.iter().filter(|(_, reset)| reset.cause.is_none()) {
+            let Some(oldest) = oldest(topic, *partition) else { return };
+            if let Some(reset) = self.out_of_range.lock().get_mut(key) {
                 reset.cause = Some(if reset.offset < oldest { Cause::Deleted } else { Cause::BeyondEnd });
             }
         }

@@ -1,5 +1,5 @@
-//! Queries the brokers for the data that only a stream's status needs. It has its own thread, so that scoring
-//! never waits for it.
+//! Measures a Kafka stream's consumer lag, and checks the retention of its output topic. The scoring loop submits a
+//! `Progress`, and later takes a `Measured`. A separate thread queries the brokers, so that scoring never waits.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::Scope;
@@ -22,15 +22,16 @@ pub(super) struct Progress {
     pub pending: u64,
     /// The age of the oldest message since the last report.
     pub oldest_ms: i64,
-    /// The problem that holds the stream up.
+    /// The problem that holds the stream up; empty if there is none.
     pub reason: String,
 }
 
 pub(super) struct Measured {
-    /// `None` if the brokers have not responded.
+    /// Number of messages without a committed prediction; `None` if the brokers have not responded.
     pub lag: Option<u64>,
+    /// The partitions that this process reads, sorted.
     pub partitions: Vec<i32>,
-    /// The problem of [`Progress::reason`], if it is resolved.
+    /// Repeats [`Progress::reason`] if the lag is 0, which shows that the problem is resolved.
     pub solved: Option<String>,
     /// Set if the output topic deletes predictions early.
     pub warning: Option<String>,
@@ -42,33 +43,39 @@ pub(super) struct StatusThread {
 }
 
 impl StatusThread {
-    /// `from` and `to` are the brokers and the name of each topic. The thread ends when the returned value is
-    /// dropped.
+    /// The thread ends when the returned value is dropped.
     pub(super) fn start<'s>(
         scope: &'s Scope<'s, '_>,
         setup: &'s Setup<'_>,
-        from: (&'s str, &'s str),
-        to: (&'s str, &'s str),
+        (input_brokers, input_topic): (&'s str, &'s str),
+        (output_brokers, output_topic): (&'s str, &'s str),
     ) -> Self {
         let (progress, requests) = sync_channel::<Progress>(1);
-        let (answers, measured) = sync_channel(2);
+        let (results, measured) = sync_channel(2);
         scope.spawn(move || {
             let mut retention = Retention::default();
+            // The name of a consumer group, and a client that reads its offsets without joining it.
             let mut observer = None;
             for Progress { group, positions, pending, oldest_ms, reason } in requests {
-                retention.check_message_age(to.1, oldest_ms, || setup.kept_ms(to.0, to.1));
-                if observer.as_ref().is_none_or(|(known, _)| *known != group) {
-                    observer = setup.observer(from.0, &group).ok().map(|observer| (group, observer));
+                retention.check_message_age(output_topic, oldest_ms, || {
+                    setup.kept_ms(output_brokers, output_topic)
+                });
+                if observer.as_ref().is_none_or(|(observed_group, _)| *observed_group != group) {
+                    observer = setup.observer(input_brokers, &group).ok().map(|observer| (group, observer));
                 }
-                let lag = observer.as_ref().and_then(|(_, observer)| lag(observer, from.1, &positions).ok());
+                let lag =
+                    observer.as_ref().and_then(|(_, observer)| lag(observer, input_topic, &positions).ok());
                 let lag = lag.map(|lag| lag + pending);
                 setup.resets.find_causes(|topic, partition| {
-                    Some(observer.as_ref()?.1.fetch_watermarks(topic, partition, CHECK_TIMEOUT).ok()?.0)
+                    let (_, client) = observer.as_ref()?;
+                    let (oldest_offset, _) = client.fetch_watermarks(topic, partition, CHECK_TIMEOUT).ok()?;
+                    Some(oldest_offset)
                 });
-                let mut partitions = Vec::from_iter(positions.elements().iter().map(|one| one.partition()));
+                let mut partitions =
+                    Vec::from_iter(positions.elements().iter().map(|entry| entry.partition()));
                 partitions.sort_unstable();
                 let solved = (lag == Some(0)).then_some(reason);
-                if answers.send(Measured { lag, partitions, solved, warning: retention.warning() }).is_err() {
+                if results.send(Measured { lag, partitions, solved, warning: retention.warning() }).is_err() {
                     return;
                 }
             }
@@ -87,7 +94,7 @@ impl StatusThread {
     }
 }
 
-/// Takes one request to each broker for all of its partitions. Fails if the topic does not exist.
+/// Counts the unread messages in all partitions of `positions`. Fails if the topic does not exist.
 fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) -> Result<u64, KafkaError> {
     // Polling renews a token, and discards the errors that the client recovers from.
     while observer.poll(Duration::ZERO).is_some() {}
@@ -95,21 +102,22 @@ fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) ->
     if positions.count() == 0 {
         return Ok(0);
     }
-    let offsets_of = |end: Offset| {
+    // Unlike `fetch_watermarks`, this takes one request to each broker for all of its partitions.
+    let fetch_offsets = |end: Offset| {
         let mut wanted = positions.clone();
         wanted.set_all_offsets(end)?;
         observer.offsets_for_times(wanted, CHECK_TIMEOUT)
     };
-    // A partition has no position before its first message.
+    // A partition has no position before its first message is read. Its committed offset is used instead.
     let committed =
         if positions.elements().iter().all(|position| matches!(position.offset(), Offset::Offset(_))) {
             TopicPartitionList::new()
         } else {
             observer.committed_offsets(positions.clone(), CHECK_TIMEOUT)?
         };
-    let ends = offsets_of(Offset::End)?;
-    let begins = offsets_of(Offset::Beginning)?;
-    let of_partition = |position: &rdkafka::topic_partition_list::TopicPartitionListElem<'_>| {
+    let ends = fetch_offsets(Offset::End)?;
+    let begins = fetch_offsets(Offset::Beginning)?;
+    let lag_at = |position: &rdkafka::topic_partition_list::TopicPartitionListElem<'_>| {
         let find = |list: &TopicPartitionList| {
             list.find_partition(topic, position.partition()).map(|it| it.offset())
         };
@@ -120,7 +128,7 @@ fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) ->
             _ => Err(KafkaError::NoMessageReceived),
         }
     };
-    positions.elements().iter().map(of_partition).sum()
+    positions.elements().iter().map(lag_at).sum()
 }
 
 /// Number of messages in a partition that are still to be read. `ends` holds the offset of the oldest message

@@ -38,6 +38,7 @@ pub(super) struct Feeds<'a> {
 /// The indexes of one model input among the fields that are read.
 struct Feed<'a> {
     input: &'a ColumnSpec,
+    /// The field that has the input itself.
     own: Option<usize>,
     /// The input is a named column: each logged matrix, the index of the column, and the number of columns.
     in_matrices: Vec<(usize, usize, usize)>,
@@ -88,7 +89,7 @@ impl<'a> Feeds<'a> {
         let own_inputs = |version: &Arc<dyn RowModel>| {
             version.inputs().iter().filter(|input| input.name != PARAMETERS_INPUT).count()
         };
-        let is_only = replayed.versions.iter().all(|version| own_inputs(version) == 1);
+        let all_have_one_input = replayed.versions.iter().all(|version| own_inputs(version) == 1);
         for &input in wanted.iter().filter(|input| !input.is_ignored) {
             let name = own_input_name(&input.name);
             let in_matrices = indexes.get(name).into_iter().flatten();
@@ -112,7 +113,7 @@ impl<'a> Feeds<'a> {
             match &logged.columns[..] {
                 _ if is_found => feeds.push(feed),
                 // Exporters name a model's only input as they like.
-                [only] if is_only && !is_dropped => feeds.push(Feed { own: find(only), ..feed }),
+                [only] if all_have_one_input && !is_dropped => feeds.push(Feed { own: find(only), ..feed }),
                 _ if has_default => {}
                 _ => {
                     let reason = if is_dropped { ", which `capture` drops" } else { "" };
@@ -153,14 +154,12 @@ impl<'a> Feeds<'a> {
         let batch = &window.batch;
         let kinds = self.feeds.iter().map(|feed| kinds(feed.candidate_arrays(batch)?, feed.input));
         let kinds: Vec<Vec<ArrayRef>> = kinds.collect::<Result<_, _>>()?;
-        let mut by_forms = IndexMap::<Vec<InputSource>, Vec<(&Request, Range<usize>)>>::new();
+        let mut by_sources = IndexMap::<Vec<InputSource>, Vec<(&Request, Range<usize>)>>::new();
         for (request, rows) in &window.requests {
-            let candidate_arrays =
-                self.feeds.iter().zip(&kinds).map(|(feed, kinds)| feed.form(kinds, rows, request.sent_at));
-            match candidate_arrays.collect() {
-                Ok(candidate_arrays) => {
-                    by_forms.entry(candidate_arrays).or_default().push((request, rows.clone()))
-                }
+            let sources =
+                self.feeds.iter().zip(&kinds).map(|(feed, kinds)| feed.source(kinds, rows, request.sent_at));
+            match sources.collect() {
+                Ok(sources) => by_sources.entry(sources).or_default().push((request, rows.clone())),
                 Err(cause) => skipped.leave_out(request, &cause),
             }
         }
@@ -168,12 +167,12 @@ impl<'a> Feeds<'a> {
         let named = named.flat_map(|(name, types)| types.iter().map(move |values| (*name, values)));
         let parameters =
             (!self.parameters.is_empty()).then(|| parameters::as_input(named, batch.rows)).transpose()?;
-        let group = |(candidate_arrays, requests): (Vec<InputSource>, Vec<(&'r Request, Range<usize>)>)| {
+        let group = |(sources, requests): (Vec<InputSource>, Vec<(&'r Request, Range<usize>)>)| {
             let all = requests.iter().flat_map(|(_, rows)| rows.clone());
             let all = UInt32Array::from_iter_values(all.map(|row| row as u32));
             let mut columns = IndexMap::<&str, ArrayRef>::new();
-            for ((feed, kinds), form) in self.feeds.iter().zip(&kinds).zip(candidate_arrays) {
-                let values = match form {
+            for ((feed, kinds), source) in self.feeds.iter().zip(&kinds).zip(sources) {
+                let values = match source {
                     InputSource::Kind(kind) => take(&kinds[kind], &all, None)?,
                     InputSource::Gaps if feed.input.element == Element::Bytes => {
                         new_null_array(&DataType::Utf8, all.len())
@@ -211,7 +210,7 @@ impl<'a> Feeds<'a> {
                 feeds,
             })
         };
-        by_forms.into_iter().map(group).collect()
+        by_sources.into_iter().map(group).collect()
     }
 }
 
@@ -228,8 +227,8 @@ impl Feed<'_> {
                     continue;
                 };
                 let index = |row: usize| {
-                    let is_complete = lists.is_valid(row) && lists.value_length(row) as usize == width;
-                    is_complete.then(|| lists.value_offsets()[row] as u32 + column as u32)
+                    let has_all_columns = lists.is_valid(row) && lists.value_length(row) as usize == width;
+                    has_all_columns.then(|| lists.value_offsets()[row] as u32 + column as u32)
                 };
                 candidate_arrays.push(take(
                     lists.values(),
@@ -248,8 +247,8 @@ impl Feed<'_> {
                 columns.push(column.as_primitive::<Float64Type>().clone());
             }
             let row = |row: usize| {
-                let is_complete = columns.iter().all(|column| column.is_valid(row));
-                is_complete.then(|| columns.iter().map(move |column| Some(column.value(row))))
+                let has_all_columns = columns.iter().all(|column| column.is_valid(row));
+                has_all_columns.then(|| columns.iter().map(move |column| Some(column.value(row))))
             };
             candidate_arrays.push(Arc::new(ListArray::from_iter_primitive::<Float64Type, _, _>(
                 (0..batch.rows).map(row),
@@ -258,7 +257,7 @@ impl Feed<'_> {
         Ok(candidate_arrays)
     }
 
-    fn form(
+    fn source(
         &self,
         kinds: &[ArrayRef],
         rows: &Range<usize>,

@@ -144,18 +144,22 @@ impl FetchedLog {
         rows_max: usize,
     ) -> Result<Vec<Vec<Tensor>>, RowsError> {
         let requests = requests::each_alone(&self.chosen[..rows_max.min(self.chosen.len())]);
-        let mut found = Vec::new();
+        let mut request_inputs = Vec::new();
         if requests.is_empty() {
-            return Ok(found);
+            return Ok(request_inputs);
         }
         let feeds = Feeds::new(&self.log, replayed)?;
         let mut windows = Windows::new(&self.groups, &feeds.fields, &requests);
         while let Some(window) = windows.next().await? {
             for group in feeds.inputs(&window, &mut SkippedRows::default())? {
-                found.extend(single_request::rows_alone(&group.rows, replayed.model.inputs(), &group.feeds)?);
+                request_inputs.extend(single_request::rows_alone(
+                    &group.rows,
+                    replayed.model.inputs(),
+                    &group.feeds,
+                )?);
             }
         }
-        Ok(found)
+        Ok(request_inputs)
     }
 }
 

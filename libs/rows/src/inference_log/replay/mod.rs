@@ -91,6 +91,7 @@ impl SkippedRows {
     fn leave_out(&mut self, request: &Request, cause: &SkipReason) {
         self.left_out.extend(request.chosen.iter().map(|(_, index)| *index));
         let cause = cause.to_string();
+        // The text before the first quoted name identifies the kind.
         let is_same_kind = |known: &String| known.split('\'').next() == cause.split('\'').next();
         if !self.causes.iter().any(is_same_kind) {
             self.causes.push(cause);
@@ -167,10 +168,10 @@ pub(crate) async fn replay(
 /// Splits rows into complete requests, or into runs of independent rows.
 fn parts_of<'a>(
     group: &FeedGroup<'a>,
-    is_complete: bool,
+    is_one_request: bool,
 ) -> impl Iterator<Item = (Vec<&'a Request>, RecordBatch)> {
     let mut first = 0;
-    group.requests.chunks(if is_complete { 1 } else { PART_ROWS_MAX }).map(move |requests| {
+    group.requests.chunks(if is_one_request { 1 } else { PART_ROWS_MAX }).map(move |requests| {
         let count = requests.iter().map(|request| request.rows.len()).sum();
         first += count;
         (requests.to_vec(), group.rows.slice(first - count, count))
@@ -182,12 +183,12 @@ fn score(
     scorer: &RowScorer,
     rows: &RecordBatch,
     chosen: &[(u32, usize)],
-    is_complete: bool,
+    is_one_request: bool,
 ) -> Result<Result<Option<RecordBatch>, RequestFailure>, RowsError> {
     let indexes: ArrayRef =
         Arc::new(Int64Array::from_iter_values(chosen.iter().map(|(_, index)| *index as i64)));
     let index = Arc::new(Field::new(INDEX, DataType::Int64, true));
-    if !is_complete {
+    if !is_one_request {
         let kept = RecordBatch::try_new(Arc::new(Schema::new([index])), vec![indexes])?;
         return scorer.score_batch(&LocatedBatch::new(rows, &kept)?).map(Ok);
     }

@@ -20,7 +20,7 @@ pub(super) const ROWS_MAX: usize = 2_000_000;
 pub(super) struct Request {
     /// The row group and the position of each row, in the order of the request.
     pub rows: Vec<(u32, u32)>,
-    /// The rows whose predictions are wanted, each with its index among the chosen rows.
+    /// For each row whose prediction is wanted, its index in the request and its index among the chosen rows.
     pub chosen: Vec<(u32, usize)>,
     pub sent_at: Option<i64>,
 }
@@ -53,19 +53,22 @@ pub(super) async fn complete(
     let mut order = Vec::from_iter(0..chosen.len());
     order.sort_unstable_by_key(|index| (chosen[*index].group, chosen[*index].position));
     let mut request_indexes = HashMap::<String, usize>::new();
+    // The first pass finds the request of each chosen row, and its time. The second collects all rows of these
+    // requests.
     let mut requests = Vec::<(i64, Request, Vec<Run>)>::new();
-    for of_group in order.chunk_by(|one, other| chosen[*one].group == chosen[*other].group) {
-        let positions = Vec::from_iter(of_group.iter().map(|index| chosen[*index].position));
-        for batch in groups[chosen[of_group[0]].group as usize].read(&fields, Some(&positions)).await? {
+    for group_indexes in order.chunk_by(|one, other| chosen[*one].group == chosen[*other].group) {
+        let positions = Vec::from_iter(group_indexes.iter().map(|index| chosen[*index].position));
+        for batch in groups[chosen[group_indexes[0]].group as usize].read(&fields, Some(&positions)).await? {
             let batch = batch?;
             for_each_row(&batch, |at, decision, row, time| {
-                let index = of_group[batch.position + at];
+                let index = group_indexes[batch.position + at];
                 let number = *request_indexes.entry(decision.to_owned()).or_insert(requests.len());
                 if number == requests.len() {
                     let request = Request { sent_at: chosen[index].sent_at, ..Request::default() };
                     requests.push((time, request, Vec::new()));
                 }
-                requests[number].1.chosen.push((row, index));
+                let (_, request, _) = &mut requests[number];
+                request.chosen.push((row, index));
             })?;
         }
     }
@@ -74,13 +77,13 @@ pub(super) async fn complete(
             let batch = batch?;
             for_each_row(&batch, |at, decision, row, _| {
                 let Some(number) = request_indexes.get(decision) else { return };
-                let runs = &mut requests[*number].2;
+                let (_, _, runs) = &mut requests[*number];
                 let position = (batch.position + at) as u32;
-                let goes_on = |run: &&mut Run| {
+                let is_continued = |run: &&mut Run| {
                     (run.group, run.position + run.length, run.first_row + run.length)
                         == (group, position, row)
                 };
-                match runs.last_mut().filter(goes_on) {
+                match runs.last_mut().filter(is_continued) {
                     Some(run) => run.length += 1,
                     None => runs.push(Run { first_row: row, group, position, length: 1 }),
                 }

@@ -23,6 +23,7 @@ pub(super) struct Window<'a> {
     pub requests: Vec<(&'a Request, Range<usize>)>,
 }
 
+/// A row's position in a row group of the log, the index of its request, and its index in that request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct WantedRow {
     group: u32,
@@ -41,13 +42,15 @@ pub(super) struct Windows<'a> {
     unread_counts: Vec<usize>,
     reader: Option<Batches>,
     /// Rows that have been read, and have not been in a window.
-    waiting: (Vec<LogBatch>, Vec<WantedRow>),
+    waiting_batches: Vec<LogBatch>,
+    /// One entry for each row of `waiting_batches`.
+    waiting_rows: Vec<WantedRow>,
 }
 
 impl<'a> Windows<'a> {
     pub(super) fn new(groups: &'a [RowGroup], fields: &'a [LogField], requests: &'a [Request]) -> Self {
-        let rows_of = |(request, of): (u32, &'a Request)| {
-            (0..).zip(&of.rows).map(move |(row, &(group, position))| WantedRow {
+        let rows_of = |(request, logged): (u32, &'a Request)| {
+            (0..).zip(&logged.rows).map(move |(row, &(group, position))| WantedRow {
                 group,
                 position,
                 request,
@@ -64,7 +67,8 @@ impl<'a> Windows<'a> {
             unread: unread.into(),
             unread_counts,
             reader: None,
-            waiting: Default::default(),
+            waiting_batches: Vec::new(),
+            waiting_rows: Vec::new(),
         }
     }
 
@@ -75,22 +79,24 @@ impl<'a> Windows<'a> {
             let Some(batch) = self.read().await? else { break };
             for wanted in self.unread.drain(..batch.rows.min(self.unread.len())) {
                 self.unread_counts[wanted.request as usize] -= 1;
-                self.waiting.1.push(wanted);
+                self.waiting_rows.push(wanted);
             }
             rows += batch.rows;
             bytes +=
                 batch.fields.iter().flatten().map(|values| values.get_array_memory_size()).sum::<usize>();
-            self.waiting.0.push(batch);
+            self.waiting_batches.push(batch);
         }
         if rows == 0 {
             return Ok(None);
         }
-        let (batches, wanted) = std::mem::take(&mut self.waiting);
+        let batches = std::mem::take(&mut self.waiting_batches);
+        let wanted = std::mem::take(&mut self.waiting_rows);
         let all = joined(&batches, self.fields.len())?;
+        // The rows of a request that is only partly read wait for a later window.
         let (mut ready, others): (Vec<u32>, Vec<u32>) = (0..wanted.len() as u32)
             .partition(|at| self.unread_counts[wanted[*at as usize].request as usize] == 0);
-        self.waiting.1.extend(others.iter().map(|at| wanted[*at as usize]));
-        self.waiting.0.push(rows_at(&all, others)?);
+        self.waiting_rows.extend(others.iter().map(|at| wanted[*at as usize]));
+        self.waiting_batches.push(rows_at(&all, others)?);
         ready.sort_unstable_by_key(|at| (wanted[*at as usize].request, wanted[*at as usize].row));
         let first_rows =
             ready.iter().map(|at| wanted[*at as usize]).enumerate().filter(|(_, it)| it.row == 0);
@@ -120,7 +126,7 @@ fn joined(batches: &[LogBatch], fields: usize) -> Result<LogBatch, RowsError> {
             batches.iter().flat_map(|batch| batch.fields[field].iter().map(|it| it.data_type()).enumerate());
         let mut types: IndexSet<(usize, &DataType)> = types.collect();
         types.sort_by(|one, other| one.0.cmp(&other.0));
-        let of_type = |(index, data_type): (usize, &DataType)| {
+        let concat_type = |(index, data_type): (usize, &DataType)| {
             let part = |batch: &LogBatch| {
                 let stored = batch.fields[field].get(index).filter(|values| values.data_type() == data_type);
                 stored.cloned().unwrap_or_else(|| new_null_array(data_type, batch.rows))
@@ -128,7 +134,7 @@ fn joined(batches: &[LogBatch], fields: usize) -> Result<LogBatch, RowsError> {
             let parts: Vec<ArrayRef> = batches.iter().map(part).collect();
             concat(&Vec::from_iter(parts.iter().map(AsRef::as_ref)))
         };
-        types.into_iter().map(of_type).collect()
+        types.into_iter().map(concat_type).collect()
     };
     let fields = (0..fields).map(field).collect::<Result<_, _>>()?;
     Ok(LogBatch { position: 0, rows: batches.iter().map(|batch| batch.rows).sum(), fields })

@@ -54,6 +54,7 @@ impl Bins {
 
     fn new(mut sample: Vec<f64>) -> Option<Self> {
         sample.sort_unstable_by(f64::total_cmp);
+        // Returns `None` unless there are more than `VALUES_MAX` distinct values.
         sample.chunk_by(|one, next| one == next).nth(VALUES_MAX)?;
         let quantile = |share: f64| sample[(share * sample.len() as f64) as usize];
         let edge = |bin: usize| {

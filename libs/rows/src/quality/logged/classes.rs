@@ -55,8 +55,9 @@ impl ModelClasses {
                 names.iter().map(|name| known.iter().position(|class| class == name)).collect();
             for (scores, class) in predictions.finite() {
                 let Some(position) = positions.get(usize::from(class)).copied().flatten() else { continue };
-                means[position].0 += 1.0;
-                means[position].1.iter_mut().zip(scores).for_each(|(sum, score)| *sum += score);
+                let (rows, sums) = &mut means[position];
+                *rows += 1.0;
+                sums.iter_mut().zip(scores).for_each(|(sum, score)| *sum += score);
             }
             let mean = |(rows, sums): &(f64, Vec<f64>)| sums.iter().map(|sum| sum / rows.max(1.0)).collect();
             let means: Vec<Vec<f64>> = means.iter().map(mean).collect();
@@ -115,6 +116,7 @@ pub(super) fn respelled(labels: &[String], classes: &[String]) -> Vec<String> {
     let are_flags = classes.is_empty() && labels.iter().take(2).all(|label| as_flag(label).is_some());
     let classes = if are_flags { indexes(2) } else { classes.to_vec() };
     let lower: Vec<String> = classes.iter().map(|class| class.to_lowercase()).collect();
+    // Each label so far, in lower case and in its chosen spelling.
     let mut spelled: Vec<(String, String)> = Vec::with_capacity(labels.len());
     for label in labels {
         let folded = label.to_lowercase();
@@ -145,6 +147,7 @@ fn indexes(count: usize) -> Vec<String> {
     (0..count).map(|index| index.to_string()).collect()
 }
 
+/// Whether all classes are integers in `0..count`.
 pub(super) fn are_indexes(classes: &[String], count: usize) -> bool {
     classes.iter().all(|class| class.parse().is_ok_and(|index: usize| index < count))
 }

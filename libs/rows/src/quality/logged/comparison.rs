@@ -61,11 +61,13 @@ struct Case {
 }
 
 impl Case {
-    fn is_complete(&self) -> bool {
+    fn has_both_predictions(&self) -> bool {
         self.predictions.iter().all(Option::is_some)
     }
 }
 
+/// Sets `report.comparison`. Collects the served predictions, adds those of shadows, replays the newest rows that
+/// still miss one, and measures the rows that have both.
 pub(super) async fn add_to(
     report: &mut QualityReport,
     measurement: &QualityMeasurement<'_>,
@@ -75,8 +77,8 @@ pub(super) async fn add_to(
     unusable: &[(UnusableCause, u64)],
 ) -> Result<(), RowsError> {
     let cells = Vec::from_iter(joined.labelled.iter_mut().flat_map(|rows| std::mem::take(&mut rows.cells)));
-    let (mut cases, mut found) = served(&mut joined, &pair.versions);
-    add_shadows(measurement, pair, &mut cases, &mut found, &mut joined).await?;
+    let (mut cases, mut side_predictions) = served(&mut joined, &pair.versions);
+    add_shadows(measurement, pair, &mut cases, &mut side_predictions, &mut joined).await?;
     for side in (0..2).filter(|side| pair.has_side_effects[*side]) {
         let all = cases.len();
         let version = &pair.versions[side];
@@ -85,12 +87,14 @@ pub(super) async fn add_to(
             format!("Only the rows that {version} has answered are compared, because its service is never replayed. If a call changes nothing, an admin can declare `sideEffects: false`.")
         }));
     }
-    cases.sort_unstable_by_key(|case| (!case.is_complete(), Reverse(case.origin.time), case.origin.id));
-    let complete = cases.partition_point(Case::is_complete);
+    cases.sort_unstable_by_key(|case| {
+        (!case.has_both_predictions(), Reverse(case.origin.time), case.origin.id)
+    });
+    let paired = cases.partition_point(Case::has_both_predictions);
     let mut problems = Vec::new();
-    let incomplete = cases.len() - complete;
+    let unpaired = cases.len() - paired;
     let rows_with_label = cases.len() as u64;
-    cases.truncate(complete.saturating_add(pair.replay_rows_max));
+    cases.truncate(paired.saturating_add(pair.replay_rows_max));
     let tried = cases.len() as u64;
     let mut refusal = None;
     for (side, version) in pair.versions.iter().enumerate() {
@@ -108,7 +112,8 @@ pub(super) async fn add_to(
         let replayed = async {
             let model = pair.loader.load(side).await?;
             let keep = |at: usize, score: (&str, &[f64]), class: u16| {
-                wanted[at].predictions[side] = Some((Source::Replay, found[side].push(score, class)));
+                wanted[at].predictions[side] =
+                    Some((Source::Replay, side_predictions[side].push(score, class)));
             };
             let replayed = replay(measurement, model, groups, &chosen, &mut joined.classes, keep);
             Box::pin(replayed).await.map_err(|error| error.to_string())
@@ -134,20 +139,21 @@ pub(super) async fn add_to(
             Err(reason) => problems.push(format!("version {version} cannot be replayed: {reason}")),
         }
     }
-    if !cases.iter().any(Case::is_complete) && (!problems.is_empty() || refusal.is_some()) {
+    if !cases.iter().any(Case::has_both_predictions) && (!problems.is_empty() || refusal.is_some()) {
         problems.extend(refusal);
         return Err(RowsError::Refused(problems.join("; ")));
     }
     for case in cases.iter_mut().filter(|case| case.is_refused) {
-        case.predictions[1] = Some((Source::Replay, found[1].push(("", &[]), NONE)));
+        // An empty prediction keeps the row in the comparison, as a failure of the candidate.
+        case.predictions[1] = Some((Source::Replay, side_predictions[1].push(("", &[]), NONE)));
     }
-    cases.retain(Case::is_complete);
+    cases.retain(Case::has_both_predictions);
     report.notes.extend(refusal.map(|refusal| format!("Rows count against the candidate: {refusal}.")));
     report.notes.extend(problems.iter().map(|problem| format!("Rows are left out: {problem}.")));
-    if incomplete > pair.replay_rows_max && problems.is_empty() {
+    if unpaired > pair.replay_rows_max && problems.is_empty() {
         report
             .notes
-            .push(format!("Only the newest {} of {incomplete} rows were replayed.", pair.replay_rows_max));
+            .push(format!("Only the newest {} of {unpaired} rows were replayed.", pair.replay_rows_max));
     }
     let total = joined.total();
     let [baseline, candidate] =
@@ -170,9 +176,17 @@ pub(super) async fn add_to(
         let setting = (outputs.column, measurement.names);
         let values = cases.iter().map(|case| case.row.label);
         let reader = QueryReader::new(measurement.query, setting, &labels.values, &joined.classes, values);
-        let drawn = failures::count(measurement, pair, groups)?;
-        wrong_type = measure(report, &mut comparison, &reader, cases, &found, drawn, (custom, &cells))
-            .map_err(RowsError::Refused)?;
+        let live_requests = failures::count(measurement, pair, groups)?;
+        wrong_type = measure(
+            report,
+            &mut comparison,
+            &reader,
+            cases,
+            &side_predictions,
+            live_requests,
+            (custom, &cells),
+        )
+        .map_err(RowsError::Refused)?;
     }
     let causes = [unusable, &[(UnusableCause::WrongType, wrong_type)]].concat();
     comparison.unusable = labels.unusable(total.labelled.saturating_sub(wrong_type), &causes);
@@ -184,12 +198,12 @@ pub(super) async fn add_to(
 /// All labelled rows, with the predictions that the two versions have served.
 fn served(joined: &mut JoinedRows, versions: &[String; 2]) -> (Vec<Case>, [Predictions; 2]) {
     let mut cases = Vec::new();
-    let mut found = [Predictions::default(), Predictions::default()];
+    let mut side_predictions = [Predictions::default(), Predictions::default()];
     for (rows, name) in std::mem::take(&mut joined.labelled).into_iter().zip(joined.versions.texts()) {
         for row in &rows.rows {
             let predictions = [0, 1].map(|side| {
                 (versions[side] == name)
-                    .then(|| (Source::Served, found[side].copy(&rows.predictions, row.index)))
+                    .then(|| (Source::Served, side_predictions[side].copy(&rows.predictions, row.index)))
             });
             cases.push(Case {
                 row: LabelledRow { index: cases.len() as u32, ..*row },
@@ -199,14 +213,15 @@ fn served(joined: &mut JoinedRows, versions: &[String; 2]) -> (Vec<Case>, [Predi
             });
         }
     }
-    (cases, found)
+    (cases, side_predictions)
 }
 
+/// Fills in missing predictions from the log of shadow traffic.
 async fn add_shadows(
     measurement: &QualityMeasurement<'_>,
     pair: &Pair<impl ModelLoader>,
     cases: &mut [Case],
-    found: &mut [Predictions; 2],
+    side_predictions: &mut [Predictions; 2],
     joined: &mut JoinedRows,
 ) -> Result<(), RowsError> {
     // The table has the shadows of all models. Without these outputs, it has none of this model.
@@ -220,7 +235,7 @@ async fn add_shadows(
     let fields = coded.into_iter().chain(["decision", "row"].map(LogField::column)).chain(outputs.fields());
     let model = &measurement.recording.model;
     let versions = &pair.versions;
-    let shared = Mutex::new((cases, found, &mut joined.classes));
+    let shared = Mutex::new((cases, side_predictions, &mut joined.classes));
     for_each_batch(&groups, &fields.collect::<Vec<_>>(), |_, batch| {
         let [models, shadows, decisions, rows, others @ ..] = &batch.fields[..] else { return Ok(()) };
         let ([models], [shadows], [decisions], [rows]) =
@@ -238,14 +253,14 @@ async fn add_shadows(
             let (rows, matches): (Vec<u32>, Vec<u32>) =
                 rows.filter_map(|row| Some((row as u32, *by_id.get(&ids[row])?))).unzip();
             let mut shared = shared.lock();
-            let (cases, found, classes) = &mut *shared;
+            let (cases, side_predictions, classes) = &mut *shared;
             for ((row, case), class) in rows.iter().zip(matches).zip(classes.numbers(&outputs.classes, &rows))
             {
                 let score = outputs.score(*row as usize);
                 let known = &mut cases[case as usize].predictions[side];
                 // A shadow that failed has no outputs.
                 if known.is_none() && (class != NONE || !score.1.is_empty()) {
-                    *known = Some((Source::Shadow, found[side].push(score, class)));
+                    *known = Some((Source::Shadow, side_predictions[side].push(score, class)));
                 }
             }
         }
@@ -259,14 +274,14 @@ fn measure(
     comparison: &mut PairedComparison,
     reader: &QueryReader<'_>,
     mut cases: Vec<Case>,
-    found: &[Predictions; 2],
-    drawn: [AssignedRequests; 2],
+    side_predictions: &[Predictions; 2],
+    live_requests: [AssignedRequests; 2],
     (custom, cells): (&CustomMetrics, &[Cell]),
 ) -> Result<u64, String> {
-    let usual = reader.score_interpretation(&comparison.baseline.version, &found[0]);
+    let usual = reader.score_interpretation(&comparison.baseline.version, &side_predictions[0]);
     let readings = [
-        reader.reading(&comparison.baseline.version, &found[0], None)?,
-        reader.reading(&comparison.candidate.version, &found[1], Some(&usual))?,
+        reader.reading(&comparison.baseline.version, &side_predictions[0], None)?,
+        reader.reading(&comparison.candidate.version, &side_predictions[1], Some(&usual))?,
     ];
     let row = |case: &Case, side: usize| LabelledRow {
         index: case.predictions[side].map_or(0, |(_, index)| index),
@@ -280,7 +295,8 @@ fn measure(
         ));
     }
     let is_scored = |case: &Case, side: usize| {
-        !(side == 1 && case.is_refused) && readings[side].has_prediction(&found[side], &row(case, side))
+        !(side == 1 && case.is_refused)
+            && readings[side].has_prediction(&side_predictions[side], &row(case, side))
     };
     let fits = |case: &Case| readings.iter().all(|reading| reader.fits(reading, &case.row));
     let wrong_type = cases.iter().filter(|case| !fits(case)).count() as u64;
@@ -294,7 +310,7 @@ fn measure(
     let samples_of = |cases: &[Case]| {
         let samples = [0, 1].map(|side| {
             let rows: Vec<LabelledRow> = cases.iter().map(|case| row(case, side)).collect();
-            reader.sample(&readings[side], &found[side], rows.iter())
+            reader.sample(&readings[side], &side_predictions[side], rows.iter())
         });
         (samples, Units::new(cases.iter().map(|case| case.row.unit)))
     };
@@ -308,20 +324,22 @@ fn measure(
             metrics.extend(terms[side].measure(&(0..cases.len()), &samples[side], units));
             metrics
         });
-        let [of_baseline, of_candidate] = terms;
+        let [baseline_terms, candidate_terms] = terms;
         let mut differences = samples[1].differences(&samples[0], units);
-        differences.extend(of_candidate.differences(of_baseline, &samples[0], units));
+        differences.extend(candidate_terms.differences(baseline_terms, &samples[0], units));
         [baseline, candidate, differences]
     };
     let mut failed: Vec<bool> = cases.iter().map(|case| !is_scored(case, 1)).collect();
-    let excess = drawn[1].excess_over(drawn[0]);
+    let excess = live_requests[1].excess_over(live_requests[0]);
     comparison.live_failures = add_failures(&mut failed, excess, |row| cases[row].origin.id);
     report.notes.extend((excess > 0.0).then(|| {
-        let [stable, own] = drawn.map(|requests| 100.0 * requests.failed_share());
+        let [stable, own] = live_requests.map(|requests| 100.0 * requests.failed_share());
         let baseline = &sides[0].version;
         let candidate = &sides[1].version;
         format!("{candidate} has failed {own:.1}% of its live requests, and {baseline} {stable:.1}%. The excess counts against {candidate}.")
     }));
+    // With failures, there are two measurements: one with the worst prediction in the failed rows, and one without
+    // the rows that the candidate has not scored.
     if failed.contains(&true) {
         let ([baseline, candidate], units) = samples_of(&cases);
         comparison.events = baseline.events(&units);

@@ -34,8 +34,8 @@ pub(super) fn count<Loader>(
         let ids = ids.as_string::<i32>();
         let is_ok = Codes::new(outcome)?.is_any_of(&["OK"]);
         let is_answered_by = labels.each_ref().map(|version| versions.is_any_of(&[version]));
-        let is_first = |row: usize| row == 0 || ids.value(row - 1) != ids.value(row);
-        let rows = (0..batch.rows).filter(|row| period.contains(&times.value(*row)) && is_first(*row));
+        let starts_request = |row: usize| row == 0 || ids.value(row - 1) != ids.value(row);
+        let rows = (0..batch.rows).filter(|row| period.contains(&times.value(*row)) && starts_request(*row));
         let assigned = rows.filter_map(|row| {
             let ordinal = (measurement.assignment_of)(ids.value(row))?.ordinal?;
             Some((row, ordinals.iter().position(|own| *own == ordinal)?))

@@ -1,5 +1,7 @@
 //! Computes the metrics of each version: in all, in each period and in each segment.
 //! A segment is the rows with one value of a field. A unit is a group of correlated rows, such as those of one user.
+//! A group is one line of the report. Its `GroupKey` has the dictionary numbers of a version, a period, a segment
+//! field and a value. `NONE` as the period means all periods, and as the field all segments.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,6 +26,7 @@ const ROWS_AT_ONCE_MAX: usize = 6_000_000;
 /// message.
 const SEGMENT_PERIODS_MAX: usize = 5_000;
 
+/// Adds the groups, the task and the notes on each version to `report`.
 pub(super) fn add_to(
     report: &mut QualityReport,
     query: &QualityQuery,
@@ -36,13 +39,15 @@ pub(super) fn add_to(
     let versions: Vec<(VersionRows, u16)> =
         std::mem::take(&mut joined.labelled).into_iter().zip(0..).collect();
     let label = |number: u16| joined.versions.text(number).unwrap_or_default();
+    // The version with the most labelled rows decides what the scores of all versions mean.
     let largest = versions.iter().max_by_key(|(rows, number)| (rows.rows.len(), Reverse(label(*number))));
-    let usual = largest.map(|(rows, number)| reader.score_interpretation(label(*number), &rows.predictions));
+    let reference =
+        largest.map(|(rows, number)| reader.score_interpretation(label(*number), &rows.predictions));
     let versions: Vec<Version> = cores::parallel_map(versions, |(rows, number)| {
         Version::new(
             (number, label(number)),
             rows,
-            (reader, usual.as_ref()),
+            (reader, reference.as_ref()),
             segments,
             query.has_segments_by_period,
         )
@@ -106,7 +111,7 @@ pub(super) fn add_to(
         group
     };
     let mut counts = group_counts(&joined);
-    let dropped = drop_small_histories(&mut counts);
+    let dropped = limit_segment_periods(&mut counts);
     report.notes.extend(
         (dropped > 0).then(|| {
             format!("The {dropped} segments with the fewest labels are not measured in each period.")
@@ -115,9 +120,12 @@ pub(super) fn add_to(
     let mut counts = Vec::from_iter(counts);
     // The largest groups go first, so that the cores finish together.
     counts.sort_unstable_by_key(|(_, count)| Reverse(count.labelled));
-    let rows = |(key, _): &(GroupKey, JoinCounts)| versions[usize::from(key.parts()[0])].rows_of(*key);
+    let group_size = |(key, _): &(GroupKey, JoinCounts)| {
+        let [version, ..] = key.parts();
+        versions[usize::from(version)].row_count(*key)
+    };
     let (large, small): (Vec<_>, Vec<_>) =
-        counts.into_iter().partition(|group| rows(group) * cores::count() > ROWS_AT_ONCE_MAX);
+        counts.into_iter().partition(|group| group_size(group) * cores::count() > ROWS_AT_ONCE_MAX);
     report.groups = large.into_iter().map(measure).chain(cores::parallel_map(small, measure)).collect();
     report.groups.sort_by(|one, other| {
         (&one.version, one.period, &one.segment).cmp(&(&other.version, other.period, &other.segment))
@@ -131,6 +139,7 @@ fn group_counts(joined: &JoinedRows) -> FastMap<GroupKey, JoinCounts> {
     for (key, count) in &joined.counts {
         let (version, period, field, value) = match key.parts() {
             [NONE, ..] => continue,
+            // Each row is counted under one predicted class, so these counters add up to the total.
             [version, period, BY_CLASS, _] => (version, period, NONE, NONE),
             [_, _, field, _] if joined.segments[usize::from(field)].is_full => continue,
             [version, period, field, value] => (version, period, field, value),
@@ -145,11 +154,12 @@ fn group_counts(joined: &JoinedRows) -> FastMap<GroupKey, JoinCounts> {
 
 /// Removes the periods of the segments with the fewest labels, if there are too many. Returns the number of these
 /// segments.
-fn drop_small_histories(groups: &mut FastMap<GroupKey, JoinCounts>) -> usize {
+fn limit_segment_periods(groups: &mut FastMap<GroupKey, JoinCounts>) -> usize {
     let segment_of = |key: &GroupKey| match key.parts() {
         [_, NONE, ..] | [_, _, NONE, _] => None,
         [version, _, field, value] => Some(GroupKey::new(version, NONE, field, value)),
     };
+    // The number of periods of each segment. Segments that fit the limit leave this map, and the rest are dropped.
     let mut periods = FastMap::<GroupKey, usize>::default();
     groups.keys().filter_map(segment_of).for_each(|segment| *periods.entry(segment).or_default() += 1);
     let mut largest_first = Vec::from_iter(periods.keys().copied());
@@ -165,6 +175,7 @@ fn drop_small_histories(groups: &mut FastMap<GroupKey, JoinCounts>) -> usize {
     periods.len()
 }
 
+/// The labelled rows of one version, divided into groups.
 struct Version {
     number: u16,
     rows: VersionRows,
@@ -178,14 +189,15 @@ struct Version {
 }
 
 impl Version {
+    /// `segments` is the number of segment fields.
     fn new(
         (number, name): (u16, &str),
         mut rows: VersionRows,
-        (reader, usual): (&QueryReader<'_>, Option<&ScoreInterpretation>),
+        (reader, reference): (&QueryReader<'_>, Option<&ScoreInterpretation>),
         segments: usize,
         has_segments_by_period: bool,
     ) -> Self {
-        let reading = (!rows.rows.is_empty()).then(|| reader.reading(name, &rows.predictions, usual));
+        let reading = (!rows.rows.is_empty()).then(|| reader.reading(name, &rows.predictions, reference));
         let before = rows.rows.len();
         let mut members = FastMap::<GroupKey, Vec<u32>>::default();
         let Some(Ok(read)) = &reading else {
@@ -238,30 +250,31 @@ impl Version {
         self
     }
 
-    fn rows_of(&self, key: GroupKey) -> usize {
+    fn row_count(&self, key: GroupKey) -> usize {
         match key.parts() {
             [_, NONE, NONE, _] => self.rows.rows.len(),
             _ => self.members.get(&key).map_or(0, Vec::len),
         }
     }
 
+    /// Fills in `group`. Each of `metrics` that cannot be computed gets the reason instead of a value.
     fn measure(&self, key: GroupKey, reader: &QueryReader<'_>, metrics: &[Metric], group: &mut Group) {
         if let Some(Ok(reading)) = &self.reading {
             let members = self.members.get(&key).map_or(&[][..], Vec::as_slice);
-            let is_complete = group.period.is_none() && group.segment.is_none();
-            let count = self.rows_of(key);
-            let indexes = (0..count).map(|at| if is_complete { at } else { members[at] as usize });
+            let is_overall = group.period.is_none() && group.segment.is_none();
+            let count = self.row_count(key);
+            let indexes = (0..count).map(|at| if is_overall { at } else { members[at] as usize });
             let rows = indexes.clone().map(|index| &self.rows.rows[index]);
             let units = Units::new(rows.clone().map(|row| row.unit));
             let sample = reader.sample(reading, &self.rows.predictions, rows);
             group.measured_rows = count as u64;
-            if is_complete {
+            if is_overall {
                 (group.metrics, group.classes) = sample.metrics_with_classes(&units)
             } else {
                 group.metrics = sample.metrics(&units)
             }
             group.metrics.extend(self.custom.measure(&indexes, &sample, &units));
-            if let (LabelledSample::Classes(sample), true) = (&sample, is_complete) {
+            if let (LabelledSample::Classes(sample), true) = (&sample, is_overall) {
                 group.confusion = sample.confusion();
                 group.calibration = sample.calibration_bins();
             }
@@ -278,11 +291,12 @@ impl Version {
     }
 }
 
+/// Counts how many rows with each predicted class have a label.
 fn coverage_by_class(joined: &JoinedRows, version: u16, reading: &VersionReader) -> Vec<ClassCoverage> {
     let mut by_class: BTreeMap<&str, JoinCounts> = BTreeMap::new();
     for (key, count) in &joined.counts {
-        if let [of, _, BY_CLASS, number] = key.parts()
-            && of == version
+        if let [key_version, _, BY_CLASS, number] = key.parts()
+            && key_version == version
             && let Some(class) = reading.counted_class(number)
         {
             by_class.entry(class).or_default().add(*count);

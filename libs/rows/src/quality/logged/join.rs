@@ -142,7 +142,7 @@ impl JoinedRows {
         let mut total = JoinCounts::default();
         self.counts
             .iter()
-            .filter(|(key, _)| key.parts()[2] == BY_CLASS)
+            .filter(|(key, _)| matches!(key.parts(), [_, _, BY_CLASS, _]))
             .for_each(|(_, count)| total.add(*count));
         total
     }
@@ -165,6 +165,7 @@ pub(super) struct Join<'a> {
     /// The value of predictions without a label.
     pub missing: Option<u32>,
     pub hash: &'a HashFunction,
+    /// Whether each labelled row keeps its `LogPosition`, which a comparison needs for its replay.
     pub keeps_origins: bool,
     pub superseded: &'a SupersededRuns,
     pub budget: &'a Budget,
@@ -205,6 +206,8 @@ impl Join<'_> {
         Ok(joined.into_inner())
     }
 
+    /// Joins one batch of the row group `group`. Batches run in parallel, so `joined` is locked only to number the
+    /// values and to merge the results. `row` is an index into the batch, and `at` into its measured rows.
     fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<JoinedRows>) -> Result<(), RowsError> {
         let [time, outcome, version, row, decision, unit, rank, item_key, job, run, others @ ..] =
             &batch.fields[..]
@@ -244,7 +247,7 @@ impl Join<'_> {
         let segments: Vec<Vec<Codes>> =
             segments.iter().zip(&self.bins).map(codes).collect::<Result<_, _>>()?;
         let in_request = row.first().map(integers).transpose()?;
-        let (keys, found) = self.look_up(key, in_request.as_ref(), times, &rows)?;
+        let (keys, label_matches) = self.look_up(key, in_request.as_ref(), times, &rows)?;
         let custom = custom.iter().map(|types| FieldValues::new(types)).collect::<Result<Vec<_>, _>>()?;
         let units = self.unit.for_rows(unit, times.len())?;
 
@@ -253,7 +256,7 @@ impl Join<'_> {
         let classes = shared.classes.numbers(&outputs.classes, &rows);
         let numbers = |(values, codes): (&mut Dictionary, &Vec<Codes>)| values.numbers(codes, &rows);
         let segments: Vec<Vec<u16>> = shared.segments.iter_mut().zip(&segments).map(numbers).collect();
-        require_few(
+        check_limits(
             &shared,
             if self.query.has_segments_by_period { COUNTERS_BY_PERIOD_MAX } else { COUNTERS_MAX },
         )?;
@@ -263,16 +266,16 @@ impl Join<'_> {
         let mut kept = Vec::new();
         let threshold = self.query.threshold.unwrap_or(0.5);
         let mut scores = FastMap::<u16, Coverage>::default();
-        for (at, (&row, &found)) in rows.iter().zip(&found).enumerate() {
+        for (at, (&row, &label_match)) in rows.iter().zip(&label_matches).enumerate() {
             let row = row as usize;
-            let label = match found {
+            let label = match label_match {
                 Some(LabelMatch::Label { value, .. }) => Some(value),
                 Some(LabelMatch::Nothing | LabelMatch::OtherTime) => self.missing,
                 Some(LabelMatch::Conflict) | None => None,
             };
-            unlabelled.without_key += u64::from(found.is_none());
-            unlabelled.other_time += u64::from(found == Some(LabelMatch::OtherTime));
-            unlabelled.conflict += u64::from(found == Some(LabelMatch::Conflict));
+            unlabelled.without_key += u64::from(label_match.is_none());
+            unlabelled.other_time += u64::from(label_match == Some(LabelMatch::OtherTime));
+            unlabelled.conflict += u64::from(label_match == Some(LabelMatch::Conflict));
             kept.extend(label.map(|label| (at, row, label)));
             let class = match classes[at] {
                 NONE => match outputs.score(row).1 {
@@ -281,8 +284,10 @@ impl Join<'_> {
                 },
                 class => class,
             };
-            let row_counts =
-                JoinCounts { rows: 1, labelled: u64::from(matches!(found, Some(LabelMatch::Label { .. }))) };
+            let row_counts = JoinCounts {
+                rows: 1,
+                labelled: u64::from(matches!(label_match, Some(LabelMatch::Label { .. }))),
+            };
             if self.missing.is_none() {
                 let sums = scores.entry(versions[at]).or_default();
                 let sums = if row_counts.labelled > 0 { &mut sums.labelled } else { &mut sums.unlabelled };
@@ -312,8 +317,8 @@ impl Join<'_> {
             all.unlabelled.merge(sums.unlabelled);
         }
         let is_ambiguous =
-            |found: &&LabelMatch| matches!(found, LabelMatch::Label { is_ambiguous: true, .. });
-        shared.ambiguous += found.iter().flatten().filter(is_ambiguous).count() as u64;
+            |label_match: &&LabelMatch| matches!(label_match, LabelMatch::Label { is_ambiguous: true, .. });
+        shared.ambiguous += label_matches.iter().flatten().filter(is_ambiguous).count() as u64;
         shared.unlabelled.pending += unlabelled.pending;
         shared.unlabelled.without_key += unlabelled.without_key;
         shared.unlabelled.other_time += unlabelled.other_time;
@@ -412,12 +417,12 @@ impl Join<'_> {
         let mut keys = None;
         for (field, types) in labels.key_fields.iter().zip(key) {
             // Prediction ids and request ids are never hashed.
-            let of_field = if labels.rules.is_per_request {
+            let field_keys = if labels.rules.is_per_request {
                 field.plain(types, times.len())
             } else {
                 field.logged(types, times.len(), self.hash)
             };
-            keys = Some(combined(keys, of_field?));
+            keys = Some(combined(keys, field_keys?));
         }
         let mut keys = keys.unwrap_or_default();
         let in_request = if labels.has_rows { in_request } else { None };
@@ -427,12 +432,12 @@ impl Join<'_> {
             *key = in_request.map_or(*key, |in_request| with_row(*key, in_request.value(row)));
             Some(labels.entries.find(*key, times[row]))
         };
-        let found = rows.iter().map(find).collect();
-        Ok((keys, found))
+        let label_matches = rows.iter().map(find).collect();
+        Ok((keys, label_matches))
     }
 }
 
-fn require_few(joined: &JoinedRows, counters_max: usize) -> Result<(), RowsError> {
+fn check_limits(joined: &JoinedRows, counters_max: usize) -> Result<(), RowsError> {
     let reason = if joined.versions.is_full {
         format!("more than {VALUES_MAX} versions made predictions in this time; choose a shorter time")
     } else if joined.classes.is_full {

@@ -18,6 +18,7 @@ pub(super) struct Entry {
     key: u64,
     /// Microseconds since 1970; 0 if the labels have no time.
     time: i64,
+    /// If the time is only a date, the length of that day; otherwise 0.
     day_minutes: u16,
     /// Index into the values.
     value: u32,
@@ -130,6 +131,7 @@ impl LabelEntries {
         }
     }
 
+    /// The indexes of the labels in a prediction's window. A label that has only a date counts for all of that day.
     fn following(&self, entries: &[Entry], predicted_at: i64) -> Range<usize> {
         let Some(after) = self.after else { return 0..entries.len() };
         let later = entries.partition_point(|entry| entry.time <= predicted_at);

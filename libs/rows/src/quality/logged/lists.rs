@@ -47,6 +47,7 @@ struct Request {
     best_rank: Option<i64>,
     /// The rank of each returned item, and its label.
     items: Vec<(i64, Option<u32>)>,
+    /// Whether an item has a label other than the default one.
     has_own_label: bool,
     has_conflict: bool,
     /// `None` if an item has no label, or one that is not a valid gain.
@@ -174,20 +175,21 @@ fn add(
     let decisions = cast(decision, &DataType::Utf8)?;
     let decisions = decisions.as_string::<i32>();
     let any_rank = |row: usize| ranks.as_ref().filter(|it| it.is_valid(row)).map(|it| it.value(row));
-    let rank_of = |row: usize| {
+    let returned_rank = |row: usize| {
         let rank = any_rank(row)?;
         item_key.iter().any(|keys| keys.is_valid(row)).then_some(rank)
     };
     let id_of = |row: usize| JoinKey::from_text(decisions.value(row).as_bytes(), false).fingerprint();
     let assigned_ordinal = |row: usize| (measurement.assignment_of)(decisions.value(row))?.ordinal;
-    let counts = |row: &usize| {
-        let is_first = || *row == 0 || decisions.value(*row - 1) != decisions.value(*row);
-        let is_drawn_failure = || !is_ok[*row] && assigned_ordinal(*row).is_some();
+    let is_relevant = |row: &usize| {
+        let starts_request = || *row == 0 || decisions.value(*row - 1) != decisions.value(*row);
+        let is_assigned_failure = || !is_ok[*row] && assigned_ordinal(*row).is_some();
         (join.query.from_us..join.query.until_us).contains(&times.value(*row))
-            && (rank_of(*row).is_some() || is_first() && (any_rank(*row).is_some() || is_drawn_failure()))
+            && (returned_rank(*row).is_some()
+                || starts_request() && (any_rank(*row).is_some() || is_assigned_failure()))
     };
     let (rows, pending): (Vec<u32>, Vec<u32>) = (0..batch.rows)
-        .filter(counts)
+        .filter(is_relevant)
         .map(|row| row as u32)
         .partition(|row| times.value(*row as usize) <= join.complete_until);
     let (key, segments) = others.split_at(join.key.len());
@@ -216,12 +218,12 @@ fn add(
             has_failed: !is_ok[row],
             ..Request::default()
         });
-        if request.best_rank.is_none_or(|best| rank_of(row).is_some_and(|rank| rank < best)) {
-            request.best_rank = rank_of(row);
+        if request.best_rank.is_none_or(|best| returned_rank(row).is_some_and(|rank| rank < best)) {
+            request.best_rank = returned_rank(row);
             request.unit = units[row].unwrap_or(id);
             request.segments = segments.iter().map(|values| values[at]).collect();
         }
-        let Some(rank) = rank_of(row) else { continue };
+        let Some(rank) = returned_rank(row) else { continue };
         request.has_own_label |= matches!(found, Some(LabelMatch::Label { .. }));
         request.has_conflict |= found == Some(LabelMatch::Conflict);
         request.items.push((
@@ -304,13 +306,13 @@ fn compare<Loader>(
     let is_answered_by = |request: &Request, version: &str| {
         !request.has_failed && read.versions.text(request.version) == Some(version)
     };
-    let assigned_ordinal = ordinals
+    let assigned = ordinals
         .map(|ordinal| Vec::from_iter(requests.iter().filter(|it| it.assigned_ordinal == Some(ordinal))));
-    let epochs = assigned_ordinal
-        .each_ref()
-        .map(|requests| BTreeSet::from_iter(requests.iter().map(|request| request.epoch)));
+    let epochs =
+        assigned.each_ref().map(|requests| BTreeSet::from_iter(requests.iter().map(|request| request.epoch)));
+    // Only revisions of the traffic split in which both versions had requests are comparable.
     let is_shared = |request: &&Request| epochs.iter().all(|epochs| epochs.contains(&request.epoch));
-    let mut own = assigned_ordinal.map(|requests| Vec::from_iter(requests.into_iter().filter(is_shared)));
+    let mut own = assigned.map(|requests| Vec::from_iter(requests.into_iter().filter(is_shared)));
     let is_randomized = !own[0].is_empty();
     if !is_randomized {
         own = versions
@@ -357,10 +359,10 @@ fn compare<Loader>(
         }));
     }
     if is_randomized
-        && let Some([of_stable, of_other]) = uneven_coverage.map(|it| it.map(|share| 100.0 * share))
+        && let Some([stable_percent, other_percent]) = uneven_coverage.map(|it| it.map(|share| 100.0 * share))
     {
         report.is_coverage_uneven = true;
-        notes.push(format!("Label coverage differs, so the metrics may be biased: it is {of_stable:.1}% for {stable}, and {of_other:.1}% for {other}."));
+        notes.push(format!("Label coverage differs, so the metrics may be biased: it is {stable_percent:.1}% for {stable}, and {other_percent:.1}% for {other}."));
     }
     // Reports the smaller count, so that a rollout's quality gate waits until both versions have enough requests.
     let measured_rows = if is_randomized { baseline_rows.min(candidate_rows) } else { 0 };

@@ -26,7 +26,7 @@ enum Cause {
 }
 
 impl Cause {
-    /// The two strings must have the same [`loose_fingerprint`] fingerprint. `None` if they are the same key.
+    /// The two strings must have the same [`loose_fingerprint`]. `None` if they are the same key.
     fn new(one: &str, other: &str, is_numeric: bool) -> Option<Self> {
         if JoinKey::from_text(one.as_bytes(), is_numeric) == JoinKey::from_text(other.as_bytes(), is_numeric)
         {
@@ -108,7 +108,7 @@ pub(super) fn find(
     if unknown.is_empty() {
         return Ok((0, Vec::new()));
     }
-    let found = Mutex::new(FastMap::<u64, Cause>::default());
+    let causes = Mutex::new(FastMap::<u64, Cause>::default());
     for_each_batch(groups, key, |_, batch| {
         let mut exact = None;
         let texts = KeyTexts::new(batch.fields.iter().map(Vec::as_slice));
@@ -119,16 +119,16 @@ pub(super) fn find(
             let is_unmatched = exact.is_some_and(|key| !labels.entries.has(key));
             let Some(logged) = is_unmatched.then(|| texts.row(row)).flatten() else { continue };
             let fingerprint = loose_fingerprint(&logged);
-            let Some(of_label) = unknown.get(&fingerprint) else { continue };
-            let mut fields = logged.iter().zip(of_label).zip(&labels.key_fields);
+            let Some(label_key) = unknown.get(&fingerprint) else { continue };
+            let mut fields = logged.iter().zip(label_key).zip(&labels.key_fields);
             let cause = fields
-                .find_map(|((logged, of_label), field)| Cause::new(logged, of_label, field.is_numeric()));
-            found.lock().extend(cause.map(|cause| (fingerprint, cause)));
+                .find_map(|((logged, label_key), field)| Cause::new(logged, label_key, field.is_numeric()));
+            causes.lock().extend(cause.map(|cause| (fingerprint, cause)));
         }
         Ok(())
     })?;
     let mut counts: BTreeMap<Cause, u64> = BTreeMap::new();
-    found.into_inner().into_values().for_each(|cause| *counts.entry(cause).or_default() += 1);
+    causes.into_inner().into_values().for_each(|cause| *counts.entry(cause).or_default() += 1);
     let at_least = if unknown.len() < KEYS_MAX { "" } else { "At least " };
     let note = |(cause, keys): (Cause, u64)| {
         format!(

@@ -26,14 +26,15 @@ pub(super) struct ChosenOutputs {
 }
 
 impl ChosenOutputs {
+    /// Takes the outputs that the query names, such as `probabilities[2]`, or else guesses by names and types.
     pub(super) fn among(
         outputs: &[(&str, &DataType)],
         query: &QualityQuery,
         names: OutputNames,
     ) -> Result<Self, RowsError> {
-        let having = |is_it: &dyn Fn(&str, &DataType) -> bool| {
+        let names_where = |predicate: &dyn Fn(&str, &DataType) -> bool| {
             let mut found: Vec<String> = Vec::new();
-            for (name, _) in outputs.iter().filter(|(name, data_type)| is_it(name, data_type)) {
+            for (name, _) in outputs.iter().filter(|(name, data_type)| predicate(name, data_type)) {
                 if !found.iter().any(|known| known == name) {
                     found.push((*name).to_owned());
                 }
@@ -52,7 +53,7 @@ impl ChosenOutputs {
         };
         let mut chosen = Self::default();
         if let Some(score) = &query.score {
-            let numeric = having(&|_, data_type| element(data_type).is_numeric());
+            let numeric = names_where(&|_, data_type| element(data_type).is_numeric());
             let split = score.strip_suffix(']').and_then(|score| score.rsplit_once('['));
             let split = split.and_then(|(name, number)| Some((name, number.parse::<usize>().ok()?)));
             let (name, number) = if numeric.contains(score) { (None, None) } else { split.unzip() };
@@ -72,7 +73,7 @@ impl ChosenOutputs {
                     element(data_type).is_floating() && !(names.is_label)(name)
                 }
             };
-            chosen.scores = having(&is_number);
+            chosen.scores = names_where(&is_number);
             let rank = |name: &String| {
                 let has_columns =
                     outputs.iter().any(|(output, data_type)| output == name && data_type.is_nested());
@@ -84,10 +85,10 @@ impl ChosenOutputs {
                 matches!(&chosen.scores[..], [first, second, ..] if rank(first) == rank(second));
         }
         if let Some(prediction) = &query.prediction {
-            let single = having(&|_, data_type| !data_type.is_nested());
+            let single = names_where(&|_, data_type| !data_type.is_nested());
             chosen.classes = named("prediction", prediction, single, "one value in each row")?;
         } else if query.task != Some(Task::Regression) {
-            chosen.classes = having(&|name, data_type| {
+            chosen.classes = names_where(&|name, data_type| {
                 let is_class = (names.is_label)(name) || !data_type.is_floating();
                 is_class && !data_type.is_nested() && !chosen.scores.iter().any(|score| score == name)
             });
@@ -132,9 +133,9 @@ impl ChosenOutputs {
 
     /// `outputs` has the arrays of each output, one for each of its types.
     pub(super) fn batch(&self, outputs: &[Vec<ArrayRef>]) -> Result<OutputBatch<'_>, RowsError> {
-        let (of_scores, of_classes) = outputs.split_at(self.scores.len());
+        let (score_arrays, class_arrays) = outputs.split_at(self.scores.len());
         let mut scores = Vec::new();
-        for (name, types) in self.scores.iter().zip(of_scores) {
+        for (name, types) in self.scores.iter().zip(score_arrays) {
             for rows in types.iter().filter(|rows| rows.null_count() < rows.len()) {
                 let lists = rows.as_list_opt::<i32>();
                 let values = lists.map_or(rows, |lists| lists.values());
@@ -145,7 +146,7 @@ impl ChosenOutputs {
                 }
             }
         }
-        let classes = of_classes.iter().flatten().filter(|classes| !classes.data_type().is_nested());
+        let classes = class_arrays.iter().flatten().filter(|classes| !classes.data_type().is_nested());
         Ok(OutputBatch { scores, classes: classes.map(Codes::new).collect::<Result<_, _>>()? })
     }
 }

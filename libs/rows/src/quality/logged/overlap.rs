@@ -68,8 +68,9 @@ async fn overlaps(
     let score_of =
         |scores: &[f64]| if let [only] = scores { Some(*only) } else { scores.get(column?).copied() };
     add_shadow(measurement, pair, &mut requests, score_of).await?;
-    let is_complete = |candidates: &[Candidate]| candidates.iter().all(|candidate| candidate.score.is_some());
-    if !requests.is_empty() && !requests.values().any(|candidates| is_complete(candidates)) {
+    let are_all_scored =
+        |candidates: &[Candidate]| candidates.iter().all(|candidate| candidate.score.is_some());
+    if !requests.is_empty() && !requests.values().any(|candidates| are_all_scored(candidates)) {
         let mut all = Vec::from_iter(requests.values_mut().flatten());
         let chosen = Vec::from_iter(all.iter().map(|candidate| candidate.location));
         let model = pair.loader.load(1).await.map_err(RowsError::Refused)?;

@@ -8,6 +8,7 @@ use crate::quality::plain;
 
 pub(super) struct OwnClasses {
     classes: Vec<String>,
+    /// Number of class scores before an element is picked.
     width: usize,
     /// If the version returns only one element of its class scores, the class of that element.
     pub picked: Option<String>,
@@ -34,6 +35,7 @@ impl OwnClasses {
         let classes = Vec::from_iter(known.classes.iter().map(|class| plain(class)));
         let picked = known.picked.as_deref().map(plain);
         let mut predicted = predicted.to_vec();
+        // If the labels use the declared names, a predicted index is replaced by the name of its class.
         if known.is_declared && respelled(labels, &classes).iter().any(|label| classes.contains(label)) {
             for class in &mut predicted {
                 *class = class.parse().ok().and_then(|at: usize| classes.get(at)).unwrap_or(class).clone();

@@ -263,6 +263,7 @@ impl<'a> QueryReader<'a> {
         };
         let is_inferred = own.is_none() && query.classes.is_empty();
         let usual = usual.filter(|usual| usual.score_name == *name && usual.width == width);
+        // If the same classes were inferred in another order than for `usual`, the order of `usual` applies.
         let overruling =
             usual.and_then(|usual| Some((&usual.version, usual.model.as_ref()?))).filter(|(_, other)| {
                 let has_same_classes =
@@ -371,11 +372,11 @@ impl<'a> QueryReader<'a> {
             ));
         }
         let classes = sorted(labels.iter().chain(&model.known));
-        let of = |names: &[String]| names.iter().map(|name| index_in(&classes, name)).collect();
+        let class_indexes = |names: &[String]| names.iter().map(|name| index_in(&classes, name)).collect();
         let classifier = Classifier {
-            class_by_label: of(labels),
-            class_by_output: of(version.predicted),
-            class_by_column: of(&columns.unwrap_or_default()),
+            class_by_label: class_indexes(labels),
+            class_by_output: class_indexes(version.predicted),
+            class_by_column: class_indexes(&columns.unwrap_or_default()),
             predicted: Ok(if version.has_classes {
                 PredictedClassSource::ClassOutput
             } else {
@@ -392,6 +393,7 @@ impl<'a> QueryReader<'a> {
     fn binary(&self, version: &Version<'_>) -> Result<VersionReader, String> {
         let Version { predictions, model, labels, range, is_multiclass, .. } = version;
         let mut notes = Vec::new();
+        // The two most frequent labels.
         let mut frequent = Vec::new();
         for label in labels {
             if frequent.len() < 2 && !frequent.contains(label) {
@@ -413,9 +415,9 @@ impl<'a> QueryReader<'a> {
             .and_then(class_by_column)
             .or_else(|| wanted.clone().filter(|wanted| model.has(wanted)));
         let own = own.or_else(|| class_by_column(column?));
-        let own_negative = model.known.iter().find(|class| Some(*class) != own.as_ref());
+        let model_negative = model.known.iter().find(|class| Some(*class) != own.as_ref());
         let other_label = |than: &String| frequent.iter().find(|label| *label != than).cloned();
-        let positive = match (wanted.clone().or_else(|| own.clone()), own_negative, column) {
+        let positive = match (wanted.clone().or_else(|| own.clone()), model_negative, column) {
             (Some(positive), ..) => positive,
             (None, Some(negative), _) if !is_multiclass => {
                 other_label(negative).unwrap_or_else(|| format!("not {negative}"))
@@ -432,10 +434,10 @@ impl<'a> QueryReader<'a> {
         if missing.is_some_and(|missing| are_same(&plain(missing), &positive)) {
             notes.push(format!("The positive class is the `missing` label '{positive}'; set `positive` to the class whose recall and precision matter."));
         }
-        let own_negative = own_negative
+        let model_negative = model_negative
             .filter(|negative| wanted.is_none() || (labels.contains(negative) && **negative != positive));
         let negative =
-            if *is_multiclass { None } else { own_negative.cloned().or_else(|| other_label(&positive)) };
+            if *is_multiclass { None } else { model_negative.cloned().or_else(|| other_label(&positive)) };
         let negative = negative.unwrap_or_else(|| format!("not {positive}"));
         let classes = [negative, positive.clone()];
         let is_foreign = |label: &String| !classes.contains(label);

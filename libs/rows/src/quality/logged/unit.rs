@@ -45,12 +45,15 @@ impl Unit {
             return fingerprints(types, rows, false, |unit| unit.fingerprint());
         };
         let ids = cast(ids, &DataType::Utf8)?;
-        let mut last = (None, None);
+        // The rows of a request are adjacent, so its id is decoded only once.
+        let mut last_id = None;
+        let mut last_bucket = None;
         let bucket = |id| {
-            if last.0 != id {
-                last = (id, id.and_then(assignment_of).map(|draw| with_row(0, draw.bucket.into())));
+            if last_id != id {
+                last_id = id;
+                last_bucket = id.and_then(assignment_of).map(|split| with_row(0, split.bucket.into()));
             }
-            last.1
+            last_bucket
         };
         Ok(ids.as_string::<i32>().iter().map(bucket).collect())
     }
@@ -78,6 +81,8 @@ impl DistinctValues {
     /// A request without a routing key gets a random bucket, which it shares with another only by chance.
     fn has_repeated_buckets(&self) -> bool {
         let requests = self.requests.len() as f64;
+        // The expected number of collisions. The observed number must exceed it by six standard deviations and a
+        // margin.
         let by_chance = requests - BUCKETS * -(-requests / BUCKETS).exp_m1();
         requests - self.buckets.len() as f64 > by_chance + 6.0 * by_chance.sqrt() + 3.0
     }

@@ -31,7 +31,9 @@ pub struct TypeChoice {
     unverified: OutputTypes,
     /// The types of the input, for the columns that the output's files will have.
     own: Columns,
+    /// The columns whose types differ among the earlier folders.
     disputed: Vec<String>,
+    /// The kept columns that lost digits when they were read from a database.
     rounded: Vec<String>,
 }
 

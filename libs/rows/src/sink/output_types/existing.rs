@@ -1,4 +1,5 @@
 //! Reads the columns that a destination has before a run.
+//! Earlier folders hold the output of the same job for other dates.
 
 use std::collections::BTreeMap;
 
@@ -124,10 +125,10 @@ impl ExistingColumns {
 /// The columns of the newest folders other than `own`, the newest first.
 async fn newest_types(mut earlier: EarlierFolders, own: &str) -> Result<Vec<Columns>, RowsError> {
     let own = Folder::existing(own)?.map(|folder| folder.url);
-    let mut found = Vec::new();
+    let mut folder_columns = Vec::new();
     loop {
         let mut folders = Vec::new();
-        while found.len() + folders.len() < FOLDERS_COMPARED
+        while folder_columns.len() + folders.len() < FOLDERS_COMPARED
             && let Some(folder) = earlier.next().await?
         {
             if own.as_ref() != Some(&folder.url) {
@@ -135,9 +136,9 @@ async fn newest_types(mut earlier: EarlierFolders, own: &str) -> Result<Vec<Colu
             }
         }
         if folders.is_empty() {
-            return Ok(found);
+            return Ok(folder_columns);
         }
-        found
+        folder_columns
             .extend(futures::future::try_join_all(folders.iter().map(types_in)).await?.into_iter().flatten());
     }
 }

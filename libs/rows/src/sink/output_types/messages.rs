@@ -11,6 +11,7 @@ const NAMES_MAX: usize = 3;
 const REMEDIES: &str =
     "change the column's type, leave it out with `keep`, or score this date first into an empty destination";
 
+/// `text` builds the message around a phrase such as `columns 'a', 'b'`.
 fn about(columns: &[&String], are_named: bool, text: impl Fn(&str) -> String) -> Reason {
     let names =
         Vec::from_iter(columns.iter().take(NAMES_MAX).map(|it| format!("'{}'", shortened(it)))).join(", ");

@@ -138,6 +138,8 @@ fn is_rising(numbers: &[f64]) -> bool {
     numbers.windows(2).all(|pair| pair[0] < pair[1])
 }
 
+/// Classifies `line` by the `rows` below it. Words that recur below suggest values, and words above numbers suggest
+/// names. Numbers are names only if they form a pattern, such as consecutive years.
 pub(super) fn classify(line: &[String], rows: &[&Record]) -> LineKind {
     let cells = cells(line, rows);
     let words: Vec<&Cell<'_>> = cells.iter().filter(|cell| cell.is_word()).collect();

@@ -111,6 +111,8 @@ pub(super) fn is_gap(cell: &str) -> bool {
     is_missing(cell) || is_missing_number(cell)
 }
 
+/// Splits the first records at `delimiter`, takes their commonest width, and rates how well they form a table.
+/// `is_stated` means that the user has chosen the delimiter.
 fn layout(lines: &str, delimiter: u8, style: Style, is_stated: bool) -> Option<CsvLayout> {
     let first = |style| {
         let records = records(lines, delimiter, style).take(SAMPLED_RECORDS);
@@ -156,6 +158,7 @@ fn layout(lines: &str, delimiter: u8, style: Style, is_stated: bool) -> Option<C
         && !above.is_empty()
         && headers == 0
         && fitting.iter().all(|row| any_number(&row[0]).is_none());
+    // At most one line in ten may have another width.
     let is_regular = others * 9 <= fitting.len() + headers;
     let has_numbers = || fitting.len() + headers > others && has_number_column(&fitting, width);
     let fit = if width > 1 && !are_sentences && (is_regular || has_numbers()) {

@@ -36,7 +36,9 @@ struct Candidate<'a> {
     is_short: bool,
     /// The line has another number of values than the rows, not counting empty ones at the end.
     is_ragged: bool,
+    /// A name other than the first is empty.
     has_holes: bool,
+    /// The line reads like a caption or a comment.
     is_phrase: bool,
 }
 

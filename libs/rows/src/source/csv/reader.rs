@@ -103,6 +103,7 @@ impl RowReader for CsvReader<'_> {
     ) -> Result<Option<RawRows>, RowsError> {
         let mut columns: Vec<StringBuilder> =
             self.wanted.indexes.iter().map(|_| StringBuilder::new()).collect();
+        // The line number of each row.
         let mut numbers = Vec::new();
         // The newest row, if it looks like a total. It is rejected if no row follows in the file.
         let mut total = None;

@@ -15,13 +15,18 @@ use super::reader::as_json;
 pub(in crate::source) struct AbsentCells(pub HashMap<String, String>);
 
 /// Returns each column with its substitute in the rows whose line omits the key; `None` for a column without
-/// one. `cells` has the name and the substitute of each column, and `columns` have a row for each line.
+/// one. `substitutes` has the name and the substitute of each column, and `columns` have a row for each line.
 pub(super) fn filled(
-    cells: &[Option<(&str, &str)>],
+    substitutes: &[Option<(&str, &str)>],
     columns: &[ArrayRef],
     lines: &[&[u8]],
 ) -> Vec<Option<ArrayRef>> {
-    let wanted = || cells.iter().zip(columns).map(|(cell, column)| cell.zip(column.as_string_opt::<i32>()));
+    let wanted = || {
+        substitutes
+            .iter()
+            .zip(columns)
+            .map(|(substitute, column)| substitute.zip(column.as_string_opt::<i32>()))
+    };
     let mut filled = Vec::from_iter(wanted().map(|it| it.map(|(_, texts)| Vec::from_iter(texts))));
     for (row, line) in lines.iter().enumerate() {
         if wanted().flatten().all(|(_, texts)| texts.is_valid(row)) {
@@ -29,11 +34,11 @@ pub(super) fn filled(
         }
         let line = as_json(line);
         let Ok(keys) = serde_json::from_slice::<HashMap<Cow<'_, str>, IgnoredAny>>(&line) else { continue };
-        for ((name, cell), texts) in
-            cells.iter().zip(&mut filled).filter_map(|(it, texts)| it.zip(texts.as_mut()))
+        for ((name, substitute), texts) in
+            substitutes.iter().zip(&mut filled).filter_map(|(it, texts)| it.zip(texts.as_mut()))
         {
             if !keys.contains_key(name) {
-                texts[row] = Some(cell);
+                texts[row] = Some(substitute);
             }
         }
     }

@@ -26,6 +26,7 @@ pub(in crate::source) fn from_rows<'a, Names: Iterator<Item = &'a str>>(
             last = row;
         }
     }
+    // A topological sort (Kahn's algorithm) over the pairs of adjacent fields. In a tie, the field seen first wins.
     let mut in_degree = vec![0_usize; names.len()];
     let mut successors = vec![Vec::new(); names.len()];
     for (one, next) in &follows {

@@ -34,8 +34,8 @@ fn is_object_over_lines(head: &[u8]) -> bool {
     let mut lines = head.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let (Some(first), Some(second)) = (lines.next(), lines.next()) else { return false };
     let mut state = State::default();
-    first.iter().for_each(|byte| _ = state.pass(*byte));
-    first.starts_with(b"{") && state.depth > 0 && !state.is_text && second.starts_with(b"\"")
+    first.iter().for_each(|byte| _ = state.advance(*byte));
+    first.starts_with(b"{") && state.depth > 0 && !state.is_in_string && second.starts_with(b"\"")
 }
 
 /// Parser state at the current byte.
@@ -43,7 +43,7 @@ fn is_object_over_lines(head: &[u8]) -> bool {
 struct State {
     /// Number of open lists and objects.
     depth: u32,
-    is_text: bool,
+    is_in_string: bool,
     is_escaped: bool,
     /// The current output line is not empty.
     has_started: bool,
@@ -51,15 +51,15 @@ struct State {
 
 impl State {
     /// Returns whether the byte belongs to a string.
-    fn pass(&mut self, byte: u8) -> bool {
-        if self.is_text {
+    fn advance(&mut self, byte: u8) -> bool {
+        if self.is_in_string {
             let is_end = byte == b'"' && !self.is_escaped;
             self.is_escaped = byte == b'\\' && !self.is_escaped;
-            self.is_text = !is_end;
+            self.is_in_string = !is_end;
             return true;
         }
         match byte {
-            b'"' => self.is_text = true,
+            b'"' => self.is_in_string = true,
             b'{' | b'[' => self.depth += 1,
             b'}' | b']' => self.depth = self.depth.saturating_sub(1),
             _ => {}
@@ -87,7 +87,7 @@ struct ObjectLines {
 impl ObjectLines {
     /// Values between the objects get a line too, so that they are reported as bad rows.
     fn arrange(&mut self, byte: u8, to: &mut Vec<u8>) {
-        let is_between = self.state.depth == 0 && !self.state.is_text;
+        let is_between = self.state.depth == 0 && !self.state.is_in_string;
         if is_between && self.list == List::Ahead && !self.state.has_started && byte == b'[' {
             self.list = List::Open;
             return;
@@ -101,10 +101,10 @@ impl ObjectLines {
             }
             return;
         }
-        let is_of_text = self.state.pass(byte);
+        let belongs_to_string = self.state.advance(byte);
         self.state.has_started = true;
-        to.push(if !is_of_text && matches!(byte, b'\n' | b'\r') { b' ' } else { byte });
-        if byte == b'}' && !is_of_text && self.state.depth == 0 {
+        to.push(if !belongs_to_string && matches!(byte, b'\n' | b'\r') { b' ' } else { byte });
+        if byte == b'}' && !belongs_to_string && self.state.depth == 0 {
             to.push(b'\n');
             self.state.has_started = false;
         }

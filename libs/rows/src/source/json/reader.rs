@@ -253,6 +253,7 @@ impl RowReader for NdjsonReader<'_> {
                 let each = ends.windows(2).map(|offset| &lines[offset[0]..offset[1]]);
                 return Ok(Some(self.raw_rows(&batch, numbers, each)));
             }
+            // Some line is invalid even after repairs, so each is decoded alone.
             let mut good = Vec::new();
             let mut good_numbers = Vec::new();
             let mut good_lines = Vec::new();

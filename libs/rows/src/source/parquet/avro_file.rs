@@ -51,12 +51,12 @@ fn schema_without_uuids(header: &HeaderInfo) -> Option<AvroSchema> {
 /// In Avro, a UUID is a text. The decoder would turn it into bytes.
 pub(crate) fn turn_uuids_into_texts(schema: &mut Value) {
     match schema {
-        Value::Object(one) => {
-            let is = |key: &str, word: &str| one.get(key).is_some_and(|value| value == word);
+        Value::Object(object) => {
+            let is = |key: &str, word: &str| object.get(key).is_some_and(|value| value == word);
             if is("type", "string") && is("logicalType", "uuid") {
-                one.remove("logicalType");
+                object.remove("logicalType");
             }
-            one.values_mut().for_each(turn_uuids_into_texts);
+            object.values_mut().for_each(turn_uuids_into_texts);
         }
         Value::Array(all) => all.iter_mut().for_each(turn_uuids_into_texts),
         _ => {}

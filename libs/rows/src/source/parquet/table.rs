@@ -169,6 +169,7 @@ impl ParquetTable {
         let batch_rows = rows_of_batch(found.schema.fields().len(), found.row_bytes);
         // A value takes 8 bytes in memory even if a dictionary stores it in fewer.
         let row_bytes = found.row_bytes.max(8 * found.schema.fields().len() as u64).max(1);
+        // Rounds down to a power of two.
         let large_batch_rows =
             1 << ((BATCH_BYTES.end() / row_bytes) as usize).clamp(1, LARGE_BATCH_ROWS).ilog2();
         let store = match &common {

@@ -59,6 +59,8 @@ impl TextColumn {
         Self { name: field.name().clone(), kind, nested, has_values: true, traits: ColumnTraits::new(field) }
     }
 
+    /// Merges the same column of another file into this one. An `odd_value` is a string in a column that may be
+    /// numeric.
     fn join(&mut self, other: Self) {
         if !self.has_values || !other.has_values {
             let absent_in = self.traits.absent_in.take();
@@ -84,17 +86,17 @@ impl TextColumns {
     /// Merges the columns of several files. Each type is wide enough for all of them.
     pub(in crate::source) fn joined(files: Vec<(String, Self)>) -> Self {
         let marks: BTreeSet<DecimalMark> =
-            files.iter().flat_map(|(_, found)| &found.marks).copied().collect();
-        let has_all_keys = files.iter().all(|(_, found)| found.has_all_keys);
-        let has_workbook = files.iter().any(|(_, found)| found.has_workbook);
+            files.iter().flat_map(|(_, file_columns)| &file_columns.marks).copied().collect();
+        let has_all_keys = files.iter().all(|(_, file_columns)| file_columns.has_all_keys);
+        let has_workbook = files.iter().any(|(_, file_columns)| file_columns.has_workbook);
         let names = files.iter().map(|(file, _)| file.clone()).collect::<Vec<_>>();
         let mut columns: Vec<TextColumn> = Vec::new();
-        for (number, (file, found)) in files.into_iter().enumerate() {
+        for (number, (file, file_columns)) in files.into_iter().enumerate() {
             let mut indexes: HashMap<String, usize> =
                 columns.iter().enumerate().map(|(index, column)| (column.name.clone(), index)).collect();
-            for mut column in found.columns {
+            for mut column in file_columns.columns {
                 // A file that shows no decimal mark uses the mark of the other files.
-                if found.marks.is_empty() && agreed_mark(&marks).is_some() {
+                if file_columns.marks.is_empty() && agreed_mark(&marks).is_some() {
                     column.traits.unclear_value = None;
                 }
                 match indexes.remove(&column.name) {

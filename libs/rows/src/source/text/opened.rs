@@ -85,9 +85,10 @@ pub(in crate::source) fn scattered_lines(file: &FileHandle) -> io::Result<Vec<St
         return Ok(Vec::new());
     }
     let head = file.read_at(0, MARK_BYTES)?;
-    let is_other =
+    // The first bytes of gzip, zstd, and UTF-16 in both byte orders.
+    let is_encoded =
         matches!(head[..], [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    if head.contains(&0) || is_other || workbook::is_workbook(&head) {
+    if head.contains(&0) || is_encoded || workbook::is_workbook(&head) {
         return Ok(Vec::new());
     }
     let offset = |number: u64| SAMPLE_BYTES + (size - SAMPLE_BYTES) / PROBES * number;
@@ -149,8 +150,8 @@ fn decoded(
         source.read_exact(&mut [0; UTF8_MARK.len()])?;
         return Ok((source, None));
     }
-    let is_other = std::str::from_utf8(&head).is_err_and(|error| error.error_len().is_some());
-    let may_guess = encoding.is_none() && is_other && !head.contains(&0);
+    let is_invalid_utf8 = std::str::from_utf8(&head).is_err_and(|error| error.error_len().is_some());
+    let may_guess = encoding.is_none() && is_invalid_utf8 && !head.contains(&0);
     let guessed = if may_guess { encoding::guessed(&head) } else { None };
     let Some(encoding) = encoding.or(guessed) else { return Ok((source, None)) };
     let note = guessed.map(|guessed| {

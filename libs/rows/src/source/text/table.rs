@@ -119,12 +119,15 @@ enum ColumnSource {
     Partition(usize),
     File,
     Number,
+    /// The values as text, for copying to the output.
     Written(usize),
     /// Replaces `Written` for a column that gets another type in the output: the cells as they are.
     Cells(usize),
     /// Like `Cells`, but for a numeric type: the cells with decimal points.
     NumberCells(usize),
+    /// The values for a numeric input of the model, with decimal points.
     Fed(usize),
+    /// The values for a string input of the model, unchanged.
     FedText(usize),
 }
 
@@ -606,6 +609,7 @@ impl Scan {
         let fed = current.wanted.keys().zip(read.fed).filter_map(|(index, column)| Some((*index, column?)));
         let fed: BTreeMap<usize, ArrayRef> = fed.collect();
         let read: BTreeMap<usize, ArrayRef> = current.wanted.keys().copied().zip(read.columns).collect();
+        // For each bad row, its first invalid column and the reason.
         let mut invalid: BTreeMap<usize, (String, String)> = BTreeMap::new();
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.picked.len());
         let rewritten =

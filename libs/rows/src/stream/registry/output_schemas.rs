@@ -126,7 +126,8 @@ impl OutputSchemas {
             self.accepted.clear();
             self.refused.clear();
         }
-        let resolved = self.negotiate(registry, codec, key.1, &key.2).map(Rc::new);
+        let (_, record, fields) = &key;
+        let resolved = self.negotiate(registry, codec, *record, fields).map(Rc::new);
         match &resolved {
             Ok(schema) => drop(self.accepted.insert(key, Rc::clone(schema))),
             Err(OutputError::Unavailable(_)) => {}

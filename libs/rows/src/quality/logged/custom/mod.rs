@@ -155,6 +155,7 @@ fn terms_of_classes<'a>(
     })
 }
 
+/// The SQL value of each class: flags for a pair such as `No` and `Yes`, numbers if all are numeric, or else strings.
 fn class_cells(formula: &Formula, classes: &[String]) -> Vec<Cell> {
     let flags = Vec::from_iter(classes.iter().map(|class| as_flag(class)));
     if let [Some(first), Some(second)] = flags[..]
@@ -170,15 +171,15 @@ fn class_cells(formula: &Formula, classes: &[String]) -> Vec<Cell> {
     })
 }
 
-/// `of_sample` gives the columns other than fields.
+/// `sample_cell` gives the columns other than fields.
 fn terms_of<'a>(
     formula: &Formula,
     fields: impl Iterator<Item = &'a [Cell]>,
-    of_sample: impl Fn(Column, usize) -> Cell,
+    sample_cell: impl Fn(Column, usize) -> Cell,
 ) -> Result<Vec<RatioTerm>, Unknown> {
     let term = |(row, fields): (usize, &[Cell])| {
         let cell = |column| {
-            if let Column::Field(index) = column { fields[index].clone() } else { of_sample(column, row) }
+            if let Column::Field(index) = column { fields[index].clone() } else { sample_cell(column, row) }
         };
         match formula.term(&cell) {
             Ok(term) => Ok(term),
@@ -215,12 +216,14 @@ impl CustomTerms {
         [baseline, candidate]
     }
 
+    /// In the `failed` rows, takes the term of `other` if that makes the metric worse.
     fn take_worse(&mut self, other: &Self, failed: &[bool]) {
         for ((metric, own), other) in self.0.iter_mut().zip(other.0.values()) {
             let (Metric::Custom(metric), Ok(own), Ok(other)) = (metric, own, other) else { continue };
             let denominator: f64 = own.iter().map(|term| term.denominator).sum();
             let ratio = own.iter().filter_map(|term| term.numerator).sum::<f64>() / denominator;
             let sign = denominator.signum() * if metric.is_better_if_larger { 1.0 } else { -1.0 };
+            // To first order, this is proportional to how much the term improves the ratio.
             let merit =
                 |term: &RatioTerm| sign * (term.numerator.unwrap_or_default() - ratio * term.denominator);
             for ((own, other), has_failed) in own.iter_mut().zip(other).zip(failed) {

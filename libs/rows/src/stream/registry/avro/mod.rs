@@ -40,6 +40,7 @@ struct Record {
     inputs: Vec<usize>,
     /// A record of only those fields.
     input_schema: AvroSchema,
+    /// JSON members that let the error for a missing input list the other fields.
     placeholders: Vec<u8>,
     /// Indexes of the kept fields.
     kept: Vec<usize>,
@@ -131,10 +132,10 @@ impl Record {
         }
         let mut decoder = self.decoder(values.len())?;
         for value in values {
-            let is_complete = !value.is_empty()
+            let is_consumed = !value.is_empty()
                 && decoder.decode(&FRAME).map_err(message_of)? == FRAME.len()
                 && decoder.decode(value).map_err(message_of)? == value.len();
-            if !is_complete {
+            if !is_consumed {
                 return Err(mismatch());
             }
         }

@@ -58,6 +58,7 @@ struct Record {
     input_numbers: HashSet<u32>,
     /// The inputs that have their default if they are not set. The others are null then.
     defaulted: Vec<FieldDescriptor>,
+    /// JSON members that let the error for a missing input list the other fields.
     placeholders: Vec<u8>,
     kept_numbers: HashSet<u32>,
     kept_names: Rc<[String]>,
@@ -150,6 +151,7 @@ impl Protobuf {
         }
     }
 
+    /// Returns the index of the type in `records`, and adds it if it is new.
     fn record_of(&mut self, descriptor: MessageDescriptor) -> usize {
         if let Some(index) = self.records.iter().position(|record| record.descriptor == descriptor) {
             return index;
@@ -278,6 +280,7 @@ impl Codec for Protobuf {
         let references = self.references.iter().filter(is_imported).cloned().collect();
         let text = STANDARD.encode(file.encode_to_vec());
 
+        // A descriptor's path alternates between field numbers and indexes.
         let indexes: Vec<usize> =
             descriptor.path().iter().skip(1).step_by(2).map(|index| *index as usize).collect();
         let indexes = frame::for_type(&indexes);
