@@ -41,9 +41,10 @@ pub fn equalize_lengths(specs: &[TensorSpec], request: &CheckedRequest) -> Optio
     let mut longest: HashMap<Axis<'_>, (i64, &str)> = HashMap::new();
     for (spec, input) in specs.iter().zip(&request.inputs) {
         for (axis, length) in open_axes(spec, input) {
-            let known = longest.entry(axis).or_insert((length, &spec.name));
-            if length > known.0 {
-                *known = (length, &spec.name);
+            let (most, input_name) = longest.entry(axis).or_insert((length, &spec.name));
+            if length > *most {
+                *most = length;
+                *input_name = spec.name.as_str();
             }
         }
     }
@@ -53,11 +54,12 @@ pub fn equalize_lengths(specs: &[TensorSpec], request: &CheckedRequest) -> Optio
         let mut shape = input.shape.clone();
         for (axis, length) in open_axes(spec, input) {
             let (most, other) = *longest.get(&axis)?;
-            shape[axis.0] = most;
+            let (axis_number, _) = axis;
+            shape[axis_number] = most;
             if most != length && difference.is_none() {
                 difference = Some(format!(
-                    "the inputs have different lengths: axis {} is {most} in '{other}' and {length} in '{}'",
-                    axis.0, spec.name
+                    "the inputs have different lengths: axis {axis_number} is {most} in '{other}' and {length} in '{}'",
+                    spec.name
                 ));
             }
         }
@@ -68,9 +70,9 @@ pub fn equalize_lengths(specs: &[TensorSpec], request: &CheckedRequest) -> Optio
     let inputs = specs.iter().zip(&request.inputs).zip(shapes);
     let inputs = inputs.map(|((spec, input), shape)| repeated(spec.data_type, input, shape, &mut bytes_left));
     let inputs = inputs.collect::<Option<_>>()?;
-    let equalize_lengths =
+    let lengthened =
         CheckedRequest { id: String::new(), inputs, rows: 1, concatenable: false, raw: true, wanted: None };
-    Some((difference, equalize_lengths))
+    Some((difference, lengthened))
 }
 
 /// The number of an axis, and the declared shape of the inputs among which it is compared. First axes are
@@ -104,6 +106,7 @@ fn repeated(
     let given = Elements::new(data_type, &raw);
     let mut contents = Vec::new();
     for index in 0..elements {
+        // Splits the flat index into coordinates, and wraps each one around the input's original length.
         let mut rest = index;
         let mut source = 0;
         let mut stride = 1;

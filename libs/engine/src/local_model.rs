@@ -141,6 +141,8 @@ impl LocalModel {
         let rows_max = if may_mix_rows.is_some() { declared.or(Some(1)) } else { max_batch };
         let undeclared = if declared.is_none() { may_mix_rows.map(str::to_owned) } else { None };
         signature.batchable &= rows_max != Some(1);
+        // A Python process is slow to start, so the inspected one is reused if possible. Other models are opened
+        // again on their device.
         let (options, mut first, processes) = match inspected.process_bytes() {
             Some(process_bytes) => {
                 // Threads need not import the library again, which takes seconds.
@@ -312,14 +314,14 @@ impl LocalModel {
         let is_raw = |sample: &&CheckedRequest| {
             !sample.inputs.iter().any(|input| matches!(input.data, InputData::Floats(_)))
         };
-        let made_up = &self.sample.as_ref().filter(is_raw).or(synthetic.as_ref())?.inputs;
+        let inputs = &self.sample.as_ref().filter(is_raw).or(synthetic.as_ref())?.inputs;
         let given = |(spec, input): (&TensorSpec, &CheckedInput)| match &input.data {
             InputData::Raw(raw) => {
                 Some(TableInput { name: spec.name.clone(), shape: input.shape.clone(), raw: raw.clone() })
             }
             InputData::Typed(_) | InputData::Floats(_) | InputData::Packed(..) | InputData::Absent => None,
         };
-        Some(self.signature.inputs.iter().zip(made_up).filter_map(given).collect())
+        Some(self.signature.inputs.iter().zip(inputs).filter_map(given).collect())
     }
 
     /// Predicts rows of a table with all outputs, in the order of the signature. An `InvalidArgument` may

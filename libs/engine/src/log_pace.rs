@@ -6,19 +6,20 @@ use std::time::{Duration, Instant};
 pub struct LogRateLimiter {
     lines_max: u32,
     /// Start of the current one-second window.
-    second: Instant,
+    window_start: Instant,
     lines: u32,
     left_out: u32,
 }
 
 impl LogRateLimiter {
     pub fn new(now: Instant, lines_max: u32) -> Self {
-        Self { lines_max, second: now, lines: 0, left_out: 0 }
+        Self { lines_max, window_start: now, lines: 0, left_out: 0 }
     }
 
+    /// Counts a line, and returns whether it may be logged.
     pub fn admits(&mut self, now: Instant) -> bool {
-        if now.duration_since(self.second) >= Duration::from_secs(1) {
-            self.second = now;
+        if now.duration_since(self.window_start) >= Duration::from_secs(1) {
+            self.window_start = now;
             self.lines = 0;
         }
         self.lines += 1;

@@ -36,9 +36,10 @@ fn machine_bytes() -> Option<u64> {
 fn strictest_group(membership: &str, root: &Path) -> Option<GroupMemory> {
     let mut groups = Vec::new();
     for line in membership.lines() {
+        // A line of `/proc/self/cgroup` is `ID:CONTROLLERS:PATH`. In version 2, the controllers are empty.
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let (root, limits, usage, files): (_, &[&str], _, _) = if controllers.is_empty() {
+        let (root, limit_files, usage_file, cache_field): (_, &[&str], _, _) = if controllers.is_empty() {
             // Above `memory.high` the kernel slows the whole group down.
             (root.to_owned(), &["memory.max", "memory.high"], "memory.current", "inactive_file")
         } else if controllers.split(',').any(|controller| controller == "memory") {
@@ -52,10 +53,10 @@ fn strictest_group(membership: &str, root: &Path) -> Option<GroupMemory> {
             let statistics = text("memory.stat");
             // Version 1 shows here the limit of a parent that a container cannot see.
             let parent_limit = field(&statistics, "hierarchical_memory_limit").map(|limit| limit as u64);
-            let limits = limits.iter().filter_map(|file| bytes(file)).chain(parent_limit);
+            let limits = limit_files.iter().filter_map(|file| bytes(file)).chain(parent_limit);
             let limit = limits.filter(|limit| (1..NO_LIMIT_FROM).contains(limit)).min()?;
-            let files = field(&statistics, files).unwrap_or_default() as u64;
-            Some(GroupMemory { limit, used: bytes(usage).map(|used| used.saturating_sub(files)) })
+            let cached_bytes = field(&statistics, cache_field).unwrap_or_default() as u64;
+            Some(GroupMemory { limit, used: bytes(usage_file).map(|used| used.saturating_sub(cached_bytes)) })
         }));
     }
     groups.into_iter().min_by_key(|group| group.limit)

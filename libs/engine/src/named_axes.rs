@@ -15,6 +15,7 @@ pub(crate) struct InputAxes<'a> {
 
 /// Describes the first axis whose lengths differ, with both lengths and their inputs.
 pub(crate) fn disagreement<'a>(inputs: impl Iterator<Item = InputAxes<'a>>) -> Option<String> {
+    // By axis name: the first length seen, and the input that had it.
     let mut known: HashMap<&str, (i64, &str)> = HashMap::new();
     for InputAxes { name, axes, shape } in inputs {
         for (axis, length) in axes.iter().zip(shape).filter(|(axis, _)| !axis.is_empty()) {

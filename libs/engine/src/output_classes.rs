@@ -1,6 +1,10 @@
-//! Finds the classes that the columns of a model's outputs represent: in its engine, its ONNX graph, or the option
-//! `classes`.
-//! A pick is a single column that the version's output map selects, such as `probabilities[2]`.
+//! Finds the class name of each column of a classifier's outputs, and converts these names for storage and the API.
+//!
+//! The names come from the model's engine, its ONNX graph, or the user's option `classes`. An entry ([`OutputClasses`])
+//! describes one output. Its `width` is the number of columns, or 0 if that is unknown.
+//!
+//! A version may rename the model's own outputs, or serve one column as an output, as in `risk = probabilities[2]`.
+//! Then `source` is the original output, and `pick` is the selected column.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -22,16 +26,16 @@ use crate::tensor::respond::class_names;
 
 /// The option's key in `starling.json`.
 pub const CLASSES_OPTION: &str = "classes";
-/// Size limit for a version's class names, which are part of each node's report and of the state.
+/// Size limit for a version's class names, because they are in every node report and in the replicated state.
 const BYTES_MAX: usize = 16 << 10;
 
-/// One of a model's own outputs, as its engine describes it or a run has shown it.
+/// An output as the model returns it, before the version renames it or picks a column.
 pub(crate) struct OwnOutput<'a> {
     pub spec: &'a TensorSpec,
     pub kind: OutputKind,
-    /// The number of columns in a run.
+    /// The number of columns that a trial run returned, if known.
     pub width: Option<i64>,
-    /// The JSON list that responses have.
+    /// The class names that the engine adds to responses, as a JSON list.
     pub classes: Option<Arc<str>>,
 }
 
@@ -40,7 +44,8 @@ pub(crate) fn for_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: 
     let graph = LazyCell::new(|| {
         matches!(ModelKind::new(path), Ok(ModelKind::Onnx)).then(|| graph_of(path)).flatten()
     });
-    let classes_of = |OwnOutput { spec, kind, width, classes }: OwnOutput<'_>| {
+    let to_entry = |OwnOutput { spec, kind, width, classes }: OwnOutput<'_>| {
+        // ONNX's `ZipMap` operator returns a map from class to probability for each row.
         let is_zip_map = matches!(kind, OutputKind::NumberedClasses | OutputKind::NamedClasses);
         let is_in_responses = classes.is_some() || is_zip_map;
         let classes = match classes {
@@ -49,14 +54,17 @@ pub(crate) fn for_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: 
             None if is_probability(&spec.name) => graph.as_ref().and_then(from_classifier),
             None => None,
         };
-        let declared =
-            if let [_, width] = spec.shape[..] { Some(width).filter(|width| *width > 0) } else { None };
-        let width = declared.or(width).and_then(|width| u32::try_from(width).ok());
+        let fixed_width = match spec.shape[..] {
+            [_, columns] if columns > 0 => Some(columns),
+            _ => None,
+        };
+        let width = fixed_width.or(width).and_then(|width| u32::try_from(width).ok());
         let fits = |classes: &Vec<String>| {
             classes.len() > 1 && width.is_none_or(|width| width as usize == classes.len())
         };
         let classes = classes.filter(fits).unwrap_or_default();
-        (spec.shape.len() == 2 || width.is_some() || !classes.is_empty()).then(|| OutputClasses {
+        let is_matrix = spec.shape.len() == 2 || width.is_some();
+        (is_matrix || !classes.is_empty()).then(|| OutputClasses {
             output: spec.name.clone(),
             source: spec.name.clone(),
             width: width.unwrap_or(classes.len() as u32),
@@ -66,11 +74,12 @@ pub(crate) fn for_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: 
             pick: None,
         })
     };
-    outputs.filter_map(classes_of).collect()
+    outputs.filter_map(to_entry).collect()
 }
 
-fn class_lists<'a>(attributes: impl Iterator<Item = &'a AttributeProto>) -> Option<&'a AttributeProto> {
-    let mut lists = attributes.filter(|one| one.name.starts_with("classlabels_"));
+/// The ONNX attribute that lists the class labels; `None` unless there is exactly one.
+fn only_label_list<'a>(attributes: impl Iterator<Item = &'a AttributeProto>) -> Option<&'a AttributeProto> {
+    let mut lists = attributes.filter(|attribute| attribute.name.starts_with("classlabels_"));
     let first = lists.next()?;
     lists.next().is_none().then_some(first)
 }
@@ -80,21 +89,21 @@ fn names_in(list: &AttributeProto) -> Vec<String> {
     list.ints.iter().map(i64::to_string).chain(texts).collect()
 }
 
-/// The classes of a graph's only classifier. A `ZipMap` would have a list too.
+/// The classes of a graph's only classifier. `None` for a graph with a `ZipMap`, which [`from_zip_map`] handles.
 fn from_classifier(graph: &GraphProto) -> Option<Vec<String>> {
     let has_zip_map = graph.node.iter().any(|node| node.op_type == "ZipMap");
     if has_zip_map {
         return None;
     }
-    class_lists(graph.node.iter().flat_map(|node| &node.attribute)).map(names_in)
+    only_label_list(graph.node.iter().flat_map(|node| &node.attribute)).map(names_in)
 }
 
 /// The classes of a `ZipMap`, sorted like the columns of its matrix.
 fn from_zip_map(graph: &GraphProto, output: &str) -> Option<Vec<String>> {
     let zip_maps = Vec::from_iter(graph.node.iter().filter(|node| node.op_type == "ZipMap"));
-    let own =
+    let producer =
         zip_maps.iter().find(|node| zip_maps.len() == 1 || node.output.iter().any(|name| name == output))?;
-    let mut list = class_lists(own.attribute.iter())?.clone();
+    let mut list = only_label_list(producer.attribute.iter())?.clone();
     list.ints.sort_unstable();
     list.strings.sort_unstable();
     Some(names_in(&list))
@@ -126,15 +135,17 @@ pub(crate) fn add_declared(own: &mut [OutputClasses], path: &Path) -> Result<(),
                 "the model has no such output with a column for each class; it has {known}"
             ));
         };
-        if classes.len() < 2 || matrix.width > 0 && matrix.width as usize != classes.len() {
+        let has_other_width = matrix.width > 0 && matrix.width as usize != classes.len();
+        if classes.len() < 2 || has_other_width {
             let columns = if matrix.width > 1 { matrix.width.to_string() } else { "two or more".to_owned() };
             return refuse(format!("there are {} classes for {columns} columns", classes.len()));
         }
-        if let Some(twice) =
-            (1..classes.len()).find(|at| classes[..*at].iter().any(|it| is_same_class(it, &classes[*at])))
-        {
-            return refuse(format!("'{}' is there twice", classes[twice]));
+        for (index, class) in classes.iter().enumerate() {
+            if classes[..index].iter().any(|earlier| is_same_class(earlier, class)) {
+                return refuse(format!("'{class}' is there twice"));
+            }
         }
+        // The option may name classes that are unnamed or just 0, 1, 2. It must agree with any real names.
         if are_numbered(&matrix.classes) {
             matrix.width = classes.len() as u32;
             matrix.is_declared = true;
@@ -154,13 +165,16 @@ pub(crate) fn add_declared(own: &mut [OutputClasses], path: &Path) -> Result<(),
 pub fn entries_to_store(all: &[OutputClasses]) -> Vec<OutputClasses> {
     let mut kept =
         Vec::from_iter(all.iter().filter(|it| it.pick.is_some() || !it.classes.is_empty()).cloned());
-    let mut by_need = Vec::from_iter(&mut kept);
-    by_need.sort_by_key(|it| (it.pick.is_some(), !is_probability(&it.output)));
+    let mut by_priority = Vec::from_iter(&mut kept);
+    // Complete matrices get their share of `BYTES_MAX` before picks. In each group, probabilities come first.
+    by_priority.sort_by_key(|it| (it.pick.is_some(), !is_probability(&it.output)));
     let mut bytes_left = BYTES_MAX;
-    for one in by_need {
-        match bytes_left.checked_sub(one.classes.iter().map(|class| class.len() + 1).sum()) {
+    for entry in by_priority {
+        // Each name counts with one byte of overhead.
+        let name_bytes: usize = entry.classes.iter().map(|class| class.len() + 1).sum();
+        match bytes_left.checked_sub(name_bytes) {
             Some(left) => bytes_left = left,
-            None => one.classes = Vec::new(),
+            None => entry.classes = Vec::new(),
         }
     }
     kept
@@ -175,7 +189,7 @@ pub fn for_columns<'a>(all: &'a [OutputClasses], output: &str) -> &'a [String] {
     for_output(all, output).filter(|it| it.pick.is_none()).map_or(&[], |it| &it.classes)
 }
 
-/// The matrix with named classes that most likely has the probabilities. A text classifier names its logits too.
+/// The first matrix with class names, preferring probabilities over other matrices such as logits.
 pub fn named_matrix(all: &[OutputClasses]) -> Option<&OutputClasses> {
     let named = all.iter().filter(|it| it.pick.is_none() && !it.classes.is_empty());
     named.min_by_key(|it| !is_probability(&it.output))
@@ -194,7 +208,7 @@ pub fn describe(OutputClasses { output, source, width, classes, pick, .. }: &Out
 }
 
 pub fn to_wire(all: &[OutputClasses]) -> Vec<ClassesOfOutput> {
-    let one = |OutputClasses { output, source, width, classes, is_declared, is_in_responses, pick }| {
+    let convert = |OutputClasses { output, source, width, classes, is_declared, is_in_responses, pick }| {
         let pick = pick.map(|Pick { column, class, is_by_name }| classes_of_output::Pick {
             column,
             class,
@@ -202,11 +216,11 @@ pub fn to_wire(all: &[OutputClasses]) -> Vec<ClassesOfOutput> {
         });
         ClassesOfOutput { output, source, width, classes, is_declared, is_in_responses, pick }
     };
-    all.iter().cloned().map(one).collect()
+    all.iter().cloned().map(convert).collect()
 }
 
 pub fn from_wire(all: &[ClassesOfOutput]) -> Vec<OutputClasses> {
-    let one = |ClassesOfOutput { output, source, width, classes, is_declared, is_in_responses, pick }| {
+    let convert = |ClassesOfOutput { output, source, width, classes, is_declared, is_in_responses, pick }| {
         let pick = pick.map(|classes_of_output::Pick { column, class, is_by_name }| Pick {
             column,
             class,
@@ -214,7 +228,7 @@ pub fn from_wire(all: &[ClassesOfOutput]) -> Vec<OutputClasses> {
         });
         OutputClasses { output, source, width, classes, is_declared, is_in_responses, pick }
     };
-    all.iter().cloned().map(one).collect()
+    all.iter().cloned().map(convert).collect()
 }
 
 /// Builds the API field `named_classes`, which earlier releases use.
@@ -223,7 +237,7 @@ pub fn to_named_matrix(all: &[OutputClasses]) -> Option<starling_proto::admin::O
     Some(starling_proto::admin::OutputClasses { output, classes })
 }
 
-/// Reads both fields of a message. A node of an earlier release sends only `named`.
+/// Reads the classes of an API message from the current field `all`, or else from the legacy field `named`.
 pub fn from_either(
     all: &[ClassesOfOutput],
     named: Option<&starling_proto::admin::OutputClasses>,

@@ -31,10 +31,11 @@ pub(crate) struct OutputMap(pub Vec<MappedOutput>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MappedOutput {
     pub name: String,
-    /// The model's own output. Until the map is resolved, it is written with its element.
+    /// The name of the model's output. Until [`OutputMap::resolve`], it may still end in an element such as `[2]`.
     pub from: String,
     /// The index in each row, from 0.
     pub element: Option<usize>,
+    /// Whether the element was selected by its class name instead of its position.
     pub is_by_name: bool,
     pub data_type: Option<DataType>,
     /// Whether each row's value is put in a list, by `shape: [1]`.

@@ -58,7 +58,8 @@ pub(crate) fn group_bytes(leader: i32) -> u64 {
     sizes(Path::new("/proc"), &[leader].into()).get(&leader).copied().unwrap_or(0)
 }
 
-/// A process belongs to a group if it or one of its ancestors is in it, because a worker may start a group of its own.
+/// The bytes of each group, by its leader. A process counts if it or an ancestor is in the group, because a worker
+/// may start a group of its own.
 fn sizes(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, u64> {
     let read = |pid: i32, file: &str| std::fs::read(root.join(pid.to_string()).join(file)).ok();
     let entries = std::fs::read_dir(root).into_iter().flatten().flatten();
@@ -77,13 +78,15 @@ fn sizes(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, u64> {
     };
     let group_memory = |pids: &[i32]| {
         // Forked workers share most of their pages. The kernel takes longer to divide these among them.
-        let shared_out = |pid| (pids.len() > 1).then(|| bytes(pid, "smaps_rollup", "Pss:"))?;
-        pids.iter().filter_map(|pid| shared_out(*pid).or_else(|| bytes(*pid, "status", "VmRSS:"))).sum()
+        let proportional_bytes = |pid| (pids.len() > 1).then(|| bytes(pid, "smaps_rollup", "Pss:"))?;
+        pids.iter()
+            .filter_map(|pid| proportional_bytes(*pid).or_else(|| bytes(*pid, "status", "VmRSS:")))
+            .sum()
     };
     members.into_iter().map(|(leader, pids)| (leader, group_memory(&pids))).collect()
 }
 
-/// The name of a process is in parentheses, and may have any characters.
+/// Parses `/proc/PID/stat`, which starts with `PID (NAME) STATE PARENT GROUP`. The name may have any characters.
 fn parse(stat: &[u8]) -> Option<Process> {
     let after_name = stat.rsplit(|byte| *byte == b')').next()?;
     let mut fields =

@@ -11,7 +11,9 @@ use super::python::ModelProcess;
 
 /// A cancellation handle, shared by all runs of one owner, such as an instance.
 pub struct RunStop {
+    /// ONNX Runtime cancels runs through the options that they were started with.
     runtime: RunOptions,
+    /// The same for runs that free their memory at the end.
     freeing_runtime: RunOptions,
     processes: Mutex<Processes>,
     ended: Notify,

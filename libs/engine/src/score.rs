@@ -51,9 +51,9 @@ pub fn choose_score(
 ) -> Result<Score, ScoreError> {
     let Some(wanted) = setting else {
         return if purpose == Purpose::Ranking {
-            to_rank_by(outputs, classes)
+            default_for_ranking(outputs, classes)
         } else {
-            to_measure(outputs, classes, purpose)
+            default_for_metrics(outputs, classes, purpose)
         };
     };
     let score = find_output(outputs, classes, wanted)?;
@@ -103,7 +103,7 @@ impl Score {
     }
 }
 
-fn to_measure(
+fn default_for_metrics(
     outputs: &[TensorSpec],
     classes: &[OutputClasses],
     purpose: Purpose<'_>,
@@ -112,6 +112,8 @@ fn to_measure(
         purpose == Purpose::Regression || spec.data_type.is_float() && !is_label(&spec.name)
     };
     let positive = if let Purpose::Classification { positive } = purpose { positive } else { None };
+    // The smallest key wins, and false sorts first. So the preferences are, in order: at most two axes, the matrix
+    // with class names, the positive class, any picked class, and the likeliest name.
     let rank = |spec: &TensorSpec| {
         let is_named_matrix = named_matrix(classes).is_some_and(|named| named.output == spec.name);
         let picked = for_output(classes, &spec.name).and_then(OutputClasses::picked_class);
@@ -127,19 +129,21 @@ fn to_measure(
         )
     };
     let best = outputs.iter().filter(|spec| is_number(spec)).map(rank).min();
-    only(outputs, classes, |spec| is_number(spec) && Some(rank(spec)) == best)
+    only_matching(outputs, classes, |spec| is_number(spec) && Some(rank(spec)) == best)
 }
 
 /// A single float comes first, and then the class 1 of the classes 0 and 1. Named classes are not guessed, because
 /// the second of two could be `skip`.
-fn to_rank_by(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score, ScoreError> {
+fn default_for_ranking(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score, ScoreError> {
     let is_by_class = |spec: &TensorSpec| {
         let is_named = is_probability(&spec.name) || !for_columns(classes, &spec.name).is_empty();
         spec.data_type.is_float() && matches!(spec.shape[..], [_, width] if width != 1) && is_named
     };
     let is_classifier = outputs.iter().any(is_by_class) || classes.iter().any(|it| it.pick.is_some());
     let is_single = |spec: &TensorSpec| spec.data_type.is_float() && has_one_value(spec);
-    let singles = only(outputs, classes, |spec| is_single(spec) && !(is_classifier && is_label(&spec.name)));
+    let singles =
+        only_matching(outputs, classes, |spec| is_single(spec) && !(is_classifier && is_label(&spec.name)));
+    // Matrices are considered only if there is no single float at all.
     if singles != Err(ScoreError::Unclear(Vec::new())) {
         return singles;
     }
@@ -161,15 +165,16 @@ fn to_rank_by(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score
 
 /// The score of earlier releases for a ranking: the only float with one value, even if it is a label.
 pub fn only_single_float(outputs: &[TensorSpec]) -> Result<Score, ScoreError> {
-    only(outputs, &[], |spec| spec.data_type.is_float() && has_one_value(spec))
+    only_matching(outputs, &[], |spec| spec.data_type.is_float() && has_one_value(spec))
 }
 
-fn only(
+/// The only output that matches. Otherwise `Unclear` lists the matches, which may be none.
+fn only_matching(
     outputs: &[TensorSpec],
     classes: &[OutputClasses],
-    is_it: impl Fn(&TensorSpec) -> bool,
+    predicate: impl Fn(&TensorSpec) -> bool,
 ) -> Result<Score, ScoreError> {
-    match Vec::from_iter((0..outputs.len()).filter(|output| is_it(&outputs[*output])))[..] {
+    match Vec::from_iter((0..outputs.len()).filter(|output| predicate(&outputs[*output])))[..] {
         [output] => Ok(Score::compute(outputs, classes, output, None)),
         ref several => {
             Err(ScoreError::Unclear(several.iter().map(|output| outputs[*output].name.clone()).collect()))

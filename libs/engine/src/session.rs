@@ -216,14 +216,14 @@ impl ModelSession {
                 first_run: Arc::default(),
             });
         }
-        let with = |engine, engine_note| {
+        let new_session = |engine, engine_note| {
             let is_on_gpu = options.device.is_gpu() && matches!(engine, Engine::Onnx(_) | Engine::Text(_));
             let gpu =
                 is_on_gpu.then(|| Box::new(GpuContext { runtime: runtime.clone(), device: options.device }));
             Self { engine, engine_note, gpu, mapped: None, first_run: Arc::default() }
         };
         let with_trees =
-            |session: TreeSession| with(Engine::Trees(session.clone()), Some(session.engine_name()));
+            |session: TreeSession| new_session(Engine::Trees(session.clone()), Some(session.engine_name()));
         let instead =
             |engine: &str, reason: TreeError| format!("{engine} and not the native engine, because {reason}");
         // The probe of `GpuContext` has no limit on its memory.
@@ -242,10 +242,12 @@ impl ModelSession {
             ModelKind::Chain { .. } => {
                 let chain = ChainSession::open(unlimited, path, options, gpu_options)?;
                 let note = chain.engine_note();
-                Ok(with(Engine::Chain(Box::new(chain)), Some(note)))
+                Ok(new_session(Engine::Chain(Box::new(chain)), Some(note)))
             }
             ModelKind::Remote => Self::open(runtime, path, options),
-            ModelKind::Text => Ok(with(Engine::Text(TextSession::open(runtime, path, options)?), None)),
+            ModelKind::Text => {
+                Ok(new_session(Engine::Text(TextSession::open(runtime, path, options)?), None))
+            }
             ModelKind::Onnx => {
                 let mut session = OnnxSession::open(runtime, path, options)?;
                 let is_on_cpu = options.device == Device::Cpu;
@@ -259,9 +261,10 @@ impl ModelSession {
                 });
                 Ok(match trees.flatten().transpose() {
                     Ok(Some(trees)) => with_trees(trees),
-                    other => {
-                        with(Engine::Onnx(session), other.err().map(|reason| instead("ONNX Runtime", reason)))
-                    }
+                    other => new_session(
+                        Engine::Onnx(session),
+                        other.err().map(|reason| instead("ONNX Runtime", reason)),
+                    ),
                 })
             }
             ModelKind::Trees => {
@@ -288,7 +291,7 @@ impl ModelSession {
                         let note = reason.map(|reason| instead("Python", TreeError::Unsupported(reason)));
                         let trained = session.description.trained_note();
                         let note = note.or_else(|| (!trained.is_empty()).then(|| "Python".to_owned()));
-                        with(Engine::Python(session), note.map(|note| note + &trained))
+                        new_session(Engine::Python(session), note.map(|note| note + &trained))
                     }
                 })
             }

@@ -129,7 +129,7 @@ pub(crate) fn read(
         // The trial took too long, and has ended the process.
         session = ModelSession::open(&runtime.for_same_model(&session), path, &options)?;
     }
-    let mut signature = complete(declared, session.output_kinds(), &finding);
+    let mut signature = with_trial_shapes(declared, session.output_kinds(), &finding);
     let unused_code = bundle::unused_code(path).map(str::to_owned);
     let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code, unused_names];
     notices.extend(session.warnings().iter().cloned().map(Some));
@@ -356,7 +356,7 @@ fn share_batch_axis(inputs: &[Outlet]) -> bool {
 
 /// Adds ranks and numbers of classes, which only a run shows. Afterwards, `batchable` says whether the axes
 /// allow batches.
-fn complete(mut signature: Signature, kinds: &[OutputKind], finding: &TrialResult) -> Signature {
+fn with_trial_shapes(mut signature: Signature, kinds: &[OutputKind], finding: &TrialResult) -> Signature {
     let seen_shapes = finding.output_shapes.iter().zip(kinds);
     for (spec, (seen, kind)) in signature.outputs.iter_mut().zip(seen_shapes) {
         match (kind, seen.as_slice()) {

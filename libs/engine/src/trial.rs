@@ -31,22 +31,22 @@ pub(crate) fn run(
     samples: &[Arc<CheckedRequest>],
     large_numbers_allowed: bool,
 ) -> TrialResult {
-    let made_up = try_rows(session, SYNTHETIC_ROWS, |session, rows| {
+    let synthetic = try_rows(session, SYNTHETIC_ROWS, |session, rows| {
         session.fill_with_samples(rows.iter().copied());
     });
-    let made_up = match made_up.influence {
+    let synthetic = match synthetic.influence {
         RowInfluence::Absent if large_numbers_allowed => {
-            TrialResult { influence: for_large_numbers(session), ..made_up }
+            TrialResult { influence: for_large_numbers(session), ..synthetic }
         }
-        _ => made_up,
+        _ => synthetic,
     };
     let sampled = try_rows(session, samples.len(), |session, rows| {
         let rows: Vec<_> = rows.iter().map(|row| Arc::clone(&samples[*row])).collect();
         session.fill(&rows);
     });
     let output_shapes =
-        if made_up.output_shapes.is_empty() { sampled.output_shapes } else { made_up.output_shapes };
-    TrialResult { output_shapes, influence: made_up.influence.and(sampled.influence) }
+        if synthetic.output_shapes.is_empty() { sampled.output_shapes } else { synthetic.output_shapes };
+    TrialResult { output_shapes, influence: synthetic.influence.and(sampled.influence) }
 }
 
 /// Influence of rows with far larger numbers on another row. A model may derive the range of the numbers from

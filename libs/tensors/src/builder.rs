@@ -87,6 +87,7 @@ pub struct TensorBuilder {
     count: usize,
     /// Positions of the values that the type cannot hold. Until the end, `raw` has a zero there.
     pub(crate) nulls: Vec<usize>,
+    /// The position and value of each fraction in a tensor of integers.
     pub(crate) fractions: Vec<(usize, f64)>,
 }
 
@@ -155,6 +156,7 @@ impl TensorBuilder {
         let mut raw = match cast(data_type, &raw, DataType::Fp64) {
             Some(floats) => floats,
             None if fractions.is_empty() => {
+                // FP64 would round some integer, so the column is packed to hold its nulls.
                 let rows = raw.chunks_exact(size).enumerate();
                 let raw =
                     packed::pack(rows.map(|(at, value)| nulls.binary_search(&at).is_err().then_some(value)));

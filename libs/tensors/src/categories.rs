@@ -31,6 +31,7 @@ impl CellValue {
         let text = str::from_utf8(text).ok()?.trim();
         let number = || text.parse::<f64>().ok().filter(|number| number.is_finite());
         let boolean = text.to_ascii_lowercase().parse().ok().map(Self::Boolean);
+        // Adding 0 turns -0 into 0.
         boolean.or_else(|| Some(Self::Number((number()? + 0.0).to_bits())))
     }
 

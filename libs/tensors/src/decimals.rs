@@ -33,7 +33,8 @@ pub fn leading_decimal(text: &[u8]) -> Option<(f64, usize)> {
     }
     // Both numbers are exact, so the division rounds correctly.
     let magnitude = digits as f64 / POWERS_OF_TEN[(end - point).saturating_sub(1)];
-    Some((f64::from_bits(magnitude.to_bits() | u64::from(is_negative) << 63), end))
+    let sign_bit = u64::from(is_negative) << 63;
+    Some((f64::from_bits(magnitude.to_bits() | sign_bit), end))
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ impl<'s> JsonColumn<'s> {
         self.push_single_or(value.into(), Self::push_shaped_row)
     }
 
-    /// Most rows have a single value, as those before them had, and pass all checks of the shape.
+    /// Fast path for a single value after rows of single values, which needs no shape check. Others go to `push_any`.
     #[inline(always)]
     fn push_single_or(
         &mut self,
@@ -266,7 +266,9 @@ impl<'s> JsonColumn<'s> {
         let mut first = 0;
         let rows = self.lengths.iter().map(|length| {
             let end = first + (*length)?;
-            Some(&raw[offset(std::mem::replace(&mut first, end))..offset(end)])
+            let row = &raw[offset(first)..offset(end)];
+            first = end;
+            Some(row)
         });
         let packing = Some(Packing { data_type, has_lists: true });
         Ok(Contents {

@@ -69,11 +69,12 @@ pub(crate) fn string_end(json: &[u8], at: usize) -> Option<usize> {
 /// `None` unless there is a digit.
 #[inline(always)]
 fn digits_end(json: &[u8], at: usize) -> Option<usize> {
-    let others = |bytes: u64| {
+    let non_digits = |bytes: u64| {
+        // XOR maps the digits to 0 to 9. Any larger byte has its top bit set, or gets it from the addition.
         let values = bytes ^ (BYTE_BROADCAST * u64::from(b'0'));
         (values | values.wrapping_add(BYTE_BROADCAST * (128 - 10))) & (BYTE_BROADCAST << 7)
     };
-    Some(first_marked(json, at, others)).filter(|end| *end > at)
+    Some(first_marked(json, at, non_digits)).filter(|end| *end > at)
 }
 
 #[inline(always)]
@@ -137,6 +138,7 @@ pub(crate) fn value_end(json: &[u8]) -> Option<usize> {
             },
             (_, at) => checked_scalar_end(json, at)?,
         };
+        // After a value, consumes closing brackets until a comma announces the next value.
         loop {
             let Some(expected) = closer else { return Some(at) };
             let (byte, found) = next_token(json, at)?;

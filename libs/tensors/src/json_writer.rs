@@ -101,6 +101,7 @@ fn write_float<F: zmij::Float + Debug + Into<f64> + Copy>(
     json: &mut String,
 ) -> fmt::Result {
     let magnitude = f64::abs(number.into());
+    // If a fraction remains after scaling, the number has more than `tie_bits` binary places, and is not a tie.
     let scaled = magnitude * f64::from(1_u32 << tie_bits);
     if (0.001..1e9).contains(&magnitude) && scaled > scaled as i64 as f64 {
         json.write_str(zmij::Buffer::new().format_finite(number))

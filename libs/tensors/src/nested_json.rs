@@ -48,7 +48,8 @@ fn contents(data: TensorJson, datatype: &str, shape: &[i64]) -> Result<Contents,
     builder.finish().map_err(|_| DataError::OutOfRange(half.name()))
 }
 
-/// Adds the axes that are clear from the signature to the shape in which `count` elements were written.
+/// Adds the axes that are clear from the signature to the shape in which `count` elements were written. If `[-1, 3]`
+/// is expected, the shape `[3]` becomes `[1, 3]`, and `[6]` becomes `[2, 3]`.
 pub(crate) fn fold_shape(written: Vec<i64>, count: i64, expected: &[i64]) -> Vec<i64> {
     if written.len() == expected.len() {
         return written;

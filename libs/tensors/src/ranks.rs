@@ -40,7 +40,7 @@ impl<'a> ItemId<'a> {
     }
 
     pub fn from_element(data_type: DataType, element: &'a [u8]) -> Self {
-        let exact_bits = match data_type {
+        let significand_bits = match data_type {
             DataType::Bf16 => 8,
             DataType::Fp16 => 11,
             DataType::Fp32 => 24,
@@ -48,7 +48,7 @@ impl<'a> ItemId<'a> {
         };
         match elements::float(data_type, element) {
             Some(number) if !number.is_finite() => Self::Missing,
-            Some(number) if number.abs() >= 2_f64.powi(exact_bits) => Self::Rounded,
+            Some(number) if number.abs() >= 2_f64.powi(significand_bits) => Self::Rounded,
             // Also -0.
             Some(0.0) => Self::Text(b"0"[..].into()),
             _ => Self::Text(elements::text(data_type, element)),
@@ -87,7 +87,11 @@ pub fn best_first(scores: &[f64]) -> Vec<usize> {
     // Adding 0 turns -0 into 0.
     let key =
         |row: &usize| (scores[*row].is_nan(), if scores[*row].is_nan() { 0.0 } else { scores[*row] + 0.0 });
-    order.sort_by(|one, other| key(one).0.cmp(&key(other).0).then(key(other).1.total_cmp(&key(one).1)));
+    order.sort_by(|one, other| {
+        let (one_is_nan, one_score) = key(one);
+        let (other_is_nan, other_score) = key(other);
+        one_is_nan.cmp(&other_is_nan).then(other_score.total_cmp(&one_score))
+    });
     order
 }
 

@@ -94,10 +94,10 @@ impl<'a> InputBuilder<'a> {
     /// Returns the shape and the contents, whose type differs from the input's if integers or booleans have
     /// missing values.
     pub fn finish(self) -> (Vec<i64>, Contents) {
-        let free = self.width.unwrap_or(0).checked_div(self.fixed_width()).unwrap_or(0) as i64;
+        let dynamic_length = self.width.unwrap_or(0).checked_div(self.fixed_width()).unwrap_or(0) as i64;
         // If the signature has no axis for several rows, the version's own check refuses this one.
         let rows = (self.has_row_axis() || self.rows != 1).then_some(self.rows as i64);
-        let axes = self.row_shape().iter().map(|length| if *length < 0 { free } else { *length });
+        let axes = self.row_shape().iter().map(|length| if *length < 0 { dynamic_length } else { *length });
         // Only fractions could fail.
         let nothing =
             |_| Contents { data_type: self.data_type, raw: Vec::new(), missing: Vec::new(), packing: None };
@@ -123,7 +123,8 @@ impl<'a> InputBuilder<'a> {
     }
 
     fn fits(&self, width: usize) -> bool {
-        match (self.width, self.row_shape().iter().filter(|length| **length < 0).count()) {
+        let dynamic_axes = self.row_shape().iter().filter(|length| **length < 0).count();
+        match (self.width, dynamic_axes) {
             (Some(earlier), _) => width == earlier,
             (None, 0) => width == self.fixed_width(),
             (None, 1) => width.checked_rem(self.fixed_width()) == Some(0),

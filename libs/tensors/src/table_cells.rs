@@ -11,10 +11,10 @@ pub fn is_missing_number(text: &str) -> bool {
 
 /// Parses `[1, 2]`, NumPy's `[1 2]` and nested lists, into a flat list.
 pub fn written_list(text: &str) -> Option<Vec<f64>> {
-    let is_between = |c: char| matches!(c, '[' | ']' | '(' | ')' | ',') || c.is_whitespace();
+    let is_separator = |c: char| matches!(c, '[' | ']' | '(' | ')' | ',') || c.is_whitespace();
     // Some programs truncate long strings, also in the middle of a number.
     let is_closed = text.matches(['[', '(']).count() == text.matches([']', ')']).count();
-    let numbers = text.split(is_between).filter(|word| !word.is_empty()).map(|word| word.parse().ok());
+    let numbers = text.split(is_separator).filter(|word| !word.is_empty()).map(|word| word.parse().ok());
     if is_closed { numbers.collect() } else { None }
 }
 
@@ -30,15 +30,15 @@ pub fn row_axes(shape: &[i64]) -> &[i64] {
 /// Shape of a row's value that has `count` elements in lists of the lengths `nesting`, if it fits an input of this shape.
 pub fn row_shape(shape: &[i64], count: usize, nesting: &[usize]) -> Option<Vec<i64>> {
     let axes = row_axes(shape);
-    let fixed: i64 = axes.iter().filter(|axis| **axis >= 0).product();
-    let open = axes.iter().filter(|axis| **axis < 0).count();
+    let fixed_elements: i64 = axes.iter().filter(|axis| **axis >= 0).product();
+    let dynamic_axes = axes.iter().filter(|axis| **axis < 0).count();
     let count = count as i64;
     let nested: Vec<i64> = nesting.iter().map(|length| *length as i64).collect();
-    match open {
+    match dynamic_axes {
         _ if shape.is_empty() => Some(nested),
-        0 => (count == fixed).then(|| axes.to_vec()),
-        1 if fixed > 0 && count % fixed == 0 => {
-            Some(axes.iter().map(|axis| if *axis < 0 { count / fixed } else { *axis }).collect())
+        0 => (count == fixed_elements).then(|| axes.to_vec()),
+        1 if fixed_elements > 0 && count % fixed_elements == 0 => {
+            Some(axes.iter().map(|axis| if *axis < 0 { count / fixed_elements } else { *axis }).collect())
         }
         _ => {
             let fits = nested.len() == axes.len()

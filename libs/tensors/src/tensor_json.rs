@@ -149,7 +149,7 @@ impl TensorJson {
         if data_type.is_half() {
             return Err(DataError::NoJsonForm(name));
         }
-        let found = match self.elements {
+        let sent_kind = match self.elements {
             Elements::Strings(raw) if data_type == DataType::Bytes && self.nulls.is_empty() => {
                 return Ok(Contents { data_type, raw, missing: Vec::new(), packing: None });
             }
@@ -168,7 +168,7 @@ impl TensorJson {
         let converted =
             widened.and_then(Result::ok).filter(is_exact).map_or_else(|| self.convert(data_type), Ok);
         converted.map_err(|error| match error {
-            ValueError::WrongKind => DataError::WrongKind(name, found),
+            ValueError::WrongKind => DataError::WrongKind(name, sent_kind),
             ValueError::OutOfRange | ValueError::TooLong => DataError::OutOfRange(name),
             ValueError::Fraction => DataError::Fraction(name),
             ValueError::Inexact => DataError::Inexact(name),

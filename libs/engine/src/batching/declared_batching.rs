@@ -9,6 +9,7 @@ use starling_domain::models::VersionSettings;
 
 /// Maximum number of rows in one call that the settings allow; `None` if they declare nothing about batches.
 pub fn declared_rows(settings: &VersionSettings) -> Option<u32> {
+    // 0 means that a setting is not set. A queue delay alone turns batching on without a row limit.
     match (settings.max_batch, settings.max_queue_delay_micros) {
         _ if settings.batching_disabled => None,
         (0, 0) => None,

@@ -120,7 +120,7 @@ fn row_starts(raw: &Bytes, elements_per_row: usize) -> Vec<usize> {
     bytes_elements::starts(raw).into_iter().step_by(elements_per_row.max(1)).collect()
 }
 
-/// Only one of the fields has values. The others stay empty.
+/// Copies a range of elements. Only the field for the tensor's type has values; the others stay empty.
 fn cut_typed(contents: &InferTensorContents, elements: &Range<usize>) -> InferTensorContents {
     fn cut<T: Clone>(values: &[T], elements: &Range<usize>) -> Vec<T> {
         values.get(elements.clone()).map(<[T]>::to_vec).unwrap_or_default()
@@ -198,6 +198,7 @@ fn align_extras(parts: &mut [ModelInferResponse], part_rows: &[usize]) -> Result
             let (output, raw) = match part.outputs.iter().position(|own| own.name == extra.name) {
                 Some(at) => (part.outputs.remove(at), is_raw.then(|| part.raw_output_contents.remove(at))),
                 None => {
+                    // One empty string per row, which is only its 4-byte length.
                     let raw = Bytes::from(vec![0; 4 * rows]);
                     let contents = (!is_raw).then(|| typed(DataType::Bytes, &raw));
                     let mut output =

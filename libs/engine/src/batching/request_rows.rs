@@ -25,7 +25,7 @@ struct Column {
     /// The offset of each row, and the end of the last.
     starts: Vec<usize>,
     row_elements: usize,
-    /// The parameters that list positions, by their names.
+    /// The name of each parameter that marks missing or absent values, with the element positions that it lists.
     positions: Vec<(&'static str, BTreeSet<usize>)>,
 }
 
@@ -61,14 +61,15 @@ impl Column {
         shape[0] = rows.len() as i64;
         for (name, listed) in &self.positions {
             let width = self.row_elements;
-            let of_row = |(new, old): (usize, &usize)| {
+            let moved_positions = |(new, old): (usize, &usize)| {
                 listed
                     .range(old * width..(old + 1) * width)
                     .map(move |position| new * width + position % width)
             };
-            let positions: Vec<usize> = rows.iter().enumerate().flat_map(of_row).collect();
+            let positions: Vec<usize> = rows.iter().enumerate().flat_map(moved_positions).collect();
             parameters.extend((!positions.is_empty()).then(|| positions_parameter(name, &positions)));
         }
+        // A run is a sequence of consecutive rows. A single run is sliced without copying.
         let span = |run: &[usize]| self.starts[run[0]]..self.starts[run[run.len() - 1] + 1];
         let mut runs = rows.chunk_by(|row, next| row + 1 == *next);
         match (runs.next(), runs.clone().next()) {
@@ -193,6 +194,7 @@ impl RequestRows {
         &self.frame
     }
 
+    /// Builds a request from the rows at these indexes, in this order.
     pub fn take(&self, rows: &[usize]) -> ModelInferRequest {
         let mut request = self.frame.clone();
         let inputs = request.inputs.iter_mut().zip(&self.columns);
@@ -255,7 +257,7 @@ pub fn are_compatible(one: &ModelInferRequest, other: &ModelInferRequest) -> boo
 /// Groups the requests at these indexes into lists that [`join`] accepts. Skips requests that are not a single row.
 pub fn group_rows(requests: &[ModelInferRequest], indexes: impl Iterator<Item = usize>) -> Vec<Vec<usize>> {
     /// Only so many of the newest lists are searched.
-    const KINDS_MAX: usize = 32;
+    const SEARCHED_LISTS_MAX: usize = 32;
     let is_row = |index: &usize| {
         let request = &requests[*index];
         let has_contents = |at| message_tensors::input(request, at).raw.is_some();
@@ -265,7 +267,7 @@ pub fn group_rows(requests: &[ModelInferRequest], indexes: impl Iterator<Item = 
     };
     let mut lists: Vec<Vec<usize>> = Vec::new();
     for index in indexes.filter(is_row) {
-        let mut newest = lists.iter_mut().rev().take(KINDS_MAX);
+        let mut newest = lists.iter_mut().rev().take(SEARCHED_LISTS_MAX);
         match newest.find(|list| are_compatible(&requests[list[0]], &requests[index])) {
             Some(list) => list.push(index),
             None => lists.push(vec![index]),

@@ -17,6 +17,7 @@ const HALF_ROUNDING_MAX: f64 = 2e-2;
 /// takes its scale from the whole batch. Beyond this limit, rows change each other's predictions.
 const PRECISION_LOSS_MAX: f64 = 0.1;
 
+/// How much the other rows of a batch change a row's output. Variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) enum RowInfluence {
     /// Each row gives the same output, regardless of the other rows in the batch.
@@ -126,11 +127,11 @@ fn on_output(
     with_itself: &OutputColumn,
     with_others: &OutputColumn,
 ) -> RowInfluence {
-    let stacks = alone.rows() == Some(1)
+    let has_matching_shapes = alone.rows() == Some(1)
         && with_others.rows() > Some(row)
         && with_others.shape == with_itself.shape
         && with_others.shape[1..] == alone.shape[1..];
-    if !stacks {
+    if !has_matching_shapes {
         return RowInfluence::Gross;
     }
     let rounding_max = rounding_max(alone.data_type);

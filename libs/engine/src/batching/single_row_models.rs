@@ -16,13 +16,13 @@ use crate::tensor::columns_out::OutputColumn;
 /// Number of rows that are also run alone. They are spread over the whole first run.
 const ROWS_TRIED: usize = 16;
 
-/// Result of comparing rows that run together with rows that run alone; `Nothing` before the first
+/// Result of comparing rows that run together with rows that run alone; `Untried` before the first
 /// comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BatchingTrialResult {
-    Nothing,
-    SameAnswers,
-    OtherAnswers,
+    Untried,
+    SamePredictions,
+    DifferentPredictions,
 }
 
 /// The finding for one model. While a trial is under way, other threads wait for its result.
@@ -30,12 +30,12 @@ pub(crate) struct RowBatching(Mutex<BatchingTrialResult>);
 
 impl RowBatching {
     pub(crate) fn untried() -> Self {
-        Self(Mutex::new(BatchingTrialResult::Nothing))
+        Self(Mutex::new(BatchingTrialResult::Untried))
     }
 
     /// Returns false once a row's prediction in a batch has differed from its prediction alone.
     pub(crate) fn allows_batching(&self) -> bool {
-        *self.0.lock() != BatchingTrialResult::OtherAnswers
+        *self.0.lock() != BatchingTrialResult::DifferentPredictions
     }
 
     /// Predicts the rows of a request by calling `run`. An `InvalidArgument` asks for fewer rows; a single
@@ -49,22 +49,22 @@ impl RowBatching {
         let Some(rows) = Rows::new(inputs, request) else { return run(request) };
         let mut finding = self.0.lock();
         let known = *finding;
-        let fewer = || InferError::InvalidArgument("these rows must run one by one".to_owned());
+        let too_many_rows = || InferError::InvalidArgument("these rows must run one by one".to_owned());
         match known {
-            BatchingTrialResult::SameAnswers => {
+            BatchingTrialResult::SamePredictions => {
                 drop(finding);
                 run(request)
             }
-            BatchingTrialResult::OtherAnswers => Err(fewer()),
-            BatchingTrialResult::Nothing => {
+            BatchingTrialResult::DifferentPredictions => Err(too_many_rows()),
+            BatchingTrialResult::Untried => {
                 // A single row may have caused the error, which says nothing about the others.
-                let together = run(request).map_err(|_| fewer())?;
+                let together = run(request).map_err(|_| too_many_rows())?;
                 if rows.match_single_runs(&together, run) {
-                    *finding = BatchingTrialResult::SameAnswers;
+                    *finding = BatchingTrialResult::SamePredictions;
                     return Ok(together);
                 }
-                *finding = BatchingTrialResult::OtherAnswers;
-                Err(fewer())
+                *finding = BatchingTrialResult::DifferentPredictions;
+                Err(too_many_rows())
             }
         }
     }
@@ -95,6 +95,7 @@ impl Rows {
         inputs.iter().all(|input| input.rows() == Some(count)).then_some(Self { count, inputs })
     }
 
+    /// Whether evenly spaced rows, each run alone, give exactly their part of the batch's outputs `together`.
     fn match_single_runs(
         &self,
         together: &[OutputColumn],
@@ -112,11 +113,12 @@ impl Rows {
                     && alone.classes == together.classes
                     && alone.raw == together.raw_rows(&(row..row + 1))
             };
-            run(&Arc::new(self.one(row))).is_ok_and(|alone| alone.iter().zip(together).all(is_same))
+            run(&Arc::new(self.single_row_request(row)))
+                .is_ok_and(|alone| alone.iter().zip(together).all(is_same))
         })
     }
 
-    fn one(&self, row: usize) -> CheckedRequest {
+    fn single_row_request(&self, row: usize) -> CheckedRequest {
         let input = |column: &OutputColumn| {
             let mut shape = column.shape.clone();
             shape[0] = 1;

@@ -36,7 +36,7 @@ enum Message {
 }
 
 impl Message {
-    /// Type of the message in this field; `None` if the field cannot lead to a tensor.
+    /// Type of the message in the field with this number in `onnx.proto`; `None` if it cannot lead to a tensor.
     fn field(self, number: u64) -> Option<Self> {
         Some(match (self, number) {
             (Self::Model, GRAPH) | (Self::Training, 1 | 2) | (Self::Attribute, 6 | 11) => Self::Graph,
@@ -58,6 +58,7 @@ const OPERATOR: u64 = 4;
 const QUANTISING: &str = "DynamicQuantize";
 const NODE_INPUT: u64 = 1;
 const TENSOR_TYPE: u64 = 2;
+/// The value of the field [`TENSOR_TYPE`] for half precision.
 const FP16: u64 = 10;
 /// Maximum number of names that are kept of convolutions' inputs, and of FP16 tensors.
 const NAMES_MAX: usize = 1 << 14;
@@ -66,13 +67,19 @@ const TENSOR_EXTERNAL_DATA: u64 = 13;
 const ENTRY_KEY: u64 = 1;
 const ENTRY_VALUE: u64 = 2;
 
+// Protobuf's wire types.
+const VARINT: u64 = 0;
+const FIXED_64: u64 = 1;
+const LENGTH_DELIMITED: u64 = 2;
+const FIXED_32: u64 = 5;
+
 /// Returns the files with external tensors, by the location that the model names. The tensor's own statement
 /// that its data is external is ignored. Blocking; reads no more of the file than necessary.
 ///
 /// # Errors
 /// The file cannot be read, has another format, or its fields do not fit into each other.
 pub fn external_data(file: &Path) -> Result<BTreeMap<String, DataFile>, BundleError> {
-    Ok(walk(file)?.found)
+    Ok(walk(file)?.data_files)
 }
 
 /// Whether texts or rows that run together change each other's predictions, because the model quantises them
@@ -94,13 +101,13 @@ fn walk(file: &Path) -> Result<Walker<'_>, BundleError> {
     if let Some(what) = recognise(file, input.fill_buf().map_err(cannot_read)?) {
         return Err(BundleError::Foreign(what));
     }
-    let found = BTreeMap::new();
+    let data_files = BTreeMap::new();
     let mut walker = Walker {
         file,
         size_bytes: end,
         input,
         position: 0,
-        found,
+        data_files,
         quantises: false,
         convolution_inputs: BTreeSet::new(),
         fp16_tensors: BTreeSet::new(),
@@ -115,7 +122,7 @@ struct Walker<'a> {
     size_bytes: u64,
     input: BufReader<File>,
     position: u64,
-    found: BTreeMap<String, DataFile>,
+    data_files: BTreeMap<String, DataFile>,
     quantises: bool,
     convolution_inputs: BTreeSet<String>,
     fp16_tensors: BTreeSet<String>,
@@ -175,13 +182,13 @@ impl Walker<'_> {
         }
         for location in locations {
             let new = || DataFile { tensor: name.clone(), bytes_min: 0 };
-            let file = self.found.entry(location).or_insert_with(new);
+            let file = self.data_files.entry(location).or_insert_with(new);
             file.bytes_min = file.bytes_min.max(offset.saturating_add(length));
         }
         if self.tensor_type == FP16 && self.fp16_tensors.len() < NAMES_MAX {
             self.fp16_tensors.insert(name);
         }
-        if self.found.len() > MEMBERS_MAX {
+        if self.data_files.len() > MEMBERS_MAX {
             return Err(BundleError::TooMany { what: "files of external data", limit: MEMBERS_MAX });
         }
         Ok(())
@@ -209,24 +216,26 @@ impl Walker<'_> {
             if key > u64::from(u32::MAX) {
                 return Err(self.malformed("a field number is invalid"));
             }
-            match key & 7 {
-                0 if key >> 3 == TENSOR_TYPE => self.tensor_type = self.varint(end)?,
-                0 => {
+            let field_number = key >> 3;
+            let wire_type = key & 7;
+            match wire_type {
+                VARINT if field_number == TENSOR_TYPE => self.tensor_type = self.varint(end)?,
+                VARINT => {
                     self.varint(end)?;
                 }
-                1 => self.skip(8, end)?,
-                2 => {
+                FIXED_64 => self.skip(8, end)?,
+                LENGTH_DELIMITED => {
                     let length = self.varint(end)?;
                     return match self.position.checked_add(length) {
-                        Some(field_end) if field_end <= end => Ok(Some((key >> 3, field_end))),
+                        Some(field_end) if field_end <= end => Ok(Some((field_number, field_end))),
                         // Only the file itself limits the graph, so the end of the file is missing.
-                        Some(part_end) if end == self.size_bytes && key >> 3 == GRAPH => {
+                        Some(part_end) if end == self.size_bytes && field_number == GRAPH => {
                             Err(BundleError::CutOff { size_bytes: end, part_end })
                         }
                         _ => Err(self.malformed("a field is longer than its enclosing message")),
                     };
                 }
-                5 => self.skip(4, end)?,
+                FIXED_32 => self.skip(4, end)?,
                 _ => return Err(self.malformed("a field has an unknown wire type")),
             }
         }

@@ -90,6 +90,7 @@ pub fn recognise(file: &Path, head: &[u8]) -> Option<String> {
     }
     match head {
         [b'P', b'K', 3, 4, ..] => known(zip_archive(&zip_names(file))),
+        // A pickle starts with the opcode 0x80 and its protocol version.
         [0x80, 2..=5, ..] if is_pytorch(head) => known(PYTORCH),
         [0x80, 2..=5, ..] => known(PICKLE),
         _ if is_safetensors(head) => known(

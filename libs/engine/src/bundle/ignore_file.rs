@@ -58,7 +58,8 @@ impl IgnoreRules {
     }
 }
 
-/// Git lets a malformed rule match nothing, which would push the files that it should exclude.
+/// Trims unescaped trailing spaces, and refuses a malformed rule. Git lets such a rule match nothing, which would
+/// push the files that it should exclude.
 fn without_final_spaces(line: &str) -> Result<&str, &'static str> {
     let mut letters = line.char_indices();
     let mut end = 0;

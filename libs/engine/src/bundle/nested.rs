@@ -21,17 +21,17 @@ pub struct NestedFile {
 /// hold the copies that tools make, and are not searched. Blocking.
 pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
     let has_tensors_at_top = path.is_dir() && has_only_tensors(path);
-    let has_none = path.is_dir()
+    let has_no_model_at_top = path.is_dir()
         && (has_tensors_at_top || matches!(ModelKind::new(path), Ok(ModelKind::Onnx)))
         && matches!(ModelFiles::at(path), Err(BundleError::NothingAtTop(_)));
-    if !has_none {
+    if !has_no_model_at_top {
         return Ok(Vec::new());
     }
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     for (name, file) in python_files(path, FolderKind::Project(&IgnoreRules::new(path)?))?.files {
         if !name.split('/').any(|part| part.starts_with('.')) && library_of_any(&file)?.is_some() {
             let size_bytes = file.metadata().map_err(|error| BundleError::io(&file, error))?.len();
-            found.push(NestedFile {
+            candidates.push(NestedFile {
                 name,
                 size_bytes,
                 is_mlflow_model: file.with_file_name("MLmodel").is_file(),
@@ -39,10 +39,10 @@ pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
         }
     }
     let is_without_tensors = |file: &NestedFile| !holds_tensors(&path.join(&file.name));
-    if has_tensors_at_top || found.iter().any(is_without_tensors) {
-        found.retain(is_without_tensors);
+    if has_tensors_at_top || candidates.iter().any(is_without_tensors) {
+        candidates.retain(is_without_tensors);
     }
-    Ok(found)
+    Ok(candidates)
 }
 
 /// Whether the only candidates at the top are pickles with tensors, over which a model in a subfolder has priority.

@@ -34,6 +34,7 @@ pub(crate) fn python_files(folder: &Path, kind: FolderKind<'_>) -> Result<Listin
     let move_out = |what: ExcludedFolder| {
         BundleError::NoModel(format!("the folder is {what}; move the model into a folder of its own"))
     };
+    // A node's data directory is always refused. A virtual environment is refused only if its files cannot be packed.
     match (excluded_kind, list(folder, kind)) {
         (Some(what @ ExcludedFolder::DataDirectory), _)
         | (Some(what), Err(BundleError::Member { .. } | BundleError::TooMany { .. })) => Err(move_out(what)),
@@ -72,7 +73,7 @@ fn list(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
                 continue;
             }
             if !entry.path().is_file() {
-                return Err(no_file(name, is_folder));
+                return Err(not_a_file_error(name, is_folder));
             }
             if listing.files.len() == MEMBERS_MAX {
                 return Err(BundleError::TooMany { what: "files in the folder", limit: MEMBERS_MAX });
@@ -83,7 +84,7 @@ fn list(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
     Ok(listing)
 }
 
-fn no_file(name: String, leads_to_folder: bool) -> BundleError {
+fn not_a_file_error(name: String, leads_to_folder: bool) -> BundleError {
     let ignore = format!("if the model does not need it, add the line `/{name}` to {IGNORE_FILE}");
     let reason = if leads_to_folder {
         format!(

@@ -105,7 +105,8 @@ fn only_file(folder: &Path) -> Result<Option<PythonModelFormat>, BundleError> {
     if found.len() > 1 { Err(steps::missing_steps_error(&found)) } else { Ok(found.pop()) }
 }
 
-/// The files of a folder that may be its model.
+/// The files of a folder that may be its model. The first kind that exists wins: files recognised by their first
+/// bytes, compressed pickles, skops files, and pickles with PyTorch tensors.
 pub(super) fn saved_files(folder: &Path) -> Result<Vec<PythonModelFormat>, BundleError> {
     let mut found = Vec::new();
     let (with_tensors, others): (Vec<_>, Vec<_>) =
@@ -176,6 +177,7 @@ fn library(head: &[u8]) -> Option<Library> {
         after_key.is_some_and(|rest| rest.trim_ascii_start().starts_with(b":"))
     };
     match head {
+        // A pickle starts with the opcode 0x80 and its protocol version.
         [0x80, 2..=5, ..] if !is_pytorch(head) => Some(Library::Joblib),
         // Joblib compresses by zlib.
         [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..] => Some(Library::Joblib),

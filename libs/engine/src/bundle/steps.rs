@@ -68,9 +68,9 @@ pub fn is_keyword_step(step: &str) -> bool {
 /// Splits `FILE#KEY` or `FILE@COLUMNS` before the separator. The name of a file may have both characters too, so
 /// `is_file` decides; `None` if it accepts no prefix.
 pub fn split_step(step: &str, is_file: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
-    let at_signs =
+    let splits =
         ['#', '@'].into_iter().flat_map(|sign| step.match_indices(sign)).map(|(at, _)| step.split_at(at));
-    [(step, "")].into_iter().chain(at_signs).find(|(file, _)| is_file(file))
+    [(step, "")].into_iter().chain(splits).find(|(file, _)| is_file(file))
 }
 
 /// Returns the steps that the folder's options list, if they have any. Blocking.
@@ -90,6 +90,7 @@ pub(super) fn from_folder(
     listed.iter().map(|step| read(step, folder, ignored)).collect::<Result<_, _>>().map(Some)
 }
 
+/// Resolves one entry of the option: `FILE`, `FILE#KEY`, `FILE@COLUMNS`, `#KEY` of the only pickle, or a keyword.
 fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, BundleError> {
     let refuse = |problem: &str| BundleError::NoModel(format!("the step '{step}' {problem}"));
     let is_inside = |name: &str| {
@@ -108,7 +109,7 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, 
     let (file, rest) = match split_step(step, is_file).or_else(|| split_step(step, is_subfolder)) {
         Some((file, rest)) => (file.to_owned(), rest),
         None if step.starts_with('#') => {
-            match &names_of(&saved_files(folder)?, |it| it == Library::Joblib)[..] {
+            match &file_names(&saved_files(folder)?, |it| it == Library::Joblib)[..] {
                 [only] => (only.clone(), step),
                 _ => {
                     return Err(refuse("needs the name of its file, because the model has no single pickle"));
@@ -139,10 +140,12 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, 
     Ok(ListedStep::Saved(step.to_owned(), Step { file, key: after('#'), columns: after('@'), library }))
 }
 
-fn names_of(found: &[PythonModelFormat], is_wanted: impl Fn(Library) -> bool) -> Vec<String> {
+/// The file names of the wanted libraries, sorted alphabetically with pickles first.
+fn file_names(found: &[PythonModelFormat], is_wanted: impl Fn(Library) -> bool) -> Vec<String> {
     let name = |form: &PythonModelFormat| match form {
         PythonModelFormat::File(library, file) if is_wanted(*library) => {
-            Some((*library != Library::Joblib, file.file_name()?.to_string_lossy().into_owned()))
+            let is_booster = *library != Library::Joblib;
+            Some((is_booster, file.file_name()?.to_string_lossy().into_owned()))
         }
         _ => None,
     };
@@ -155,8 +158,8 @@ fn names_of(found: &[PythonModelFormat], is_wanted: impl Fn(Library) -> bool) ->
 /// The refusal of a folder that has several saved models and no `steps`.
 pub(super) fn missing_steps_error(found: &[PythonModelFormat]) -> BundleError {
     let count = found.len();
-    let names = names_of(found, |_| true);
-    let has_pickle = !names_of(found, |library| library == Library::Joblib).is_empty();
+    let names = file_names(found, |_| true);
+    let has_pickle = !file_names(found, |library| library == Library::Joblib).is_empty();
     let of_code = "a model.py next to them defines how they work together";
     BundleError::NoModel(match names.len() {
         2..=LISTED_MAX if has_pickle => format!(

@@ -80,8 +80,9 @@ impl TextFiles {
         };
         let graph = graph.map(|graph| ModelFiles::next_to(&graph)).transpose()?;
         let mut paths = files_of_encoder(&encoder, graph.is_none()).map_err(BundleError::NoModel)?;
-        let around = [MODULES, PIPELINE_CONFIG, OPTIONS].into_iter().chain(SETFIT_FILES).map(str::to_owned);
-        for name in around.chain(files_of_steps(&folder)?) {
+        let pipeline_files =
+            [MODULES, PIPELINE_CONFIG, OPTIONS].into_iter().chain(SETFIT_FILES).map(str::to_owned);
+        for name in pipeline_files.chain(files_of_steps(&folder)?) {
             let path = folder.join(&name);
             if encoder == folder || !path.starts_with(&encoder) {
                 paths.insert(name, path);
@@ -258,22 +259,22 @@ struct Config {
 }
 
 impl Config {
-    /// A graph without a tokenizer takes tokens, as its callers expect.
+    /// Whether the folder is served as a text model. A graph without a tokenizer is not: its callers send tokens.
     fn reads_texts(&self, found: CompanionFiles) -> bool {
         let architecture = self.architectures.as_ref().and_then(|all| all.first());
-        let is_one =
+        let ends_with_any =
             |kinds: &[&str]| architecture.is_some_and(|name| kinds.iter().any(|kind| name.ends_with(kind)));
         // A graph of such a model predicts tokens, unless it was made for sentence-transformers.
         let is_encoder = if found.modules {
             true
-        } else if is_one(&["ForMaskedLM", "ForPreTraining"]) {
+        } else if ends_with_any(&["ForMaskedLM", "ForPreTraining"]) {
             !found.graph
         } else {
-            !is_one(&["LMHeadModel"])
-                && (architecture.is_none() || is_one(&["Model", "ForSequenceClassification"]))
+            !ends_with_any(&["LMHeadModel"])
+                && (architecture.is_none() || ends_with_any(&["Model", "ForSequenceClassification"]))
         };
-        let is_complete = if found.graph { found.tokenizer } else { found.weights };
-        self.vocab_size.is_some() && is_encoder && is_complete
+        let has_required_files = if found.graph { found.tokenizer } else { found.weights };
+        self.vocab_size.is_some() && is_encoder && has_required_files
     }
 }
 

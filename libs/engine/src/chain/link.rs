@@ -100,7 +100,8 @@ fn check_declared(output: &TensorSpec, input: &TensorSpec) -> Result<(), LinkErr
     Ok(())
 }
 
-/// Adds and drops axes of length 1 behind the rows, if there is only one way to do so.
+/// Fits a shape to the input by adding and dropping axes of length 1 after the rows, if there is only one way to do
+/// so. For example, `[8, 3]` becomes `[8, 1, 3]` for the declared shape `[-1, 1, 3]`, where -1 is any length.
 fn reshape(actual: &[i64], input: &TensorSpec) -> Result<Vec<i64>, LinkError> {
     let expected = &input.shape;
     let fits = |shape: &[i64]| {
@@ -112,9 +113,9 @@ fn reshape(actual: &[i64], input: &TensorSpec) -> Result<Vec<i64>, LinkError> {
     }
     let lengths = Vec::from_iter(actual.iter().skip(1).filter(|length| **length != 1));
     let axes = Vec::from_iter((1..expected.len()).filter(|axis| expected[*axis] != 1));
-    let is_clear = lengths.is_empty() || lengths.len() == axes.len();
+    let is_unambiguous = lengths.is_empty() || lengths.len() == axes.len();
     if let Some(rows) = actual.first()
-        && is_clear
+        && is_unambiguous
     {
         let mut shape = vec![*rows];
         shape.resize(expected.len().max(1), 1);

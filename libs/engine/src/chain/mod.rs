@@ -70,6 +70,7 @@ impl ChainSession {
         self.parts.iter().map(|open| &open.session)
     }
 
+    /// A second session that shares the loaded models; `None` if some part cannot be shared.
     pub(crate) fn another(&self) -> Option<Self> {
         let another = |open: &OpenPart| {
             Some(OpenPart {
@@ -97,9 +98,9 @@ impl ChainSession {
     }
 
     /// Adds the further scores of the last part to the rules of the first.
-    pub(crate) fn input_rules(&self, of_first: InputRules) -> InputRules {
+    pub(crate) fn input_rules(&self, first_part_rules: InputRules) -> InputRules {
         let InputRules { scores, lacking_scores, .. } = self.last().session.input_rules();
-        InputRules { scores, lacking_scores, ..of_first }
+        InputRules { scores, lacking_scores, ..first_part_rules }
     }
 
     /// Tests whether rows affect each other, for each ONNX file alone. An earlier part could make all synthetic
@@ -133,7 +134,7 @@ impl ChainSession {
         self.request_id.clear();
     }
 
-    /// Blocking.
+    /// Runs the rows of the last `fill` through all parts in order. Blocking.
     pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         let last = self.parts.len() - 1;
         self.latest = 0;

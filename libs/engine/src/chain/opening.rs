@@ -130,6 +130,7 @@ impl ChainSession {
     }
 }
 
+/// Checks that apply only to a version that is being pushed, so that stored versions keep loading.
 fn check_new(
     runtime: &EngineContext,
     path: &Path,

@@ -34,6 +34,8 @@ pub(super) fn sample(
     pickles: &ChainPart,
     is_last: bool,
 ) -> Result<Value, LoadError> {
+    // A comparison with training predictions needs the user's rows. Otherwise synthetic rows (`None`) are tried
+    // first, and the user's rows are the fallback.
     let is_compared = is_last && has_training_predictions(&pickles.path);
     let users_rows = |earlier: &ChainSession| users_rows(earlier, &pickles.path);
     let rows = is_compared.then(|| users_rows(earlier)).transpose()?;

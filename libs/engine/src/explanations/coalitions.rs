@@ -46,69 +46,69 @@ pub(super) fn pairs_for(inputs: usize, background_rows: usize) -> Option<usize> 
 }
 
 /// Computes the Shapley values. `factors` maps each input to the index of its factor, of which there are
-/// `count`. `worth` returns the value of each coalition.
+/// `count`. `evaluate` returns the value of each coalition.
 pub(super) fn share_out<E>(
     factors: &[usize],
     count: usize,
-    draws: PermutationSampling,
-    worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
+    sampling: PermutationSampling,
+    evaluate: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
     if factors.len() <= EXACT_INPUTS_MAX {
-        try_all(factors, count, worth)
+        try_all(factors, count, evaluate)
     } else {
-        sample_permutations(factors, count, draws, worth)
+        sample_permutations(factors, count, sampling, evaluate)
     }
 }
 
 fn try_all<E>(
     factors: &[usize],
     count: usize,
-    mut worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
+    mut evaluate: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
     let inputs = factors.len();
     let shares = ShapleyWeights::up_to(inputs);
     let coalition = |set: u32| (0..inputs).map(|input| (set >> input) & 1 == 1).collect();
     let coalitions: Vec<Coalition> = (0..1_u32 << inputs).map(coalition).collect();
-    let worths = worth(&coalitions)?;
+    let coalition_values = evaluate(&coalitions)?;
     let mut values = vec![0.0; count];
-    for (coalition, worth) in coalitions.iter().zip(&worths) {
+    for (coalition, value) in coalitions.iter().zip(&coalition_values) {
         let members = coalition.iter().filter(|is_member| **is_member).count();
         let others = inputs - members;
         for (is_member, factor) in coalition.iter().zip(factors) {
             values[*factor] += if *is_member {
-                worth * shares.get(members, others)
+                value * shares.get(members, others)
             } else {
-                -worth * shares.get(others, members)
+                -value * shares.get(others, members)
             };
         }
     }
-    Ok(ShapValues { base: worths.first().copied().unwrap_or_default(), values, error: None })
+    Ok(ShapValues { base: coalition_values.first().copied().unwrap_or_default(), values, error: None })
 }
 
 fn sample_permutations<E>(
     factors: &[usize],
     count: usize,
-    draws: PermutationSampling,
-    mut worth: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
+    sampling: PermutationSampling,
+    mut evaluate: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
     let inputs = factors.len();
-    let ends = worth(&[vec![false; inputs], vec![true; inputs]])?;
+    let ends = evaluate(&[vec![false; inputs], vec![true; inputs]])?;
     let base = ends.first().copied().unwrap_or_default();
     let total = ends.last().copied().unwrap_or_default();
-    let mut random = Random(draws.seed);
+    let mut random = Random(sampling.seed);
     let mut order: Vec<usize> = (0..inputs).collect();
     let mut sums = vec![0.0; count];
     let mut squares = vec![0.0; count];
-    for _ in 0..draws.pairs {
+    for _ in 0..sampling.pairs {
         random.shuffle(&mut order);
         let opposite: Vec<usize> = order.iter().rev().copied().collect();
         let orders = [order.as_slice(), opposite.as_slice()];
         let coalitions: Vec<Coalition> = orders.into_iter().flat_map(prefix_coalitions).collect();
-        let worths = worth(&coalitions)?;
+        let coalition_values = evaluate(&coalitions)?;
         let mut pair_values = vec![0.0; count];
-        for (order, worths) in orders.into_iter().zip(worths.chunks(inputs - 1)) {
+        for (order, coalition_values) in orders.into_iter().zip(coalition_values.chunks(inputs - 1)) {
             let mut before = base;
-            for (input, after) in order.iter().zip(worths.iter().chain([&total])) {
+            for (input, after) in order.iter().zip(coalition_values.iter().chain([&total])) {
                 pair_values[factors[*input]] += (after - before) / 2.0;
                 before = *after;
             }
@@ -118,7 +118,7 @@ fn sample_permutations<E>(
             *square += value * value;
         }
     }
-    let pairs = draws.pairs as f64;
+    let pairs = sampling.pairs as f64;
     let variance = |(sum, square): (&f64, &f64)| (square - sum * sum / pairs) / (pairs - 1.0) / pairs;
     let largest = sums.iter().zip(&squares).map(variance).fold(0.0, f64::max);
     let values = sums.iter().map(|sum| sum / pairs).collect();
@@ -171,16 +171,16 @@ mod tests {
     /// Computes the Shapley values of a game in which each input has its own value, and three neighbours add
     /// more together.
     fn play(alone: &[f64], together: f64, factors: &[usize], seed: u64) -> ShapValues {
-        let worth = |coalition: &Coalition| {
+        let evaluate = |coalition: &Coalition| {
             let neighbours = coalition.windows(3).filter(|three| three.iter().all(|is_member| *is_member));
             let members = coalition.iter().zip(alone).filter(|(is_member, _)| **is_member);
-            7.0 + members.map(|(_, worth)| worth).sum::<f64>() + neighbours.count() as f64 * together
+            7.0 + members.map(|(_, value)| value).sum::<f64>() + neighbours.count() as f64 * together
         };
-        let worths = |coalitions: &[Coalition]| -> Result<Vec<f64>, Infallible> {
-            Ok(coalitions.iter().map(worth).collect())
+        let coalition_values = |coalitions: &[Coalition]| -> Result<Vec<f64>, Infallible> {
+            Ok(coalitions.iter().map(evaluate).collect())
         };
         let count = factors.iter().max().unwrap() + 1;
-        share_out(factors, count, PermutationSampling { pairs: 10, seed }, worths).unwrap()
+        share_out(factors, count, PermutationSampling { pairs: 10, seed }, coalition_values).unwrap()
     }
 
     fn each_its_own(inputs: usize) -> Vec<usize> {

@@ -24,17 +24,18 @@ impl Columns {
         background: &InputRows,
         groups: &Groups,
     ) -> Result<Self, ExplainerError> {
-        let mut group_of: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut group_by_member: BTreeMap<&str, &str> = BTreeMap::new();
         for (group, members) in groups {
             for member in members {
-                if group_of.insert(member, group).is_some() {
+                if group_by_member.insert(member, group).is_some() {
                     return Err(ExplainerError::Groups(format!("'{member}' is named twice")));
                 }
             }
         }
         let mut columns = Self::default();
-        let mut unknown: BTreeSet<&str> = group_of.keys().copied().collect();
-        let mut known_groups: BTreeMap<&str, usize> = BTreeMap::new();
+        // Group members that have not matched an input or element yet. Any that remain are an error.
+        let mut unknown: BTreeSet<&str> = group_by_member.keys().copied().collect();
+        let mut factor_by_group: BTreeMap<&str, usize> = BTreeMap::new();
         for (spec, cells) in signature.inputs.iter().zip(&background.inputs) {
             let Some(cells) = cells else {
                 if !spec.optional {
@@ -48,12 +49,15 @@ impl Columns {
                 let name =
                     if cells.width == 1 { spec.name.clone() } else { format!("{}[{element}]", spec.name) };
                 unknown.remove(name.as_str());
-                let group = group_of.get(name.as_str()).or_else(|| group_of.get(spec.name.as_str())).copied();
-                let known = group.and_then(|group| known_groups.get(group).copied());
+                let group = group_by_member
+                    .get(name.as_str())
+                    .or_else(|| group_by_member.get(spec.name.as_str()))
+                    .copied();
+                let known = group.and_then(|group| factor_by_group.get(group).copied());
                 let factor = known.unwrap_or(columns.names.len());
                 if known.is_none() {
                     columns.names.push(group.map_or(name, str::to_owned));
-                    known_groups.extend(group.map(|group| (group, factor)));
+                    factor_by_group.extend(group.map(|group| (group, factor)));
                 }
                 columns.factors.push(factor);
             }

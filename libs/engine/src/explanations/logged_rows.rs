@@ -21,6 +21,8 @@ pub fn adapt_missing_values(
     }
     let count = rows.inputs.first().and_then(|input| input.shape.first()).map_or(0, |rows| *rows as usize);
     let mut stays = vec![true; count];
+    // Integers and booleans with missing values arrive as FP64 with NaN. This lists the index and declared type of
+    // such inputs, which are cast back after the rows that cannot be cast have been dropped.
     let mut narrowed = Vec::new();
     let specs = signature.input_finder();
     for (index, (input, raw)) in rows.inputs.iter_mut().zip(&rows.raw_input_contents).enumerate() {

@@ -102,15 +102,18 @@ impl Mixtures<'_, '_> {
         if let Some(size) = &mut self.batch_size {
             size.succeeded(1, alone.took <= short_call);
         }
+        let background_rows = explained_row;
         let mut repeats = Vec::new();
         let mut random = Random(draws.seed);
         let shap_values =
             coalitions::share_out(&factors, columns.names.len(), draws, |tried: &[Coalition]| {
+                // Each coalition has one mixture per background row, and its value is their mean. Members of the
+                // coalition come from the explained row, and the other players from that background row.
                 let pick = |mixture: usize, column: usize| match players[columns.factors[column]] {
-                    Some(player) if !tried[mixture / explained_row][player] => mixture % explained_row,
+                    Some(player) if !tried[mixture / background_rows][player] => mixture % background_rows,
                     _ => explained_row,
                 };
-                let mixtures = tried.len() * explained_row;
+                let mixtures = tried.len() * background_rows;
                 let mut values: Vec<f64> = Vec::with_capacity(mixtures);
                 while values.len() < mixtures {
                     let first = values.len();
@@ -131,8 +134,8 @@ impl Mixtures<'_, '_> {
                     }
                 }
                 Ok(values
-                    .chunks(explained_row)
-                    .map(|values| values.iter().sum::<f64>() / explained_row as f64)
+                    .chunks(background_rows)
+                    .map(|values| values.iter().sum::<f64>() / background_rows as f64)
                     .collect())
             })?;
         self.require_repeatable(repeats, alone.values.len(), element)?;

@@ -109,6 +109,7 @@ pub struct Explainer {
     background: InputRows,
     columns: Columns,
     trees: Option<PreparedTrees>,
+    /// The output to explain, with its column or class if that is fixed.
     choice: Score,
     class: Option<String>,
     direction: FactorSign,
@@ -292,20 +293,20 @@ impl Explainer {
             }
         }
         let parameters = request.inputs.split_off(self.signature.inputs.len());
-        let mut rows = self.rows_of(request);
+        let mut rows = self.split_rows(request);
         rows.iter_mut().for_each(|row| row.inputs.extend(parameters.iter().map(table::copy_of_raw)));
         let seeds = (0_u64..).map(|row| seed.wrapping_add(row));
         rows.iter().zip(seeds).map(|(row, seed)| self.explain_row(row, seed, runner)).collect()
     }
 
     /// Divides a request into its rows, also where they may not run together.
-    fn rows_of(&self, request: CheckedRequest) -> Vec<CheckedRequest> {
+    fn split_rows(&self, request: CheckedRequest) -> Vec<CheckedRequest> {
         let mut inputs = request.inputs.iter().zip(&self.background.inputs);
         let rows =
             inputs.find_map(|(input, cells)| Some(input.elements / cells.as_ref()?.width)).unwrap_or(1);
-        let has_them =
+        let has_all_rows =
             |input: &CheckedInput| input.is_absent() || input.shape.first() == Some(&(rows as i64));
-        if rows < 2 || !request.inputs.iter().all(has_them) {
+        if rows < 2 || !request.inputs.iter().all(has_all_rows) {
             return vec![request];
         }
         let request = CheckedRequest { rows, ..request };

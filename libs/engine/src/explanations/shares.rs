@@ -3,7 +3,9 @@
 
 #[derive(Debug)]
 pub(super) struct ShapleyWeights {
+    /// Side length of the square `table`.
     side: usize,
+    /// Holds `(members - 1)! * others! / (members + others)!` at `members * side + others`.
     table: Vec<f64>,
 }
 

@@ -76,7 +76,7 @@ pub(crate) fn rows(path: &Path, declared: &Signature) -> Vec<Arc<CheckedRequest>
     rows.into_iter().map(Arc::new).collect()
 }
 
-/// Samples always have raw contents.
+/// Compares only raw contents, because samples have no others.
 fn has_same_contents(one: &CheckedRequest, other: &CheckedRequest) -> bool {
     let differ = |(one, other): (&CheckedInput, &CheckedInput)| match (&one.data, &other.data) {
         (InputData::Raw(one), InputData::Raw(other)) => one != other,

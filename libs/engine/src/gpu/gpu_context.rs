@@ -82,9 +82,10 @@ fn fatal_error(message: &str) -> Option<(u32, &'static str)> {
 
 /// The smallest model that needs a kernel.
 fn negation() -> Vec<u8> {
+    const FP32: i32 = 1;
     let floats = |name: &str| ValueInfo {
         name: name.to_owned(),
-        r#type: Some(TypeProto { tensor_type: Some(TensorType { elem_type: 1, shape: None }) }),
+        r#type: Some(TypeProto { tensor_type: Some(TensorType { elem_type: FP32, shape: None }) }),
     };
     let input = vec!["x".to_owned()];
     let output = vec!["y".to_owned()];

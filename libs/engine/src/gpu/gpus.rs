@@ -15,13 +15,14 @@ pub const GPUS_MAX: u32 = 64;
 const CUDA_ERROR_NO_DEVICE: c_int = 100;
 
 /// Returns the UUID of each GPU. CUDA's driver is asked first, because it applies `CUDA_VISIBLE_DEVICES`,
-/// `CUDA_DEVICE_ORDER` and MIG itself. Otherwise the GPUs `of_machine` are filtered. Blocking.
-pub fn visible(of_machine: &[String]) -> Vec<String> {
-    for_cuda().unwrap_or_else(|| filtered(of_machine, std::env::var("CUDA_VISIBLE_DEVICES").ok().as_deref()))
+/// `CUDA_DEVICE_ORDER` and MIG itself. Otherwise `machine_uuids` is filtered. Blocking.
+pub fn visible(machine_uuids: &[String]) -> Vec<String> {
+    query_driver()
+        .unwrap_or_else(|| filtered(machine_uuids, std::env::var("CUDA_VISIBLE_DEVICES").ok().as_deref()))
 }
 
 /// `None` if the driver is missing or does not work. A MIG instance gets the prefix `GPU-` too.
-fn for_cuda() -> Option<Vec<String>> {
+fn query_driver() -> Option<Vec<String>> {
     // SAFETY: The functions have these types in cuda.h, and write only to the locations that they are given. The
     // library is never unloaded, because it starts threads.
     unsafe {
@@ -48,13 +49,15 @@ fn for_cuda() -> Option<Vec<String>> {
 }
 
 /// Like CUDA, this takes numbers and UUID prefixes, and ends the list at the first name that is not a GPU.
-fn filtered(of_machine: &[String], visible: Option<&str>) -> Vec<String> {
-    let Some(names) = visible else { return of_machine.to_vec() };
+fn filtered(machine_uuids: &[String], visible: Option<&str>) -> Vec<String> {
+    let Some(names) = visible else { return machine_uuids.to_vec() };
     let find = |name: &str| match name.parse::<usize>() {
-        Ok(number) => of_machine.get(number).cloned(),
+        Ok(number) => machine_uuids.get(number).cloned(),
         // The machine's list has only whole GPUs.
-        Err(_) if name.starts_with("MIG-") && !of_machine.is_empty() => Some(name.to_owned()),
-        Err(_) => of_machine.iter().find(|uuid| name.starts_with("GPU-") && uuid.starts_with(name)).cloned(),
+        Err(_) if name.starts_with("MIG-") && !machine_uuids.is_empty() => Some(name.to_owned()),
+        Err(_) => {
+            machine_uuids.iter().find(|uuid| name.starts_with("GPU-") && uuid.starts_with(name)).cloned()
+        }
     };
     names.split(',').map(str::trim).map_while(find).take(GPUS_MAX as usize).collect()
 }

@@ -161,7 +161,7 @@ pub fn split(request: &mut ModelInferRequest, matrix: &NamedMatrix) -> Result<()
     Ok(())
 }
 
-/// Columns that `signature` lists as inputs of their own stay in the request.
+/// Replaces the columns in a request by their matrix. Columns that `signature` lists as inputs stay as well.
 fn join(
     request: &mut ModelInferRequest,
     matrix: &NamedMatrix,
@@ -263,7 +263,8 @@ fn contents_of(name: &str, tensor: &MessageTensor<'_>) -> Result<(DataType, Byte
     })
 }
 
-/// A request with typed contents keeps them, because they decide the form of the response.
+/// Replaces the `removed` inputs by the `added` ones. Typed contents stay typed if possible, because they decide the
+/// format of the response.
 fn replace(request: &mut ModelInferRequest, removed: &HashSet<&str>, added: Vec<NewInput>) {
     let is_removed = |input: &InferInputTensor| removed.contains(input.name.as_str());
     let null = request.inputs.iter().filter(|input| is_removed(input));

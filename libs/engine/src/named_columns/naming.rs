@@ -38,7 +38,8 @@ pub(crate) fn parse_metadata(text: &str) -> Vec<String> {
     })
 }
 
-/// `in_file` is empty if the model's file has no names. An error means that the option is wrong.
+/// Chooses the column names from the user's `option`, or else from `in_file`, which is empty if the model's file has
+/// no names. An error means that the option is wrong.
 pub(crate) fn find(
     declared: &Signature,
     option: Option<Vec<String>>,
@@ -90,10 +91,10 @@ fn matrix_of_table(declared: &Signature, features: &[String]) -> Option<NamedMat
     };
     let names: HashSet<&String> = features.iter().collect();
     let are_features = inputs.iter().all(|spec| is_feature(spec) && names.contains(&spec.name));
-    let is_single = inputs.iter().all(|spec| spec.data_type == DataType::Fp32);
+    let is_all_fp32 = inputs.iter().all(|spec| spec.data_type == DataType::Fp32);
     let input = TensorSpec {
         name: DEFAULT_MATRIX.to_owned(),
-        data_type: if is_single { DataType::Fp32 } else { DataType::Fp64 },
+        data_type: if is_all_fp32 { DataType::Fp32 } else { DataType::Fp64 },
         shape: vec![-1, features.len() as i64],
         optional: false,
     };

@@ -167,13 +167,14 @@ impl BoosterFile {
         {
             return Err(unsupported("it was registered with another signature; push it again"));
         }
-        let values_of = |input: usize| {
+        let input_categories = |input: usize| {
             let found = booster.categories.binary_search_by_key(&input, |(feature, _)| *feature);
             found.ok().map(|index| &booster.categories[index].1)
         };
+        // One valid row, with zeros and the first category of each feature. `abs` turns the row axis -1 into 1.
         let sample = declared.inputs.iter().enumerate().map(|(input, spec)| {
             let shape: Vec<i64> = spec.shape.iter().map(|length| length.abs()).collect();
-            let raw = match values_of(input) {
+            let raw = match input_categories(input) {
                 Some(CategoryValues::Strings(all)) => {
                     bytes_elements::join(all.iter().take(1).map(String::as_bytes)).0
                 }
@@ -192,7 +193,7 @@ impl BoosterFile {
                 scores_per_row: booster.ensemble.scores.len(),
                 outputs: outputs.into_iter().map(|(_, output)| output).collect(),
                 categories: (0..declared.inputs.len())
-                    .map(|input| values_of(input).map(CategoryCodes::new))
+                    .map(|input| input_categories(input).map(CategoryCodes::new))
                     .collect(),
                 refuses_unknown_categories: self.is_xgboost,
                 missing: booster.missing,
@@ -201,7 +202,7 @@ impl BoosterFile {
             input_rules: InputRules {
                 accepts_null: true,
                 is_table: booster.feature_names.is_some(),
-                categories: booster.categories.iter().filter_map(known_texts).collect(),
+                categories: booster.categories.iter().filter_map(string_categories).collect(),
                 ..InputRules::default()
             },
             sample: Arc::new(request(sample.collect())),
@@ -223,7 +224,7 @@ fn stated_categories(path: &Path) -> Result<BTreeMap<String, CategoryValues>, St
         .map_err(|_| "it must have a list of strings or a list of integers for each feature".to_owned())
 }
 
-fn known_texts((feature, values): &(usize, CategoryValues)) -> Option<(usize, Arc<KnownCategories>)> {
+fn string_categories((feature, values): &(usize, CategoryValues)) -> Option<(usize, Arc<KnownCategories>)> {
     let CategoryValues::Strings(texts) = values else { return None };
     Some((*feature, Arc::new(texts.clone().into())))
 }

@@ -64,8 +64,9 @@ pub(crate) fn open(
     if is_code && tracing.is_none() {
         return in_python(None);
     }
-    let order = ExportInstructions { exports_plan: traces || !is_code, tracing };
-    let starting = StartingProcess::begin(runtime, path, options, order).map_err(OpenError::into_reason)?;
+    let instructions = ExportInstructions { exports_plan: traces || !is_code, tracing };
+    let starting =
+        StartingProcess::begin(runtime, path, options, instructions).map_err(OpenError::into_reason)?;
     let fingerprint = starting.fingerprint.clone();
     let registered = runtime.registered().map(Signature::native);
     let folder = runtime.python().and_then(|settings| settings.plans.as_deref());
@@ -115,7 +116,8 @@ pub(crate) fn open(
     }
 }
 
-/// The error is the reason why the model stays in Python.
+/// Builds a native session from the export, generates test rows, and compares both engines on them. The error is the
+/// reason why the model stays in Python.
 fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Result<TreeSession, String> {
     let Export { plan, reference_rows } = export;
     let read = PlanFile::read(plan).map_err(|error| error.to_string())?;
@@ -151,7 +153,7 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     } else {
         Vec::new()
     };
-    let drawn = accepted.len();
+    let generated_requests = accepted.len();
     accepted.extend(covering);
     accepted.push(complete_sample);
     let reference = test_rows::from_reference(&declared.inputs, reference_rows);
@@ -197,7 +199,7 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         let request = Arc::new(CheckedRequest { wanted: wanted.clone(), ..request });
         session.fill(std::slice::from_ref(&request));
         let found = session.run(stop);
-        if found.is_err() && index < drawn {
+        if found.is_err() && index < generated_requests {
             // If the library refused them too, nothing would have been compared.
             return Err("no test rows can be made for it".to_owned());
         }

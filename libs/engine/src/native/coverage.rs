@@ -147,6 +147,7 @@ impl<'a> Coverage<'a> {
             let progress = tried_limits + sides.selected.len();
             let draw = |index: usize| match index % SAMPLE_EVERY {
                 _ if sides.selected.is_empty() => varied_row(&self.sample, columns, &mut self.random),
+                // The row number `usize::MAX` is past the rows with fixed categories, so all values are random.
                 0 => Choices::draw_row(columns, usize::MAX, &mut self.random),
                 1 | 2 if tried_limits < limits.len() * sides.entering.len() => {
                     let base = &sides.selected[sides.entering[tried_limits / limits.len()]];
@@ -162,7 +163,7 @@ impl<'a> Coverage<'a> {
             if tried_limits + sides.selected.len() > progress {
                 last_progress = first;
             }
-            let is_complete = match &self.plan.own_code {
+            let is_exhausted = match &self.plan.own_code {
                 // Custom code has many guards with a branch that no accepted row can take.
                 Some(code) => {
                     first - last_progress == OWN_CODE_NO_PROGRESS_ROWS
@@ -173,7 +174,7 @@ impl<'a> Coverage<'a> {
                 }
                 None => first - last_progress == NO_PROGRESS_ROWS && sides.one_sided().is_empty(),
             };
-            if is_complete || sides.selected.len() >= SELECTED_ROWS_MAX || self.cells > cells_max {
+            if is_exhausted || sides.selected.len() >= SELECTED_ROWS_MAX || self.cells > cells_max {
                 break;
             }
         }

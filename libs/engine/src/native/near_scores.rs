@@ -59,9 +59,13 @@ impl NearScores {
                 if !ends.iter().any(|end| is_close(data_type, end, wanted, TOLERANCE)) {
                     let one = float(data_type, ends[0])?;
                     let other = float(data_type, ends[1])?;
-                    float(data_type, wanted).filter(|it| (one.min(other)..=one.max(other)).contains(it))?;
+                    let between_ends = one.min(other)..=one.max(other);
+                    if !between_ends.contains(&float(data_type, wanted)?) {
+                        return None;
+                    }
                 }
-                rows.insert(index * request.rows / expected.len());
+                let row = index * request.rows / expected.len();
+                rows.insert(row);
             }
         }
         Some(rows.len())

@@ -49,7 +49,7 @@ pub(super) fn fits(plan: &Plan, signature: &Signature) -> bool {
         signature.inputs.iter().flat_map(|spec| vec![spec.data_type == DataType::Bytes; width(spec)]);
     plan.takes(&is_text.collect::<Vec<_>>())
         && plan.outputs.len() == signature.outputs.len()
-        && plan.outputs.iter().zip(&signature.outputs).all(|(output, spec)| gives(output, spec))
+        && plan.outputs.iter().zip(&signature.outputs).all(|(output, spec)| matches_spec(output, spec))
 }
 
 /// Describes those of the model's further scores that the plan computes.
@@ -61,12 +61,12 @@ pub(super) fn further_scores(plan: &Plan, rules: &InputRules) -> Vec<TensorSpec>
             shape: shape.clone(),
             optional: false,
         };
-        gives(plan.further_scores.get(name)?, &spec).then_some(spec)
+        matches_spec(plan.further_scores.get(name)?, &spec).then_some(spec)
     };
     rules.scores.iter().filter_map(spec).collect()
 }
 
-fn gives(output: &Output, spec: &TensorSpec) -> bool {
+fn matches_spec(output: &Output, spec: &TensorSpec) -> bool {
     let is_element = |label: &Vec<u8>| elements::count(spec.data_type, label) == Some(1);
     let has_its_type = match &output.labels {
         Some(labels) => labels.iter().all(is_element),

@@ -63,8 +63,8 @@ pub(super) struct Choices<'a> {
     pub refused: Vec<Value<'a>>,
 }
 
-/// Returns `None` if the plan accepts no value of some column. A model that takes a table gets half of its integers
-/// and booleans as floats, with missing values and fractions.
+/// Generates the test rows in two halves. If the model takes a table, the second half has its integers and booleans
+/// as floats, with missing values and fractions. Returns `None` if the plan accepts no value of some column.
 pub(super) fn draw(
     inputs: &[TensorSpec],
     plan: &Plan,
@@ -216,6 +216,7 @@ impl<'a> Choices<'a> {
                 fits.then_some(value)
             }
         };
+        // Drops the values that no request can hold, and returns the accepted ones and the refused ones.
         let split = |values: Vec<Value<'a>>| -> (Vec<_>, Vec<_>) {
             values.into_iter().filter_map(sendable).partition(|value| !probes.refuses(*value))
         };

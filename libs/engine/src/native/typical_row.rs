@@ -11,16 +11,15 @@ pub(super) fn build(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>])
     let mut columns = probes.iter();
     let typical = |(spec, raw): (&TensorSpec, &Bytes)| {
         let count = spec.data_type.element_bytes().map_or(1, |size| raw.len() / size);
-        let own = Vec::from_iter(columns.by_ref().take(count));
+        let input_probes = Vec::from_iter(columns.by_ref().take(count));
         let numbers =
             if spec.data_type.is_float() { cast(spec.data_type, raw, DataType::Fp64) } else { None };
         let replaced = numbers.and_then(|numbers| {
-            let chosen = numbers
-                .as_chunks()
-                .0
+            let (originals, _) = numbers.as_chunks::<8>();
+            let chosen = originals
                 .iter()
-                .zip(own)
-                .map(|(was, probes)| median(probes).map_or(*was, f64::to_le_bytes));
+                .zip(input_probes)
+                .map(|(original, probes)| median(probes).map_or(*original, f64::to_le_bytes));
             cast(DataType::Fp64, &Vec::from_iter(chosen).concat(), spec.data_type)
         });
         replaced.filter(|replaced| replaced.len() == raw.len()).map_or_else(|| raw.clone(), Bytes::from)

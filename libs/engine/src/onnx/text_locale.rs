@@ -20,7 +20,7 @@ pub fn ensure(folder: &Path) -> io::Result<()> {
     if is_locale_available() {
         return Ok(());
     }
-    let lender = FALLBACK_LOCALE_DIRS.iter().find(|lender| Path::new(lender).join("LC_CTYPE").is_file());
+    let lender = FALLBACK_LOCALE_DIRS.iter().find(|dir| Path::new(dir).join("LC_CTYPE").is_file());
     let lender = lender.ok_or_else(|| io::Error::other("C.UTF-8 is missing as well"))?;
     fs::create_dir_all(folder)?;
     let link = folder.join(REQUIRED_LOCALE.to_string_lossy().as_ref());

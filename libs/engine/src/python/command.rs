@@ -33,7 +33,7 @@ pub(super) fn command(
     form: &PythonModelFormat,
     folder: &RunFolder,
     options: &SessionOptions,
-    order: ExportInstructions,
+    instructions: ExportInstructions,
 ) -> Command {
     let node_variables: BTreeMap<_, _> =
         env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect();
@@ -49,8 +49,8 @@ pub(super) fn command(
         |path: &PathBuf| absolute(path).unwrap_or_else(|_| path.clone()).to_string_lossy().into_owned();
     let arguments = serde_json::json!({
         "kind": kind,
-        "compile": order.exports_plan,
-        "tracing": order.tracing,
+        "compile": instructions.exports_plan,
+        "tracing": instructions.tracing,
         "file": file.map(text),
         "steps": if let PythonModelFormat::Steps(steps) = form { &steps[..] } else { &[] },
         "environments": settings.environments.as_ref().map(text),

@@ -80,8 +80,9 @@ impl RunFolder {
         self.path().join(MODEL)
     }
 
-    /// Specifies which signature and packages the model at `path` must have, if it is registered, and which nodes
-    /// must be able to load it. Behind another part of a chain, it also replaces the sample.
+    /// Writes [`VERSION`] for the runner: the signature and packages that the model must have, and the oldest nodes
+    /// that must load it. If the model follows another one in a pipeline (chain), that one's output replaces the
+    /// sample.
     pub(super) fn describe_version(
         &self,
         path: &Path,

@@ -78,7 +78,7 @@ impl StartingProcess {
         runtime: &EngineContext,
         path: &Path,
         options: &SessionOptions,
-        order: ExportInstructions,
+        instructions: ExportInstructions,
     ) -> Result<Self, OpenError> {
         let Some(settings) = runtime.python() else {
             return Err("it is a Python model, and this node has no Python interpreter configured (config key `python`)".into());
@@ -97,7 +97,7 @@ impl StartingProcess {
         if form != PythonModelFormat::Code {
             sample_file::convert(&folder)?;
         }
-        let command = command(settings, &form, &folder, options, order);
+        let command = command(settings, &form, &folder, options, instructions);
         let folder_path = folder.path().to_owned();
         let memory = SharedMemory::new().map_err(|error| format!("no memory can be shared: {error}"))?;
         let started = ModelProcess::start(
@@ -121,8 +121,8 @@ impl StartingProcess {
             folder: folder_path,
             fingerprint: None,
         };
-        starting.limit_reads(Some(LOAD_TIME_MAX))?;
-        if order.exports_plan {
+        starting.set_read_timeout(Some(LOAD_TIME_MAX))?;
+        if instructions.exports_plan {
             starting.fingerprint = Some(starting.read()?);
         }
         Ok(starting)
@@ -144,11 +144,11 @@ impl StartingProcess {
             DescribedPlan::Prevented(reason) => Err(crate::error::bounded(reason)),
         });
         let sample = self.read()?;
-        self.limit_reads(None)?;
+        self.set_read_timeout(None)?;
         Ok((PythonSession::new(self, description, &sample)?, exported))
     }
 
-    fn limit_reads(&self, limit: Option<Duration>) -> Result<(), String> {
+    fn set_read_timeout(&self, limit: Option<Duration>) -> Result<(), String> {
         let limited = self.socket.get_ref().set_read_timeout(limit);
         limited.map_err(|error| format!("cannot communicate with its process: {error}"))
     }

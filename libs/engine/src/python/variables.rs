@@ -51,14 +51,14 @@ pub(super) struct Variables {
 }
 
 impl Variables {
-    /// Chooses among the variables `of_node` for a model that runs on `device` with so many `threads`.
+    /// Chooses among `node_variables` for a model that runs on `device` with so many `threads`.
     pub(super) fn choose(
-        of_node: BTreeMap<String, OsString>,
+        node_variables: BTreeMap<String, OsString>,
         settings: &PythonSettings,
         threads: usize,
         device: Device,
     ) -> Self {
-        let gpu = visible_gpu(device, of_node.get(GPUS).and_then(|gpus| gpus.to_str()));
+        let gpu = visible_gpu(device, node_variables.get(GPUS).and_then(|gpus| gpus.to_str()));
         let is_for_model =
             |name: &String| BASE_VARIABLES.contains(&name.as_str()) || settings.variables.contains(name);
         let is_for_installers = |name: &String| {
@@ -68,7 +68,7 @@ impl Variables {
                     || INSTALLER_VARIABLES.contains(&name.as_str()))
         };
         let (mut all, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            of_node.into_iter().partition(|(name, _)| is_for_model(name));
+            node_variables.into_iter().partition(|(name, _)| is_for_model(name));
         let installer_variables: BTreeMap<_, _> =
             others.into_iter().filter(|(name, _)| is_for_installers(name)).collect();
         let names = installer_variables.keys().cloned().collect();
@@ -85,9 +85,9 @@ impl Variables {
 
 /// Names the only GPU that the process sees; empty for none. The node counts only the GPUs that it sees
 /// itself.
-fn visible_gpu(device: Device, of_node: Option<&str>) -> String {
+fn visible_gpu(device: Device, node_gpus: Option<&str>) -> String {
     let Some(number) = device.gpu_number() else { return String::new() };
-    let named = of_node.and_then(|gpus| gpus.split(',').nth(number as usize));
+    let named = node_gpus.and_then(|gpus| gpus.split(',').nth(number as usize));
     named.map_or_else(|| number.to_string(), |name| name.trim().to_owned())
 }
 

@@ -12,6 +12,10 @@ use crate::run_error::RunError;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::input_rules::parameters_json;
 
+/// A frame starts with the length of its contents and its kind, each a little-endian `u32`.
+const HEADER_BYTES: usize = 8;
+
+// The kinds of frames. A reply of any other kind is a failure.
 const RUN: u32 = 1;
 const RESPONSE: u32 = 2;
 const REFUSED: u32 = 3;
@@ -61,8 +65,8 @@ pub(super) struct RunExtras {
 impl RunExtras {
     /// Describes a request to a model that has this number of inputs.
     pub(super) fn new(inputs: usize, request: &CheckedRequest) -> Self {
-        let indexes = |is_it: fn(&CheckedInput) -> bool| {
-            (0..inputs).filter(|index| is_it(&request.inputs[*index])).collect()
+        let indexes = |predicate: fn(&CheckedInput) -> bool| {
+            (0..inputs).filter(|index| predicate(&request.inputs[*index])).collect()
         };
         let parameters =
             parameters_json(inputs, request).map(|json| String::from_utf8_lossy(json).into_owned());
@@ -81,7 +85,7 @@ impl RunExtras {
 }
 
 pub(super) fn run_frame(inputs: &[TensorLocation], extras: &RunExtras) -> Vec<u8> {
-    let mut frame = vec![0; 8];
+    let mut frame = vec![0; HEADER_BYTES];
     for TensorLocation { offset, bytes, shape } in inputs {
         frame.extend(offset.to_le_bytes());
         frame.extend(bytes.to_le_bytes());
@@ -91,9 +95,9 @@ pub(super) fn run_frame(inputs: &[TensorLocation], extras: &RunExtras) -> Vec<u8
     if *extras != RunExtras::default() {
         frame.extend(serde_json::to_vec(extras).unwrap_or_default());
     }
-    let contents_bytes = (frame.len() - 8) as u32;
+    let contents_bytes = (frame.len() - HEADER_BYTES) as u32;
     frame[..4].copy_from_slice(&contents_bytes.to_le_bytes());
-    frame[4..8].copy_from_slice(&RUN.to_le_bytes());
+    frame[4..HEADER_BYTES].copy_from_slice(&RUN.to_le_bytes());
     frame
 }
 

@@ -210,6 +210,7 @@ fn inside<'a>(body: &'a Value, wrapper: Option<&str>) -> &'a Value {
     wrapper.and_then(|path| value_at(body, path)).unwrap_or(body)
 }
 
+/// For `a.b.c`, yields `a` and `a.b`.
 fn parents(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('.').map(|(end, _)| &path[..end])
 }
@@ -231,7 +232,8 @@ impl KnownPaths {
         Self(paths)
     }
 
-    /// Lists keep their lengths, because these show rows and columns.
+    /// Replaces values by 0, false or an empty string, and unknown keys by [`OTHER_KEYS`]. `prefix` is the path so
+    /// far. Lists keep their lengths, because these show rows and columns.
     fn blank(&self, value: &Value, prefix: &str) -> Value {
         match value {
             Value::Null => Value::Null,

@@ -22,13 +22,15 @@ pub struct Unwrapped<'j> {
 impl Envelope {
     /// `None` if the body lacks the path.
     pub fn unwrap_request<'j>(&self, body: Json<'j>) -> Option<Unwrapped<'j>> {
-        let mut found = Unwrapped { rows: body, other_key: None };
+        let mut unwrapped = Unwrapped { rows: body, other_key: None };
         for key in self.request.iter().flat_map(|path| path.split('.')) {
-            let (index, (_, inner)) = found.rows.entries().enumerate().find(|(_, (name, _))| name == key)?;
-            let other = found.rows.entries().nth(usize::from(index == 0)).map(|(name, _)| name.into_owned());
-            found = Unwrapped { rows: inner, other_key: found.other_key.or(other) };
+            let (index, (_, inner)) =
+                unwrapped.rows.entries().enumerate().find(|(_, (name, _))| name == key)?;
+            let first_other_index = usize::from(index == 0);
+            let other = unwrapped.rows.entries().nth(first_other_index).map(|(name, _)| name.into_owned());
+            unwrapped = Unwrapped { rows: inner, other_key: unwrapped.other_key.or(other) };
         }
-        Some(found)
+        Some(unwrapped)
     }
 
     pub fn wrap_request(&self, rows: String) -> String {
@@ -40,6 +42,7 @@ impl Envelope {
     }
 }
 
+/// For the path `a.b`, returns `{"a":{"b":ROWS}}`.
 fn wrapped(path: Option<&str>, rows: String) -> String {
     path.into_iter().flat_map(|path| path.rsplit('.')).fold(rows, |inner, key| {
         let mut json = "{".to_owned();

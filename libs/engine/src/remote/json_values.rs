@@ -19,6 +19,7 @@ pub fn column_of_json(rows: &[&Value], is_text: bool) -> Option<OutputColumn> {
         values = values.iter().filter_map(|value| value.as_array()).flatten().collect();
     }
     let given = || values.iter().filter(|value| !value.is_null());
+    // The types to try, in order. FP64 is the fallback for booleans and integers with nulls.
     let types: &[DataType] = match given().next() {
         None if is_text => &[DataType::Bytes],
         Some(_) if given().all(|value| value.is_string()) => &[DataType::Bytes],

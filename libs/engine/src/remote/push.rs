@@ -26,13 +26,15 @@ use crate::tensor::columns_out::OutputColumn;
 const NAMED_MAX: usize = 20;
 
 pub(super) struct ServiceDescription {
+    /// The service's inputs and outputs, before the version renames any.
     pub own: RemoteMetadata,
     pub sample: Option<Sample>,
     pub warnings: Vec<String>,
     pub exchange: Option<Box<Exchange>>,
 }
 
-/// `level` is the lowest feature level of all nodes. Blocking.
+/// Finds the inputs, calls the service with the sample if there is one, and infers undeclared outputs from the
+/// response. `level` is the lowest feature level of all nodes: the features of the oldest release. Blocking.
 pub(super) fn describe_service(
     link: &RemoteLink,
     folder: &Path,
@@ -42,14 +44,15 @@ pub(super) fn describe_service(
     let service = link.service().map_err(String::from)?;
     let mut metadata = service.metadata()?;
     let mut warnings = Vec::from_iter(metadata.notice.take());
-    let require_all = |inputs: &mut [TensorSpec]| {
+    let require_for_old_nodes = |inputs: &mut [TensorSpec]| {
         inputs.iter_mut().for_each(|input| input.optional &= level >= RAW_BODIES_SINCE);
     };
-    require_all(&mut metadata.inputs);
+    require_for_old_nodes(&mut metadata.inputs);
     let declared = DeclaredInputs::new(folder)?;
     if !declared.is_empty() && !metadata.inputs.is_empty() {
         return Err("inputs: the server declares its inputs itself; remove the option".to_owned().into());
     }
+    // A flat list such as `[1, 2, 3]` may be three rows, or one row of this length. The response decides.
     let mut undecided_length = None;
     let has_guessed_types = metadata.inputs.is_empty();
     let sample_rows;
@@ -85,7 +88,7 @@ pub(super) fn describe_service(
         if !metadata.inputs.is_empty() {
             sample = sample.for_inputs(&metadata.inputs)?;
         }
-        require_all(&mut sample.inputs);
+        require_for_old_nodes(&mut sample.inputs);
         metadata.inputs.clone_from(&sample.inputs);
         let request = sample.to_send().ok_or_else(|| {
             "the first rows of the sample lack a list, or do not fit the service's types".to_owned()

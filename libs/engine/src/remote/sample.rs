@@ -21,6 +21,7 @@ const JSON_SAMPLE: &str = "sample.json";
 
 pub(crate) struct Sample {
     pub inputs: Vec<TensorSpec>,
+    /// For each of `inputs`, its value in each row.
     columns: Vec<Vec<Value>>,
     /// The first rows of a JSON file, as they are written.
     pub written_rows: Vec<String>,
@@ -61,7 +62,7 @@ impl SampleBody {
         let mut inputs = Vec::new();
         let mut left_out = Vec::new();
         for (name, values) in fields {
-            match input_of(&name, &values) {
+            match infer_input(&name, &values) {
                 Ok(input) => inputs.push(TensorSpec { optional: values.len() < rows.len(), ..input }),
                 Err(_) => left_out.push(name),
             }
@@ -109,7 +110,7 @@ impl Sample {
             return Err("the sample has no rows".to_owned());
         }
         let input = |(name, values): &(String, Vec<Value>)| {
-            let input = input_of(name, values)?;
+            let input = infer_input(name, values)?;
             let data_type = if float32_names.contains(name) { DataType::Fp32 } else { input.data_type };
             Ok::<_, String>(TensorSpec { data_type, optional: optional.contains(name), ..input })
         };
@@ -126,7 +127,7 @@ impl Sample {
         let file = std::fs::read(folder.join(JSON_SAMPLE)).ok()?;
         let rows = python_json::from_slice::<Vec<Value>>(&file).ok()?;
         Some(Self {
-            inputs: vec![input_of("input", &rows).ok()?],
+            inputs: vec![infer_input("input", &rows).ok()?],
             columns: vec![rows],
             written_rows: Vec::new(),
         })
@@ -177,7 +178,7 @@ impl Sample {
                 };
                 self.columns = vec![(0..rows).map_while(row).collect()];
             }
-            self.inputs = vec![input_of(&only.name, self.columns.first()?).ok()?];
+            self.inputs = vec![infer_input(&only.name, self.columns.first()?).ok()?];
         }
         let mut request = self.for_inputs(inputs).ok()?.first_rows(rows)?;
         for (input, spec) in request.inputs.iter_mut().zip(inputs).filter(|(input, _)| !input.is_absent()) {
@@ -197,7 +198,9 @@ impl Sample {
         let input = |(spec, values): (&TensorSpec, &Vec<Value>)| {
             let gaps = values.iter().take(rows).filter(|value| value.is_null()).count();
             // Only a single value can be null in a tensor.
-            if spec.optional && (gaps == values.len().min(rows) || gaps > 0 && spec.shape.len() > 1) {
+            let has_null_list = gaps > 0 && spec.shape.len() > 1;
+            let is_all_null = gaps == values.len().min(rows);
+            if spec.optional && (is_all_null || has_null_list) {
                 return Some(CheckedInput::absent());
             }
             let column =
@@ -261,7 +264,7 @@ impl JsonSample {
 }
 
 /// Missing values do not change the type of an input, because every input may have them.
-fn input_of(name: &str, values: &[Value]) -> Result<TensorSpec, String> {
+fn infer_input(name: &str, values: &[Value]) -> Result<TensorSpec, String> {
     let given = Vec::from_iter(values.iter().filter(|value| !value.is_null()));
     let column = if given.is_empty() { None } else { column_of_json(&given, false) };
     let column =

@@ -193,6 +193,8 @@ impl RemoteSession {
         requests.clone_into(&mut self.requests);
     }
 
+    /// Calls the service. The result is its raw reply to a forwarded body, the requested tensors for a request that
+    /// was forwarded on its own (`is_complete`), or else the version's declared outputs. Blocking.
     pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         let RemoteVersion { link, declared, has_map, expected, sources, .. } = &*self.version;
         let requests = std::mem::take(&mut self.requests);
@@ -319,7 +321,7 @@ fn resolved(
     Ok((map.transpose()?, own))
 }
 
-/// Several requests must fit with each other. An optional input that they lack is left out.
+/// Joins the inputs of compatible requests by rows. An optional input that they all omit is left out.
 pub(super) fn inputs_of(
     specs: &[TensorSpec],
     requests: &[Arc<CheckedRequest>],

@@ -28,6 +28,7 @@ pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -
     let mut rows = 0;
     for index in 0..request.inputs.len() {
         let sent = message_tensors::input(request, index);
+        // The byte count limits the rows, because a shape such as `[n, 0]` can claim any number of them.
         let own_rows = sent.raw.zip(sent.shape.first()).map(|(raw, rows)| raw.len().min(*rows as usize));
         rows = rows.max(own_rows.unwrap_or_default());
         let input = &mut request.inputs[index];

@@ -125,20 +125,20 @@ pub fn check(
         )));
     }
     let mut raw_contents = request.raw_input_contents.into_iter();
-    let mut placed: Vec<Option<CheckedInput>> = signature.inputs.iter().map(|_| None).collect();
+    let mut by_index: Vec<Option<CheckedInput>> = signature.inputs.iter().map(|_| None).collect();
     let finder = signature.input_finder();
     for input in request.inputs {
         let (index, spec) = find_input(model, signature, &finder, &input.name)?;
-        if placed[index].is_some() {
+        if by_index[index].is_some() {
             return Err(InferError::InvalidArgument(format!(
                 "inference input '{}' for model '{model}' was sent twice",
                 input.name
             )));
         }
         let checker = InputChecker { model, spec };
-        placed[index] = Some(checker.check(input, raw_contents.next())?);
+        by_index[index] = Some(checker.check(input, raw_contents.next())?);
     }
-    let checked = complete(model, signature, placed)?;
+    let checked = assemble_request(model, signature, by_index)?;
     Ok(CheckedRequest { id: request.id, raw, wanted, ..checked })
 }
 
@@ -148,37 +148,38 @@ pub(crate) fn check_rows(
     signature: &Signature,
     rows: Vec<TableInput>,
 ) -> Result<CheckedRequest, InferError> {
-    let mut placed: Vec<Option<CheckedInput>> = signature.inputs.iter().map(|_| None).collect();
+    let mut by_index: Vec<Option<CheckedInput>> = signature.inputs.iter().map(|_| None).collect();
     let finder = signature.input_finder();
     for TableInput { name, shape, raw } in rows {
         let (index, spec) = find_input(model, signature, &finder, &name)?;
         let checker = InputChecker { model, spec };
         let elements = checker.elements(&shape)?;
         checker.check_raw(&raw, elements)?;
-        placed[index] = Some(CheckedInput { shape, elements, data: InputData::Raw(raw) });
+        by_index[index] = Some(CheckedInput { shape, elements, data: InputData::Raw(raw) });
     }
-    complete(model, signature, placed)
+    assemble_request(model, signature, by_index)
 }
 
 /// Fills in the inputs that were left out. The request has raw contents and wants all outputs.
-fn complete(
+fn assemble_request(
     model: &str,
     signature: &Signature,
-    placed: Vec<Option<CheckedInput>>,
+    by_index: Vec<Option<CheckedInput>>,
 ) -> Result<CheckedRequest, InferError> {
     let is_missing = |(spec, input): (&TensorSpec, &Option<_>)| input.is_none() && !spec.optional;
-    if signature.inputs.iter().zip(&placed).any(is_missing) {
-        return Err(inputs_are_missing(model, signature, &placed));
+    if signature.inputs.iter().zip(&by_index).any(is_missing) {
+        return Err(inputs_are_missing(model, signature, &by_index));
     }
-    let inputs: Vec<_> = placed.into_iter().map(|input| input.unwrap_or_else(CheckedInput::absent)).collect();
+    let inputs: Vec<_> =
+        by_index.into_iter().map(|input| input.unwrap_or_else(CheckedInput::absent)).collect();
     let (rows, concatenable) = batch_axis(signature, &inputs);
     Ok(CheckedRequest { id: String::new(), inputs, rows, concatenable, raw: true, wanted: None })
 }
 
 /// The text of the error is that of Triton.
-fn inputs_are_missing(model: &str, signature: &Signature, placed: &[Option<CheckedInput>]) -> InferError {
+fn inputs_are_missing(model: &str, signature: &Signature, by_index: &[Option<CheckedInput>]) -> InferError {
     let (given, mut absent): (Vec<_>, Vec<_>) =
-        signature.inputs.iter().zip(placed).partition(|(_, input)| input.is_some());
+        signature.inputs.iter().zip(by_index).partition(|(_, input)| input.is_some());
     absent.retain(|(spec, _)| !spec.optional);
     let list = |inputs: &[(&TensorSpec, _)]| {
         let quoted: Vec<String> = inputs.iter().map(|(spec, _)| format!("'{}'", spec.name)).collect();
@@ -257,6 +258,7 @@ fn dimensions(shape: &[i64]) -> String {
     format!("[{}]", lengths.join(","))
 }
 
+/// Returns the values of [`CheckedRequest::rows`] and [`CheckedRequest::concatenable`].
 fn batch_axis(signature: &Signature, inputs: &[CheckedInput]) -> (usize, bool) {
     let specified = || signature.inputs.iter().zip(inputs);
     let empty = inputs.iter().any(|input| input.elements == 0);

@@ -267,6 +267,7 @@ impl InputColumn {
         }
     }
 
+    /// Appends a small value. The constants are arbitrary: they only make the values and the ranges of rows differ.
     fn push_sample(&mut self, row: usize, index: usize) {
         let kind = row % 3;
         let fraction = ((row * 7 + index * 3 + 1) % 11) as f32 * 0.1 / (kind + 1) as f32 + kind as f32 * 0.1;

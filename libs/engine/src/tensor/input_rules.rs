@@ -181,6 +181,8 @@ impl InputRules {
         let mut checked = if floats.is_empty() && packed.is_empty() {
             check(model, signature, request)?
         } else {
+            // Inputs that stay FP64 or packed are checked against a signature with those types, and then marked as
+            // such.
             let mut widened = signature.clone();
             floats.iter().for_each(|index| widened.inputs[*index].data_type = DataType::Fp64);
             for (index, _) in &packed {
@@ -227,6 +229,7 @@ impl InputRules {
         }
     }
 
+    /// Decodes MLflow's base64 strings, and converts Feast's Unix seconds to ISO 8601.
     fn decode(&self, request: &mut ModelInferRequest) -> Result<(), InferError> {
         for (input, raw) in request.inputs.iter().zip(&mut request.raw_input_contents) {
             let is_encoded =

@@ -70,6 +70,7 @@ fn fits(packing: Packing, spec: &TensorSpec, is_compiled: bool) -> bool {
     has_its_shape && (packing.data_type == spec.data_type || is_widened)
 }
 
+/// Describes the first row that is null (`None`), or has a different length than the first row.
 fn refusal(name: &str, packing: Packing, lengths: &[Option<usize>]) -> String {
     let known = lengths.first().copied().flatten();
     let row = lengths.iter().position(|length| length.is_none() || *length != known).unwrap_or_default();

@@ -19,7 +19,7 @@ pub fn read(text: &str) -> ResolvedCells {
     if text.is_empty() { ResolvedCells::new() } else { serde_json::from_str(text).unwrap_or_default() }
 }
 
-/// As JSON; empty if no cell is replaced.
+/// Returns the request's [`ResolvedCells`] as JSON, or an empty string if no cell is replaced.
 pub fn from_request(rules: &InputRules, signature: &Signature, request: &ModelInferRequest) -> String {
     if rules.categories.is_empty() {
         return String::new();

@@ -97,6 +97,8 @@ pub fn respond(
     ran: &RunOutput,
     rows: Option<&Range<usize>>,
 ) -> ModelInferResponse {
+    // Collects `(name, column, spec)` from three sources: the requested outputs, a Python model's undeclared fields,
+    // and the outputs relayed from a remote service. `spec` is `None` outside the signature.
     let named = |index: usize| {
         let name = scores::output_name(signature, index);
         let extra = || ran.extras.iter().find(|(known, _)| known == name).map(|(_, column)| column);

@@ -12,14 +12,14 @@ const MASKED: f32 = -1e9;
 /// Number of buckets for the distances between tokens, half of them for each direction.
 pub(super) const DISTANCE_BUCKETS: usize = 32;
 
-/// The values that the attention of all layers shares.
+/// The values that the attention of all layers shares. Each `String` is the name of a value in the ONNX graph.
 pub(super) struct SelfAttention {
     heads: i64,
     head_width: i64,
     mask_bias: String,
     distances: Option<Distances>,
     /// The bias for all pairs of tokens, if the text is short.
-    complete_bias: String,
+    unsplit_bias: String,
     /// Whether the text is short, and the number of its blocks. `None` if the model reads no long texts.
     blocks: Option<(String, String)>,
 }
@@ -63,13 +63,13 @@ impl SelfAttention {
         });
         let start = graph.integers([0]);
         let end = graph.integers([UNSPLIT_TOKENS_MAX as i64]);
-        let complete_bias = bias(graph, &mask_bias, distances.as_ref(), [&start, &end]);
+        let unsplit_bias = bias(graph, &mask_bias, distances.as_ref(), [&start, &end]);
         Ok(Self {
             heads: heads as i64,
             head_width: (width / heads) as i64,
             mask_bias,
             distances,
-            complete_bias,
+            unsplit_bias,
             blocks,
         })
     }
@@ -89,6 +89,7 @@ impl SelfAttention {
             let numbers = graph.operator("Reshape", &[&numbers, &heads], vec![]);
             Ok::<String, String>(graph.operator("Transpose", &[&numbers], vec![order(&axes)]))
         };
+        // From `[batch, token, head, width]` to `[batch, head, token, width]`. The keys are also transposed.
         let query = in_heads(&query, [0, 2, 1, 3])?;
         let key = in_heads(&key, [0, 2, 3, 1])?;
         let value = in_heads(&value, [0, 2, 1, 3])?;
@@ -100,10 +101,10 @@ impl SelfAttention {
             let shares = graph.operator("Softmax", &[&scores], vec![axis(-1)]);
             graph.operator("MatMul", &[&shares, &value], vec![])
         };
-        let complete = |graph: &mut GraphWriter<'_>| attend(graph, &query, &self.complete_bias);
+        let unsplit = |graph: &mut GraphWriter<'_>| attend(graph, &query, &self.unsplit_bias);
         let attended = match &self.blocks {
-            None => complete(graph),
-            Some((is_short, blocks)) => graph.choose(is_short, complete, |graph| {
+            None => unsplit(graph),
+            Some((is_short, blocks)) => graph.choose(is_short, unsplit, |graph| {
                 let [zero, token_axis, block] = [0, 2, BLOCK_TOKENS].map(|number| graph.integers([number]));
                 let no_tokens = graph.operator("Slice", &[&query, &zero, &zero, &token_axis], vec![]);
                 graph.fold(blocks, &no_tokens, |graph, index, earlier| {

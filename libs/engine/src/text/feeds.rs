@@ -28,6 +28,7 @@ pub(super) enum Feed {
     Nothing,
 }
 
+/// Chooses the contents of each graph input by its name. `first_position` is the position id of a text's first token.
 pub(super) fn for_inputs(inputs: &[TensorSpec], first_position: usize) -> Result<Vec<Feed>, String> {
     let feed = |input: &TensorSpec| match input.name.as_str() {
         _ if input.optional => Ok(Feed::Nothing),
@@ -59,7 +60,7 @@ pub(super) fn request(feeds: &[Feed], texts: &[&TokenizedText], padding_id: i64)
         let number = |text: &TokenizedText, index: usize| match feed {
             Feed::Tokens => text.ids.get(index).map_or(padding_id, |id| i64::from(*id)),
             Feed::Mask => i64::from(index < text.ids.len()),
-            Feed::Types => text.types.get(index).map_or(0, |of_text| i64::from(*of_text)),
+            Feed::Types => text.types.get(index).map_or(0, |type_id| i64::from(*type_id)),
             Feed::Positions { first } => first + index as i64,
             Feed::EmptyCache { .. } | Feed::Nothing => 0,
         };

@@ -16,7 +16,9 @@ const FIELDS_DISPLAYED_MAX: usize = 10;
 const VALUE_CHARS_DISPLAYED_MAX: usize = 160;
 
 struct FieldList {
+    /// Space-separated names of the fields that Starling applies.
     honoured: &'static str,
+    /// Space-separated names of the fields that do not affect predictions.
     harmless: &'static str,
     /// Fields that are supported only with one of the values in a JSON list.
     restricted: &'static [(&'static str, &'static str)],

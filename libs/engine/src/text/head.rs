@@ -48,7 +48,7 @@ enum GraphOutput {
     /// States of the tokens, which have to be pooled.
     States(usize),
     /// One vector, or scores, for each text.
-    OfTexts(usize),
+    PerText(usize),
 }
 
 impl Head {
@@ -57,7 +57,7 @@ impl Head {
         let config = &folder.model;
         let is_classifier = folder.graph_gives_scores();
         let found = graph_output(graph, is_classifier)?;
-        let (GraphOutput::States(index) | GraphOutput::OfTexts(index)) = found;
+        let (GraphOutput::States(index) | GraphOutput::PerText(index)) = found;
         let labels = if is_classifier { config.labels() } else { vec![String::new()] };
         let in_graph = graph[index].shape.last().filter(|length| **length > 0).map(|length| *length as usize);
         let in_config = if is_classifier { Some(labels.len()) } else { config.width() };
@@ -67,7 +67,7 @@ impl Head {
         }
         let prompts = prompts(folder)?;
         let embedding = match found {
-            GraphOutput::OfTexts(_) => Embedding::from_graph(folder, graph_width)?,
+            GraphOutput::PerText(_) => Embedding::from_graph(folder, graph_width)?,
             GraphOutput::States(_) => Embedding::from_states(folder, &prompts, graph_width)?,
         };
         let (query, outputs) = if folder.gives_scores() {
@@ -196,13 +196,13 @@ fn graph_output(outputs: &[TensorSpec], classifies: bool) -> Result<GraphOutput,
     let named = |name: &str| outputs.iter().position(|output| output.name == name);
     let only = || (outputs.len() == 1).then_some(0);
     let found = if classifies {
-        named("logits").or_else(only).map(GraphOutput::OfTexts)
+        named("logits").or_else(only).map(GraphOutput::PerText)
     } else {
         let states = || named("last_hidden_state").or_else(|| named("token_embeddings"));
         let has_logits = named("logits").is_some();
         let only = || if has_logits { None } else { only() };
         named("sentence_embedding")
-            .map(GraphOutput::OfTexts)
+            .map(GraphOutput::PerText)
             .or_else(|| states().or_else(only).map(GraphOutput::States))
     };
     let names = || outputs.iter().map(|output| output.name.as_str()).collect::<Vec<_>>().join(", ");
@@ -212,7 +212,7 @@ fn graph_output(outputs: &[TensorSpec], classifies: bool) -> Result<GraphOutput,
             names()
         )
     })?;
-    let (GraphOutput::States(index) | GraphOutput::OfTexts(index)) = found;
+    let (GraphOutput::States(index) | GraphOutput::PerText(index)) = found;
     let output = &outputs[index];
     if output.data_type != DataType::Fp32 {
         let data_type = output.data_type.name();
@@ -241,13 +241,13 @@ mod tests {
 
     #[test]
     fn the_output_that_answers_texts_is_found_among_others() {
-        use GraphOutput::{OfTexts, States};
+        use GraphOutput::{PerText, States};
         for (names, classifies, expected) in [
             (&["last_hidden_state"][..], false, Ok(States(0))),
             (&["last_hidden_state", "pooler_output"], false, Ok(States(0))),
-            (&["token_embeddings", "sentence_embedding"], false, Ok(OfTexts(1))),
+            (&["token_embeddings", "sentence_embedding"], false, Ok(PerText(1))),
             (&["output_0"], false, Ok(States(0))),
-            (&["logits"], true, Ok(OfTexts(0))),
+            (&["logits"], true, Ok(PerText(0))),
             (&["logits"], false, Err("none of the graph's outputs is an embedding or a score: logits")),
             (&["a", "b"], false, Err("none of the graph's outputs is an embedding or a score: a, b")),
         ] {

@@ -3,7 +3,8 @@
 
 use crate::devices::DeviceLimits;
 
-/// Returns the indexes of the texts in each run. A text that is too long for any run runs alone.
+/// Returns the indexes of the texts in each run, given their `lengths` in tokens. From shortest to longest, a text
+/// joins the current run if it fits, and the padding that it adds costs no more than a new run.
 pub(super) fn plan(lengths: &[usize], limits: &DeviceLimits) -> Vec<Vec<usize>> {
     let mut indexes: Vec<usize> = (0..lengths.len()).collect();
     indexes.sort_by_key(|index| lengths[*index]);
@@ -12,8 +13,8 @@ pub(super) fn plan(lengths: &[usize], limits: &DeviceLimits) -> Vec<Vec<usize>> 
         let length = lengths[index];
         let is_cheaper_in = |run: &[usize]| {
             let longer_by = run.last().map_or(0, |last| length - lengths[*last]);
-            (run.len() + 1) * length <= limits.tokens_per_run
-                && run.len() * longer_by <= limits.run_cost_tokens
+            let padded_tokens = (run.len() + 1) * length;
+            padded_tokens <= limits.tokens_per_run && run.len() * longer_by <= limits.run_cost_tokens
         };
         match runs.last_mut() {
             Some(run) if is_cheaper_in(run) => run.push(index),

@@ -174,6 +174,7 @@ impl TextSession {
     fn run_within(&mut self, stop: &RunStop, limits: DeviceLimits) -> Result<RunOutput, RunError> {
         let Self { graph, model, rows } = self;
         let rows = rows.as_ref().map_err(|reason| RunError::Invalid(reason.clone().into()))?;
+        // With a limit of 0 tokens, each text runs alone.
         let limits = if model.shares_runs { limits } else { DeviceLimits { tokens_per_run: 0, ..limits } };
         let mut vectors = vec![Vec::new(); rows.len()];
         let mut started = None;
@@ -294,8 +295,8 @@ impl TextModel {
         let texts = input_elements("text").unwrap_or_default();
         let queries = input_elements("query");
         let names = input_elements(PROMPT_NAME);
-        for (name, extra) in [("query", &queries), (PROMPT_NAME, &names)] {
-            let count = extra.as_ref().map_or(1, Vec::len);
+        for (name, values) in [("query", &queries), (PROMPT_NAME, &names)] {
+            let count = values.as_ref().map_or(1, Vec::len);
             if count != 1 && count != texts.len() {
                 return Err(format!(
                     "'{name}' has {count} elements and 'text' {}; send one for all texts, or one for each",
@@ -303,14 +304,14 @@ impl TextModel {
                 ));
             }
         }
-        let extra = |all: &Option<Vec<Bytes>>, index: usize| {
+        let value_for_row = |all: &Option<Vec<Bytes>>, index: usize| {
             let all = all.as_ref()?;
             all.get(index).or_else(|| all.first()).cloned()
         };
         let row = |(index, text): (usize, &Bytes)| TextRow {
             text: text.clone(),
-            query: extra(&queries, index),
-            prompt_name: extra(&names, index),
+            query: value_for_row(&queries, index),
+            prompt_name: value_for_row(&names, index),
         };
         Ok(texts.iter().enumerate().map(row).collect())
     }

@@ -44,7 +44,7 @@ impl TextTask {
             None => {}
         }
         // The pipelines of transformers recognize a model for natural language inference by this label too.
-        let infers = labels.iter().any(|label| label.to_lowercase().starts_with("entail"));
+        let has_entailment_label = labels.iter().any(|label| label.to_lowercase().starts_with("entail"));
         let is_current = !folder.has_legacy_signature;
         Ok(match count {
             // The trainer of transformers writes a problem type both for single-text scorers and for rerankers.
@@ -52,7 +52,7 @@ impl TextTask {
                 (Self::Regression, QueryInput::Optional)
             }
             1 => (Self::Reranking, QueryInput::Required),
-            _ if is_current && (infers || folder.is_cross_encoder()) => {
+            _ if is_current && (has_entailment_label || folder.is_cross_encoder()) => {
                 (Self::PairClassification, QueryInput::Optional)
             }
             _ => (Self::Classification, QueryInput::Absent),

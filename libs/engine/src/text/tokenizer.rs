@@ -129,19 +129,19 @@ impl TextTokenizer {
         let processor = self.tokenizer.get_post_processor();
         let special = processor.map_or(0, |processor| processor.added_tokens(second_text.is_some()));
         let max_length = self.tokens_max.saturating_sub(special);
-        let (mut first, mut is_complete) = self.encode(first_text, max_length)?;
+        let (mut first, mut is_fully_encoded) = self.encode(first_text, max_length)?;
         let mut second = None;
         if let Some(text) = second_text {
             // If both texts are truncated, the longer one keeps the odd token, so it must be known which one
             // that is.
-            let (encoding, is_second_complete) = self.encode(text, max_length.max(first.len()))?;
-            if !is_complete && encoding.len() >= first.len() {
-                (first, is_complete) = self.encode(first_text, usize::MAX)?;
+            let (encoding, is_second_fully_encoded) = self.encode(text, max_length.max(first.len()))?;
+            if !is_fully_encoded && encoding.len() >= first.len() {
+                (first, is_fully_encoded) = self.encode(first_text, usize::MAX)?;
                 second = Some(self.encode(text, first.len())?.0);
             } else {
                 second = Some(encoding);
             }
-            is_complete &= is_second_complete;
+            is_fully_encoded &= is_second_fully_encoded;
         }
         let limit =
             TruncationParams { max_length, direction: self.truncation, ..TruncationParams::default() };
@@ -149,7 +149,7 @@ impl TextTokenizer {
         // Removes the overflow from truncation. Otherwise `post_process` would join each chunk of one text
         // with each chunk of the other.
         let cut_off = |text: &mut Encoding| !text.take_overflowing().is_empty();
-        let was_truncated = cut_off(&mut first) | second.as_mut().is_some_and(cut_off) | !is_complete;
+        let was_truncated = cut_off(&mut first) | second.as_mut().is_some_and(cut_off) | !is_fully_encoded;
         // Tokenizing a pair in one call does this, and some post-processors rely on it.
         if let Some(second) = &mut second {
             second.set_type_ids(vec![1; second.len()]);
@@ -173,9 +173,9 @@ impl TextTokenizer {
                 }
             };
             let encoding = self.tokenizer.encode_fast(part, false)?;
-            let is_complete = part.len() == text.len();
-            if is_complete || encoding.len() >= needed || bytes >= bytes_max {
-                return Ok((encoding, is_complete));
+            let is_fully_encoded = part.len() == text.len();
+            if is_fully_encoded || encoding.len() >= needed || bytes >= bytes_max {
+                return Ok((encoding, is_fully_encoded));
             }
             bytes = (bytes * GROWTH).min(bytes_max);
         }

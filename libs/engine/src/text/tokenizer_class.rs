@@ -89,9 +89,9 @@ impl TokenizerClass {
         }
     }
 
-    pub(super) fn gives_token_types(self, transformers: LibraryVersion) -> bool {
+    pub(super) fn gives_token_types(self, (transformers_major, _): LibraryVersion) -> bool {
         matches!(self, Self::Bert | Self::Deberta | Self::DebertaV2)
-            || (self == Self::Generic && transformers.0 < 5)
+            || (self == Self::Generic && transformers_major < 5)
     }
 
     /// The special token for a field such as `cls_token`, if the configuration does not have the field.

@@ -22,6 +22,8 @@ const SPECIAL_TOKEN_FIELDS: [&str; 7] =
 /// size is missing.
 const VOCABULARY_PART_MIN: f64 = 0.9;
 const VOCABULARY_ROUNDING_MAX: usize = 128;
+/// BERT has `[CLS]`, `[SEP]`, `[PAD]`, `[UNK]` and `[MASK]`.
+const BERT_SPECIAL_TOKENS: usize = 5;
 
 /// The fields of `tokenizer_config.json`.
 #[derive(Debug, Default)]
@@ -130,7 +132,8 @@ pub(super) fn load(folder: &ModelFolder<'_>, lower_case: bool) -> Result<LoadedT
     if is_guessed && class.algorithm().is_some_and(|needed| needed != algorithm(&tokenizer)) {
         class = TokenizerClass::Generic;
     }
-    let rebuilds = is_word_list || version.0 >= 5;
+    let (transformers_major, _) = version;
+    let rebuilds = is_word_list || transformers_major >= 5;
     if let Some(needed) = class.algorithm().filter(|needed| rebuilds && *needed != algorithm(&tokenizer)) {
         folder.refuse_if_new(format!(
             "the tokenizer_class {name} needs a {needed} vocabulary, and {TOKENIZER} has another kind; name the right \
@@ -170,7 +173,7 @@ pub(super) fn load(folder: &ModelFolder<'_>, lower_case: bool) -> Result<LoadedT
     let is_plain_bert = class != TokenizerClass::MpNet
         && !lower_case
         && !tokenizer.get_encode_special_tokens()
-        && tokenizer.get_added_vocabulary().len() == 5;
+        && tokenizer.get_added_vocabulary().len() == BERT_SPECIAL_TOKENS;
     Ok(LoadedTokenizer {
         tokenizer,
         truncation,

@@ -48,7 +48,7 @@ type Categories = Vec<(usize, CategoryCodes)>;
 /// How the trees get their features.
 #[derive(Debug)]
 enum Features {
-    /// The features are the columns. A number may represent a missing value.
+    /// The features are the input columns. The `f32` is the number that the model treats as missing, if any.
     Columns(Categories, Option<f32>),
     /// The compiled pipeline (plan) of a Python model computes the features. The list has each feature's input
     /// column.
@@ -93,8 +93,8 @@ impl PreparedTrees {
             // The probabilities of both classes come from one score.
             trees.scores = vec![Score { base: -score.base, factor: -score.factor, ..*score }, *score];
         }
-        let found = Self::new(trees, features, background);
-        found.try_on(runtime, path, signature, background, output).map(|()| found)
+        let prepared = Self::new(trees, features, background);
+        prepared.try_on(runtime, path, signature, background, output).map(|()| prepared)
     }
 
     fn new(trees: Ensemble, features: Features, background: &InputRows) -> Self {
@@ -149,8 +149,9 @@ impl PreparedTrees {
             Features::Planned(_, sources) => sources.iter().map(|column| columns.factors[*column]).collect(),
         };
         let walk = ShapleyWalk { trees, shares, passing, row, players: &players, sum: score.sum };
-        let all = Rows::MAX >> (Rows::BITS as usize - self.background_rows);
-        let sums = walk.values(all).into_iter().chain(std::iter::repeat(0.0)).take(columns.names.len());
+        let all_rows_mask = Rows::MAX >> (Rows::BITS as usize - self.background_rows);
+        let sums =
+            walk.values(all_rows_mask).into_iter().chain(std::iter::repeat(0.0)).take(columns.names.len());
         let values = sums.map(|sum| score.factor * sum / self.background_rows as f64).collect();
         ShapValues { base: self.bases[element], values, error: None }
     }
@@ -177,8 +178,8 @@ impl PreparedTrees {
             let ran = session.run(stop).ok()?;
             let column = ran.columns.get(output)?;
             let elements = Elements::new(column.data_type, &column.raw);
-            let predict_numbers = elements.iter().filter_map(|element| float(column.data_type, element));
-            are_close(&predict_numbers.collect::<Vec<_>>(), &expected).then_some(())
+            let actual = elements.iter().filter_map(|element| float(column.data_type, element));
+            are_close(&actual.collect::<Vec<_>>(), &expected).then_some(())
         };
         with_time_limit(TRIAL_TIME_MAX, |stop| (0..TRIED_ROWS).try_for_each(|_| try_row(stop)))?
     }
@@ -284,7 +285,7 @@ fn numbers(
     numbers.into_iter().map(|number| trees.precision.round(number)).collect()
 }
 
-fn are_close(predict_numbers: &[f64], expected: &[f64]) -> bool {
+fn are_close(actual: &[f64], expected: &[f64]) -> bool {
     let close = |(one, other): (&f64, &f64)| (one - other).abs() <= TOLERANCE * (1.0 + other.abs());
-    predict_numbers.len() == expected.len() && predict_numbers.iter().zip(expected).all(close)
+    actual.len() == expected.len() && actual.iter().zip(expected).all(close)
 }

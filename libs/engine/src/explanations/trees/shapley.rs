@@ -11,7 +11,7 @@ use starling_trees::{Branch, Ensemble};
 
 use crate::explanations::shares::ShapleyWeights;
 
-/// A set of background rows.
+/// A set of background rows, with one bit per row.
 pub(super) type Rows = u128;
 
 /// The row whose value of a column leads to the current split.
@@ -30,12 +30,15 @@ pub(super) struct ShapleyWalk<'a> {
     pub row: &'a [f64],
     /// The player of each column. The columns of a group are one player, and always come from the same row.
     pub players: &'a [usize],
+    /// Index of the ensemble's sum of leaf weights that is explained.
     pub sum: usize,
 }
 
 /// The columns on the path to the current split.
 struct DecisionPath {
+    /// Indexed by player.
     sides: Vec<Side>,
+    /// Number of players with `Side::Row`. `from_background` counts those with `Side::Background`.
     from_row: usize,
     from_background: usize,
     /// The result: for each column, summed over the background rows.
@@ -71,12 +74,13 @@ impl ShapleyWalk<'_> {
             values: vec![0.0; columns],
         };
         for root in &self.trees.roots {
-            self.below(*root, background, &mut path);
+            self.visit(*root, background, &mut path);
         }
         path.values
     }
 
-    fn below(&self, next: Branch, rows: Rows, path: &mut DecisionPath) -> SubtreeShare {
+    /// Visits the subtree at `next` for the background `rows` that reach it, and adds to `path.values`.
+    fn visit(&self, next: Branch, rows: Rows, path: &mut DecisionPath) -> SubtreeShare {
         if rows == 0 {
             return SubtreeShare::default();
         }
@@ -100,22 +104,22 @@ impl ShapleyWalk<'_> {
         let separate = rows & !together;
         let player = self.players[split.column];
         match path.sides[player] {
-            Side::Row => self.below(row_branch, rows, path),
+            Side::Row => self.visit(row_branch, rows, path),
             Side::Background => {
-                self.below(row_branch, together, path) + self.below(other_branch, separate, path)
+                self.visit(row_branch, together, path) + self.visit(other_branch, separate, path)
             }
             Side::Either => {
-                let undecided = self.below(row_branch, together, path);
+                let undecided = self.visit(row_branch, together, path);
                 if separate == 0 {
                     return undecided;
                 }
                 path.sides[player] = Side::Row;
                 path.from_row += 1;
-                let with_row = self.below(row_branch, separate, path);
+                let with_row = self.visit(row_branch, separate, path);
                 path.from_row -= 1;
                 path.sides[player] = Side::Background;
                 path.from_background += 1;
-                let with_background = self.below(other_branch, separate, path);
+                let with_background = self.visit(other_branch, separate, path);
                 path.from_background -= 1;
                 path.sides[player] = Side::Either;
                 path.values[player] += with_row.for_row - with_background.against_background;

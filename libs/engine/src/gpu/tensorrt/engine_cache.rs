@@ -30,13 +30,13 @@ fn entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
 }
 
 fn prune(root: &Path, bytes_max: u64) -> io::Result<()> {
-    let used = |entry: fs::DirEntry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()));
-    let mut folders: Vec<_> = entries(root).filter_map(used).collect();
+    let with_last_use = |entry: fs::DirEntry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()));
+    let mut folders: Vec<_> = entries(root).filter_map(with_last_use).collect();
     folders.sort_unstable();
     let mut total = 0;
-    for (newer, (_, folder)) in folders.iter().rev().enumerate() {
+    for (newer_folders, (_, folder)) in folders.iter().rev().enumerate() {
         total += entries(folder).filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>();
-        if newer > 0 && (total > bytes_max || newer >= FOLDERS_MAX) {
+        if newer_folders > 0 && (total > bytes_max || newer_folders >= FOLDERS_MAX) {
             fs::remove_dir_all(folder)?;
         }
     }

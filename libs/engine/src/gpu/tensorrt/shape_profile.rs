@@ -27,7 +27,7 @@ impl FromStr for ShapeRange {
         let shapes: Option<Vec<Vec<i64>>> =
             text.split(',').map(|shape| shape.split('x').map(length).collect()).collect();
         let range = Self(shapes.and_then(|shapes| shapes.try_into().ok()).ok_or(NoShapeRange)?);
-        if range.contains(&range.0[1]) { Ok(range) } else { Err(NoShapeRange) }
+        if range.contains(range.usual()) { Ok(range) } else { Err(NoShapeRange) }
     }
 }
 
@@ -40,6 +40,18 @@ impl TryFrom<String> for ShapeRange {
 }
 
 impl ShapeRange {
+    fn smallest(&self) -> &[i64] {
+        &self.0[0]
+    }
+
+    fn usual(&self) -> &[i64] {
+        &self.0[1]
+    }
+
+    fn largest(&self) -> &[i64] {
+        &self.0[2]
+    }
+
     fn contains(&self, shape: &[i64]) -> bool {
         let [min, _, max] = &self.0;
         (min.len(), max.len()) == (shape.len(), shape.len())
@@ -49,7 +61,7 @@ impl ShapeRange {
     fn fits(&self, declared: &[i64]) -> bool {
         let fits =
             |shape: &Vec<i64>| shape.iter().zip(declared).all(|(given, own)| *own == -1 || given == own);
-        self.0[0].len() == declared.len() && self.0.iter().all(fits)
+        self.smallest().len() == declared.len() && self.0.iter().all(fits)
     }
 }
 
@@ -72,7 +84,7 @@ impl ShapeProfile {
             if !range.fits(declared) {
                 return Err(format!("shapes for '{name}' does not fit the input's shape {declared:?}"));
             }
-            if matches!(rows, RunRows::AtMost(_)) && range.0[0][0] > 1 {
+            if matches!(rows, RunRows::AtMost(_)) && range.smallest()[0] > 1 {
                 return Err(format!(
                     "shapes for '{name}' must begin with 1 row, because a batch may have only one"
                 ));
@@ -101,11 +113,11 @@ impl ShapeProfile {
 
     /// The smallest, usual and largest shapes, as ONNX Runtime takes them; `None` if no input has an open axis.
     pub(super) fn as_options(&self) -> Option<[String; 3]> {
-        let of = |which: usize| {
+        let format_option = |which: usize| {
             let entries = self.0.iter().map(|(name, range)| format!("{name}:{}", text(&range.0[which])));
             entries.collect::<Vec<_>>().join(",")
         };
-        (!self.0.is_empty()).then(|| [0, 1, 2].map(of))
+        (!self.0.is_empty()).then(|| [0, 1, 2].map(format_option))
     }
 
     /// ONNX Runtime splits a profile at the first colon of a name. It drops the profile if another colon follows, and fails
@@ -125,11 +137,11 @@ impl ShapeProfile {
     }
 
     pub(crate) fn rows_max(&self) -> Option<usize> {
-        self.0.values().map(|range| range.0[2][0] as usize).min()
+        self.0.values().map(|range| range.largest()[0] as usize).min()
     }
 
     pub(crate) fn usual_shape(&self, input: &str) -> Option<&[i64]> {
-        self.0.get(input).map(|range| range.0[1].as_slice())
+        self.0.get(input).map(ShapeRange::usual)
     }
 
     /// Explains why the engine cannot take this shape.

@@ -33,7 +33,8 @@ pub(crate) fn read(node: &NodeProto, columns: &[usize]) -> Option<Ensemble> {
     }
 }
 
-/// Reads the older operators, which differ only in the names of what a leaf adds to.
+/// Reads the older operators. They differ only in `added_to`, the prefix of their leaf attributes: `class` or
+/// `target`.
 fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> Option<Ensemble> {
     let modes = attributes.texts("nodes_modes");
     let trees = attributes.integers("nodes_treeids");
@@ -94,18 +95,18 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
     Ensemble::new(roots, read, leaves, weights, scores, transform).ok()
 }
 
-/// Reads what the leaves add, where each is named by its tree and its own number.
+/// Reads the leaf weights. `branches` is keyed by tree id and node id.
 fn weights_of_nodes(
     attributes: Attributes<'_>,
     added_to: &str,
     branches: &HashMap<(i64, i64), Branch>,
 ) -> Option<Vec<Weight>> {
-    let of = |what: &str| format!("{added_to}_{what}");
-    let trees = attributes.integers(&of("treeids"));
-    let ids = attributes.integers(&of("nodeids"));
-    let values = attributes.numbers(&of("weights"))?;
+    let attribute_name = |what: &str| format!("{added_to}_{what}");
+    let trees = attributes.integers(&attribute_name("treeids"));
+    let ids = attributes.integers(&attribute_name("nodeids"));
+    let values = attributes.numbers(&attribute_name("weights"))?;
     let mut weights = Vec::with_capacity(values.len());
-    for (index, sum) in attributes.integers(&of("ids")).iter().enumerate() {
+    for (index, sum) in attributes.integers(&attribute_name("ids")).iter().enumerate() {
         // Old exporters give weights to splits too, which the runtime ignores.
         if let Branch::Leaf(leaf) = *branches.get(&(*trees.get(index)?, *ids.get(index)?))? {
             weights.push(Weight { leaf, sum: usize::try_from(*sum).ok()?, value: *values.get(index)? });
@@ -163,7 +164,8 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble
         });
     }
     let roots = attributes.integers("tree_roots");
-    let shared_by = match attributes.integer("aggregate_function") {
+    // In ONNX, 0 is the average and 1 is the sum.
+    let divisor = match attributes.integer("aggregate_function") {
         None | Some(1) => 1.0,
         Some(0) => roots.len() as f64,
         _ => return None,
@@ -171,7 +173,7 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble
     let values = attributes.numbers("leaf_weights")?;
     let sums = attributes.integers("leaf_targetids");
     let weight = |(leaf, (value, sum)): (usize, (&f64, &i64))| {
-        Some(Weight { leaf, sum: usize::try_from(*sum).ok()?, value: value / shared_by })
+        Some(Weight { leaf, sum: usize::try_from(*sum).ok()?, value: value / divisor })
     };
     let weights = values.iter().zip(sums).enumerate().map(weight).collect::<Option<Vec<_>>>()?;
     let transform = match attributes.integer("post_transform") {
@@ -186,6 +188,7 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble
     Ensemble::new(roots, splits, weights.len(), weights, scores, transform).ok()
 }
 
+/// `mode` is an index into [`MODES`].
 fn test_of_mode(mode: usize, number: f64) -> Option<SplitTest> {
     Some(match mode {
         0 => SplitTest::AtMost(number),

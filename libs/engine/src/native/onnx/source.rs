@@ -83,6 +83,7 @@ fn features(
     }
 }
 
+/// Whether only [`ORDER_PRESERVING_OPS`] read the value `scores` and the values derived from it.
 fn are_passed_on(nodes: &[NodeProto], scores: &str) -> bool {
     let mut passed_on = vec![scores];
     for node in nodes {
