@@ -17,7 +17,8 @@ use starling_domain::models::{OutputClasses, Pick, TensorSpec};
 use starling_proto::admin::{ClassesOfOutput, classes_of_output};
 
 use crate::LoadError;
-use crate::bundle::{ModelKind, OPTIONS_FILE};
+use crate::bundle::ModelKind;
+use crate::bundle::options::read_option;
 use crate::onnx::onnx_messages::{AttributeProto, GraphProto, graph_of};
 use crate::onnx::output_kind::OutputKind;
 use crate::output_ref::{are_numbered, is_same_class, listed};
@@ -111,9 +112,7 @@ fn from_zip_map(graph: &GraphProto, output: &str) -> Option<Vec<String>> {
 
 /// The option `classes`, by the name of the model's own output. Blocking.
 pub(crate) fn declared(path: &Path) -> Result<BTreeMap<String, Vec<String>>, LoadError> {
-    let text = std::fs::read_to_string(path.join(OPTIONS_FILE)).unwrap_or_default();
-    let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
-    let Some(option) = options.get(CLASSES_OPTION) else { return Ok(BTreeMap::new()) };
+    let Some(option) = read_option(path, CLASSES_OPTION) else { return Ok(BTreeMap::new()) };
     let lists = BTreeMap::<String, Vec<Value>>::deserialize(option).map_err(|_| {
         "the option classes must map each output to a list of classes, such as probabilities=fraud,ok"
             .to_owned()

@@ -13,7 +13,7 @@ use starling_tensors::missing::{MISSING_TEXT, with_missing_texts};
 use starling_tensors::{Scalar, TensorBuilder, coercion};
 
 use crate::LoadError;
-use crate::bundle::OPTIONS_FILE;
+use crate::bundle::options::read_option;
 use crate::output_classes::{for_columns, for_output};
 use crate::output_ref::{Element, OutputRef};
 use crate::tensor::columns_out::OutputColumn;
@@ -57,9 +57,7 @@ enum Written {
 impl OutputMap {
     /// `None` if the model at `path` has no map, or an earlier release has registered it without. Blocking.
     pub(crate) fn new(path: &Path, registered: Option<&Signature>) -> Result<Option<Self>, String> {
-        let text = std::fs::read_to_string(path.join(OPTIONS_FILE)).unwrap_or_default();
-        let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
-        let map = options.get(OUTPUT_MAP_OPTION).map(Self::parse).transpose();
+        let map = read_option(path, OUTPUT_MAP_OPTION).as_ref().map(Self::parse).transpose();
         let Some(registered) = registered else { return map };
         let is_registered =
             |map: &Self| map.0.iter().map(|it| &it.name).eq(registered.outputs.iter().map(|it| &it.name));

@@ -36,7 +36,7 @@ const ERRORS: (&str, &str) = (
 );
 const DROPPED: (&str, &str) = (
     "starling_shadow_dropped_total",
-    "Copies that were not run, by reason: queue_full, queue_bytes, node_busy, version_busy, too_late, no_instance, peers_busy, stopped",
+    "Copies that were not run, by reason: queue_full, queue_bytes, node_busy, version_busy, too_late, no_instance, peers_busy, input_missing, stopped",
 );
 const SECONDS: (&str, &str) =
     ("starling_shadow_duration_seconds", "Time from the start of a copy to the shadow's response");

@@ -21,6 +21,7 @@ mod ignore_file;
 mod kind;
 mod left_out;
 mod nested;
+pub(crate) mod options;
 mod pack;
 mod python_files;
 mod python_form;

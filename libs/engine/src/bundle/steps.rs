@@ -4,11 +4,11 @@
 use std::path::{Component, Path};
 
 use serde::Serialize;
-use serde_json::Value;
 
 use super::python_form::{PythonModelFormat, library_of_any, saved_files};
 use super::text_files::has_text_config;
 use super::{BundleError, ChainPart, IgnoreRules, Library, ModelKind, OPTIONS_FILE};
+use crate::bundle::options::read_option;
 use crate::native::compiled_file::is_compiled_file;
 
 pub const STEPS_OPTION: &str = "steps";
@@ -78,9 +78,7 @@ pub(super) fn from_folder(
     folder: &Path,
     ignored: &IgnoreRules,
 ) -> Result<Option<Vec<ListedStep>>, BundleError> {
-    let text = std::fs::read_to_string(folder.join(OPTIONS_FILE)).unwrap_or_default();
-    let mut options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
-    let Some(listed) = options.get_mut(STEPS_OPTION).map(Value::take) else { return Ok(None) };
+    let Some(listed) = read_option(folder, STEPS_OPTION) else { return Ok(None) };
     let listed = serde_json::from_value::<Vec<String>>(listed).ok();
     let Some(listed) = listed.filter(|listed| (1..=STEPS_MAX).contains(&listed.len())) else {
         let reason =
@@ -172,7 +170,7 @@ pub(super) fn missing_steps_error(found: &[PythonModelFormat]) -> BundleError {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

@@ -8,6 +8,7 @@ use starling_domain::models::{DeviceKind, VersionSettings};
 use starling_domain::{FeatureLevel, Signature};
 
 use crate::LoadError;
+use crate::bundle::options::read_option;
 use crate::bundle::{ModelKind, OPTIONS_FILE};
 use crate::devices::Device;
 use crate::gpu::tensorrt::{RunRows, ShapeProfile, ShapeRange};
@@ -33,9 +34,7 @@ pub struct GpuOptions {
 impl GpuOptions {
     /// Reads the options of the model at `path`. Blocking.
     pub fn read(path: &Path) -> Result<Self, LoadError> {
-        let file = std::fs::read(path.join(OPTIONS_FILE)).ok();
-        let all = file.and_then(|file| serde_json::from_slice::<serde_json::Value>(&file).ok());
-        let Some(own) = all.as_ref().and_then(|all| all.get(GPU_OPTIONS_KEY)) else {
+        let Some(own) = read_option(path, GPU_OPTIONS_KEY) else {
             return Ok(Self::default());
         };
         Self::deserialize(own).map_err(|error| format!("{GPU_OPTIONS_KEY} in {OPTIONS_FILE}: {error}").into())
@@ -115,5 +114,18 @@ impl GpuOptions {
         let first_device_check = devices.first().map_or(Ok(()), |first| self.allows(*first));
         devices.retain(|device| self.allows(*device).is_ok());
         if devices.is_empty() { first_device_check.map(|()| devices) } else { Ok(devices) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_a_byte_order_mark_is_honoured() {
+        let folder = tempfile::tempdir().unwrap();
+        let text = concat!("\u{feff}", r#"{"gpu_options": {"fp16": true}}"#);
+        std::fs::write(folder.path().join(OPTIONS_FILE), text).unwrap();
+        assert!(GpuOptions::read(folder.path()).unwrap().needs_tensorrt());
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use serde_json::Value;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, INPUTS_MAX, NamedMatrix, TENSOR_NAME_BYTES_MAX, TensorSpec};
 
 use crate::bundle::OPTIONS_FILE;
+use crate::bundle::options::read_option;
 
 /// The Python runner and the tree engine give this name to the matrix of a model without feature names.
 const DEFAULT_MATRIX: &str = "input";
@@ -23,9 +23,7 @@ pub(crate) struct ColumnNaming {
 
 /// Reads the option `columns` from the model's folder. Blocking.
 pub(crate) fn option(path: &Path) -> Result<Option<Vec<String>>, String> {
-    let file = std::fs::read(path.join(OPTIONS_FILE)).ok();
-    let options = file.and_then(|file| serde_json::from_slice::<Value>(&file).ok()).unwrap_or_default();
-    let columns = options.get("columns").cloned().unwrap_or_default();
+    let columns = read_option(path, "columns").unwrap_or_default();
     serde_json::from_value(columns).map_err(|_| format!("columns in {OPTIONS_FILE} must be a list of names"))
 }
 

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use serde_json::Value;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_domain::{FeatureLevel, Signature};
 use starling_tensors::bytes_elements;
@@ -16,6 +15,7 @@ use starling_trees::{Link, Scorer, TreeError, unsupported};
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
 use super::{CategoryCodes, TREE_ENGINE_SINCE};
+use crate::bundle::options::read_option;
 use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonModelFormat};
 use crate::onnx::output_kind::OutputKind;
 use crate::tensor::input_rules::InputRules;
@@ -216,9 +216,7 @@ impl BoosterFile {
 
 /// Reads the option `categories` from the model's folder.
 fn stated_categories(path: &Path) -> Result<BTreeMap<String, CategoryValues>, String> {
-    let file = std::fs::read(path.join(OPTIONS_FILE)).ok();
-    let options = file.and_then(|file| serde_json::from_slice::<Value>(&file).ok()).unwrap_or_default();
-    let stated = options.get("categories").cloned().unwrap_or_default();
+    let stated = read_option(path, "categories").unwrap_or_default();
     serde_json::from_value::<Option<BTreeMap<String, CategoryValues>>>(stated)
         .map(Option::unwrap_or_default)
         .map_err(|_| "it must have a list of strings or a list of integers for each feature".to_owned())

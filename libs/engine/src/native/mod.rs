@@ -19,7 +19,6 @@ mod typical_row;
 
 use std::path::Path;
 
-use serde::Deserialize;
 use starling_domain::models::DataType;
 use starling_domain::{FeatureLevel, Signature};
 use starling_tensors::elements::{Elements, float};
@@ -30,7 +29,8 @@ pub(crate) use categories::CategoryCodes;
 pub(super) use model::TreeModel;
 pub(super) use session::TreeSession;
 
-use super::bundle::{ModelKind, OPTIONS_FILE, compiled_file_at};
+use super::bundle::{ModelKind, compiled_file_at};
+use crate::bundle::options::read_option;
 use crate::session::ModelSession;
 use crate::tensor::columns_out::OutputColumn;
 use crate::{EngineContext, LoadError, output_map};
@@ -43,16 +43,9 @@ pub(crate) const OWN_CODE_SINCE: FeatureLevel = FeatureLevel::new(19);
 pub const TOLERANCE: f64 = 1e-6;
 const NATIVE: &str = "native";
 
-/// The part of `starling.json` that chooses an engine.
-#[derive(Deserialize)]
-struct EngineOption {
-    engine: Option<String>,
-}
-
 /// Returns the engine that the model's folder asks for. Blocking.
 pub(super) fn requested_engine(path: &Path) -> Option<String> {
-    let options = std::fs::read(path.join(OPTIONS_FILE)).ok()?;
-    serde_json::from_slice::<EngineOption>(&options).ok()?.engine
+    read_option(path, "engine")?.as_str().map(str::to_owned)
 }
 
 /// Whether the model's folder has `engine: native`. Blocking.

@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::Deserialize;
-use serde_json::Value;
 use starling_domain::models::{DataType, TensorSpec};
 
 use crate::LoadError;
-use crate::bundle::OPTIONS_FILE;
+use crate::bundle::options::read_option;
 
 /// The option's key in `starling.json`.
 pub const INPUTS_OPTION: &str = "remote_inputs";
@@ -30,9 +29,7 @@ pub(crate) struct DeclaredInputs(BTreeMap<String, DeclaredInput>);
 impl DeclaredInputs {
     /// Blocking.
     pub(crate) fn new(folder: &Path) -> Result<Self, LoadError> {
-        let text = std::fs::read_to_string(folder.join(OPTIONS_FILE)).unwrap_or_default();
-        let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
-        let declared = options.get(INPUTS_OPTION).map(BTreeMap::deserialize).transpose();
+        let declared = read_option(folder, INPUTS_OPTION).map(BTreeMap::deserialize).transpose();
         Ok(Self(declared.map_err(|error| format!("inputs: {error}"))?.unwrap_or_default()))
     }
 
