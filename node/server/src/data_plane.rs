@@ -105,7 +105,7 @@ impl DataPlane {
         if let Some(forwarding) = forwarding {
             // Peers have a distributor of their own, so that the connections of clients are spread evenly.
             let distributor = Distributor::new(Arc::clone(&queues));
-            acceptors.spawn_on(take_forwarding(forwarding, distributor, close_ports.clone()), control);
+            acceptors.spawn_on(accept_forwarding(forwarding, distributor, close_ports.clone()), control);
         }
         let distributor = Arc::new(Distributor::new(queues));
         let _entered = control.enter();
@@ -185,7 +185,7 @@ struct Distributor {
 
 /// Queue of connections that wait for one core.
 struct CoreQueue {
-    line: mpsc::Sender<Connection>,
+    sender: mpsc::Sender<Connection>,
     opened: Instant,
     /// Time at which the queue last became non-empty, in microseconds since `opened`.
     since_micros: AtomicU64,
@@ -196,7 +196,7 @@ struct CoreQueue {
 enum CoreState {
     Free,
     /// A connection has been waiting for a while.
-    HeldUp,
+    Stalled,
     Full,
 }
 
@@ -215,24 +215,24 @@ impl Distributor {
 }
 
 impl CoreQueue {
-    fn new(line: mpsc::Sender<Connection>) -> Self {
-        Self { line, opened: Instant::now(), since_micros: AtomicU64::new(0) }
+    fn new(sender: mpsc::Sender<Connection>) -> Self {
+        Self { sender, opened: Instant::now(), since_micros: AtomicU64::new(0) }
     }
 
     async fn take(&self, connection: Connection) -> Result<(), mpsc::error::SendError<Connection>> {
-        if self.line.capacity() == self.line.max_capacity() {
+        if self.sender.capacity() == self.sender.max_capacity() {
             self.since_micros.store(self.opened.elapsed().as_micros() as u64, Ordering::Relaxed);
         }
-        self.line.send(connection).await
+        self.sender.send(connection).await
     }
 
     fn state(&self) -> CoreState {
         let since = Duration::from_micros(self.since_micros.load(Ordering::Relaxed));
-        match self.line.capacity() {
+        match self.sender.capacity() {
             0 => CoreState::Full,
-            capacity if capacity == self.line.max_capacity() => CoreState::Free,
+            capacity if capacity == self.sender.max_capacity() => CoreState::Free,
             _ if self.opened.elapsed().saturating_sub(since) < STALL_THRESHOLD => CoreState::Free,
-            _ => CoreState::HeldUp,
+            _ => CoreState::Stalled,
         }
     }
 }
@@ -241,11 +241,11 @@ impl CoreQueue {
 /// inside a single operator cannot be interrupted.
 fn next_core(turn: usize, cores: usize, state: impl Fn(usize) -> CoreState) -> usize {
     let first = |wanted| (0..cores).map(|step| (turn + step) % cores).find(|core| state(*core) == wanted);
-    first(CoreState::Free).or_else(|| first(CoreState::HeldUp)).unwrap_or_else(|| turn % cores.max(1))
+    first(CoreState::Free).or_else(|| first(CoreState::Stalled)).unwrap_or_else(|| turn % cores.max(1))
 }
 
 /// Stops taking connections once the ports are closed. Peers then forward by gRPC calls.
-async fn take_forwarding(forwarding: Forwarding, distributor: Distributor, close: CancellationToken) {
+async fn accept_forwarding(forwarding: Forwarding, distributor: Distributor, close: CancellationToken) {
     let Forwarding { mut connections, service } = forwarding;
     loop {
         let taken = tokio::select! {
@@ -283,6 +283,7 @@ async fn try_accept(
     tokio::time::timeout(Duration::from_millis(1), listener.accept()).await.ok()
 }
 
+/// Configures an accepted socket and hands it to a core, or drops it if the port has too many connections.
 async fn take(
     accepted: io::Result<(tokio::net::TcpStream, SocketAddr)>,
     port: &Arc<Port>,
@@ -386,14 +387,14 @@ mod tests {
 
     #[test]
     fn connections_go_to_each_core_in_turn_and_past_one_that_is_held_up() {
-        use CoreState::{Free, Full, HeldUp};
+        use CoreState::{Free, Full, Stalled};
         let dealt = |state: [CoreState; 3]| -> Vec<usize> {
             (0..6).map(|turn| next_core(turn, 3, |core| state[core])).collect()
         };
         assert_eq!(dealt([Free, Free, Free]), [0, 1, 2, 0, 1, 2]);
-        assert_eq!(dealt([Free, HeldUp, Free]), [0, 2, 2, 0, 2, 2]);
-        assert_eq!(dealt([HeldUp, HeldUp, HeldUp]), [0, 1, 2, 0, 1, 2]);
-        assert_eq!(dealt([HeldUp, Full, HeldUp]), [0, 2, 2, 0, 2, 2]);
+        assert_eq!(dealt([Free, Stalled, Free]), [0, 2, 2, 0, 2, 2]);
+        assert_eq!(dealt([Stalled, Stalled, Stalled]), [0, 1, 2, 0, 1, 2]);
+        assert_eq!(dealt([Stalled, Full, Stalled]), [0, 2, 2, 0, 2, 2]);
         assert_eq!(dealt([Full, Full, Full]), [0, 1, 2, 0, 1, 2]);
     }
 

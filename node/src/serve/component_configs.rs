@@ -40,7 +40,7 @@ pub(super) fn cluster_node_config(
     let voters_max = settings
         .voters_max
         .parse()
-        .map_err(|_| StartupError::AsItIsSet("key 'voters_max' is not a number".into()))?;
+        .map_err(|_| StartupError::Permanent("key 'voters_max' is not a number".into()))?;
     let mut labels = settings.labels.clone();
     if settings.non_voting {
         labels.insert(NON_VOTING_LABEL.to_owned(), "true".to_owned());
@@ -103,19 +103,19 @@ pub(super) fn inference_config(node: &Node) -> InferenceConfig {
         load_timeout: settings.load_timeout,
         data_plane_cores: data_plane::thread_count(settings),
         decision_records: RecordLimits {
-            records: in_memory(settings.decision_records),
-            parameters_max: in_memory(settings.decision_parameters_max),
-            parameter_bytes_max: in_memory(settings.decision_parameter_bytes),
+            records: saturating_usize(settings.decision_records),
+            parameters_max: saturating_usize(settings.decision_parameters_max),
+            parameter_bytes_max: saturating_usize(settings.decision_parameter_bytes),
         },
         health_probe_interval: settings.health_probe_interval,
         max_request_bytes_in_flight: settings.max_request_bytes_in_flight,
         model_memory: model_memory(settings),
         shadow: ShadowLimits {
-            queue_max: in_memory(settings.shadow_queue_max),
+            queue_max: saturating_usize(settings.shadow_queue_max),
             queue_bytes_max: settings.shadow_queue_bytes_max,
-            concurrency: in_memory(settings.shadow_concurrency),
+            concurrency: saturating_usize(settings.shadow_concurrency),
             deadline: settings.shadow_deadline,
-            examples_max: in_memory(settings.shadow_examples_max),
+            examples_max: saturating_usize(settings.shadow_examples_max),
         },
         spans: node.tracer.as_ref().map(|tracer| tracer.spans.clone()),
     }
@@ -196,7 +196,7 @@ fn own_address(settings: &Settings, host: IpAddr, advertised: &str, has_secret: 
     }
 }
 
-fn in_memory(count: u64) -> usize {
+fn saturating_usize(count: u64) -> usize {
     usize::try_from(count).unwrap_or(usize::MAX)
 }
 

@@ -33,7 +33,7 @@ impl Listeners {
             && settings.advertise.is_none()
             && let Some(remote) = settings.join.iter().find(|address| is_elsewhere(address))
         {
-            return Err(StartupError::AsItIsSet(format!(
+            return Err(StartupError::Permanent(format!(
                 "{remote} is another machine, and cannot reach this node on {}: set a reachable address \
                  with --host ADDRESS, and name the cluster's secret with --secret-file, or give \
                  --insecure if everyone who can reach it may do everything",
@@ -49,7 +49,7 @@ impl Listeners {
                     Ipv4Addr::LOCALHOST.to_string()
                 }
                 None => {
-                    return Err(StartupError::AsItIsSet(format!(
+                    return Err(StartupError::Permanent(format!(
                         "host {} is not an address that other nodes can connect to: set one with \
                          --advertise HOST",
                         settings.host
@@ -64,7 +64,7 @@ impl Listeners {
         let peer = bind(host, settings.peer_port, "peer")?.open()?;
         let advertised_address = |listener: &TcpListener| -> Result<String, StartupError> {
             let port =
-                listener.local_addr().map_err(|error| StartupError::AsThingsAre(error.to_string()))?.port();
+                listener.local_addr().map_err(|error| StartupError::Transient(error.to_string()))?.port();
             Ok(host_and_port(&advertised, port))
         };
         let addresses = Addresses {
@@ -96,7 +96,7 @@ fn address_of_this_machine(host: IpAddr) -> Option<IpAddr> {
 
 fn resolve(host: &str) -> Result<IpAddr, StartupError> {
     let unknown = |reason: String| {
-        StartupError::AsThingsAre(format!("host '{host}' is not known: {reason}; give --host an address"))
+        StartupError::Transient(format!("host '{host}' is not known: {reason}; give --host an address"))
     };
     let mut found = (host, 0).to_socket_addrs().map_err(|error| unknown(error.to_string()))?;
     found.next().map(|address| address.ip()).ok_or_else(|| unknown("it has no address".into()))
@@ -142,14 +142,14 @@ fn bound_socket(address: SocketAddr) -> rustix::io::Result<TcpListener> {
 fn cannot_listen(port_name: &str, address: SocketAddr, error: &io::Error) -> StartupError {
     let advice = format!("give --{port_name}-port another one, or 0 to let the system choose");
     match error.kind() {
-        io::ErrorKind::AddrInUse => StartupError::AsThingsAre(format!(
+        io::ErrorKind::AddrInUse => StartupError::Transient(format!(
             "{port_name} port {address} is in use by another process; {advice}"
         )),
-        io::ErrorKind::AddrNotAvailable => StartupError::AsThingsAre(format!(
+        io::ErrorKind::AddrNotAvailable => StartupError::Transient(format!(
             "this machine has no address {}: give --host one that it has, or 0.0.0.0 for all of them; --advertise is for an address that only others know",
             address.ip()
         )),
-        _ => StartupError::AsItIsSet(format!(
+        _ => StartupError::Permanent(format!(
             "{port_name} port {address} cannot be listened on: {error}; {advice}"
         )),
     }

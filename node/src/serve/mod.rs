@@ -38,18 +38,18 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) enum StartupError {
     /// Only a user can correct the cause. Another start would fail in the same way.
     #[error("{0}")]
-    AsItIsSet(String),
+    Permanent(String),
     /// The cause may be transient, such as a name that cannot be resolved yet while the machine boots.
     #[error("{0}")]
-    AsThingsAre(String),
+    Transient(String),
 }
 
 impl StartupError {
     /// Tells a service manager, such as systemd, whether another start makes sense.
     fn exit_code(&self) -> u8 {
         match self {
-            Self::AsItIsSet(_) => exit::CANNOT_START,
-            Self::AsThingsAre(_) => exit::FAILED,
+            Self::Permanent(_) => exit::CANNOT_START,
+            Self::Transient(_) => exit::FAILED,
         }
     }
 }
@@ -89,14 +89,14 @@ fn replace_process(environment: Vec<(OsString, OsString)>) -> StartupError {
         }
         Err(error) => error,
     };
-    StartupError::AsThingsAre(format!(
+    StartupError::Transient(format!(
         "this node was removed from its cluster and cannot restart itself: {error}; start it again, and it joins as a new member"
     ))
 }
 
 fn start(args: ServeArgs) -> Result<ExitAction, StartupError> {
     let settings = starling_server::config::resolve(&args.given())
-        .map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
+        .map_err(|error| StartupError::Permanent(error.to_string()))?;
     let listeners = Listeners::bind(&settings)?;
     let tls = NodeTls::find(&settings, listeners.host, &listeners.addresses)?;
     let was_member = non_voting_dir::prepare(&settings.data_dir, settings.non_voting)?;
@@ -115,7 +115,7 @@ fn start(args: ServeArgs) -> Result<ExitAction, StartupError> {
     // Logging starts only here, so that a node that cannot start prints a single line.
     let (exporter, exported_lines, wrong_variables) = Exporter::from_environment();
     telemetry::start_logs(&settings.log_format, &settings.log_level, exported_lines)
-        .map_err(StartupError::AsItIsSet)?;
+        .map_err(StartupError::Permanent)?;
     for reason in wrong_variables {
         tracing::warn!(reason, "an OpenTelemetry variable is invalid or not supported");
     }
@@ -156,11 +156,11 @@ fn start(args: ServeArgs) -> Result<ExitAction, StartupError> {
         .enable_all()
         .build()
         .map_err(|error| {
-            StartupError::AsThingsAre(format!("cannot start threads for the control runtime: {error}"))
+            StartupError::Transient(format!("cannot start threads for the control runtime: {error}"))
         })?;
     let large_messages =
         servers::large_message_runtime(data_plane::thread_count(&settings)).map_err(|error| {
-            StartupError::AsThingsAre(format!("cannot start threads for large messages: {error}"))
+            StartupError::Transient(format!("cannot start threads for large messages: {error}"))
         })?;
     let exports = exporter.tasks.clone();
     // The task is spawned so that it runs on a worker thread, like the tasks that it starts.

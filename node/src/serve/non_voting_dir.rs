@@ -48,9 +48,9 @@ pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, Startup
     }
     let dir = data_dir.display();
     let unusable =
-        |error: io::Error| StartupError::AsThingsAre(format!("data directory {dir} cannot be used: {error}"));
-    let refuse = |problem: &str| Err(StartupError::AsItIsSet(format!("data directory {dir} {problem}")));
-    let _lock = lock_data_dir(data_dir).map_err(|error| StartupError::AsThingsAre(error.to_string()))?;
+        |error: io::Error| StartupError::Transient(format!("data directory {dir} cannot be used: {error}"));
+    let refuse = |problem: &str| Err(StartupError::Permanent(format!("data directory {dir} {problem}")));
+    let _lock = lock_data_dir(data_dir).map_err(|error| StartupError::Transient(error.to_string()))?;
     let mark = read::<Mark>(&mark_file).map_err(unusable)?;
     let identity = node_uuid(data_dir).map_err(unusable)?;
     let was_member = mark.as_ref().is_some_and(|mark| mark.is_removed);
@@ -88,16 +88,16 @@ pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, Startup
 
 /// Ties the mark to the identity with which the node has joined.
 pub(super) fn mark_joined(data_dir: &Path) {
-    note(data_dir, false);
+    update_mark(data_dir, false);
 }
 
 /// Records that the cluster has removed the node, so that the next start deletes its data. Returns false if
 /// the mark cannot be written.
 pub(super) fn mark_removed(data_dir: &Path) -> bool {
-    note(data_dir, true)
+    update_mark(data_dir, true)
 }
 
-fn note(data_dir: &Path, is_removed: bool) -> bool {
+fn update_mark(data_dir: &Path, is_removed: bool) -> bool {
     let written = node_uuid(data_dir).and_then(|node_uuid| write(data_dir, &Mark { node_uuid, is_removed }));
     if let Err(error) = &written {
         tracing::warn!(%error, file = MARK_FILE, "a file in the data directory cannot be written");

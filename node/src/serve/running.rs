@@ -55,10 +55,10 @@ pub(super) async fn run(
     exporter: Exporter,
 ) -> Result<ExitAction, StartupError> {
     let mut stop_signal = SignalListener::listen()?;
-    let metrics = Metrics::new().map_err(|error| StartupError::AsThingsAre(format!("metrics: {error}")))?;
+    let metrics = Metrics::new().map_err(|error| StartupError::Transient(format!("metrics: {error}")))?;
     if let Some(gpus) = &gpus.nvml {
         let registered = metrics.registry.register(Box::new(gpus.clone()));
-        registered.map_err(|error| StartupError::AsThingsAre(format!("metrics of the GPUs: {error}")))?;
+        registered.map_err(|error| StartupError::Transient(format!("metrics of the GPUs: {error}")))?;
     }
     let Listeners { rest, grpc, metrics: metrics_listener, peer, addresses, host } = listeners;
     let (acceptor, connections) = mpsc::channel(FORWARDING_CONNECTIONS_WAITING_MAX);
@@ -89,10 +89,8 @@ pub(super) async fn run(
     let rest_port =
         port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, starling_ui::web_ui(&node)));
     let metrics_port = port("metrics", HttpVersions::Http1OrHttp2, servers::metrics(&node));
-    let metrics_plane =
-        DataPlane::start_on_control(metrics_listener, metrics_port, &node.control).map_err(|error| {
-            StartupError::AsThingsAre(format!("the metrics server cannot be started: {error}"))
-        })?;
+    let metrics_plane = DataPlane::start_on_control(metrics_listener, metrics_port, &node.control)
+        .map_err(|error| StartupError::Transient(format!("the metrics server cannot be started: {error}")))?;
 
     let runner = runner_config(&node, host, &addresses, tls.secret_file.clone());
     let _ = node.own_address.set((runner.server.clone(), runner.secret_file.clone()));
@@ -113,17 +111,17 @@ pub(super) async fn run(
     let client_ports = vec![(grpc.open()?, grpc_port), (rest.open()?, rest_port)];
     let forwarding = Forwarding { connections, service };
     let mut plane = DataPlane::start(threads, client_ports, Some(forwarding), &node.control)
-        .map_err(|error| StartupError::AsThingsAre(format!("the data plane cannot be started: {error}")))?;
+        .map_err(|error| StartupError::Transient(format!("the data plane cannot be started: {error}")))?;
     if let Ok(running) = node.running() {
         running.resources.lookups.use_cores(&plane.runtimes);
     }
-    let mut sayers = JoinSet::new();
-    sayers.spawn(tls.follow(node.security.clone()));
-    sayers.spawn(follow_tokens(node.clone()));
+    let mut background_tasks = JoinSet::new();
+    background_tasks.spawn(tls.follow(node.security.clone()));
+    background_tasks.spawn(follow_tokens(node.clone()));
     let security = node.security.clone();
-    sayers.spawn(async move { security.follow_provider().await });
-    sayers.spawn(follow_readiness(node.clone(), announcer));
-    sayers.spawn(servers::follow_readiness(health.clone(), node.clone()));
+    background_tasks.spawn(async move { security.follow_provider().await });
+    background_tasks.spawn(follow_readiness(node.clone(), announcer));
+    background_tasks.spawn(servers::follow_readiness(health.clone(), node.clone()));
 
     let reason = tokio::select! {
         signal = stop_signal.recv() => Reason::Signalled(signal),
@@ -133,12 +131,13 @@ pub(super) async fn run(
             Reason::NotRemoved
         }
         refusal = non_voting::unsupported(&node) => Reason::Unsupported(refusal),
-        fatal = failure(&node, &mut plane, &mut sayers) => if non_voting::rejoins_after(&node, &fatal) {
+        fatal = failure(&node, &mut plane, &mut background_tasks) => if non_voting::rejoins_after(&node, &fatal) {
             Reason::Removed
         } else {
             match end(&node, &fatal, &exports).await {}
         },
     };
+    // The graceful stop has two phases: hand over work while still serving, and then close the ports.
     node.leave();
     let grace = grace(&node.settings);
     let mut deadline = Instant::now() + grace;
@@ -157,7 +156,7 @@ pub(super) async fn run(
         tokio::select! {
             () = hand_over(&node, delay) => {}
             _ = stop_signal.recv() => tracing::info!("stop requested again; the ports close now"),
-            fatal = failure(&node, &mut plane, &mut sayers) => match end(&node, &fatal, &exports).await {},
+            fatal = failure(&node, &mut plane, &mut background_tasks) => match end(&node, &fatal, &exports).await {},
         }
         deadline = deadline.min(Instant::now() + grace);
     }
@@ -181,7 +180,7 @@ pub(super) async fn run(
             telemetry::write_stderr(&format!("starling: {loss}; start the node again"));
             Ok(ExitAction::Exit(exit::FAILED))
         }
-        Reason::Unsupported(refusal) => Err(StartupError::AsItIsSet(refusal)),
+        Reason::Unsupported(refusal) => Err(StartupError::Permanent(refusal)),
         Reason::Removed | Reason::NotRemoved => Ok(ExitAction::Rejoin),
     }
 }
@@ -200,6 +199,8 @@ enum Reason {
 }
 
 /// Joins the cluster, starts inference, and makes both available to the handlers.
+/// On failure, the inner `Ok` is the exit code for an error that is already logged, and the inner `Err` has yet to be
+/// printed.
 async fn join(
     node: &Arc<Node>,
     config: ClusterNodeConfig,
@@ -308,9 +309,9 @@ async fn join(
 
 fn startup_error(error: &StartError) -> StartupError {
     match error {
-        StartError::Fenced(_) | StartError::Refused(_) => StartupError::AsItIsSet(error.to_string()),
+        StartError::Fenced(_) | StartError::Refused(_) => StartupError::Permanent(error.to_string()),
         StartError::DataDir { .. } | StartError::DataDirLocked { .. } | StartError::Other(_) => {
-            StartupError::AsThingsAre(error.to_string())
+            StartupError::Transient(error.to_string())
         }
     }
 }
@@ -432,7 +433,7 @@ impl Announcer {
         if folder.is_dir() {
             return Ok(());
         }
-        Err(StartupError::AsItIsSet(format!(
+        Err(StartupError::Permanent(format!(
             "ready file {} cannot be written: {} is not a directory; make it first",
             file.display(),
             folder.display()

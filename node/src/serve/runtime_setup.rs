@@ -24,9 +24,9 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
     let python = python_for(settings, host)?;
     for library in &settings.preload_libraries {
         preload::load_globally(Path::new(library))
-            .map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
+            .map_err(|error| StartupError::Permanent(error.to_string()))?;
     }
-    let onnx = EngineContext::find_and_load().map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
+    let onnx = EngineContext::find_and_load().map_err(|error| StartupError::Permanent(error.to_string()))?;
     let mut devices = requested(&settings.devices)?;
     let mut unusable_gpus = Vec::new();
     let mut python_devices = devices.clone();
@@ -47,7 +47,7 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
         ..EngineOptions::default()
     };
     let configured = onnx.with_options(options).map_err(|error| {
-        StartupError::AsItIsSet(format!("{error} (config keys `devices` and `custom_op_libraries`)"))
+        StartupError::Permanent(format!("{error} (config keys `devices` and `custom_op_libraries`)"))
     })?;
     Ok(LoadedRuntime { onnx: configured, unusable_gpus })
 }
@@ -58,13 +58,13 @@ fn python_for(settings: &Settings, host: IpAddr) -> Result<Option<PythonSettings
     let interpreter = match &settings.python {
         Some(program) => {
             let named = python::named(program);
-            Some(named.map_err(|problem| StartupError::AsItIsSet(format!("key 'python': {problem}")))?)
+            Some(named.map_err(|problem| StartupError::Permanent(format!("key 'python': {problem}")))?)
         }
         None if host.is_loopback() => python::usual(),
         None => None,
     };
     let folder = std::path::absolute(settings.data_dir.join("python"));
-    let folder = folder.map_err(|error| StartupError::AsItIsSet(format!("key 'data_dir': {error}")))?;
+    let folder = folder.map_err(|error| StartupError::Permanent(format!("key 'data_dir': {error}")))?;
     Ok(interpreter.map(|interpreter| PythonSettings {
         variables: settings.python_env.clone(),
         byte_code: Some(folder.join("byte-code")),
@@ -80,9 +80,9 @@ fn requested(names: &[String]) -> Result<Vec<Device>, StartupError> {
     let mut devices: Vec<Device> = Vec::with_capacity(names.len());
     for name in names {
         let device =
-            name.parse().map_err(|error| StartupError::AsItIsSet(format!("key 'devices': {error}")))?;
+            name.parse().map_err(|error| StartupError::Permanent(format!("key 'devices': {error}")))?;
         if devices.contains(&device) {
-            return Err(StartupError::AsItIsSet(format!(
+            return Err(StartupError::Permanent(format!(
                 "key 'devices': {device} is listed twice; `instances` is per device"
             )));
         }

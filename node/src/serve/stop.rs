@@ -43,9 +43,8 @@ impl SignalListener {
     /// Installs the handlers. From now on the signals do not kill the process.
     pub(super) fn listen() -> Result<Self, StartupError> {
         let listen = |kind| {
-            signal(kind).map_err(|error| {
-                StartupError::AsThingsAre(format!("cannot install signal handlers: {error}"))
-            })
+            signal(kind)
+                .map_err(|error| StartupError::Transient(format!("cannot install signal handlers: {error}")))
         };
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
     }

@@ -64,10 +64,10 @@ impl NodeTls {
             (None, None) => CertificateSource::Secret { names: names(settings, addresses) },
             _ => {
                 let problem = "keys 'tls_cert' and 'tls_key' belong together: one of them is missing";
-                return Err(StartupError::AsItIsSet(problem.to_owned()));
+                return Err(StartupError::Permanent(problem.to_owned()));
             }
         };
-        let config_error = |error: &dyn std::fmt::Display| StartupError::AsItIsSet(error.to_string());
+        let config_error = |error: &dyn std::fmt::Display| StartupError::Permanent(error.to_string());
         let peers = if secrets.is_empty() {
             PeerTls::default()
         } else {
@@ -177,7 +177,7 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Sta
     if has_others || settings.data_dir.join(IDENTITY_FILE).exists() {
         let reached =
             if host.is_loopback() { "is not trusted (`trust_loopback`)" } else { "can be reached by others" };
-        return Err(StartupError::AsItIsSet(format!(
+        return Err(StartupError::Permanent(format!(
             "host {} {reached}, and this node does not have the secret of its cluster: copy the file \
              that `starling secret show` prints on another node, or that `starling secret new` has made \
              for all, and name it with --secret-file; or give --insecure if everyone who can reach it may \
@@ -188,7 +188,7 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Sta
     let written = make_data_dir(&settings.data_dir)
         .and_then(|()| write_secret(&default_path, &ClusterSecret::generate()));
     written.map_err(|error| {
-        StartupError::AsThingsAre(format!(
+        StartupError::Transient(format!(
             "the cluster's secret cannot be written to {}: {error}",
             default_path.display()
         ))
@@ -203,10 +203,10 @@ fn read_secrets(path: &Path) -> Result<Vec<ClusterSecret>, StartupError> {
             _ => "",
         };
         let path = path.display();
-        StartupError::AsItIsSet(format!("the cluster's secret {path} cannot be read: {error}{advice}"))
+        StartupError::Permanent(format!("the cluster's secret {path} cannot be read: {error}{advice}"))
     })?;
     ClusterSecret::read_all(&text)
-        .map_err(|error| StartupError::AsItIsSet(format!("the cluster's secret {}: {error}", path.display())))
+        .map_err(|error| StartupError::Permanent(format!("the cluster's secret {}: {error}", path.display())))
 }
 
 /// Names by which clients may reach this node.
@@ -218,8 +218,8 @@ fn names(settings: &Settings, addresses: &Addresses) -> Vec<String> {
     names.extend(advertised.into_iter().chain([settings.host.clone(), machine]));
     names.retain(|name| {
         let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte));
-        let is_somewhere = name.parse::<IpAddr>().map_or(true, |address| !address.is_unspecified());
-        !name.is_empty() && is_name && is_somewhere
+        let is_specific = name.parse::<IpAddr>().map_or(true, |address| !address.is_unspecified());
+        !name.is_empty() && is_name && is_specific
     });
     names.extend(settings.tls_names.iter().cloned());
     names.sort_unstable();

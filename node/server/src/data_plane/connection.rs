@@ -150,6 +150,7 @@ fn builder(versions: HttpVersions, settings: &Settings) -> Builder<TokioExecutor
     }
 }
 
+/// Shared by the requests of a connection and the task that enforces its timeouts.
 pub(super) struct ConnectionState {
     pub(super) port: Arc<Port>,
     pub(super) peer: Peer,
@@ -166,6 +167,7 @@ impl ConnectionState {
         Self { port, peer, heads: HeaderTracker::default() }
     }
 
+    /// Handles one request. If the handler leaves part of the body `unread`, a background task discards it.
     async fn answer(
         self: &Arc<Self>,
         request: Box<Request<RequestBody>>,
@@ -187,7 +189,11 @@ impl ConnectionState {
 
 /// Waits for the first bytes of the client. A connection that stays idle for longer than the head of a
 /// request may take is closed, since it uses up one of the port's connections.
-async fn begins(stream: &tokio::net::TcpStream, link: &ConnectionState, end: &CancellationToken) -> bool {
+async fn wait_for_first_bytes(
+    stream: &tokio::net::TcpStream,
+    link: &ConnectionState,
+    end: &CancellationToken,
+) -> bool {
     let time_limit = link.port.timeout.slow_head;
     let result = tokio::select! {
         biased;
@@ -215,7 +221,7 @@ pub(super) async fn serve_connection(
             return tracing::warn!(port, %peer, %error, "a connection was lost before it was served");
         }
     };
-    if !begins(&stream, &link, &end).await {
+    if !wait_for_first_bytes(&stream, &link, &end).await {
         return;
     }
     let socket = stream.as_raw_fd();

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 const HTTP2_MARK: &[u8] = b"PRI ";
 
 /// Counters of one connection. Only one task at a time increments them.
+/// The *head* of a request is its request line and headers.
 #[derive(Debug, Default)]
 pub(super) struct HeaderTracker {
     is_http2: AtomicBool,
@@ -25,7 +26,7 @@ impl HeaderTracker {
         self.is_http2.load(Relaxed)
     }
 
-    /// Number of the head that has started and is not complete; `None` if there is no such head.
+    /// Sequence number of the head that has started and is not complete; `None` if there is no such head.
     pub(super) fn pending_head(&self) -> Option<u64> {
         let is_awaited = !self.is_http2.load(Relaxed)
             && !self.is_responding.load(Relaxed)

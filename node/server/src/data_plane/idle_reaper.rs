@@ -38,10 +38,13 @@ impl CloseCause {
     }
 }
 
+/// The state of a connection at one check.
 #[derive(Debug, Clone, Copy)]
 struct Snapshot {
     unsent_bytes: u64,
+    /// A counter that changes whenever the client has read part of a response.
     taken: u64,
+    /// Sequence number of the request head that is being received, if any.
     awaited_head: Option<u64>,
 }
 
@@ -49,7 +52,9 @@ struct Snapshot {
 #[derive(Debug)]
 struct Record {
     taken: u64,
+    /// When the client last read something, or had nothing to read.
     taken_at: Instant,
+    /// Sequence number of the incomplete head, and when it was first seen.
     head: Option<(u64, Instant)>,
 }
 

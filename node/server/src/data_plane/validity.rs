@@ -17,7 +17,7 @@ pub struct Validity {
 impl Validity {
     /// The period in which all certificates of a chain are valid. `None` if one of them cannot be read.
     pub fn new(chain: &[CertificateDer<'_>]) -> Option<Self> {
-        let all: Vec<Self> = chain.iter().map(Self::from_one).collect::<Option<_>>()?;
+        let all: Vec<Self> = chain.iter().map(Self::from_certificate).collect::<Option<_>>()?;
         let begins = all.iter().map(|validity| validity.begins).max()?;
         let ends = all.iter().map(|validity| validity.ends).min()?;
         Some(Self { begins, ends })
@@ -25,7 +25,7 @@ impl Validity {
 
     /// Reads the period from rustls's errors: verifying at time 0 reports the start of the validity, and verifying at
     /// the largest time reports the end.
-    fn from_one(certificate: &CertificateDer<'_>) -> Option<Self> {
+    fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = ParsedCertificate::try_from(certificate).ok()?;
         let refused_at = |seconds: u64| {
             let empty_roots = RootCertStore::empty();

@@ -132,7 +132,7 @@ impl UnsentResponses {
         let bytes = answer_bytes as u64;
         self.unread_bytes.fetch_add(bytes, Relaxed);
         self.budget.bytes.add(bytes as i64);
-        Some(UnreadResponse { of: Arc::clone(self), bytes })
+        Some(UnreadResponse { connection: Arc::clone(self), bytes })
     }
 
     /// Maximum number of bytes that the client may leave unread.
@@ -159,7 +159,7 @@ impl UnsentResponses {
     fn hold(self: &Arc<Self>, bytes: u64) -> ByteReservation {
         self.bytes.fetch_add(bytes, Relaxed);
         self.budget.bytes.add(bytes as i64);
-        ByteReservation { by: Arc::clone(self), bytes }
+        ByteReservation { owner: Arc::clone(self), bytes }
     }
 }
 
@@ -177,22 +177,22 @@ impl Drop for RunningRequest<'_> {
 /// connection.
 #[derive(Debug)]
 pub(super) struct UnreadResponse {
-    of: Arc<UnsentResponses>,
+    connection: Arc<UnsentResponses>,
     bytes: u64,
 }
 
 impl Drop for UnreadResponse {
     fn drop(&mut self) {
-        self.of.unread_bytes.fetch_sub(self.bytes, Relaxed);
-        self.of.taken.fetch_add(1, Relaxed);
-        self.of.budget.bytes.sub(self.bytes as i64);
+        self.connection.unread_bytes.fetch_sub(self.bytes, Relaxed);
+        self.connection.taken.fetch_add(1, Relaxed);
+        self.connection.budget.bytes.sub(self.bytes as i64);
     }
 }
 
 /// Bytes that count until this is dropped.
 #[derive(Debug)]
 struct ByteReservation {
-    by: Arc<UnsentResponses>,
+    owner: Arc<UnsentResponses>,
     bytes: u64,
 }
 
@@ -202,9 +202,9 @@ impl Drop for ByteReservation {
             // The bytes were passed on chunk by chunk.
             return;
         }
-        self.by.bytes.fetch_sub(self.bytes, Relaxed);
-        self.by.taken.fetch_add(1, Relaxed);
-        self.by.budget.bytes.sub(self.bytes as i64);
+        self.owner.bytes.fetch_sub(self.bytes, Relaxed);
+        self.owner.taken.fetch_add(1, Relaxed);
+        self.owner.budget.bytes.sub(self.bytes as i64);
     }
 }
 
@@ -220,7 +220,7 @@ impl PendingData {
     fn next_chunk(&mut self) -> Bytes {
         let bytes = self.data.split_to(self.data.len().min(CHUNK_BYTES));
         self.held.bytes -= bytes.len() as u64;
-        let held = ByteReservation { by: Arc::clone(&self.held.by), bytes: bytes.len() as u64 };
+        let held = ByteReservation { owner: Arc::clone(&self.held.owner), bytes: bytes.len() as u64 };
         Bytes::from_owner(Chunk { bytes, _held: held })
     }
 }

@@ -1,6 +1,7 @@
 //! Decides who may push models that contain code. They run as the node's user and can read whatever it reads,
 //! the cluster's secret included. Pure.
 
+/// `Ok` if the caller may push code.
 pub(crate) type CodePermission = Result<(), CodeForbidden>;
 
 /// Reason why a caller may not push code. The text explains what allows it.

@@ -16,6 +16,7 @@ const RESOURCES: &str = "starling.admin.v1.Resources";
 const ROLLOUTS: &str = "starling.admin.v1.Rollouts";
 const OPERATOR_SERVICES: [&str; 3] = [ADMINISTRATION, RESOURCES, ROLLOUTS];
 
+/// Each row has a gRPC service, a minimum role, and the methods that require it.
 const METHODS: &[(&str, Role, &[&str])] = &[
     ("grpc.health.v1.Health", Anyone, &["Check", "Watch"]),
     ("grpc.reflection.v1.ServerReflection", Viewer, &["ServerReflectionInfo"]),

@@ -182,7 +182,7 @@ impl PortEntry {
         let mut response = match (admitted, endpoint) {
             (Ok(auth), Some(endpoint)) => {
                 let caller = Caller { auth, peer, request_id: &request_id, traced: traced.as_ref() };
-                self.pass_on(request, endpoint, caller).instrument(span.clone()).await
+                self.dispatch(request, endpoint, caller).instrument(span.clone()).await
             }
             (Ok(_), None) => self.not_found_response(request.uri().path()),
             (Err(refusal), _) => {
@@ -294,7 +294,8 @@ impl PortEntry {
         in_json(RestError::new(StatusCode::NOT_FOUND, format!("no such path: {path}; {hint}")))
     }
 
-    async fn pass_on(
+    /// Tries the fast path for predictions, whose `Err` is no failure: it hands the request on to the router.
+    async fn dispatch(
         &self,
         mut request: Box<Request<RequestBody>>,
         endpoint: &Endpoint,

@@ -45,6 +45,8 @@ pub(super) struct FeedbackService {
 /// Records feedback on the control runtime, and responds once its labels are on disk too. A failure of the
 /// inference log fails only requests with labels that nothing else stores, so that experiments do not depend
 /// on it. If the caller disconnects, this call ends, but feedback that was already accepted stays recorded.
+/// An `Err` item could not be parsed, and already has its receipt. With `wait_counted`, the call also waits until the
+/// rewards count in their experiments.
 pub(super) async fn record(
     node: &Arc<Node>,
     models: &ModelPatterns,

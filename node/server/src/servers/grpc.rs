@@ -225,8 +225,8 @@ impl InferenceService {
     ) -> Result<Response<InferStream>, Status> {
         let (metadata, extensions, requests) = request.into_parts();
         let caller = StreamCaller::new(&self.node, metadata, &extensions)?;
-        let serve_stream = stream::serve_stream(caller, requests, self.node.stopping.clone());
-        Ok(Response::new(serve_stream))
+        let responses = stream::serve_stream(caller, requests, self.node.stopping.clone());
+        Ok(Response::new(responses))
     }
 
     async fn server_live(

@@ -21,6 +21,7 @@ macro_rules! grpc_calls {
             })*)?
         }
     };
+    // Internal rule: writes one method with the signature that `async_trait` gives it.
     ($call:ident($this:ident: $service:ty, $request:ident: $question:ty) -> $answer:ty = $future:expr) => {
         fn $call<'service, 'call>(
             &'service self,

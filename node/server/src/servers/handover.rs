@@ -33,14 +33,15 @@ pub enum Departure {
 
 impl Departure {
     /// Whether the inference log is handed over. A stop skips that if it could not succeed, as when a whole cluster stops.
+    /// The *inference log* holds the logged predictions and their labels.
     pub fn includes_log(self, running: &RunningNode) -> bool {
         let can_announce = running.consensus.applied().state.cluster.feature_level >= HANDOVER_SINCE;
-        let has_custodian = !handover_targets(running).is_empty();
+        let has_target = !handover_targets(running).is_empty();
         match self {
-            Self::Stop => can_announce && has_custodian && running.inference_log.has_data(),
+            Self::Stop => can_announce && has_target && running.inference_log.has_data(),
             Self::Leave => true,
             // Other nodes may have tables, and cannot know that this one has none.
-            Self::Removal => has_custodian || running.inference_log.has_data(),
+            Self::Removal => has_target || running.inference_log.has_data(),
         }
     }
 }

@@ -14,6 +14,8 @@ use super::Node;
 
 /// Maximum number of missing versions that one response names.
 const MISSING_NAMED_MAX: usize = 10;
+/// In gRPC's health protocol, the empty service name means the server as a whole.
+const ENTIRE_SERVER: &str = "";
 const INFERENCE_SERVICE: &str = "inference.GRPCInferenceService";
 
 pub use tonic_health::server::HealthReporter;
@@ -28,7 +30,7 @@ pub async fn health_service() -> (HealthReporter, HealthService) {
     (reporter, HealthServer::new(service))
 }
 
-/// Reports the node's readiness until the node is dropped.
+/// Copies the node's readiness to the gRPC health service until the node stops.
 pub async fn follow_readiness(reporter: HealthReporter, node: Arc<Node>) {
     let mut ready = node.watch_ready();
     loop {
@@ -45,7 +47,7 @@ pub async fn follow_readiness(reporter: HealthReporter, node: Arc<Node>) {
 
 async fn report(reporter: &HealthReporter, ready: bool) {
     let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
-    for service in ["", INFERENCE_SERVICE] {
+    for service in [ENTIRE_SERVER, INFERENCE_SERVICE] {
         reporter.set_service_status(service, status).await;
     }
 }
@@ -55,7 +57,7 @@ async fn report(reporter: &HealthReporter, ready: bool) {
 pub async fn set_not_serving(reporter: &HealthReporter) {
     report(reporter, false).await;
     let mut reporter = reporter.clone();
-    for service in ["", INFERENCE_SERVICE] {
+    for service in [ENTIRE_SERVER, INFERENCE_SERVICE] {
         reporter.clear_service_status(service).await;
     }
 }
@@ -69,20 +71,21 @@ pub(super) async fn livez() -> (StatusCode, String) {
     }
 }
 
-/// Returns 200 if this node can serve every version that any node can, and 503 otherwise. The body also names
-/// versions that no node can serve.
+/// Returns 200 if this node is ready, and otherwise 503 with the reason. A model version that no node can serve does
+/// not make this node unready, but is named in a warning after "ok".
 pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Response {
-    let shortcoming = not_ready_reason(&node);
+    let warning = not_ready_reason(&node);
     if node.ready() {
-        let missing = shortcoming.map(|missing| format!("{missing}\n")).unwrap_or_default();
-        return format!("ok\n{missing}").into_response();
+        let warning_line = warning.map(|warning| format!("{warning}\n")).unwrap_or_default();
+        return format!("ok\n{warning_line}").into_response();
     }
-    // The node may have started to stop, or become ready, since the last check.
+    // The reason is read again, because the node may have started to stop, or become ready, in the meantime.
     let reason = not_ready_reason(&node).unwrap_or_else(|| "this node is about to be ready".to_owned());
     (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
 }
 
-/// Returns in one line why this node is not ready, or which versions it cannot serve although it is ready.
+/// Returns in one line why this node is not ready. For a ready node, returns a warning that names the model versions
+/// that no node serves, or `None` if there are none.
 pub(super) fn not_ready_reason(node: &Node) -> Option<String> {
     if node.is_leaving() {
         return Some("this node is stopping".to_owned());
@@ -95,10 +98,13 @@ pub(super) fn not_ready_reason(node: &Node) -> Option<String> {
     if !inference.has_caught_up() {
         return Some("this node has not caught up with its cluster yet".to_owned());
     }
+    // A node that replaces a dead Raft voter is not ready until it has become a voter itself.
     if !node.ready() && !node.settings.non_voting && running.awaits_vote() {
         return Some("this node is about to get the vote of an unresponsive node".to_owned());
     }
-    describe_missing(&inference.missing_versions(None)).or_else(|| inference.awaited_load())
+    let missing_in_any_model = inference.missing_versions(None);
+    // `awaited_load` names a version that this node must still load before it is ready.
+    describe_missing(&missing_in_any_model).or_else(|| inference.awaited_load())
 }
 
 /// Names the versions that no node serves, in one line. `None` if there are none.

@@ -39,8 +39,10 @@ pub(super) struct Provider {
     validation: Validation,
     role_claim: String,
     roles: BTreeMap<String, Role>,
+    /// The provider's public keys by key id.
     keys: ArcSwap<HashMap<String, DecodingKey>>,
     unknown_key: Notify,
+    /// Verified tokens by their hash.
     checked: Mutex<HashMap<[u8; 32], VerifiedToken>>,
 }
 
@@ -48,6 +50,7 @@ pub(super) struct Provider {
 struct VerifiedToken {
     auth: AuthContext,
     role: Role,
+    /// Expiry time in seconds since the Unix epoch.
     ends_at: u64,
 }
 

@@ -39,19 +39,19 @@ impl LargeMessageThreads {
         &self,
         answer: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     ) -> Response<Body> {
-        let complete = async move {
+        let buffered_response = async move {
             let Ok(response) = answer.await;
             let (head, body) = response.into_parts();
             let body = body.collect().await?;
             let trailers = body.trailers().cloned();
-            let complete = Full::new(body.to_bytes());
+            let full_body = Full::new(body.to_bytes());
             let body = match trailers {
-                Some(trailers) => Body::new(complete.with_trailers(std::future::ready(Some(Ok(trailers))))),
-                None => Body::new(complete),
+                Some(trailers) => Body::new(full_body.with_trailers(std::future::ready(Some(Ok(trailers))))),
+                None => Body::new(full_body),
             };
             Ok::<_, axum::Error>(Response::from_parts(head, body))
         };
-        match self.spawn(complete).await {
+        match self.spawn(buffered_response).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => failed(&error),
             Err(error) => failed(&error),

@@ -66,20 +66,20 @@ pub(super) fn check_head(headers: &HeaderMap, limit: BodyLimit) -> Result<(), Bo
     }
 }
 
-/// Reads a body up to the limit, after decompression. `terms` limits the time and memory spent on a slow sender.
+/// Reads a body up to the limit, after decompression. `read_limits` limits the time and memory spent on a slow sender.
 pub(super) async fn read<'a, B>(
     mut body: B,
     limit: BodyLimit,
-    terms: impl Into<ReadLimits<'a>>,
+    read_limits: impl Into<ReadLimits<'a>>,
 ) -> Result<Bytes, BodyError>
 where
     B: HttpBody<Data = Bytes> + Unpin,
     B::Error: Display,
 {
-    let terms = terms.into();
+    let read_limits = read_limits.into();
     let mut chunks = BodyBuffer::default();
-    let mut waiting = ReadTimer::default();
-    while let Some(frame) = waiting.next_frame(&mut body, chunks.len(), terms).await? {
+    let mut timer = ReadTimer::default();
+    while let Some(frame) = timer.next_frame(&mut body, chunks.len(), read_limits).await? {
         let frame = frame.map_err(|error| BodyError::Broken(error.to_string()))?;
         if let Ok(data) = frame.into_data() {
             if chunks.len() + data.len() > limit.bytes() {

@@ -23,9 +23,13 @@ const SEQUENCE: [&str; 3] = ["sequence_id", "sequence_start", "sequence_end"];
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Parameters {
     pub(super) routing_key: Option<String>,
+    /// Omits the routing details from the response.
     pub(super) quiet: bool,
+    /// The transaction of a stream job with which the request is counted and logged.
     pub(super) group: Option<Arc<str>>,
+    /// Uses default values while a feature store is down.
     pub(super) defaults_in_outage: bool,
+    /// `None` if the parameter is neither true nor false.
     pub(super) is_ranked: Option<bool>,
     pub(super) mapped: Option<Arc<str>>,
 }
@@ -41,16 +45,16 @@ pub(super) fn read(request: &ModelInferRequest) -> Result<Parameters, InferError
             classification::classes(&output.name, parameter)?;
         }
     }
-    let mut found = Parameters { is_ranked: Some(true), ..Parameters::default() };
+    let mut parsed = Parameters { is_ranked: Some(true), ..Parameters::default() };
     for (key, parameter) in &request.parameters {
         match key.as_str() {
-            "routing_key" => found.routing_key = Some(text(key, parameter)?),
-            QUIET => found.quiet = flag(key, parameter)?,
-            COUNT_WITH => found.group = parameter.as_text().map(Arc::from),
-            MAPPED => found.mapped = parameter.as_text().map(Arc::from),
-            RANK if parameter.parameter_choice.is_some() => found.is_ranked = flag(key, parameter).ok(),
+            "routing_key" => parsed.routing_key = Some(text(key, parameter)?),
+            QUIET => parsed.quiet = flag(key, parameter)?,
+            COUNT_WITH => parsed.group = parameter.as_text().map(Arc::from),
+            MAPPED => parsed.mapped = parameter.as_text().map(Arc::from),
+            RANK if parameter.parameter_choice.is_some() => parsed.is_ranked = flag(key, parameter).ok(),
             DEFAULT_ON_OUTAGE => {
-                found.defaults_in_outage =
+                parsed.defaults_in_outage =
                     *parameter == InferParameter::TRUE || parameter.as_text() == Some("true");
             }
             ENABLE_EMPTY_FINAL_RESPONSE => {}
@@ -64,7 +68,7 @@ pub(super) fn read(request: &ModelInferRequest) -> Result<Parameters, InferError
             _ => {}
         }
     }
-    Ok(found)
+    Ok(parsed)
 }
 
 fn refuse_shared_memory(

@@ -67,7 +67,7 @@ impl From<ReadAbort> for InferError {
 
 #[derive(Debug, Default)]
 pub(super) struct ReadTimer {
-    has_requested_again: bool,
+    was_polled: bool,
     /// Time at which the wait for the next chunk started, and the number of bytes received by then.
     since: Option<(Instant, usize)>,
     /// The timer is not reset for each chunk. When it fires, the current time limit is checked.
@@ -103,8 +103,8 @@ impl ReadTimer {
         context: &mut Context<'_>,
     ) -> Poll<ReadAbort> {
         // hyper delivers data that came with the head only at the second poll, so the wait begins after that.
-        if !self.has_requested_again {
-            self.has_requested_again = true;
+        if !self.was_polled {
+            self.was_polled = true;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -122,6 +122,7 @@ impl ReadTimer {
         }
     }
 
+    /// Returns the start of the current wait, which restarts whenever a large enough chunk has arrived.
     fn waits_since(&mut self, kept_bytes: usize, now: Instant) -> Instant {
         match self.since {
             Some((since, bytes)) if kept_bytes < bytes + (bytes / CHUNK_PART).max(CHUNK_BYTES_MIN) => since,
@@ -129,6 +130,7 @@ impl ReadTimer {
         }
     }
 
+    /// Counts the received bytes against the node's memory limit.
     fn keep(&mut self, bytes: usize, limits: ReadLimits<'_>) -> Result<(), InferError> {
         if bytes == 0 {
             return Ok(());

@@ -13,6 +13,7 @@ use tonic::Status;
 
 const REMOVALS_MAX: usize = 64;
 
+/// The id of the request, and the node that it removes.
 pub(super) type RemovalKey = (RequestId, NodeId);
 type Outcome = Result<WriteResponse, Status>;
 type Pending = Shared<BoxFuture<'static, Outcome>>;
@@ -40,6 +41,7 @@ impl Removals {
         self.0.lock().iter().any(|(known, ..)| *known == key)
     }
 
+    /// `None` if too many removals are running.
     fn find_or_start(&self, key: RemovalKey, start: impl FnOnce() -> JoinHandle<Outcome>) -> Option<Pending> {
         let mut removals = self.0.lock();
         if let Some((.., pending)) = removals.iter().find(|(known, ..)| *known == key) {

@@ -19,6 +19,7 @@ const MADE_BYTES_MAX: usize = 33;
 
 impl RequestIds {
     pub(super) fn new() -> Self {
+        // The process id goes into the high bits, so that processes that start together get different prefixes.
         let prefix = starling_timing::unix_micros() ^ (u64::from(std::process::id()) << 44);
         Self { prefix: format!("{prefix:x}-"), next: AtomicU64::new(0) }
     }

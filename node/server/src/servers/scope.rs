@@ -130,9 +130,9 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// `thing` is the text of an [`ObjectRef`].
-    fn for_object(self, thing: &str) -> Access {
-        self.access(|| self.subject_of(&thing.parse().ok()?))
+    /// `object_name` is the text of an [`ObjectRef`].
+    fn for_object(self, object_name: &str) -> Access {
+        self.access(|| self.subject_of(&object_name.parse().ok()?))
     }
 
     /// Whether findings and readings about the object are shown.

@@ -237,12 +237,21 @@ impl Security {
             return Err(AuthError::Proxied { least });
         }
         // Callers with a lower role cannot push.
-        let code = if least > PROXIED_ROLE { self.code_right(peer, request, auth.code) } else { auth.code };
+        let code = if least > PROXIED_ROLE {
+            self.decide_code_permission(peer, request, auth.code)
+        } else {
+            auth.code
+        };
         Ok(AuthContext { role, code, ..auth })
     }
 
     /// `presented` is the permission granted by the caller's token.
-    fn code_right<B>(&self, peer: &Peer, request: &Request<B>, presented: CodePermission) -> CodePermission {
+    fn decide_code_permission<B>(
+        &self,
+        peer: &Peer,
+        request: &Request<B>,
+        presented: CodePermission,
+    ) -> CodePermission {
         let origin = if peer.is_local() && !is_proxied(peer, request) {
             if peer.owner() == SocketOwner::Own { RequestOrigin::OwnUser } else { RequestOrigin::ThisMachine }
         } else {
@@ -355,7 +364,8 @@ impl Security {
                 Principal::local()
             } else if !self.trusts_loopback {
                 return Err(AuthError::Nobody);
-            } else if request.extensions().get::<ListedOrigin>().is_some() && is_own_name(requested(request))
+            } else if request.extensions().get::<ListedOrigin>().is_some()
+                && is_own_name(requested_host(request))
             {
                 return Ok((AuthContext::unrestricted(Principal::local()), Role::Predictor));
             } else if is_cross_site(request) {
@@ -384,7 +394,7 @@ fn is_proxied<B>(peer: &Peer, request: &Request<B>) -> bool {
     let has_header = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(name));
     has_header
         || request.version() < Version::HTTP_11
-        || !is_loopback(requested(request))
+        || !is_loopback(requested_host(request))
         || peer.owner() == SocketOwner::Service
 }
 
@@ -406,12 +416,12 @@ fn is_cross_site<B>(request: &Request<B>) -> bool {
     if !is_browser {
         return false;
     }
-    let requested = requested(request);
+    let requested_host = requested_host(request);
     let is_elsewhere =
         site.is_some_and(|site| !["same-origin", "none"].contains(&site)) && !is_link_to_page(request);
     let is_cross_origin =
-        origin.is_some_and(|origin| origin.split_once("://").is_none_or(|(_, host)| host != requested));
-    is_elsewhere || is_cross_origin || !is_own_name(requested)
+        origin.is_some_and(|origin| origin.split_once("://").is_none_or(|(_, host)| host != requested_host));
+    is_elsewhere || is_cross_origin || !is_own_name(requested_host)
 }
 
 /// Whether somebody follows a link to a page, such as one in a chat. Reading a page changes nothing.
@@ -430,19 +440,19 @@ fn is_same_origin_form<B>(request: &Request<B>) -> bool {
         // Browsers send `Sec-Fetch-Site` only over TLS and to this machine.
         None => text(&ORIGIN)
             .and_then(|origin| origin.split_once("://"))
-            .is_some_and(|(_, host)| host == requested(request)),
+            .is_some_and(|(_, host)| host == requested_host(request)),
     }
 }
 
 /// Host and port by which the client addressed this node.
-fn requested<B>(request: &Request<B>) -> &str {
+fn requested_host<B>(request: &Request<B>) -> &str {
     let host = request.headers().get(HOST).map(|host| host.to_str().unwrap_or_default());
     host.or_else(|| request.uri().authority().map(Authority::as_str)).unwrap_or_default()
 }
 
-fn is_loopback(requested: &str) -> bool {
-    let Ok(requested) = requested.parse::<Authority>() else { return false };
-    let host = requested.host();
+fn is_loopback(requested_host: &str) -> bool {
+    let Ok(requested_host) = requested_host.parse::<Authority>() else { return false };
+    let host = requested_host.host();
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) => is_loopback_address(address) || address.is_unspecified(),
         Err(_) => host == "localhost" || host.ends_with(".localhost"),
@@ -450,9 +460,9 @@ fn is_loopback(requested: &str) -> bool {
 }
 
 /// Accepts addresses and names without a dot. A public host name can be pointed at any address by its owner.
-fn is_own_name(requested: &str) -> bool {
-    let Ok(requested) = requested.parse::<Authority>() else { return false };
-    let host = requested.host();
+fn is_own_name(requested_host: &str) -> bool {
+    let Ok(requested_host) = requested_host.parse::<Authority>() else { return false };
+    let host = requested_host.host();
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     is_address || !host.contains('.') || host.ends_with(".localhost")
 }

@@ -74,6 +74,7 @@ fn key(secret: &ClusterSecret) -> [u8; 32] {
 }
 
 /// The sealed session that a browser sent.
+/// `is_private` means that the connection uses TLS.
 pub(crate) fn sealed(headers: &HeaderMap, is_private: bool) -> Option<&str> {
     cookie(headers, if is_private { TLS_COOKIE_NAME } else { PLAIN_COOKIE_NAME })
 }

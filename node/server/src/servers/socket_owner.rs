@@ -21,12 +21,12 @@ pub(crate) enum SocketOwner {
 
 /// Looks up the user who has connected from this address of this machine.
 pub(super) fn owner_of(client: SocketAddr) -> SocketOwner {
-    among(&owners(client), rustix::process::geteuid().as_raw())
+    classify_owners(&owners(client), rustix::process::geteuid().as_raw())
 }
 
 /// `own` is the user of this node. All `owners` have to be that user, because one of them may be another user
 /// who uses the same port.
-fn among(owners: &[u32], own: u32) -> SocketOwner {
+fn classify_owners(owners: &[u32], own: u32) -> SocketOwner {
     let is_service = |owner: &u32| *owner != own && SERVICES.iter().any(|users| users.contains(owner));
     if owners.iter().any(is_service) {
         SocketOwner::Service
@@ -85,9 +85,9 @@ mod tests {
             (&[33], Service),
             (&[1_000, 33], Service),
         ] {
-            assert_eq!(among(owners, 1_000), expected, "{owners:?}");
+            assert_eq!(classify_owners(owners, 1_000), expected, "{owners:?}");
         }
         // A node that runs as a service itself, such as by systemd's DynamicUser.
-        assert_eq!(among(&[61_184], 61_184), Own);
+        assert_eq!(classify_owners(&[61_184], 61_184), Own);
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct TokenCache {
 }
 
 struct KnownToken {
-    /// Revision of the token's document. If it has not changed, the token keeps its rate limiter.
+    /// The uid and revision of the token's document. If they have not changed, the token keeps its rate limiter.
     revision: (u64, u64),
     auth: AuthContext,
     role: Role,
@@ -81,6 +81,7 @@ impl TokenCache {
         }
     }
 
+    /// Replaces the cache by these tokens, and reuses the entries of unchanged ones.
     fn learn<'a>(&self, resources: impl Iterator<Item = &'a Arc<Resource>>) {
         let before = self.declared.load();
         let known: HashMap<(u64, u64), ([u8; 32], Arc<KnownToken>)> =
@@ -133,17 +134,18 @@ fn read(resource: &Resource) -> Option<([u8; 32], KnownToken)> {
 }
 
 /// Limits the requests per second. A burst may use a whole second's allowance at once.
+/// Each request advances `used_until` by `interval`, and is refused if that would be more than a second ahead.
 struct RateLimiter {
     started: Instant,
-    every: Duration,
+    interval: Duration,
     /// Nanoseconds since `started` up to which the limit is used up.
     used_until: AtomicU64,
 }
 
 impl RateLimiter {
     fn new(per_second: u32) -> Self {
-        let every = Duration::from_secs(1) / per_second.max(1);
-        Self { started: Instant::now(), every, used_until: AtomicU64::new(0) }
+        let interval = Duration::from_secs(1) / per_second.max(1);
+        Self { started: Instant::now(), interval, used_until: AtomicU64::new(0) }
     }
 
     /// Counts one request, or returns the time until there is capacity for it.
@@ -153,11 +155,11 @@ impl RateLimiter {
 
     fn try_acquire_at(&self, now: Duration) -> Result<(), Duration> {
         let now = now.as_nanos() as u64;
-        let every = self.every.as_nanos() as u64;
+        let interval = self.interval.as_nanos() as u64;
         let limit = now + Duration::from_secs(1).as_nanos() as u64;
-        let try_acquire = |used: u64| Some(used.max(now) + every).filter(|next| *next <= limit);
-        let stepped = self.used_until.fetch_update(Relaxed, Relaxed, try_acquire);
-        stepped.map(drop).map_err(|used| Duration::from_nanos((used + every).saturating_sub(limit)))
+        let advance = |used: u64| Some(used.max(now) + interval).filter(|next| *next <= limit);
+        let stepped = self.used_until.fetch_update(Relaxed, Relaxed, advance);
+        stepped.map(drop).map_err(|used| Duration::from_nanos((used + interval).saturating_sub(limit)))
     }
 }
 

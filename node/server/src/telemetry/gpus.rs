@@ -104,14 +104,14 @@ impl Gpus {
             let memory = gpu.memory_info().ok().filter(|memory| memory.total > 0)?;
             Some(memory.used as f64 / memory.total as f64)
         });
-        report.gpus.iter_mut().for_each(|gpu| self.complete(gpu));
+        report.gpus.iter_mut().for_each(|gpu| self.fill_memory(gpu));
         let machine = report.machine.get_or_insert_default();
         machine.gpu_utilization = busy.max_by(f64::total_cmp);
         machine.gpu_memory = full.max_by(f64::total_cmp);
     }
 
     /// Adds the memory of a GPU, or the error that it returns.
-    fn complete(&self, gpu: &mut Gpu) {
+    fn fill_memory(&self, gpu: &mut Gpu) {
         let Some((number, _)) = self.reported.iter().find(|(_, uuid)| *uuid == gpu.uuid) else { return };
         match self.nvml.device_by_index(*number).and_then(|device| device.memory_info()) {
             Ok(memory) => {

@@ -18,7 +18,7 @@ use super::otlp::LogExportLayer;
 const QUIET_LIBRARIES: &str =
     "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
-/// Code that had another path in earlier releases, oldest first: filters that users wrote then still work.
+/// Pairs of a former and a current module path, oldest first, so that log filters for earlier releases still work.
 const FORMER_TARGETS: [(&str, &str); 22] = [
     ("starling_actors", "starling_control"),
     ("starling_actors=", "starling_serving="),
@@ -80,7 +80,7 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 }
 
 fn filter(level: &str) -> Result<EnvFilter, String> {
-    if let Some(word) = no_level(level) {
+    if let Some(word) = invalid_level(level) {
         return Err(format!(
             "key 'log_level': '{word}' is not a level; write error, warn, info, debug, trace or off, or \
              name a target with its level, such as starling_raft=debug"
@@ -92,7 +92,7 @@ fn filter(level: &str) -> Result<EnvFilter, String> {
 
 /// Returns a word that stands alone and is not a level. The filter would take it for the only target to log,
 /// and drop errors as well.
-fn no_level(level: &str) -> Option<&str> {
+fn invalid_level(level: &str) -> Option<&str> {
     let alone = level.split(',').filter(|directive| !directive.contains(['=', '[']));
     alone.filter(|word| !word.is_empty()).find(|word| word.parse::<LevelFilter>().is_err())
 }

@@ -90,10 +90,10 @@ impl AdminService {
             let (id, detail) =
                 start(automation, AutomationRun { cause, after, path, ..AutomationRun::default() })?;
             // If two calls join a waiting run at once, it does no harm that only one id is kept.
-            let has_joined = detail.is_none();
+            let joins_queued_run = detail.is_none();
             let details = detail.into_iter().chain(call.remember(automation)).collect();
             match write(&node, &caller, "", &name, details).await {
-                Err(status) if !has_joined => Err(status),
+                Err(status) if !joins_queued_run => Err(status),
                 _ => Ok(Ok(id)),
             }
         });
@@ -101,7 +101,7 @@ impl AdminService {
     }
 }
 
-/// Starts a run, unless an equivalent one is already queued.
+/// Returns the id of a new run and the update that starts it. If a run is already queued, returns its id and no update.
 fn start(automation: &Arc<Resource>, run: AutomationRun) -> Result<(String, Option<DetailUpdate>), Status> {
     let name = &automation.key.name;
     if let Some(pause) = pause_of(automation) {

@@ -57,7 +57,7 @@ pub(super) fn stream(node: &Arc<Node>, timeout: Duration) -> Result<ResponseStre
     })
 }
 
-/// Blocks.
+/// Writes the files to the client as a tar archive. An empty last entry marks it as complete. Blocks.
 fn write(files: &[BackupFile], sender: &Sender<ChunkResult>) -> io::Result<()> {
     let mut archive = tar::Builder::new(io::BufWriter::with_capacity(CHUNK_BYTES, Chunks(sender)));
     let header = |size_bytes| {
@@ -78,6 +78,7 @@ fn write(files: &[BackupFile], sender: &Sender<ChunkResult>) -> io::Result<()> {
     archive.into_inner()?.flush()
 }
 
+/// Sends each write to the client as one message.
 struct Chunks<'a>(&'a Sender<ChunkResult>);
 
 impl Write for Chunks<'_> {

@@ -44,6 +44,7 @@ pub(super) async fn status(node: Arc<Node>) -> Result<ClusterStatusResponse, Sta
     })
 }
 
+/// Describes this node's most serious problem; empty if it has none.
 fn problem(
     this_node: NodeId,
     raft: &RaftStatus,
@@ -81,6 +82,7 @@ pub(super) fn missing_voters(this_node: NodeId, raft: &RaftStatus, live: &BTreeS
     }
 }
 
+/// Compares the digests of all nodes' states at one log index. With `deep`, each node also verifies its model files.
 pub(super) async fn verify(
     node: Arc<Node>,
     caller: Caller,

@@ -49,6 +49,7 @@ pub(super) fn check_rollout(
     command: &Command,
 ) -> Result<Option<String>, Status> {
     let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
+    // The first version is the one that has the traffic now.
     let findings = find(running, state, model, versions[0], &versions[1..]);
     // Below this feature level a setting cannot select a class by name, so the errors are only warnings.
     if !findings.invalid.is_empty() && state.cluster.feature_level >= CLASSES_SINCE {
@@ -57,6 +58,7 @@ pub(super) fn check_rollout(
     Ok(findings.into_notice())
 }
 
+/// Compares the outputs of each of the `others` with those of the `old` version.
 pub(super) fn find(
     running: &RunningNode,
     state: &State,
@@ -169,6 +171,8 @@ impl Findings {
         self.compare_columns(old, new, &consumers.jobs);
     }
 
+    /// Compares one output in the versions labeled `old` and `new`. An output with a `pick` is a single column of a
+    /// matrix of class scores, selected by class name or by position.
     fn compare_output(&mut self, before: &OutputClasses, after: &OutputClasses, old: &str, new: &str) {
         let output = &before.output;
         let is_same = |one: &String, other: &String| is_same_class(one, other);
@@ -221,6 +225,7 @@ impl Findings {
         }
     }
 
+    /// Warns if the tables or messages that `jobs` write would gain or lose columns.
     fn compare_columns(&mut self, old: Outputs<'_>, new: Outputs<'_>, jobs: &[String]) {
         let before = old.columns();
         let after = new.columns();

@@ -135,6 +135,7 @@ fn differences(state: &State, model: &Model, contract: &Contract, version: &Vers
     found
 }
 
+/// Lists the inputs that the adapter renames or fills in so that the version accepts the service's requests.
 fn adapted_inputs(adapter: &Adapter, version: &Version) -> Vec<String> {
     let mut found = Vec::new();
     if let Some(Binding { service_name, input }) = &adapter.binding {
@@ -205,37 +206,44 @@ fn blank_response(
     Some(response)
 }
 
+/// Recursively compares the JSON that the version has `written` with that of the service.
 /// `expected` has the service's values at this path, from all elements of the lists around it.
-fn compare(expected: &[&Value], written: &Value, path: &str, found: &mut Vec<String>) {
+fn compare(expected: &[&Value], written: &Value, path: &str, differences: &mut Vec<String>) {
     let name = named(path, "the response");
     let expected = Vec::from_iter(expected.iter().copied().filter(|value| !value.is_null()));
     if expected.is_empty() {
         if written.is_string() {
-            found.push(format!("can only return a string for {name} (null for the sample)"));
+            differences.push(format!("can only return a string for {name} (null for the sample)"));
         }
         return;
     }
+    // This detects `ANY_JSON`.
     if written[0] == OTHER_KEYS {
         if let Some(other) = expected.iter().find(|value| value.is_number() || value.is_boolean()) {
-            found.push(format!("returns a string instead of {} for {name}", kind(other)));
+            differences.push(format!("returns a string instead of {} for {name}", kind(other)));
         }
         return;
     }
     if let Some(other) = expected.iter().find(|value| kind(value) != kind(written)) {
-        found.push(format!("returns {} instead of {} for {name}", kind(written), kind(other)));
+        differences.push(format!("returns {} instead of {} for {name}", kind(written), kind(other)));
         return;
     }
     match written {
         Value::Array(elements) => {
             let lists = Vec::from_iter(expected.iter().filter_map(|value| value.as_array()));
             if let Some(other) = lists.iter().find(|list| list.len() != elements.len()) {
-                found.push(format!(
+                differences.push(format!(
                     "returns {} instead of {} entries for {name}",
                     elements.len(),
                     other.len()
                 ));
             } else if let Some(first) = elements.first() {
-                compare(&Vec::from_iter(lists.into_iter().flatten()), first, &format!("{path}[]"), found);
+                compare(
+                    &Vec::from_iter(lists.into_iter().flatten()),
+                    first,
+                    &format!("{path}[]"),
+                    differences,
+                );
             }
         }
         Value::Object(fields) => {
@@ -245,17 +253,17 @@ fn compare(expected: &[&Value], written: &Value, path: &str, found: &mut Vec<Str
             for &key in &keys {
                 let values = Vec::from_iter(expected.iter().filter_map(|value| value.get(key)));
                 match fields.get(key) {
-                    Some(inner) => compare(&values, inner, &child(path, key), found),
+                    Some(inner) => compare(&values, inner, &child(path, key), differences),
                     None if key == OTHER_KEYS => {
-                        found.push(match keys.iter().find(|key| key.as_str() != OTHER_KEYS) {
+                        differences.push(match keys.iter().find(|key| key.as_str() != OTHER_KEYS) {
                             Some(sibling) => format!("lacks the keys next to `{}`", child(path, sibling)),
                             None => format!("lacks the keys of {name}"),
                         })
                     }
-                    None => found.push(format!("lacks `{}`", child(path, key))),
+                    None => differences.push(format!("lacks `{}`", child(path, key))),
                 }
             }
-            found.extend(
+            differences.extend(
                 fields
                     .keys()
                     .filter(|key| !keys.contains(key))

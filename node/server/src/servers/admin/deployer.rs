@@ -88,9 +88,9 @@ impl Deploy for Deployer {
             let caller = Caller { timeout, code, ..caller };
             let mut options = None;
             if let Some((model, live)) = model.zip(live.as_ref())
-                && let Some(all) = options_of(live, &running.artifacts, timeout).await?
+                && let Some(all) = read_options(live, &running.artifacts, timeout).await?
             {
-                options = Box::pin(confirmed(&node, &caller, model, live, all, &version)).await?;
+                options = Box::pin(applicable_options(&node, &caller, model, live, all, &version)).await?;
             }
             let files = version.files.to_owned();
             let scratch = version.scratch.to_owned();
@@ -102,14 +102,15 @@ impl Deploy for Deployer {
             // The push replaces or retries a version that could not be loaded.
             let versions: Vec<&Arc<Version>> = match state.models.get(version.model.as_str()) {
                 Some(model) => {
-                    model.versions.values().filter(|one| !matches!(one.phase, Phase::Failed(_))).collect()
+                    model.versions.values().filter(|known| !matches!(known.phase, Phase::Failed(_))).collect()
                 }
                 None => Vec::new(),
             };
             let is_same =
-                |one: &Version| one.digest.to_string() == package.sha256 && one.settings == settings;
+                |known: &Version| known.digest.to_string() == package.sha256 && known.settings == settings;
+            // Each label in use, and whether its version is identical to the new one.
             let taken: Vec<(&str, bool)> =
-                versions.iter().map(|one| (one.label.as_str(), is_same(one))).collect();
+                versions.iter().map(|known| (known.label.as_str(), is_same(known))).collect();
             let label = version.source.label_for(&package.sha256, &taken);
             // An older leader compares only the default label, and would roll out the version that has it.
             let has_older_node =
@@ -120,7 +121,7 @@ impl Deploy for Deployer {
                     "another model has the label {taken}; it gets a new label once all nodes are upgraded"
                 )));
             }
-            if let Some(existing) = versions.iter().find(|one| one.label.as_str() == label) {
+            if let Some(existing) = versions.iter().find(|known| known.label.as_str() == label) {
                 return Ok(PushOutcome { label, ordinal: Some(existing.ordinal) });
             }
             if let Some(kind) = &package.kind {
@@ -191,7 +192,8 @@ fn request_by<T>(automation: &str, message: T) -> Request<T> {
     request
 }
 
-async fn options_of(
+/// Reads the options of the live version, which the new one inherits. `None` if it has none.
+async fn read_options(
     live: &Version,
     artifacts: &ArtifactStore,
     timeout: Duration,
@@ -214,7 +216,7 @@ async fn options_of(
 }
 
 /// Returns the inherited options without those that do not apply to the new file.
-async fn confirmed(
+async fn applicable_options(
     node: &Node,
     caller: &Caller,
     model: &Model,
@@ -222,12 +224,14 @@ async fn confirmed(
     options: LiveOptions,
     version: &NewVersion<'_>,
 ) -> Result<Option<LiveOptions>, StepError> {
+    // *Facts* are options that describe one particular file, such as the names of its columns.
     if !facts::has_facts(&options) {
         return Ok(Some(options));
     }
     let scratch = tempfile::tempdir_in(version.scratch).map_err(StepError::permanent)?;
     let fetched = version.files.to_owned();
     let folder = scratch.path().to_owned();
+    // Packs the new model without inherited options, to see what it declares itself.
     let bare = tokio::task::spawn_blocking(move || {
         let package = pack(&fetched, &folder, None)?;
         let file = folder.join("bare");

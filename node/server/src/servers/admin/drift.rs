@@ -40,6 +40,7 @@ pub(super) async fn compare(
     };
     named(&state, &request.model)?;
     let length = |millis: u64| Duration::from_millis(millis).min(PERIOD_MAX);
+    // The baseline is a reference table, unless `earlier_ms` selects an earlier period.
     let reference = match request.earlier_ms {
         0 => Some(reference(&state, &request)?),
         _ if request.version.is_empty() && request.reference_json.is_empty() => None,
@@ -55,11 +56,15 @@ pub(super) async fn compare(
     let until_unix_us = Some(request.until_unix_us).filter(|until| *until != 0);
     let zone = periods::time_zone(&request.time_zone).map_err(invalid)?;
     let end = until_unix_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
-    let every = PeriodLength::from_wire(request.every_ms, request.calendar).map_err(invalid)?;
-    let parts = every.map(|every| every.for_drift(last, end, &zone)).transpose().map_err(invalid)?;
+    // If a length is given, the time range is split into periods of that length.
+    let period_length = PeriodLength::from_wire(request.every_ms, request.calendar).map_err(invalid)?;
+    let parts = period_length
+        .map(|period_length| period_length.for_drift(last, end, &zone))
+        .transpose()
+        .map_err(invalid)?;
     let question = DriftQuestion {
         last,
-        until_unix_us: until_unix_us.or_else(|| every.map(|_| end)),
+        until_unix_us: until_unix_us.or_else(|| period_length.map(|_| end)),
         outputs: LoggedOutputs::from_state(&state, &request.model),
         parts: parts.unwrap_or_default(),
         baseline: match &reference {
@@ -68,14 +73,14 @@ pub(super) async fn compare(
         },
         condition: Some(request.condition).filter(|condition| !condition.is_empty()),
     };
-    let found =
+    let response =
         running.inference_log.compare_drift(request.model, question).await.map_err(|error| match error {
             InferenceLogError::NothingRecorded(reason) => Status::failed_precondition(reason),
             other => other.into(),
         })?;
     let (version, reference) =
         reference.map(|reference| (reference.version, reference.from)).unwrap_or_default();
-    Ok(DriftResponse { version, reference, ..found })
+    Ok(DriftResponse { version, reference, ..response })
 }
 
 /// Returns the reference in the request, or else the stored one.

@@ -7,7 +7,7 @@ use starling_domain::{Event, LogIndex, ResourceEvent, RolloutEvent};
 use super::event_text::model_of;
 use crate::servers::scope::{Access, Scope};
 
-/// Returns whether anything is left. `at` is the event's log entry.
+/// Redacts the event in place. Returns false if it must be hidden entirely. `at` is its index in the Raft log.
 pub(super) fn cut(event: &mut Event, at: LogIndex, scope: Scope<'_>) -> bool {
     if scope.models.are_all() {
         return true;
@@ -28,6 +28,7 @@ pub(super) fn cut(event: &mut Event, at: LogIndex, scope: Scope<'_>) -> bool {
             });
             !statuses.is_empty()
         }
+        // A *detail* is a named status entry of a resource, such as one run of a job. `about` is its name.
         Event::Resource(ResourceEvent::ResourceDetailsSet { details }) => {
             details.retain_mut(|update| {
                 let view = scope.for_resource(&update.key, at);

@@ -222,7 +222,7 @@ fn describe_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(O
             let before = before
                 .map(|before| format!(", before {}", format_weights(before, label)))
                 .unwrap_or_default();
-            format!("{model}: {}{before}", get(weights, "gets", label))
+            format!("{model}: {}{before}", describe_split(weights, "gets", label))
         }
         RouteEvent::RouteDeclared { model, weights } => {
             let share = |(label, weight): &(_, starling_domain::PartsPerMillion)| {
@@ -243,7 +243,10 @@ fn describe_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(O
             format!("{model}: no fence any more")
         }
         RouteEvent::Fence(FenceEvent::RoutePrepared { model, weights }) => {
-            format!("{model}: {} as soon as every node can go by it", get(weights, "will get", label))
+            format!(
+                "{model}: {} as soon as every node can go by it",
+                describe_split(weights, "will get", label)
+            )
         }
         RouteEvent::Fence(FenceEvent::RouteSettled { model, .. }) => {
             format!("{model}: every node goes by the new route")
@@ -286,7 +289,7 @@ fn describe_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> 
         | RolloutEvent::RolloutFinished { weights, .. }
         | RolloutEvent::RolloutArmsSet { weights, .. }
         | RolloutEvent::RolloutArmsQuarantined { weights, .. } => {
-            format!(", {}", get(weights, "gets", label))
+            format!(", {}", describe_split(weights, "gets", label))
         }
         _ => String::new(),
     };
@@ -371,11 +374,11 @@ fn count(count: usize, singular: &str) -> String {
 }
 
 /// Returns a text such as `v4 gets 90%, v5 10%`.
-fn get(weights: &Weights, gets: &str, label: &dyn Fn(Ordinal) -> String) -> String {
+fn describe_split(weights: &Weights, verb: &str, label: &dyn Fn(Ordinal) -> String) -> String {
     let Some(((first, weight), others)) = weights.split_first() else {
         return "no version gets traffic".to_owned();
     };
-    let first = format!("{} {gets} {}", label(*first), percent(*weight));
+    let first = format!("{} {verb} {}", label(*first), percent(*weight));
     let others = others.iter().map(|(ordinal, weight)| format!("{} {}", label(*ordinal), percent(*weight)));
     [first].into_iter().chain(others).collect::<Vec<_>>().join(", ")
 }
@@ -398,6 +401,7 @@ pub(super) fn is_internal(event: &Event) -> bool {
     matches!(event, Event::Resource(ResourceEvent::ResourceDetailsSet { details }) if details.iter().all(is_note))
 }
 
+/// The names of a controller's internal details start with a dot.
 fn is_note(update: &DetailUpdate) -> bool {
     update.about.starts_with('.')
 }

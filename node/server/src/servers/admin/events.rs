@@ -60,6 +60,7 @@ fn is_wanted(record: &HistoryRecord, request: &EventsRequest, state: &State) -> 
         && (request.about.is_empty() || about(&record.event, state).contains(&request.about))
 }
 
+/// Sends the matching events from oldest to newest.
 async fn send_history(
     node: &Node,
     request: &EventsRequest,
@@ -70,7 +71,7 @@ async fn send_history(
     let running = node.running()?;
     let mut applied = running.consensus.watch_applied();
     let mut from = request.from_index;
-    let mut routes = Routes::default();
+    let mut routes = LastWeights::default();
     loop {
         let state = Arc::clone(&applied.borrow_and_update().state);
         let HistoryPage { records, lost } = page(running, EventFilter::All, from, PAGE, timeout).await?;
@@ -116,14 +117,14 @@ async fn send_newest(
     let started = Instant::now();
     let state = running.consensus.applied().state;
     let limit = (request.newest as usize).min(NEWEST_MAX);
-    let first = if request.before_index == 0 { u64::MAX } else { request.before_index };
+    let end_index = if request.before_index == 0 { u64::MAX } else { request.before_index };
     let oldest = LogIndex::new(request.from_index);
-    let mut found = Vec::new();
-    let mut next = Some(LogIndex::new(first));
+    let mut records = Vec::new();
+    let mut next = Some(LogIndex::new(end_index));
     let mut described = Vec::new();
     let mut failure = None;
     while let Some(before) = next
-        && found.len() < limit
+        && records.len() < limit
         && started.elapsed() < timeout
     {
         let state = Arc::clone(&state);
@@ -141,22 +142,22 @@ async fn send_newest(
             is_wanted(record, &request, &state) && is_visible()
         };
         let time_left = timeout.saturating_sub(started.elapsed());
-        let older = match page_back(running, oldest..before, limit - found.len(), time_left, is_wanted).await
-        {
-            Ok(older) => older,
-            Err(status) => {
-                failure = Some(status);
-                break;
-            }
-        };
+        let older =
+            match page_back(running, oldest..before, limit - records.len(), time_left, is_wanted).await {
+                Ok(older) => older,
+                Err(status) => {
+                    failure = Some(status);
+                    break;
+                }
+            };
         described.extend(older.lost.iter().map(|gap| lost_record(gap, &older.records)));
-        found.extend(older.records);
+        records.extend(older.records);
         next = older.before;
     }
-    found.retain_mut(|record| {
+    records.retain_mut(|record| {
         event_scope::cut(&mut record.event, record.log_index, Scope { state: &state, models })
     });
-    described.extend(to_wire_reversed(running, &state, &found).await?);
+    described.extend(to_wire_reversed(running, &state, &records).await?);
     described.sort_by_key(|record| std::cmp::Reverse(record.log_index));
     for record in described {
         if sender.send(Ok(record)).await.is_err() {
@@ -165,7 +166,7 @@ async fn send_newest(
     }
     match (failure, next) {
         (Some(status), _) => Err(status),
-        (None, Some(before)) if found.len() < limit => Err(Status::deadline_exceeded(format!(
+        (None, Some(before)) if records.len() < limit => Err(Status::deadline_exceeded(format!(
             "the search timed out after {timeout:?} at log index {before}; request the events before \
              that index to continue"
         ))),
@@ -201,7 +202,7 @@ pub(super) async fn to_wire_reversed(
     state: &Arc<State>,
     found: &[HistoryRecord],
 ) -> Result<Vec<EventRecord>, Status> {
-    let mut routes = Routes::before(running, state, found).await?;
+    let mut routes = LastWeights::before(running, state, found).await?;
     let described: Result<Vec<_>, Status> =
         found.iter().rev().map(|record| routes.described(record, state)).collect();
     let mut described = described?;
@@ -211,9 +212,9 @@ pub(super) async fn to_wire_reversed(
 
 /// The weights that each model had after the last event.
 #[derive(Default)]
-struct Routes(BTreeMap<String, Weights>);
+struct LastWeights(BTreeMap<String, Weights>);
 
-impl Routes {
+impl LastWeights {
     /// Looks for the weights before the last of these events, which is the oldest. Weights that were set much
     /// earlier, or before a gap in the history, are not found.
     async fn before(

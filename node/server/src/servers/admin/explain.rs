@@ -26,7 +26,7 @@ use crate::servers::Node;
 use crate::servers::node::RunningNode;
 
 /// Limits the number of requests that replay the history at the same time.
-static FOLDS: Semaphore = Semaphore::const_new(2);
+static REPLAY_PERMITS: Semaphore = Semaphore::const_new(2);
 
 pub(super) async fn explain(
     node: Arc<Node>,
@@ -124,7 +124,7 @@ async fn state_at(running: &RunningNode, index: LogIndex, timeout: Duration) -> 
     let events = reader(running).await?;
     let rebuilt = async {
         // The semaphore is never closed.
-        let permit = FOLDS.acquire().await;
+        let permit = REPLAY_PERMITS.acquire().await;
         events.state_at(index, timeout / 2, permit).await
     };
     // The caller's own deadline would not indicate that a retry helps.

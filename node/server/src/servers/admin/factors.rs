@@ -35,6 +35,7 @@ const NEWEST_ROWS: usize = 10_000;
 /// Maximum number of versions to compare.
 const VERSIONS_MAX: usize = 2;
 
+/// Computes the SHAP values of one logged prediction.
 pub(super) async fn for_decision(
     node: Arc<Node>,
     request: DecisionFactorsRequest,
@@ -71,10 +72,12 @@ pub(super) async fn for_decision(
     };
     let (requested, _) = rebuild_request(&rows, &state, model, version).await?;
     let factors =
-        explained(&node, model, version, background, requested, top as usize, seed_of(&decision)).await?;
+        compute_factors(&node, model, version, background, requested, top as usize, seed_of(&decision))
+            .await?;
     Ok(DecisionFactorsResponse { model: model.name.to_string(), version: label, factors: Some(factors) })
 }
 
+/// Computes each requested version's feature importance over a sample of the logged requests.
 pub(super) async fn for_model(
     node: Arc<Node>,
     request: ModelFactorsRequest,
@@ -106,7 +109,7 @@ pub(super) async fn for_model(
     for (version, background) in compared {
         let (requested, count) = rebuild_request(&rows, &state, model, &version).await?;
         let AnswerFactors { background, without, rows } =
-            explained(&node, model, &version, background, requested, usize::MAX, 0).await?;
+            compute_factors(&node, model, &version, background, requested, usize::MAX, 0).await?;
         let label = version.label.to_string();
         let means = means(&rows);
         answer.versions.push(OfVersion { label, background, rows: count, means, without });
@@ -205,14 +208,15 @@ pub(super) async fn local_model(node: &Node, version: &Version) -> Result<PathBu
 pub(super) fn python_on_cpu(node: &Node, version: &Version) -> Option<PythonSettings> {
     let python = node.onnx.python().cloned()?;
     let running = node.running().ok()?;
-    let is_sound = running
+    let serves_as_declared = running
         .inference
         .readiness_view()
         .serves_as_declared(&running.consensus.applied().state, version.digest);
-    Some(PythonSettings { devices: vec![Device::Cpu], ..python.for_version(version, is_sound) })
+    Some(PythonSettings { devices: vec![Device::Cpu], ..python.for_version(version, serves_as_declared) })
 }
 
-async fn explained(
+/// Runs the worker process. `top` is the maximum number of factors for each row.
+async fn compute_factors(
     node: &Node,
     model_entry: &Model,
     version: &Version,

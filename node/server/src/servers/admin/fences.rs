@@ -43,21 +43,24 @@ pub(super) async fn write_route(
 ) -> Result<WriteResponse, Status> {
     let notice =
         signature_compatibility::check(node.running()?, &write.command, force, caller.timeout).await?;
-    let weighted = if let Command::Route(RouteCommand::Set { model, .. }) = &write.command {
+    let reweighted_model = if let Command::Route(RouteCommand::Set { model, .. }) = &write.command {
         Some(model.clone())
     } else {
         None
     };
     let accepted = write_until_in_force(node, caller, write).await?;
     let running = node.running()?;
-    let shortage = weighted.and_then(|model| {
+    let memory_warning = reweighted_model.and_then(|model| {
         let route = running.consensus.applied().state.routes.get(model.as_str())?.clone();
         super::push::lack_of_memory(running, model.as_str(), |ordinal| route.names(ordinal))
     });
     let warning = (!accepted.notice.is_empty()).then_some(accepted.notice);
     let notice = signature_compatibility::joined(notice, warning);
-    let notice =
-        if accepted.changed { signature_compatibility::joined(notice, shortage) } else { String::new() };
+    let notice = if accepted.changed {
+        signature_compatibility::joined(notice, memory_warning)
+    } else {
+        String::new()
+    };
     Ok(WriteResponse { notice, ..accepted })
 }
 
@@ -74,9 +77,8 @@ async fn write_until_in_force(
         _ => return propose(node, caller, write).await,
     };
     let accepted = propose(node, caller, write).await?;
-    let wait_until_settled =
-        wait_until_settled(node, caller, &model, LogIndex::new(accepted.log_index)).await?;
-    let Some((known, route)) = for_model(&wait_until_settled, &model) else { return Ok(accepted) };
+    let settled = wait_until_settled(node, caller, &model, LogIndex::new(accepted.log_index)).await?;
+    let Some((known, route)) = model_and_route(&settled, &model) else { return Ok(accepted) };
     if !accepted.changed {
         // An earlier entry already set this route, so its epoch is returned.
         return Ok(WriteResponse { log_index: route.epoch.get(), ..accepted });
@@ -105,16 +107,17 @@ async fn wait_until_settled(
 ) -> Result<AppliedState, Status> {
     let mut applied = node.running()?.consensus.watch_applied();
     let is_settled = |applied: &AppliedState| {
-        applied.index >= from && for_model(applied, model).is_none_or(|(_, route)| route.is_settled())
+        applied.index >= from && model_and_route(applied, model).is_none_or(|(_, route)| route.is_settled())
     };
-    let wait_until_settled = async { applied.wait_for(is_settled).await.map(|applied| applied.clone()) };
-    if let Ok(wait_until_settled) = tokio::time::timeout(caller.timeout, wait_until_settled).await {
-        return wait_until_settled.map_err(|_| Status::unavailable("this node is stopping; try another one"));
+    let settled = async { applied.wait_for(is_settled).await.map(|applied| applied.clone()) };
+    if let Ok(settled) = tokio::time::timeout(caller.timeout, settled).await {
+        return settled.map_err(|_| Status::unavailable("this node is stopping; try another one"));
     }
-    let describe_fence_wait =
-        for_model(&applied.borrow(), model).map(|(_, route)| describe_fence_wait(route)).unwrap_or_default();
+    let pending_nodes = model_and_route(&applied.borrow(), model)
+        .map(|(_, route)| describe_fence_wait(route))
+        .unwrap_or_default();
     Err(Status::deadline_exceeded(format!(
-        "the route of model '{model}' is written, and not in force on every node after {:?}{describe_fence_wait}; \
+        "the route of model '{model}' is written, and not in force on every node after {:?}{pending_nodes}; \
          the switch continues in the background: `starling route show {model}` shows its status",
         caller.timeout
     )))
@@ -127,7 +130,7 @@ fn describe_fence_wait(route: &Route) -> String {
     if nodes.is_empty() { String::new() } else { format!(": it waits for {}", nodes.join(", ")) }
 }
 
-fn for_model<'a>(applied: &'a AppliedState, name: &ModelName) -> Option<(&'a Model, &'a Route)> {
+fn model_and_route<'a>(applied: &'a AppliedState, name: &ModelName) -> Option<(&'a Model, &'a Route)> {
     let model = applied.state.models.get(name.as_str())?;
     Some((model, applied.state.routes.get(name.as_str())?))
 }

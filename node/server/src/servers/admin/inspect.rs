@@ -59,6 +59,7 @@ pub(super) async fn inspect(
         response.compared_feature_names = own_names(&node, &caller, file, compared.settings).await?;
     }
     for version in model.versions.values() {
+        // *Taken back* means that a user has removed the version's traffic, for example by undoing its rollout.
         let is_taken_back = version.traffic_loss() == Some(TrafficLoss::TakenBack);
         if version.signature != signature && !is_taken_back {
             continue;
@@ -66,12 +67,12 @@ pub(super) async fn inspect(
         let label = version.label.to_string();
         match files_of(&node, &caller, version).await {
             Ok(known) => {
-                response
-                    .taken_back
-                    .extend((is_taken_back && known.has_model_of(&files)).then(|| label.clone()));
-                response
-                    .same_versions
-                    .extend((version.signature == signature && *known == files).then_some(label));
+                if is_taken_back && known.has_model_of(&files) {
+                    response.taken_back.push(label.clone());
+                }
+                if version.signature == signature && *known == files {
+                    response.same_versions.push(label);
+                }
             }
             Err(status) => {
                 response.notice = format!("the model was not compared with {label}: {}", status.message())
@@ -81,6 +82,7 @@ pub(super) async fn inspect(
     Ok(response)
 }
 
+/// Returns the output classes of the uploaded model, and those of the version whose label the upload names.
 pub(super) async fn inspect_classes(
     node: Arc<Node>,
     caller: Caller,
@@ -137,14 +139,14 @@ pub(super) async fn own_names(
     file: PathBuf,
     settings: VersionSettings,
 ) -> Result<Vec<String>, Status> {
-    match push::inspect(node, caller, None, file, settings, remove_facts).await {
+    match push::inspect(node, caller, None, file, settings, remove_samples_and_columns).await {
         Ok(inspection) => Ok(feature_names(&inspection.signature)),
         Err(status) if status.code() == Code::InvalidArgument => Ok(Vec::new()),
         Err(status) => Err(status),
     }
 }
 
-fn remove_facts(folder: &Path) -> io::Result<()> {
+fn remove_samples_and_columns(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         if entry.file_name().to_str().is_some_and(is_sample) {

@@ -21,10 +21,10 @@ use crate::servers::Node;
 use crate::servers::errors::propose_status;
 
 /// Maximum number of attempts. Each retry follows a conflict with another change of the job.
-const PASSES_MAX: usize = 100;
+const ATTEMPTS_MAX: usize = 100;
 
 /// Serializes this node's changes to jobs. Concurrent changes would only conflict and be retried.
-static TURN: Mutex<()> = Mutex::const_new(());
+static CHANGE_LOCK: Mutex<()> = Mutex::const_new(());
 
 pub(super) async fn steer(
     node: &Node,
@@ -60,6 +60,7 @@ pub(super) async fn steer(
     Ok(SteerJobResponse { run, log_index })
 }
 
+/// Starts a run for a given time or run id. `joined` in the response means that such a run already exists.
 pub(super) async fn start(
     node: &Node,
     caller: Caller,
@@ -87,7 +88,8 @@ pub(super) async fn start(
         let command = (!joined).then(|| start::command(start.updates, resource, state));
         Ok((StartJobRunResponse { run: start.id, joined, warning }, command))
     };
-    Ok(change(node, &caller, &name, "", decide).await?.0)
+    let (response, _log_index) = change(node, &caller, &name, "", decide).await?;
+    Ok(response)
 }
 
 pub(super) async fn cancel(
@@ -127,6 +129,7 @@ fn cancellation(caller: &Caller, job: &Resource, run: &StoredRun) -> ResourceCom
 
 /// Computes a change from the job's newest state, and retries if that state changes before the command is
 /// written. Also returns the log index from which the result is valid.
+/// `decide` returns the result for the caller and the command to write, if any. An empty `request_id` gets a new id.
 async fn change<T>(
     node: &Node,
     caller: &Caller,
@@ -135,8 +138,8 @@ async fn change<T>(
     decide: impl Fn(&Resource, &State) -> Result<(T, Option<ResourceCommand>), Status>,
 ) -> Result<(T, u64), Status> {
     let key = resources::key(Job::NAME, name)?;
-    let _guard = TURN.lock().await;
-    for _ in 0..PASSES_MAX {
+    let _guard = CHANGE_LOCK.lock().await;
+    for _ in 0..ATTEMPTS_MAX {
         let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
         let job = resources::find(&applied.state, &key)?;
         resource_permissions::check_job(caller, job)?;

@@ -101,6 +101,7 @@ pub(super) async fn models(
     Ok(ListModelsResponse { models, applied_index: applied.index.get() })
 }
 
+/// The traffic split in the model's manifest, which may differ from the current one.
 fn declared_route(state: &State, model: &Model) -> Option<DeclaredRoute> {
     if state.cluster.feature_level < DECLARED_ROUTES_SINCE {
         return None;
@@ -258,6 +259,7 @@ fn route_wire(state: &State, model: &Model, route: &Route) -> RouteWire {
     RouteWire { owner: owner(state, model.name.as_str()), ..route_out::route(model, route) }
 }
 
+/// Converts a model's versions to protobuf. `absences` lists the nodes on which each version is missing.
 fn versions_wire(
     running: &RunningNode,
     model: &Model,

@@ -64,18 +64,18 @@ async fn send(
     let lines = newest_lines();
     let level = wanted_level(&request.level)?;
     let mut added = lines.watch();
-    let mut next = 0;
+    let mut next_line_number = 0;
     let mut is_first = true;
     loop {
         added.mark_unchanged();
-        let mut found;
-        (found, next) = lines.from(next, &request.model);
-        found.retain(|line| is_wanted(line, request, level));
+        let mut new_lines;
+        (new_lines, next_line_number) = lines.from(next_line_number, &request.model);
+        new_lines.retain(|line| is_wanted(line, request, level));
         let skipped = match request.lines {
-            wanted if is_first && wanted > 0 => found.len().saturating_sub(wanted as usize),
+            wanted if is_first && wanted > 0 => new_lines.len().saturating_sub(wanted as usize),
             _ => 0,
         };
-        for BufferedLine { unix_us, line, model, .. } in found.into_iter().skip(skipped) {
+        for BufferedLine { unix_us, line, model, .. } in new_lines.into_iter().skip(skipped) {
             let line = LogsResponse {
                 unix_us,
                 line: line.to_string(),
@@ -127,6 +127,7 @@ async fn send_merged(
     let is_visible = |line: &LogsResponse| {
         models.are_all() || !line.problem.is_empty() || !line.model.is_empty() && models.have(&line.model)
     };
+    // If lines will be filtered here, the nodes must send all of them, which 0 requests.
     let node_request =
         LogsRequest { lines: if models.are_all() { request.lines } else { 0 }, ..request.clone() };
     let opened =
@@ -173,6 +174,7 @@ async fn open(
         };
         let mut buffered = Vec::new();
         while let Some(line) = lines.next().await {
+            // An empty message marks the end of the buffered lines.
             if line == LogsResponse::default() {
                 break;
             }

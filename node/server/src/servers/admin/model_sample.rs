@@ -72,11 +72,13 @@ pub(super) async fn categories(
     answers.pop().ok_or_else(|| Status::unavailable("the node that has the version does not respond"))
 }
 
+/// The id of a live node that has the version loaded.
 fn holder(running: &RunningNode, request: &ModelSampleRequest) -> Option<u64> {
     let holders = running.inference.loaded_on(&request.model, request.ordinal);
     holders.into_iter().find(|node| running.peers.live().borrow().contains_key(node)).map(|node| node.get())
 }
 
+/// Reads the sample, an example input of the model, on this node.
 pub(super) fn own(
     running: &RunningNode,
     request: &ModelSampleRequest,

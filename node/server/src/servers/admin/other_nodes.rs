@@ -38,6 +38,8 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 pub(super) type OtherNode = PeerAdminClient<PeerChannel>;
 
 /// Returns the responses of the nodes that a request is for: all of them, one, or this one if the id is 0.
+/// `own` computes this node's response, and `query` calls another node. Also returns the nodes that have not
+/// responded.
 pub(super) async fn query_selected<T, F>(
     running: &RunningNode,
     timeout: Duration,

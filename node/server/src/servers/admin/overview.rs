@@ -101,7 +101,7 @@ async fn survey(
     }
     let known = reports.as_ref().ok().map(|reports| reports.as_slice());
     let received = known.unwrap_or_default();
-    findings.extend(lost_targets(running, &state, received, (models, only)).await);
+    findings.extend(rollback_problems(running, &state, received, (models, only)).await);
     findings.extend(broken_links(running));
     if state.members.iter().count() == 1 {
         findings.extend(other_cluster(running).await);
@@ -111,8 +111,9 @@ async fn survey(
         let command = "starling cluster status".to_owned();
         findings.push(Problem::new("requestRate", ObjectRef::Traffic, reason, command));
     }
-    let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, received));
-    let totals = OverviewResponse { leader_unix_us, ..counted(&state, &live, known, (models, only)) };
+    let leader_unix_us =
+        running.consensus.status().leader.and_then(|leader| reported_unix_us(leader, received));
+    let totals = OverviewResponse { leader_unix_us, ..cluster_totals(&state, &live, known, (models, only)) };
     Ok(Survey { state, problems: findings, totals, has_quorum: true })
 }
 
@@ -147,11 +148,11 @@ fn without_quorum(running: &RunningNode, models: &ModelPatterns, only: Option<&s
     problems.extend(with_context_of(running, &state, &live, &[], (models, only), |mut context| {
         findings(&mut context)
     }));
-    let totals = counted(&state, &live, None, (models, None));
+    let totals = cluster_totals(&state, &live, None, (models, None));
     Survey { state, problems, totals, has_quorum: false }
 }
 
-async fn lost_targets(
+async fn rollback_problems(
     running: &RunningNode,
     state: &State,
     reports: &[NodeReport],
@@ -187,11 +188,12 @@ fn broken_links(running: &RunningNode) -> Vec<Problem> {
     links.iter().map(finding).collect()
 }
 
-fn clock_of(node: NodeId, reports: &[NodeReport]) -> Option<u64> {
+fn reported_unix_us(node: NodeId, reports: &[NodeReport]) -> Option<u64> {
     let machine = reports.iter().find(|report| report.node_id == node.get())?.machine?;
     Some(machine.unix_us).filter(|unix_us| *unix_us > 0)
 }
 
+/// Returns the current values of an object's *signals*, the metrics that alerts can watch.
 pub(super) async fn signals(
     node: Arc<Node>,
     request: SignalsRequest,
@@ -263,7 +265,7 @@ fn no_quorum_finding(advice: &str) -> Problem {
     Problem::new("quorumLost", ObjectRef::Cluster, reason, command).with_severity(Severity::Critical)
 }
 
-/// Requests of the last minute to one node, for the selected models.
+/// One node's request rate in the last minute, for the model ids that `is_match` accepts.
 pub(super) fn per_second(report: &NodeReport, is_match: impl Fn(u64) -> bool) -> f64 {
     let Some(window) = report.windows.first() else { return 0.0 };
     let matching = window.counts.iter().filter(|version| is_match(version.model_id));
@@ -271,7 +273,7 @@ pub(super) fn per_second(report: &NodeReport, is_match: impl Fn(u64) -> bool) ->
     requests as f64 * 1_000.0 / window.seen_ms.max(1_000) as f64
 }
 
-fn counted(
+fn cluster_totals(
     state: &State,
     live: &BTreeSet<NodeId>,
     reports: Option<&[NodeReport]>,
@@ -313,7 +315,7 @@ mod tests {
         };
         let reports = [report(1, 60), report(2, 60), report(3, 600)];
         let per_second = |reports: Option<&[NodeReport]>, theirs: &ModelPatterns| {
-            counted(&State::default(), &live, reports, (theirs, None)).requests_per_second
+            cluster_totals(&State::default(), &live, reports, (theirs, None)).requests_per_second
         };
         assert_eq!(per_second(Some(&reports), &ModelPatterns::default()), Some(2.0));
         assert_eq!(per_second(None, &ModelPatterns::default()), None);

@@ -13,7 +13,14 @@ use crate::servers::node::RunningNode;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Adds the current `rows` and `badRows` to the parts that are being scored.
-pub(super) async fn add(running: &RunningNode, job: u64, details: &mut [ResourceDetail], timeout: Duration) {
+/// `details` are the job's status entries: each has a name (`about`) and a JSON object. A part's object has the field
+/// `on` while the part is assigned to a node.
+pub(super) async fn add(
+    running: &RunningNode,
+    job_uid: u64,
+    details: &mut [ResourceDetail],
+    timeout: Duration,
+) {
     let has_assignment =
         details.iter().any(|detail| detail.about.starts_with("part ") && detail.json.contains("\"on\""));
     if !has_assignment {
@@ -21,7 +28,8 @@ pub(super) async fn add(running: &RunningNode, job: u64, details: &mut [Resource
     }
     let reports = running.inference.reports().fetch_from_leader(LEADER_TIMEOUT.min(timeout / 2)).await;
     for progress in jobs::progress(reports.iter().flatten()) {
-        let is_match = |detail: &&mut ResourceDetail| progress.uid == job && detail.about == progress.about;
+        let is_match =
+            |detail: &&mut ResourceDetail| progress.uid == job_uid && detail.about == progress.about;
         let Some(detail) = details.iter_mut().find(is_match) else { continue };
         let Ok(Value::Object(mut part)) = serde_json::from_str(&detail.json) else { continue };
         if part.contains_key("on") {

@@ -118,11 +118,11 @@ pub(super) async fn push(
     let contents = Contents { digest, size_bytes, signature, packages, contract };
     let pushed = register(running, &caller, announced, contents).await?;
     let origin_notice = match origin {
-        Some(origin) => keep_origin(running, &caller, &pushed, origin).await,
+        Some(origin) => store_origin(running, &caller, &pushed, origin).await,
         None => None,
     };
-    let size_notice = keep_size(running, &caller, &pushed, process_bytes, native_bytes).await;
-    keep_classes(running, &caller, &pushed, classes).await;
+    let size_notice = store_size(running, &caller, &pushed, process_bytes, native_bytes).await;
+    store_classes(running, &caller, &pushed, classes).await;
     let notice = Some(notice).filter(|notice| !notice.is_empty());
     let shortage = lack_of_memory(running, &pushed.model, |ordinal| ordinal.get() == pushed.ordinal);
     let notices = [replaced, notice, ranking_notice, origin_notice, size_notice, shortage];
@@ -131,7 +131,7 @@ pub(super) async fn push(
 
 /// Records where a version came from. Returns a notice if that fails, because the version is registered
 /// anyway.
-async fn keep_origin(
+async fn store_origin(
     running: &RunningNode,
     caller: &Caller,
     pushed: &PushVersionResponse,
@@ -150,7 +150,7 @@ async fn keep_origin(
 }
 
 /// If this fails, the leader stores the classes that the nodes report.
-async fn keep_classes(
+async fn store_classes(
     running: &RunningNode,
     caller: &Caller,
     pushed: &PushVersionResponse,
@@ -171,7 +171,7 @@ async fn keep_classes(
 }
 
 /// Records the measured memory of a version for placement. Returns a notice if that fails.
-async fn keep_size(
+async fn store_size(
     running: &RunningNode,
     caller: &Caller,
     pushed: &PushVersionResponse,
@@ -309,17 +309,17 @@ pub(super) async fn inspect(
     let running = node.running()?;
     let artifacts = running.artifacts.clone();
     // The cluster's own level follows a moment after a node has started.
-    let levels = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
-    let readable = levels(&running.consensus.applied().state).unwrap_or_default();
-    let onnx = node.onnx.clone().for_cluster_at(readable).for_model(model);
+    let lowest_level = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
+    let supported_level = lowest_level(&running.consensus.applied().state).unwrap_or_default();
+    let onnx = node.onnx.clone().for_cluster_at(supported_level).for_model(model);
     let code = caller.code;
-    let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code, readable);
+    let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code, supported_level);
     let inspected = tokio::task::spawn_blocking(move || {
         inspect_unpacked(&onnx, &artifacts, &file, &settings, check, prepare)
     })
     .await;
     match inspected {
-        Ok(Ok(inspection)) => readable_at(readable, inspection),
+        Ok(Ok(inspection)) => restrict_to_level(supported_level, inspection),
         Ok(Err(refused)) => Err(refused),
         Err(failed) => {
             tracing::error!(%failed, "reading a model file has panicked");
@@ -330,7 +330,7 @@ pub(super) async fn inspect(
 
 /// While some nodes cannot store the names of columns, those of the model's file are left out, and `--columns` is refused.
 /// The list of packages is left out in the same way.
-fn readable_at(current: FeatureLevel, mut inspection: Inspection) -> Result<Inspection, Status> {
+fn restrict_to_level(current: FeatureLevel, mut inspection: Inspection) -> Result<Inspection, Status> {
     inspection.packages.take_if(|_| current < PACKAGES_SINCE);
     let is_wide = inspection.signature.by_column().inputs.len() > TENSORS_MAX;
     let needed = if is_wide { WIDE_MODELS_SINCE } else { NAMED_COLUMNS_SINCE };

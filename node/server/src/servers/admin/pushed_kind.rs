@@ -1,4 +1,4 @@
-//! Decides whether a caller may push a model of this kind, before any code of the model runs. Pure.
+//! Checks an uploaded (*pushed*) model by its kind, such as ONNX or Python, before any of its code runs. Does no I/O.
 
 use starling_domain::models::{DeviceKind, InstanceMode, OTHER_ENGINES_SINCE, VersionSettings};
 use starling_domain::{FeatureLevel, Rejection};
@@ -9,29 +9,45 @@ use super::invalid;
 use crate::servers::code_permission::CodePermission;
 use crate::servers::errors::propose_status;
 
-/// `readable` is the highest feature level that every node supports.
+/// Refuses the model if the caller may not push its kind, if some node is too old for it, or if a setting does not
+/// apply to it.
+///
+/// `code_permission` is an error with the reason if the caller may not push code. `supported_level` is the highest
+/// *feature level* (version of the cluster's protocol) that every node supports.
 pub(super) fn check(
     kind: &ModelKind,
     settings: &VersionSettings,
-    code: CodePermission,
-    readable: FeatureLevel,
+    code_permission: CodePermission,
+    supported_level: FeatureLevel,
 ) -> Result<(), Status> {
-    let needed = OTHER_ENGINES_SINCE;
-    let is_code = kind.needs_python();
-    if is_code {
-        code.map_err(|reason| {
-            let what = "cannot push a Python model, whose code can do whatever the node's user can:";
-            Status::permission_denied(format!("{what} {reason}"))
+    let runs_python = kind.needs_python();
+    if runs_python {
+        code_permission.map_err(|reason| {
+            let refusal = "cannot push a Python model, whose code can do whatever the node's user can:";
+            Status::permission_denied(format!("{refusal} {reason}"))
         })?;
     }
-    if !matches!(kind, ModelKind::Onnx) && readable < needed {
-        return Err(propose_status(&Rejection::FeatureNotEnabled { needed, current: readable }.into()));
+    // Below this level, nodes run only ONNX models.
+    let needed = OTHER_ENGINES_SINCE;
+    if !matches!(kind, ModelKind::Onnx) && supported_level < needed {
+        return Err(propose_status(
+            &Rejection::FeatureNotEnabled { needed, current: supported_level }.into(),
+        ));
     }
-    if !is_code && *kind != ModelKind::Trees && settings.max_memory_bytes.is_some() {
+    let accepts_memory_limit = runs_python || *kind == ModelKind::Trees;
+    if !accepts_memory_limit && settings.max_memory_bytes.is_some() {
         return Err(invalid(
             "maxMemory (--max-memory) is for Python models, and this is not one; leave it out",
         ));
     }
+    if *kind == ModelKind::Remote {
+        refuse_local_settings(settings)?;
+    }
+    Ok(())
+}
+
+/// A remote version forwards its requests to an external service, so settings for running a model do not apply.
+fn refuse_local_settings(settings: &VersionSettings) -> Result<(), Status> {
     let local_only_settings = [
         ("instances", settings.instances > 0),
         ("threads", settings.threads > 0),
@@ -39,7 +55,7 @@ pub(super) fn check(
         ("mode", settings.mode == InstanceMode::Local),
         ("device", settings.device == DeviceKind::Gpu),
     ];
-    match local_only_settings.into_iter().find(|(_, is_set)| *is_set && *kind == ModelKind::Remote) {
+    match local_only_settings.into_iter().find(|(_, is_set)| *is_set) {
         Some((name, _)) => Err(invalid(format!(
             "{name} is for models that run on the nodes; the service of a remote version has `concurrency`"
         ))),

@@ -94,6 +94,7 @@ pub(super) async fn measure_for_test(
         results.push(for_alerts((id, window), measure_window(node, name, window).await, &signals));
     }
     let live = overview::live(node.running()?);
+    // The first live node's report gets all results, and those of the other live nodes are cleared.
     for report in reports.iter_mut().filter(|report| live.iter().any(|id| id.get() == report.node_id)) {
         report.qualities = std::mem::take(&mut results);
     }
@@ -258,6 +259,8 @@ async fn measure_with(
     quality.measure(&node.running()?.inference_log, measurement).await.map_err(status)
 }
 
+/// The inputs that only the candidate requires, each with the start of its rollout in Unix microseconds. Empty unless
+/// a rollout between these versions controls the traffic.
 fn new_inputs(
     state: &State,
     model: &ModelName,

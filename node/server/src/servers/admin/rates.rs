@@ -33,7 +33,7 @@ pub(super) fn find_objects(
     if objects.len() > OBJECTS_MAX {
         return Err(Status::invalid_argument(format!("rates_of has more than {OBJECTS_MAX} entries")));
     }
-    let mut find_objects = Vec::with_capacity(objects.len());
+    let mut visible_objects = Vec::with_capacity(objects.len());
     for object_name in objects {
         let id = match object_name.split_once('/') {
             Some(("model", name)) => state.models.get(name).map(|model| SeriesId::Model(model.id)),
@@ -51,10 +51,10 @@ pub(super) fn find_objects(
         if let Some(id) = id
             && object_name.parse().is_ok_and(|object| Scope { state, models }.shows(&object))
         {
-            find_objects.push((object_name.clone(), id));
+            visible_objects.push((object_name.clone(), id));
         }
     }
-    Ok(find_objects)
+    Ok(visible_objects)
 }
 
 fn job(name: &str, state: &State) -> Option<SeriesId> {

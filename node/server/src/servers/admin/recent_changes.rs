@@ -48,8 +48,8 @@ pub(super) async fn add(
         }
         let Some(since) = finding.since_unix_us else { continue };
         let key = (changed_object(subject), since);
-        let found = cache.0.lock().get(&key).cloned();
-        finding.change = match found {
+        let cached = cache.0.lock().get(&key).cloned();
+        finding.change = match cached {
             Some(change) => change,
             None => match change_before(running, state, &key.0, since).await {
                 Ok(change) => {
@@ -89,6 +89,7 @@ fn changed_object(subject: &ObjectRef) -> String {
     }
 }
 
+/// Finds the object's last change within `CAUSE_WINDOW` before `since`, which is in Unix microseconds.
 async fn change_before(
     running: &RunningNode,
     state: &Arc<State>,

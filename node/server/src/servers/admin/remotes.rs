@@ -31,6 +31,7 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
     let (inputs, expected) = inputs
         .zip(expected)
         .ok_or_else(|| Status::invalid_argument("a tensor is empty, or does not fit its type and shape"))?;
+    // A call without inputs only checks that the service may be called.
     if inputs.is_empty() {
         return Ok(CallRemoteResponse::default());
     }
@@ -58,18 +59,14 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
 pub(super) fn check_stream(state: &State, document: &str) -> Result<(), Status> {
     let Some(job) = document::spec::<Job>(document).filter(Job::is_stream) else { return Ok(()) };
     let Some(model) = state.models.get(job.model.as_str()) else { return Ok(()) };
-    let main = || {
+    let main_version_label = || {
         model
             .versions
             .get(&RequestSchema::from_state(state, model, None).ordinal)
             .map(|it| it.label.to_string())
     };
-    match job
-        .version
-        .clone()
-        .or_else(main)
-        .filter(|label| Remote::takes_only_bodies(state, &job.model, label))
-    {
+    let label = job.version.clone().or_else(main_version_label);
+    match label.filter(|label| Remote::takes_only_bodies(state, &job.model, label)) {
         Some(label) => Err(Status::failed_precondition(format!(
             "version '{label}' has `format: json`, which takes no stream; give its service a format such as `row` or `rows`"
         ))),

@@ -49,8 +49,10 @@ pub(super) async fn remove(
     let member = NodeId::new(request.node_id);
     let request_id = request_id(&request.request_id)?;
     let key = (request_id, member);
+    // Ends just before the call's own timeout, so that the caller learns that the removal continues.
     let deadline = tokio::time::Instant::now() + caller.timeout * 19 / 20;
     if !caller.models.are_all() {
+        // Only a token for all models passes the check of an empty name.
         caller.models.check("")?;
     }
     if !node.removals.has(key) {
@@ -92,6 +94,7 @@ pub(super) async fn remove(
     })
 }
 
+/// With `if_safe`, refuses the removal if data may be lost. Otherwise the response has a notice about that data.
 async fn execute_removal(
     node: Arc<Node>,
     caller: Caller,
@@ -176,6 +179,8 @@ async fn hand_over(node: &Arc<Node>, member: NodeId, if_safe: bool) -> Option<Re
     Some(prepared.and(send_request(node, running, member, true).await?))
 }
 
+/// Runs one phase of the handover on the member: it first copies its data while serving, and stops serving in the
+/// final phase. `None` if it is unreachable.
 async fn send_request(
     node: &Arc<Node>,
     running: &RunningNode,

@@ -33,6 +33,7 @@ pub(super) async fn list(
     let (answers, silent) = query_all(running, timeout, own, query).await;
     let errors = answers.into_iter().flat_map(|answer| answer.errors);
     let errors = errors.filter(|error| models.have(&error.model));
+    // An error may quote values from the request, so lower roles get only its description.
     let may_quote = security::check(role, Role::Deployer).is_ok();
     let redact = |error: RequestError| RequestError {
         text: error.description.clone(),

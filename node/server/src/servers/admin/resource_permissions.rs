@@ -111,6 +111,8 @@ fn allows_code(document: &str) -> bool {
     }
 }
 
+/// Whether the silence affects only these models. Its field `only` is a pattern such as `fraud`, `model fraud` or
+/// `version fraud v2`.
 fn is_silence_for(document: &str, models: &ModelPatterns) -> bool {
     let document: Value = serde_json::from_str(document).unwrap_or_default();
     let Some(only) = document["spec"]["only"].as_str() else { return false };

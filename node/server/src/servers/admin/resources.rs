@@ -81,26 +81,32 @@ impl AdminService {
         self.on_control(timeout, async move {
             let key = key(&kind, &name)?;
             let applied = lists::state(node.running()?, stale, timeout).await?;
-            let found = find(&applied.state, &key)?;
-            let view = Scope { state: &applied.state, models: &models }.for_resource(&key, found.uid);
+            let resource = find(&applied.state, &key)?;
+            let view = Scope { state: &applied.state, models: &models }.for_resource(&key, resource.uid);
             if view.access == Access::Nothing {
                 return Err(propose_status(&Rejection::UnknownResource(key).into()));
             }
-            let mut details = details(found);
+            let mut details = details(resource);
             if key.kind.as_str() == Job::NAME {
-                progress::add(node.running()?, found.uid.get(), &mut details, timeout).await;
+                progress::add(node.running()?, resource.uid.get(), &mut details, timeout).await;
             }
             if key.kind.as_str() == Alert::NAME && !stale && !details.is_empty() {
                 let within = overview::LEADER_TIMEOUT.min(timeout / 2);
-                add_current_values(node.running()?, &applied.state, &models, (found, &mut details), within)
-                    .await;
+                add_current_values(
+                    node.running()?,
+                    &applied.state,
+                    &models,
+                    (resource, &mut details),
+                    within,
+                )
+                .await;
             }
             let visible = |ResourceDetail { about, json }| {
                 Some(ResourceDetail { json: view.detail(&about, &json)?, about })
             };
             Ok(Resource {
                 details: details.into_iter().filter_map(visible).collect(),
-                ..visible_resource(found, &view)
+                ..visible_resource(resource, &view)
             })
         })
         .await
@@ -360,6 +366,7 @@ pub(super) fn find<'a>(state: &'a State, key: &ResourceKey) -> Result<&'a Arc<De
 }
 
 /// Returns a page with at least one document, even if that exceeds the size limit.
+/// Also returns the name after which the next page starts; empty on the last page.
 fn one_page(
     state: &State,
     kind: &KindName,
@@ -512,6 +519,7 @@ fn lost_change(gap: &HistoryGap, around: &[HistoryRecord]) -> ResourceChange {
     }
 }
 
+/// Converts an event to its changes of the wanted resources, without the parts that the caller may not see.
 fn changes(
     record: &HistoryRecord,
     scope: Scope<'_>,

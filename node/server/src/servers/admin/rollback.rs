@@ -25,7 +25,7 @@ const INVALID_PERCENT_MAX: u64 = 1;
 /// Maximum number of models whose recent requests one call fetches from all nodes.
 const MODELS_REQUESTED_MAX: usize = 16;
 
-/// The [`CallerCheck::obstacle`] of each rollback target, by the id of the model.
+/// By model id, the reason why the *target* (the version that a rollback returns to) could not serve recent requests.
 pub(super) type IncompatibleTargets = BTreeMap<u64, String>;
 
 /// The nodes whose loaded versions count as available. Stopping nodes are left out, unless all are stopping.
@@ -94,6 +94,7 @@ pub(super) async fn compare_with_callers(
     CallerCheck { obstacle: changes.obstacle_above(INVALID_PERCENT_MAX, &recent), warning }
 }
 
+/// Finds the models whose callers have changed their requests so that a rollback would break them.
 pub(super) async fn incompatible_targets(
     running: &RunningNode,
     state: &State,

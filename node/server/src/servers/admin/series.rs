@@ -26,8 +26,8 @@ use super::{Caller, invalid, lists, rates, resources};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 
-const SPAN_S: u64 = 3_600;
-const POINTS: u64 = 120;
+const DEFAULT_SPAN_S: u64 = 3_600;
+const DEFAULT_POINTS: u64 = 120;
 /// Maximum part of the caller's timeout that is spent on requests to other nodes.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Versions that have lines of their own, those with the most requests.
@@ -62,8 +62,11 @@ pub(super) async fn series(
     let state = running.consensus.applied().state;
     let now_s = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
     let or_else = |requested: u64, default| if requested == 0 { default } else { requested };
-    let steps =
-        PlotSteps::until(now_s, or_else(request.span_s, SPAN_S), or_else(request.points.into(), POINTS));
+    let steps = PlotSteps::until(
+        now_s,
+        or_else(request.span_s, DEFAULT_SPAN_S),
+        or_else(request.points.into(), DEFAULT_POINTS),
+    );
     let wanted = PiecesRequest {
         now_s,
         from_s: steps.start_s,
@@ -85,14 +88,20 @@ pub(super) async fn series(
             let (nodes, missing) = reports.fetch_history(members.clone(), wanted, timeout).await;
             let reachable = members.into_iter().filter(|node_id| !missing.contains(node_id));
             let nodes: Vec<(NodeId, Vec<Piece>)> = reachable.zip(nodes).collect();
-            (objects.into_iter().map(|(thing, id)| rates::rate(&steps, &nodes, thing, id)).collect(), missing)
+            (
+                objects
+                    .into_iter()
+                    .map(|(object_name, id)| rates::rate(&steps, &nodes, object_name, id))
+                    .collect(),
+                missing,
+            )
         }
         Some(About::Model(name)) => {
-            let find_objects = lists::selected(&state, &name, &models)?;
+            let selected = lists::selected(&state, &name, &models)?;
             if name.is_empty() {
                 return Err(nothing_named());
             }
-            let model = find_objects.first().ok_or_else(nothing_named)?;
+            let model = selected.first().ok_or_else(nothing_named)?;
             let wanted = PiecesRequest { model_id: model.id, ..wanted };
             let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
             let label = |ordinal: Ordinal| Some(model.versions.get(&ordinal)?.label.to_string());
@@ -104,7 +113,7 @@ pub(super) async fn series(
                 return Err(propose_status(&Rejection::UnknownNode(node_id).into()));
             }
             let (nodes, missing) = reports.fetch_history(vec![node_id], wanted, timeout).await;
-            (from_node(&steps, &nodes), missing)
+            (for_node(&steps, &nodes), missing)
         }
         Some(About::Job(name)) => {
             let key = ResourceKey {
@@ -189,7 +198,7 @@ fn for_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a StepCo
 }
 
 /// GPU series exist only for nodes with GPUs.
-fn from_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
+fn for_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     let mut buckets: Vec<Option<&Piece>> = vec![None; steps.count];
     indexed_buckets(steps, nodes).for_each(|(index, bucket)| buckets[index] = Some(bucket));
     let to_line = |signal: Signal| {
@@ -297,7 +306,7 @@ mod tests {
     fn a_node_has_no_line_of_gpus_that_it_does_not_have() {
         let machine = Some(Machine { cpu: Some(0.5), memory: Some(0.25), ..Machine::default() });
         let nodes = [vec![Piece { machine, ..bucket(660, 60_000, &[]) }]];
-        let lines = from_node(&STEPS, &nodes);
+        let lines = for_node(&STEPS, &nodes);
         let signals: Vec<&str> = lines.iter().map(|line| line.signal.as_str()).collect();
         assert_eq!(signals, ["cpu", "memory", "diskFree", "requestRate"]);
         assert_eq!(in_short(&lines), ["cpu() - 0.50 -", "memory() - 0.25 -", "requestRate() - 2.00 -"]);

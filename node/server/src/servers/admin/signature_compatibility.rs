@@ -42,27 +42,35 @@ pub(super) async fn check(
         RouteCommand::Set { model, weights, .. } => {
             let Some(known) = state.models.get(model.as_str()) else { return Ok(String::new()) };
             let weights = weights.iter().map(|(version, weight)| (version, weight.get()));
-            let to = weighted(known, weights);
+            let weighted_versions = weighted(known, weights);
             let route = state.routes.get(model.as_str());
             let live = route.and_then(|route| live(known, route));
-            if !force && to.len() > 1 {
-                require_compatible(&to, level)?;
+            if !force && weighted_versions.len() > 1 {
+                require_compatible(&weighted_versions, level)?;
                 // Until now, only the inputs that the versions share were compared.
                 if let Some((route, live)) = route.zip(live)
                     && state.cluster.feature_level >= NEW_INPUTS_SINCE
                 {
-                    require_ready_callers(running, &state, (known, &**route, live), &to, timeout).await?;
+                    require_ready_callers(
+                        running,
+                        &state,
+                        (known, &**route, live),
+                        &weighted_versions,
+                        timeout,
+                    )
+                    .await?;
                 }
             }
-            let change = live.map(|live| notice(live, &to)).unwrap_or_default();
-            let change = to
+            let change = live.map(|live| notice(live, &weighted_versions)).unwrap_or_default();
+            let change = weighted_versions
                 .iter()
                 .map(|version| cutover::warning(running, &state, known, live?, version))
                 .fold(change, joined);
             // This refuses nothing, so that no rollback is blocked.
-            let consumer_notice =
-                live.and_then(|live| consumers::find(running, &state, known, live, &to).into_notice());
-            Ok(joined(joined(change, consumer_notice), embedding_mix::warning(to)))
+            let consumer_notice = live.and_then(|live| {
+                consumers::find(running, &state, known, live, &weighted_versions).into_notice()
+            });
+            Ok(joined(joined(change, consumer_notice), embedding_mix::warning(weighted_versions)))
         }
         RouteCommand::Configure { model, shadows: Some(shadows), .. } => {
             let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
@@ -238,6 +246,7 @@ fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), 
         |one: &&Version| versions.iter().all(|other| conflict_at(level, one, other).is_none());
     let refused = match refused(heaviest, others) {
         None if !versions.iter().any(is_accepted_by_all) => {
+            // Checks each pair of the other versions.
             (1..).zip(others).find_map(|(next, one)| refused(one, &others[next..]))
         }
         found => found,
@@ -325,6 +334,7 @@ pub(super) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
         let output = version.signature.outputs.iter().find(|output| Some(&output.name) == conflict.as_ref());
         output.map_or(&[][..], |output| &output.shape[..])
     });
+    // The old and the new shape of the conflicting output.
     match shapes {
         [[_, old], [_, new]] if old != new => {
             "; if the columns are classes, name them with --classes for each of these outputs, and their number may change"

@@ -38,6 +38,7 @@ const TRIAL_ELEMENTS_MAX: usize = 1 << 20;
 struct RoutedStream {
     name: String,
     job: Job,
+    /// The addresses of the input topic and the output topic.
     topics: (String, String),
 }
 
@@ -168,7 +169,8 @@ pub(super) async fn check_here(
     let RoutedStream { job, topics, .. } = stream.ok_or_else(unknown)?;
     let is_allowed =
         |address: &str| node.settings.job_locations.iter().any(|location| covers(location, address));
-    if !(is_allowed(&topics.0) && is_allowed(&topics.1)) {
+    let (input_topic, output_topic) = &topics;
+    if !(is_allowed(input_topic) && is_allowed(output_topic)) {
         return Err(Status::failed_precondition("no live node has its brokers in job_places"));
     }
     let Some(properties) = node.settings.kafka_properties.clone() else {

@@ -56,6 +56,8 @@ pub(super) async fn propose(
     Ok(WriteResponse { notice: warning.unwrap_or_default(), ..answer(&accepted) })
 }
 
+/// Requests the versions that gain traffic, and loops until one of three outcomes: all are loaded, and the command is
+/// submitted; one cannot be loaded, and it is refused; or they fit only instead of the live version (see `in_place`).
 async fn submit_when_loaded(
     node: &Arc<Node>,
     caller: &Caller,
@@ -82,10 +84,13 @@ async fn submit_when_loaded(
         let view = running.inference.readiness_view();
         let (verdicts, is_unprotected) = {
             let placement = PlacementView::new(&state, &live, &view).with_reports(&reports);
-            let judge =
+            let with_availability =
                 |ordinal: &Ordinal| (*ordinal, placement.availability(&model, *ordinal, &change.freed));
-            let verdicts =
-                change.gaining.iter().map(judge).filter(|(_, verdict)| *verdict != Availability::Loaded);
+            let verdicts = change
+                .gaining
+                .iter()
+                .map(with_availability)
+                .filter(|(_, verdict)| *verdict != Availability::Loaded);
             let verdicts: BTreeMap<Ordinal, Availability> = verdicts.collect();
             let is_unprotected = !verdicts.is_empty() && placement.has_nothing_to_protect(&model);
             (verdicts, is_unprotected)
@@ -103,11 +108,11 @@ async fn submit_when_loaded(
             return submit(node, caller, write).await;
         }
         // An old failure is not conclusive, so the nodes try once more.
-        let is_open = |(ordinal, verdict): &(&Ordinal, &Availability)| {
+        let may_still_load = |(ordinal, verdict): &(&Ordinal, &Availability)| {
             !tried.contains(*ordinal) || **verdict == Availability::Loadable
         };
-        let open = Vec::from_iter(verdicts.iter().filter(is_open).map(|(ordinal, _)| *ordinal));
-        if let Some(&awaited) = open.first() {
+        let pending = Vec::from_iter(verdicts.iter().filter(may_still_load).map(|(ordinal, _)| *ordinal));
+        if let Some(&awaited) = pending.first() {
             if Instant::now() >= deadline {
                 let reason = format!(
                     "it is not loaded after {:?} (config key `load_timeout`)",
@@ -115,11 +120,11 @@ async fn submit_when_loaded(
                 );
                 return Err(refusal(&model, awaited, &reason));
             }
-            if open.iter().all(|ordinal| tried.contains(ordinal)) {
+            if pending.iter().all(|ordinal| tried.contains(ordinal)) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            wait_for_attempts(running, &model, &open, deadline).await;
-            tried.extend(open);
+            wait_for_attempts(running, &model, &pending, deadline).await;
+            tried.extend(pending);
             state = current_state(running, caller).await;
             continue;
         }
@@ -128,10 +133,10 @@ async fn submit_when_loaded(
                 return Err(refusal(&model, *ordinal, reason));
             }
         }
-        let in_place =
+        let replacement =
             in_place(Arc::clone(node), caller.clone(), write, state, model, verdicts.into_keys().collect());
         // The earlier split must be restored even if the caller has disconnected.
-        let outcome = tokio::spawn(in_place).await;
+        let outcome = tokio::spawn(replacement).await;
         return outcome.map_err(|_| {
             Status::internal("the call failed with an internal error; see the log of this node")
         })?;
@@ -321,8 +326,8 @@ async fn unretire(
     model: ModelName,
     ordinal: Ordinal,
 ) -> Result<Arc<State>, Status> {
-    let unretire = ModelCommand::Recall { model: model.clone(), version: VersionRef::Ordinal(ordinal) };
-    submit(node, caller, AdminWrite::new("", Command::Model(unretire))?).await?;
+    let recall = ModelCommand::Recall { model: model.clone(), version: VersionRef::Ordinal(ordinal) };
+    submit(node, caller, AdminWrite::new("", Command::Model(recall))?).await?;
     let ready = AdminWrite::new("", Command::Model(ModelCommand::MarkReady { model, ordinal }))?;
     let index = submit(node, caller, ready).await?.log_index;
     let mut applied = node.running()?.consensus.watch_applied();

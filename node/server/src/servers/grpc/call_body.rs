@@ -75,9 +75,9 @@ impl<B> CallBody<B> {
     /// Refuses a message that is too long before the decoder sees it, since the decoder's error would not
     /// name the setting to change. If the message follows a good one in the same frame, the frame must reach
     /// the decoder, and the decoder refuses the message.
-    fn too_long(&self, good_before: u64) -> Option<Status> {
+    fn too_long(&self, valid_count_before: u64) -> Option<Status> {
         let Messages { longest_bytes: longest, valid_count, max_bytes: max, .. } = self.messages;
-        (longest > max && valid_count == good_before).then(|| {
+        (longest > max && valid_count == valid_count_before).then(|| {
             Status::out_of_range(format!(
                 "a message of {longest} bytes is larger than {max} bytes (config key `max_request_bytes`)"
             ))
@@ -112,9 +112,9 @@ where
         }
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(context) {
             if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
-                let good_before = this.messages.valid_count;
+                let valid_count_before = this.messages.valid_count;
                 this.record(data);
-                if let Some(too_long) = this.too_long(good_before) {
+                if let Some(too_long) = this.too_long(valid_count_before) {
                     return Poll::Ready(Some(Err(too_long.into())));
                 }
                 let is_long = this.messages.longest_bytes > MESSAGE_BYTES_MAX as u64;
@@ -166,16 +166,16 @@ impl Messages {
     fn read(&mut self, mut data: &[u8]) -> bool {
         let mut is_complete = false;
         while !data.is_empty() {
-            let wanted = self.complete_bytes() - self.started_bytes;
+            let wanted = self.expected_bytes() - self.started_bytes;
             let (taken, rest) = data.split_at(wanted.min(data.len()));
             if self.started_bytes < PREFIX_BYTES {
                 self.prefix[self.started_bytes..][..taken.len()].copy_from_slice(taken);
             }
             self.started_bytes += taken.len();
             if self.started_bytes >= PREFIX_BYTES {
-                let payload_bytes = (self.complete_bytes() - PREFIX_BYTES) as u64;
+                let payload_bytes = (self.expected_bytes() - PREFIX_BYTES) as u64;
                 self.longest_bytes = self.longest_bytes.max(payload_bytes);
-                if self.started_bytes == self.complete_bytes() {
+                if self.started_bytes == self.expected_bytes() {
                     self.started_bytes = 0;
                     self.valid_count += u64::from(payload_bytes <= self.max_bytes);
                     is_complete = true;
@@ -187,7 +187,7 @@ impl Messages {
     }
 
     /// Length of the message that is being read, as far as it is known.
-    fn complete_bytes(&self) -> usize {
+    fn expected_bytes(&self) -> usize {
         if self.started_bytes < PREFIX_BYTES {
             return PREFIX_BYTES;
         }

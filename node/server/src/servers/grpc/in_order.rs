@@ -13,13 +13,13 @@ use tonic::Status;
 /// Number of requests that run at the same time until the first response shows how large the responses are.
 const INITIAL_CONCURRENCY: usize = 8;
 
-/// Runs `answer` for each request, and returns the outcomes in the order of the requests. `at_once` computes
+/// Runs `answer` for each request, and returns the outcomes in the order of the requests. `concurrency` computes
 /// from the latest outcome how many requests may run or wait for their turn. Until there is capacity, no
 /// further request is read.
 pub(super) fn in_order<R, A>(
     requests: impl Stream<Item = Result<R, Status>> + Send + 'static,
     answer: impl Fn(R) -> A + Send + 'static,
-    at_once: impl Fn(&A::Output) -> usize + Send + 'static,
+    concurrency: impl Fn(&A::Output) -> usize + Send + 'static,
 ) -> impl Stream<Item = Result<A::Output, Status>> + Send + 'static
 where
     A: Future + Send + 'static,
@@ -43,7 +43,7 @@ where
         running.pop_front();
         Poll::Ready(Some(match ended {
             Ok(answer) => {
-                running_max = at_once(&answer);
+                running_max = concurrency(&answer);
                 Ok(answer)
             }
             Err(failed) => {

@@ -88,6 +88,7 @@ impl MessagesService {
             }
         }));
         let responses = futures::stream::poll_fn(move |context| {
+            // Moves the task's handle into the stream, so that dropping the stream aborts the task.
             let _running = &running;
             ready.poll_recv(context)
         });

@@ -19,10 +19,10 @@ pub(super) struct Outcomes<T> {
 }
 
 impl<T: Send + 'static> Outcomes<T> {
-    /// Runs `answer` for each request, for up to `at_once` of them at the same time.
+    /// Runs `answer` for each request, for up to `concurrency` of them at the same time.
     pub(super) fn new<R, A>(
         requests: Vec<R>,
-        at_once: usize,
+        concurrency: usize,
         answer: impl Fn(R) -> A + Send + 'static,
     ) -> Self
     where
@@ -32,7 +32,8 @@ impl<T: Send + 'static> Outcomes<T> {
         let left = requests.len();
         // There is capacity for all outcomes, so that none of them waits for the client.
         let (sender, ready) = mpsc::channel(left.max(1));
-        let outcomes = futures::stream::iter(requests).map(answer).buffered(at_once).ready_chunks(at_once);
+        let outcomes =
+            futures::stream::iter(requests).map(answer).buffered(concurrency).ready_chunks(concurrency);
         let running = tokio::spawn(async move {
             let mut outcomes = std::pin::pin!(outcomes);
             while let Some(batch) = outcomes.next().await {

@@ -76,15 +76,15 @@ pub(super) fn serve_stream(
         }
     };
     let requests = requests.take_until(stopping.clone().cancelled_owned());
-    let serve_stream = in_order(requests, answer, move |answer| answer.concurrency_for(answer_bytes_max))
+    let responses = in_order(requests, answer, move |answer| answer.concurrency_for(answer_bytes_max))
         .map(move |answer| in_stream_form(answer, status_wanted));
     let shutdown_error = futures::stream::once(async move {
         stopping
             .is_cancelled()
             .then(|| Err(Status::unavailable("this node is stopping; open the stream on another one")))
     });
-    let serve_stream = serve_stream.chain(shutdown_error.filter_map(std::future::ready));
-    Box::pin(end_at_first_error(serve_stream))
+    let responses = responses.chain(shutdown_error.filter_map(std::future::ready));
+    Box::pin(end_at_first_error(responses))
 }
 
 /// Outcome of one request of a stream, which waits for its turn and then for its client.
@@ -231,6 +231,8 @@ impl StreamCaller {
     }
 }
 
+/// Converts an outcome to a message of the stream. With `status_wanted`, an error becomes the stream's status
+/// instead.
 pub(super) fn in_stream_form(
     answer: Result<StreamResponse, Status>,
     status_wanted: bool,

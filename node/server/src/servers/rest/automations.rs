@@ -41,6 +41,7 @@ pub(super) async fn start(
     }
     let event: String = event.chars().take(EVENT_CHARACTERS_MAX).collect();
     let cause = format!("webhook of {} {event}", auth.principal.as_str()).trim_end().to_owned();
+    // This header lists the automations that have led to this call, so that loops are detected.
     let path = text(webhook::PATH).unwrap_or_default().split(',').filter(|name| is_name(name));
     let path = path.map(str::to_owned).collect();
     let call = WebhookCall::read(&headers, &body);

@@ -31,6 +31,8 @@ pub(super) async fn negotiate(headers: &HeaderMap, mut answer: Response<Bytes>) 
         }
         return answer.map(ResponseBody::Complete);
     };
+    // The compression is available only as middleware, so it wraps a one-off service that returns the finished
+    // response.
     let mut request = Request::new(());
     request.headers_mut().insert(header::ACCEPT_ENCODING, accepted.clone());
     for accepted in headers.get_all(header::ACCEPT_ENCODING).iter().skip(1) {

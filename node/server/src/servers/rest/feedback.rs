@@ -28,7 +28,7 @@ use crate::servers::{Node, feedback};
 /// Maximum number of items in one request. Each takes far more memory than its text.
 const REST_ITEMS_MAX: usize = 100_000;
 const BODY_MAX: BodyLimit = BodyLimit::Fixed(16 << 20);
-const LINES: [&str; 4] =
+const NDJSON_CONTENT_TYPES: [&str; 4] =
     ["application/x-ndjson", "application/ndjson", "application/jsonl", "application/x-jsonlines"];
 
 /// Query parameters, such as `?wait=counted`.
@@ -38,6 +38,7 @@ pub(super) struct FeedbackParams {
 }
 
 /// Content of a body.
+/// An invalid item is an `Err` with the receipt that the caller gets for it.
 enum FeedbackPayload {
     One(Box<Result<ParsedFeedback, Receipt>>),
     Many(Vec<Result<ParsedFeedback, Receipt>>),
@@ -62,7 +63,7 @@ pub(super) async fn record(
     limits::check_head(&headers, BODY_MAX)?;
     let body = limits::read(body, BODY_MAX, ReadLimits::new(&node, &node.running()?.inference)).await?;
     let sent =
-        if has_lines(&headers) { FeedbackPayload::Many(from_lines(&body)?) } else { from_document(&body)? };
+        if is_ndjson(&headers) { FeedbackPayload::Many(from_lines(&body)?) } else { from_document(&body)? };
     let timeout = node.settings.admin_timeout;
     match sent {
         FeedbackPayload::One(item) => {
@@ -84,10 +85,10 @@ pub(super) async fn record(
     }
 }
 
-fn has_lines(headers: &HeaderMap) -> bool {
+fn is_ndjson(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default().trim();
-    LINES.iter().any(|lines| kind.eq_ignore_ascii_case(lines))
+    NDJSON_CONTENT_TYPES.iter().any(|lines| kind.eq_ignore_ascii_case(lines))
 }
 
 fn from_lines(body: &[u8]) -> Result<Vec<Result<ParsedFeedback, Receipt>>, RestError> {
@@ -163,7 +164,7 @@ mod tests {
         let refused = from_document(b"7").err().unwrap();
         assert!(refused.text().contains("must be an object"), "{}", refused.text());
         let kind =
-            |kind: &str| has_lines(&HeaderMap::from_iter([(header::CONTENT_TYPE, kind.parse().unwrap())]));
+            |kind: &str| is_ndjson(&HeaderMap::from_iter([(header::CONTENT_TYPE, kind.parse().unwrap())]));
         assert!(kind("application/x-ndjson") && kind("Application/JSONL; charset=utf-8"));
         assert!(!kind("application/json"));
     }

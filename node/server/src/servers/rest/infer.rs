@@ -36,6 +36,7 @@ use crate::servers::read_timeouts::ReadLimits;
 use crate::servers::rest::response_format::ResponseFormat;
 use crate::servers::{Node, Peer, starling_headers};
 
+/// In Triton's binary format, the length of the JSON that precedes the tensor data. 0 means a single raw tensor.
 const JSON_BYTES: HeaderName = HeaderName::from_static("inference-header-content-length");
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -174,6 +175,8 @@ pub(super) async fn run_inference(
     let traced = caller.traced.map(Arc::as_ref);
     let request_id = caller.request_id.as_str();
     let context = RequestContext { traced, request_id, as_sent: form.as_sent(), ..context };
+    // `reply` is the raw response of a remote service, `list` the order of ranked rows, and `account` the request's
+    // timer. Dropping `copies` starts the mirrored requests to shadow versions.
     let Prediction { response: answer, reply, decision_params, list, mut account, copies } =
         inference.predict(request, &context).await.map_err(RestError::from_prediction)?;
     RequestTimer::stop_clock(&mut account);

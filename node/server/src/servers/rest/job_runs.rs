@@ -56,9 +56,9 @@ pub(super) async fn start(
     })?;
     let service = AdminService::new(node);
     let request = StartJobRunRequest { name: job.clone(), time, run_id };
-    let started = Resources::start_job_run(&service, from(&auth, request)).await;
+    let started = Resources::start_job_run(&service, admin_request(&auth, request)).await;
     let started = started.map_err(RestError::from_admin)?.into_inner();
-    let mut run = one(&service, &auth, job, &started.run).await?;
+    let mut run = run_json(&service, &auth, job, &started.run).await?;
     if !started.warning.is_empty() {
         run["warning"] = json!(started.warning);
     }
@@ -80,7 +80,7 @@ pub(super) async fn show(
     Extension(auth): Extension<AuthContext>,
     Path((job, run)): Path<(String, String)>,
 ) -> Result<Response, RestError> {
-    Ok(json_response(StatusCode::OK, &one(&AdminService::new(node), &auth, job, &run).await?))
+    Ok(json_response(StatusCode::OK, &run_json(&AdminService::new(node), &auth, job, &run).await?))
 }
 
 pub(super) async fn cancel(
@@ -90,12 +90,12 @@ pub(super) async fn cancel(
 ) -> Result<Response, RestError> {
     let service = AdminService::new(node);
     let request = CancelJobRunRequest { name: job.clone(), run };
-    let cancelled = Resources::cancel_job_run(&service, from(&auth, request)).await;
+    let cancelled = Resources::cancel_job_run(&service, admin_request(&auth, request)).await;
     let run = cancelled.map_err(RestError::from_admin)?.into_inner().run;
-    Ok(json_response(StatusCode::OK, &one(&service, &auth, job, &run).await?))
+    Ok(json_response(StatusCode::OK, &run_json(&service, &auth, job, &run).await?))
 }
 
-fn from<T>(auth: &AuthContext, message: T) -> tonic::Request<T> {
+fn admin_request<T>(auth: &AuthContext, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.extensions_mut().insert(auth.clone());
     request
@@ -103,13 +103,18 @@ fn from<T>(auth: &AuthContext, message: T) -> tonic::Request<T> {
 
 async fn read(service: &AdminService, auth: &AuthContext, name: String) -> Result<Resource, RestError> {
     let request = GetResourceRequest { kind: Job::NAME.to_owned(), name, stale: false };
-    Ok(Resources::get_resource(service, from(auth, request))
+    Ok(Resources::get_resource(service, admin_request(auth, request))
         .await
         .map_err(RestError::from_admin)?
         .into_inner())
 }
 
-async fn one(service: &AdminService, auth: &AuthContext, job: String, run: &str) -> Result<Value, RestError> {
+async fn run_json(
+    service: &AdminService,
+    auth: &AuthContext,
+    job: String,
+    run: &str,
+) -> Result<Value, RestError> {
     let job = read(service, auth, job).await?;
     let unknown = || RestError::new(StatusCode::NOT_FOUND, format!("job '{}' has no such run", job.name));
     Ok(RunView::named(&job, run).ok_or_else(unknown)?.to_json(&job.name))

@@ -102,8 +102,8 @@ impl Exporter {
             let resource = resource.clone();
             let messages = move |batch: Vec<Span>| {
                 let clock = Clock::read();
-                let otlp_span = batch.into_iter().map(|span| spans::otlp_span(span, clock)).collect();
-                split(otlp_span)
+                let otlp_spans = batch.into_iter().map(|span| spans::otlp_span(span, clock)).collect();
+                split(otlp_spans)
                     .into_iter()
                     .map(|part| (part.len(), spans::message(part, &resource)))
                     .collect::<Vec<_>>()
@@ -236,7 +236,7 @@ impl Totals {
             let families = self.node.metrics.registry.gather();
             let totals = metrics::totals(&families, ExportPeriod { started: self.started, ended: now });
             let mut arrived = ExportedTotals::default();
-            let mut is_complete = true;
+            let mut all_delivered = true;
             for mut part in split_metrics(totals) {
                 let newest =
                     if self.is_delta { ExportedTotals::new(&part) } else { ExportedTotals::default() };
@@ -248,11 +248,11 @@ impl Totals {
                     arrived.update(newest);
                     exported_at = now;
                 } else {
-                    is_complete = false;
+                    all_delivered = false;
                 }
             }
             // Series whose message was lost keep their old totals, so the next export has their counts.
-            if is_complete {
+            if all_delivered {
                 exported = arrived;
             } else {
                 exported.update(arrived);

@@ -118,7 +118,7 @@ impl ExportTarget {
 }
 
 impl OtlpProtocol {
-    fn called(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         match name.to_ascii_lowercase().as_str() {
             "http/protobuf" => Some(Self::Protobuf),
             "http/json" => Some(Self::Json),
@@ -179,7 +179,7 @@ impl OtelVariables {
             return None;
         }
         let protocol =
-            self.option(signal, "PROTOCOL", "http/protobuf, http/json or grpc", OtlpProtocol::called);
+            self.option(signal, "PROTOCOL", "http/protobuf, http/json or grpc", OtlpProtocol::from_name);
         let protocol = protocol.unwrap_or(OtlpProtocol::Protobuf);
         let (named_by, url) = self.endpoint(signal, protocol)?;
         let pairs = "a list of name=value with names of headers";

@@ -62,7 +62,8 @@ pub(super) fn otlp_span(span: Span, clock: Clock) -> Message {
             ("run".to_owned(), SpanKind::Internal)
         }
     };
-    let (parent_span_id, parent) = match (span.parent_id, kind) {
+    let (parent_span_id, remote_flag) = match (span.parent_id, kind) {
+        // A root span has the parent id 0.
         (0, _) => (Vec::new(), 0),
         (id, SpanKind::Server) => (id.to_be_bytes().to_vec(), PARENT_IS_REMOTE),
         (id, _) => (id.to_be_bytes().to_vec(), 0),
@@ -72,7 +73,7 @@ pub(super) fn otlp_span(span: Span, clock: Clock) -> Message {
         span_id: span.span_id.to_be_bytes().to_vec(),
         trace_state: span.trace_state.as_deref().unwrap_or_default().to_owned(),
         parent_span_id,
-        flags: SAMPLED | PARENT_IS_KNOWN | parent,
+        flags: SAMPLED | PARENT_IS_KNOWN | remote_flag,
         name,
         kind: kind.into(),
         start_time_unix_nano: clock.unix_nanos_at(span.started),

@@ -26,26 +26,26 @@ pub(super) async fn check(
     request: &DryRunRolloutRequest,
 ) -> Result<String, Status> {
     let running = node.running()?;
-    let sent = request.spec.clone().unwrap_or_default();
-    caller.models.check(&sent.model)?;
+    let wire_spec = request.spec.clone().unwrap_or_default();
+    caller.models.check(&wire_spec.model)?;
     let mut state = State::clone(&lists::state(running, false, caller.timeout).await?.state);
     let label: VersionLabel =
-        starling_api::rollout_text::candidate_of(&sent).unwrap_or_default().parse().map_err(invalid)?;
+        starling_api::rollout_text::candidate_of(&wire_spec).unwrap_or_default().parse().map_err(invalid)?;
     let signature = serde_json::from_str(&request.signature).map_err(invalid)?;
     make_ready(
         &mut state,
-        &sent.model.parse().map_err(invalid)?,
+        &wire_spec.model.parse().map_err(invalid)?,
         &label,
         signature,
         output_classes::from_wire(&request.classes),
     )?;
-    if let Some(model) = state.models.get(&sent.model)
-        && let Some(live) = model.version(&sent.from.parse().map_err(invalid)?)
+    if let Some(model) = state.models.get(&wire_spec.model)
+        && let Some(live) = model.version(&wire_spec.from.parse().map_err(invalid)?)
         && let Some(new) = model.version(&VersionRef::Label(label))
     {
-        check_callers(&state, model, (live, new), &sent.new_inputs)?;
+        check_callers(&state, model, (live, new), &wire_spec.new_inputs)?;
     }
-    let (name, spec) = commands::resolved_by(&state, &request.name, Some(&sent), request.again)?;
+    let (name, spec) = commands::resolved_by(&state, &request.name, Some(&wire_spec), request.again)?;
     let start = Command::Rollout(RolloutCommand::Start { name, spec: Box::new(spec), again: request.again });
     let checked = new_inputs::check_rollout(running, &state, &start, caller.timeout).await;
     checked.map_err(|status| {
@@ -86,6 +86,7 @@ fn make_ready(
         let label = Some(label.clone());
         let settings = VersionSettings::default();
         let contract = inherited_contract(state, model.as_str(), &signature);
+        // The digest and size are placeholders, because this copy of the state is discarded.
         let digest = "0".repeat(64).parse().map_err(invalid)?;
         apply(
             state,
@@ -113,7 +114,7 @@ fn check_callers(
     state: &State,
     model: &Model,
     (live, new): (&Version, &Version),
-    named: &[String],
+    declared_new_inputs: &[String],
 ) -> Result<(), Status> {
     if conflict_at(NEW_CLASSES_SINCE, live, new).is_some() {
         return Err(Status::invalid_argument(format!(
@@ -125,7 +126,7 @@ fn check_callers(
         )));
     }
     let changes = CallerChanges::between(&RequestSchema::from_state(state, model, None), live, new);
-    if changes.sent.iter().any(|name| !named.contains(name)) {
+    if changes.sent.iter().any(|name| !declared_new_inputs.contains(name)) {
         let advice = changes.advice_for_service("--new-inputs").unwrap_or_else(|| {
             format!("have the callers send them, and add `--new-inputs {}`", changes.sent.join(","))
         });

@@ -39,6 +39,7 @@ pub(super) async fn start(
 }
 
 /// Returns the plan with every version resolved.
+/// With `again`, a finished rollout of the same name starts a new run.
 pub(super) fn resolved_by(
     state: &State,
     name: &str,
@@ -114,6 +115,7 @@ pub(super) async fn set_arms(
         let version =
             arm.version.ok_or_else(|| Status::invalid_argument("arms: each arm needs a version"))?;
         let ordinal = model.and_then(|model| model.version(&version)).map(|version| version.ordinal);
+        // An arm that is sent without a name keeps the name that its version already has in the rollout.
         let known =
             if sent.name.is_empty() { ordinal.and_then(|ordinal| rollout.arm(ordinal)) } else { None };
         arms.push(Arm { name: known.cloned().unwrap_or(arm.name), version, weight: arm.weight });

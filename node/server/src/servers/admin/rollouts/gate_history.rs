@@ -23,21 +23,23 @@ pub(super) async fn history(
     let rollout = state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
     models.check(rollout.spec.model.as_str())?;
     let store = running.rollouts.gate_store();
+    // Unless the caller accepts stale data, this node first copies the recorded values from the leader.
     let copied = if request.stale { Ok(()) } else { store.copy(rollout.started_at.get()).await };
     let labels = VersionLabels::from_state(&state, rollout);
-    let series = |GateSeries { requirement, version, points }: GateSeries| {
+    // A guardrail is a gate on a secondary metric of an A/B test.
+    let series_to_wire = |GateSeries { requirement, version, points }: GateSeries| {
         let (gate, guardrail) = match &requirement {
             GateRequirement::Gate(gate) => (Some(gate_to_wire(gate)), None),
             GateRequirement::Guardrail(guardrail) => (None, Some(guardrail_to_wire(guardrail))),
         };
         wire::GateSeries { gate, guardrail, version: labels.label(version), points }
     };
-    let gates = store.get(rollout).into_iter().map(series).collect();
-    let difference = |(arm, points)| wire::GateSeries {
+    let gates = store.get(rollout).into_iter().map(series_to_wire).collect();
+    let difference_to_wire = |(arm, points)| wire::GateSeries {
         version: labels.label(arm),
         points,
         ..wire::GateSeries::default()
     };
-    let differences = store.differences(rollout).into_iter().map(difference).collect();
+    let differences = store.differences(rollout).into_iter().map(difference_to_wire).collect();
     Ok(GateHistoryResponse { gates, differences, problem: copied.err().unwrap_or_default() })
 }

@@ -41,7 +41,7 @@ pub(super) fn stream(
         let first = start_of_newest(running, &request, first..end, caller.timeout).await?;
         let mut model = known.map(|rollout| rollout.spec.model.to_string()).unwrap_or_default();
         let mut from = first;
-        let mut sent = 0_u64;
+        let mut event_count = 0_u64;
         let mut has_lost = false;
         loop {
             let HistoryPage { records, lost } =
@@ -54,7 +54,7 @@ pub(super) fn stream(
                 why: lost_text(gap),
                 ..RolloutHappening::default()
             });
-            let mut found = Vec::from_iter(lost);
+            let mut entries = Vec::from_iter(lost);
             for record in records {
                 from = record.log_index.get() + 1;
                 let Event::Rollout(event) = &record.event else { continue };
@@ -68,13 +68,13 @@ pub(super) fn stream(
                     continue;
                 }
                 let labels = VersionLabels::from_model(&applied.state, &model);
-                found.push(event_wire(&record, event, labels));
-                sent += 1;
+                entries.push(event_wire(&record, event, labels));
+                event_count += 1;
             }
-            found.sort_by_key(|event_wire| event_wire.log_index);
-            for event_wire in found {
-                has_lost |= event_wire.kind == HISTORY_LOST;
-                if sender.send(Ok(event_wire)).await.is_err() {
+            entries.sort_by_key(|entry| entry.log_index);
+            for entry in entries {
+                has_lost |= entry.kind == HISTORY_LOST;
+                if sender.send(Ok(entry)).await.is_err() {
                     return Ok(());
                 }
             }
@@ -82,8 +82,9 @@ pub(super) fn stream(
                 break;
             }
         }
+        // A rollout that exists is not reported as unknown just because all its events are lost.
         let is_only_lost = has_lost && known.is_some() && caller.models.have(&model);
-        if sent == 0 && !is_only_lost { Err(unknown(&request.name)) } else { Ok(()) }
+        if event_count == 0 && !is_only_lost { Err(unknown(&request.name)) } else { Ok(()) }
     })
 }
 

@@ -34,7 +34,7 @@ pub(super) struct Window {
 impl Window {
     fn new(rollout: &Rollout, now: LogTime, request: &DropRolloutLearningRequest, log: [LogTime; 2]) -> Self {
         let [from, to] = log;
-        // Both clocks run at the same speed close to a moment.
+        // Shifts a wall-clock time by `to - from`. Both clocks run at the same speed close to a moment.
         let moved = |unix_us: u64, from: LogTime, to: LogTime| {
             let from = from.as_micros();
             let to = to.as_micros();
@@ -103,14 +103,15 @@ impl Search {
     /// Takes the event that was found, with its index; `None` if there is none.
     fn learn(&mut self, event: Option<(u64, Moment)>) {
         let Some(wanted) = self.next_read_index() else { return };
-        match event.filter(|(index, _)| *index <= self.indexes.1) {
+        let (first, last) = self.indexes;
+        match event.filter(|(index, _)| *index <= last) {
             Some((index, found)) if found.wall_us <= self.wall_us => {
                 self.before = found;
-                self.indexes.0 = index;
+                self.indexes = (index, last);
             }
             found => {
                 self.after = found.map(|(_, found)| found).or(self.after);
-                self.indexes.1 = wanted - 1;
+                self.indexes = (first, wanted - 1);
             }
         }
     }

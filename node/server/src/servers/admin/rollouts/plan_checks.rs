@@ -161,6 +161,7 @@ fn versions(spec: &RolloutSpec<VersionRef>) -> Vec<(String, &VersionRef)> {
     versions
 }
 
+/// The index of a latency gate in a shadow rollout, which cannot evaluate it.
 fn unused_gate(spec: &RolloutSpec<VersionRef>) -> Option<usize> {
     let is_shadow = matches!(spec.strategy, Strategy::Shadow { .. });
     let is_latency_gate = |test: &GateTest| matches!(test, GateTest::LatencyRatio { .. });

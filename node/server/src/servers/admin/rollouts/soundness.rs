@@ -45,6 +45,7 @@ pub(super) fn validate_plan<V>(spec: &RolloutSpec<V>) -> Result<(), InvalidPlan>
     Ok(())
 }
 
+/// Checks that each label, such as `click`, maps to a value that the reward allows. `Micro` counts millionths.
 fn check_labels(path: &str, reward: &Reward) -> Result<(), InvalidPlan> {
     let in_units = |micro: Micro| micro.0 as f64 / 1e6;
     let (is_reward, allowed): (&dyn Fn(Micro) -> bool, String) = match reward.kind {

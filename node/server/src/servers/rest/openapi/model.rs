@@ -172,10 +172,11 @@ fn prediction_schema(schema: &RequestSchema) -> Value {
 }
 
 /// Describes one row's value of a tensor.
+/// A first axis of length 1 or -1 (any length) counts the rows.
 fn value_schema(element: Value, shape: &[i64]) -> Value {
     let row_shape = match shape {
         [-1 | 1, row_shape @ ..] => row_shape,
-        complete => complete,
+        without_row_axis => without_row_axis,
     };
     row_shape.iter().rev().fold(element, |items, length| match length {
         0.. => json!({ "type": "array", "items": items, "minItems": length, "maxItems": length }),

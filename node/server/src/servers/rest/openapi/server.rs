@@ -84,6 +84,7 @@ fn build() -> Result<Value, String> {
 }
 
 impl Operation {
+    /// Builds the OpenAPI operation object for one of the handler's paths.
     fn at(&self, id: &str, path: &str, min_role: Role, components: &Value) -> Value {
         let content =
             |schema: &str| json!({ "application/json": { "schema": reference("schemas", schema) } });

@@ -219,7 +219,7 @@ impl RowsResponse {
         json: &mut String,
     ) -> Result<(), String> {
         match (layout, fields) {
-            (Layout::Values, [first, ..]) => first.write_complete(json),
+            (Layout::Values, [first, ..]) => first.write_all_rows(json),
             (Layout::Value, [first, ..]) => first.write_row(0, self.rows, json),
             (Layout::Records, fields) => self.write_records(fields, &Notes::default(), json),
             (Layout::Record, fields) => self.write_record(fields, 0, &Notes::default(), json),
@@ -227,7 +227,7 @@ impl RowsResponse {
                 json.push('{');
                 for field in fields {
                     push_key(field.name, json);
-                    field.write_complete(json)?;
+                    field.write_all_rows(json)?;
                 }
                 json.push('}');
                 Ok(())
@@ -314,7 +314,7 @@ impl Field<'_> {
         }
     }
 
-    fn write_complete(&mut self, json: &mut String) -> Result<(), String> {
+    fn write_all_rows(&mut self, json: &mut String) -> Result<(), String> {
         match &mut self.values {
             Values::Tensor(tensor) => tensor.write(0, json),
             Values::Texts(texts) => write_list(texts.len(), json, |row, json| {

@@ -133,6 +133,7 @@ fn split(
     (request, RowsResponse { form, dialect, rows, kept, as_sent, envelope, contracts })
 }
 
+/// The content type and query string to pass on to a remote service.
 fn without_body(head: &Parts) -> RawBody {
     let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
     let [content_type, query] = [content_type, head.uri.query()].map(|it| it.unwrap_or_default().to_owned());
