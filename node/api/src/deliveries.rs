@@ -38,13 +38,13 @@ impl Deliveries {
         let mut delivered = Vec::new();
         let mut not_notified = Vec::new();
         for name in names {
-            let answer = self.0.get(&(name.clone(), change.log_index, thread.clone()));
-            if answer.is_some_and(|delivery| {
+            let last_delivery = self.0.get(&(name.clone(), change.log_index, thread.clone()));
+            if last_delivery.is_some_and(|delivery| {
                 matches!(delivery.state, DeliveryResult::Told | DeliveryResult::PartlyTold)
             }) {
                 delivered.push(name.clone());
             }
-            match answer {
+            match last_delivery {
                 Some(delivery) if delivery.state == DeliveryResult::Told => {}
                 Some(delivery) => not_notified.push(format!("{name} ({})", delivery.reason)),
                 None if declared.contains(&name) => {
@@ -65,6 +65,7 @@ pub fn event_text(words: &str) -> String {
     })
 }
 
+/// Converts the stored state of an alert to its display name.
 pub fn state_name(state: &str) -> &str {
     match state {
         "clearing" => "resolving",

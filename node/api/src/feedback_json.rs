@@ -58,12 +58,12 @@ impl ItemDefaults {
     /// Reads one object. An error describes the mistake.
     pub fn item_of_text(&self, text: &str) -> Result<FeedbackItem, RequestError> {
         let item = python_json::from_slice::<Item>(text.as_bytes()).map_err(|error| describe(&error))?;
-        Ok(item_of(item, self)?)
+        Ok(to_feedback(item, self)?)
     }
 
     /// Reads one object that is parsed already.
     pub fn item_of_value(&self, value: Value) -> Result<FeedbackItem, RequestError> {
-        Ok(item_of(Item::deserialize(value).map_err(|error| describe(&error))?, self)?)
+        Ok(to_feedback(Item::deserialize(value).map_err(|error| describe(&error))?, self)?)
     }
 }
 
@@ -75,18 +75,16 @@ pub fn item_of_text(text: &str) -> Result<FeedbackItem, RequestError> {
 /// reward.
 pub fn addressed(item: FeedbackItem, target: LabelTarget, is_label_only: bool) -> FeedbackItem {
     let target = LabelTarget { label_only: is_label_only && !target.item.is_empty(), ..target };
-    if is_label_only
-        || target.row.is_some()
-        || !target.item.is_empty()
-        || target.decision.is_empty() && !target.request_id.is_empty()
-    {
+    let names_row_or_item = target.row.is_some() || !target.item.is_empty();
+    let has_only_request_id = target.decision.is_empty() && !target.request_id.is_empty();
+    if is_label_only || names_row_or_item || has_only_request_id {
         FeedbackItem { label_for: Some(target), ..item }
     } else {
         FeedbackItem { decision: target.decision, ..item }
     }
 }
 
-fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> {
+fn to_feedback(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> {
     if item.decision.is_none() && item.request_id.is_none() {
         return Err("missing field `decision` or `request_id`".to_owned());
     }

@@ -19,13 +19,13 @@ pub struct RunView {
 impl RunView {
     /// Returns all runs, the oldest first.
     pub fn all(job: &Resource) -> Vec<Self> {
-        let named = |prefix: &'static str| {
+        let details_with_prefix = |prefix: &'static str| {
             job.details
                 .iter()
                 .filter_map(move |detail| Some((detail.about.strip_prefix(prefix)?, &detail.json)))
         };
         let to_view = |(id, json): (&str, &String)| {
-            let run_partitions = named("part ").filter_map(|(about, json)| {
+            let run_partitions = details_with_prefix("part ").filter_map(|(about, json)| {
                 let number = about.strip_prefix(id)?.strip_prefix('/')?;
                 Some((number.to_owned(), serde_json::from_str(json).ok()?))
             });
@@ -35,16 +35,16 @@ impl RunView {
                 parts: run_partitions.collect(),
             })
         };
-        named("run ").filter_map(to_view).collect()
+        details_with_prefix("run ").filter_map(to_view).collect()
     }
 
     /// Returns the runs to display: the last ones that have ended, and all that have not.
     pub fn recent(job: &Resource) -> Vec<Self> {
         let mut runs = Self::all(job);
-        let mut ended = runs.iter().filter(|view| view.run.state.is_over()).count();
+        let mut ended_later = runs.iter().filter(|view| view.run.state.is_over()).count();
         runs.retain(|view| {
-            ended -= usize::from(view.run.state.is_over());
-            !view.run.state.is_over() || ended < RUNS_KEPT
+            ended_later -= usize::from(view.run.state.is_over());
+            !view.run.state.is_over() || ended_later < RUNS_KEPT
         });
         runs
     }
@@ -90,6 +90,7 @@ impl RunView {
         json
     }
 
+    /// Sums a count over the parts. A run that is over has no parts, so its `final_total` is used.
     fn sum(&self, count_of: impl Fn(&Partition) -> u64, final_total: u64) -> u64 {
         if self.run.state.is_over() {
             final_total
@@ -126,8 +127,8 @@ impl RunView {
 
     /// Estimates the remaining time, in seconds.
     pub fn remaining_seconds(&self, now: Timestamp) -> Option<u64> {
-        let remaining_seconds = self.run.expected_rows?.saturating_sub(self.rows() + self.bad_rows());
+        let remaining_rows = self.run.expected_rows?.saturating_sub(self.rows() + self.bad_rows());
         let rate = self.rate(now);
-        (self.run.state == RunStage::Scoring && rate > 0.0).then(|| (remaining_seconds as f64 / rate) as u64)
+        (self.run.state == RunStage::Scoring && rate > 0.0).then(|| (remaining_rows as f64 / rate) as u64)
     }
 }

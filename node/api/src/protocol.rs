@@ -19,6 +19,7 @@ pub const REMOVAL_IN_PROGRESS: &str = "goes-on";
 /// Ends the message of [`REMOVAL_LOSES_DATA`]. Clients that prompt for confirmation leave it out.
 pub const REMOVAL_WITHOUT_FLAG: &str = ", or remove it without --if-safe";
 
+/// Whether the error's [`REMOVAL`] metadata has this value.
 pub fn is_removal(status: &tonic::Status, value: &str) -> bool {
     status.metadata().get(REMOVAL).is_some_and(|found| found == value)
 }

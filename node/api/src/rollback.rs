@@ -2,6 +2,7 @@
 
 use starling_proto::admin::Rollback;
 
+// The values of `Rollback::availability`, which `summary` explains.
 pub const LOADED: &str = "loaded";
 pub const LOADABLE: &str = "loadable";
 pub const IN_PLACE: &str = "in place";

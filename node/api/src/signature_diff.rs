@@ -30,26 +30,28 @@ pub fn earlier_spelling(old: &Signature, new: &Signature, name: &str) -> Option<
     };
     let before = old.inputs.iter().find(is_replaced)?;
     let now = new.inputs.iter().find(|input| input.name == name)?;
-    let alone = |input: &TensorSpec| Signature {
+    let signature_with_only = |input: &TensorSpec| Signature {
         inputs: vec![TensorSpec { name: name.to_owned(), ..input.clone() }],
         outputs: Vec::new(),
         batchable: true,
         matrix: None,
     };
-    difference_at(NUMBER_TYPES_SINCE)(&alone(before), &alone(now)).is_none().then(|| before.name.clone())
+    difference_at(NUMBER_TYPES_SINCE)(&signature_with_only(before), &signature_with_only(now))
+        .is_none()
+        .then(|| before.name.clone())
 }
 
 /// Describes how `new` differs from `old`. Empty if they are equal.
 pub fn differences(old: &Signature, new: &Signature) -> String {
     let (old, new) = old.in_common_form(new);
-    let mut found = between("input", &old.inputs, &new.inputs);
-    found.extend(between("output", &old.outputs, &new.outputs));
-    let more = found.len().saturating_sub(SPELT_OUT_MAX);
-    found.truncate(SPELT_OUT_MAX);
+    let mut changes = between("input", &old.inputs, &new.inputs);
+    changes.extend(between("output", &old.outputs, &new.outputs));
+    let more = changes.len().saturating_sub(SPELT_OUT_MAX);
+    changes.truncate(SPELT_OUT_MAX);
     if more > 0 {
-        found.push(format!("and {more} more"));
+        changes.push(format!("and {more} more"));
     }
-    found.join(", ")
+    changes.join(", ")
 }
 
 fn between(kind: &str, old: &[TensorSpec], new: &[TensorSpec]) -> Vec<String> {

@@ -73,10 +73,10 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let dropped = dropped_names(server, &model, &versions).await?.unwrap_or_default();
     let logged =
         LoggedRows::fetch(server, &model, &versions, last, r#where.as_deref(), limit, dropped).await?;
-    let mut found = Differences::default();
-    let skipped = logged.replay(both, &mut found).await?;
+    let mut differences = Differences::default();
+    let skipped = logged.replay(both, &mut differences).await?;
     let notes = Vec::from_iter(refused(&skipped).into_iter().chain(left_out(&skipped)));
-    if found.rows == 0 {
+    if differences.rows == 0 {
         let reason = if notes.is_empty() {
             "the inference log has no successful request that matches --last and --where".to_owned()
         } else {
@@ -84,7 +84,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
         };
         return Err(CliError::No(format!("no rows were compared: {reason}")));
     }
-    show(&found, &model, &first_label, &second_label)?;
+    show(&differences, &model, &first_label, &second_label)?;
     if versions.iter().any(|version| version.model().has_compiled_code()) {
         for (label, version) in [&first_label, &second_label].into_iter().zip(&versions) {
             let usual = if version.model().runs_in_python() { "Python" } else { "ONNX Runtime" };
@@ -126,12 +126,19 @@ pub(super) async fn dropped_names(
     }
 }
 
-fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), CliError> {
-    let rows = HumanCount(found.rows);
-    output::print_line(&format!("{model} {one} and {other}, compared on the same {rows} rows"))?;
+fn show(
+    differences: &Differences,
+    model: &str,
+    first_label: &str,
+    second_label: &str,
+) -> Result<(), CliError> {
+    let rows = HumanCount(differences.rows);
+    output::print_line(&format!(
+        "{model} {first_label} and {second_label}, compared on the same {rows} rows"
+    ))?;
     let line = |(name, stats): (&String, &OutputDifferences)| {
-        let percent = stats.rows as f64 / found.rows as f64 * 100.0;
-        let mean = stats.sum / found.rows as f64;
+        let percent = stats.rows as f64 / differences.rows as f64 * 100.0;
+        let mean = stats.sum / differences.rows as f64;
         vec![
             name.clone(),
             format!("{} ({percent:.1}%)", HumanCount(stats.rows)),
@@ -141,12 +148,12 @@ fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), 
     };
     output::print_table(
         &["output", "differs in", "on average by", "at most by"],
-        found.outputs.iter().map(line).collect(),
+        differences.outputs.iter().map(line).collect(),
     )?;
-    if !found.largest.is_empty() {
+    if !differences.largest.is_empty() {
         output::print_line("\nThey differ most in these predictions:")?;
         let line = |(by, decision): &(f64, String)| vec![decision.clone(), format!("{by:.4}")];
-        output::print_table(&["decision", "by"], found.largest.iter().map(line).collect())?;
+        output::print_table(&["decision", "by"], differences.largest.iter().map(line).collect())?;
     }
     Ok(())
 }

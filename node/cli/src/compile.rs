@@ -55,12 +55,12 @@ pub async fn run(args: CompileArgs) -> Result<(), CliError> {
 async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     let options = ModelOptions::from_steps(args.steps.clone());
     let model = Box::pin(push_from::local_model_or_steps(&args.model, &options, args.trust_code)).await?;
-    let mut read =
+    let mut input_paths =
         model.steps.iter().flat_map(|steps| &steps.files).map(Path::new).chain([model.path.as_path()]);
     if args
         .output
         .canonicalize()
-        .is_ok_and(|output| read.any(|it| it.canonicalize().is_ok_and(|it| it == output)))
+        .is_ok_and(|output| input_paths.any(|it| it.canonicalize().is_ok_and(|it| it == output)))
     {
         return Err(CliError::Local("--output names the model itself; choose another file".to_owned()));
     }
@@ -75,32 +75,32 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     let engine_options = EngineOptions { tries_own_code: true, ..runtime_options(Device::Cpu)? };
     let scorer = open_model::load(file, engine_options).await?;
     let model = scorer.model();
-    let cannot = |reason: &str| CliError::No(format!("{name} is not compiled: {reason}"));
+    let not_compiled = |reason: &str| CliError::No(format!("{name} is not compiled: {reason}"));
     let engine = model.engine_note().unwrap_or_default();
     let Some(contents) = model.compiled_file() else {
         return Err(match engine.split_once("because ") {
             _ if engine.starts_with(CHAIN_NOTE) => {
-                cannot("only pickles compile; compile them alone, and use that file as a step")
+                not_compiled("only pickles compile; compile them alone, and use that file as a step")
             }
-            Some((_, reason)) if engine.starts_with("Python") => cannot(reason),
-            _ if model.runs_in_python() => cannot("the version has engine: python"),
-            _ => cannot("it needs no Python; push it as it is"),
+            Some((_, reason)) if engine.starts_with("Python") => not_compiled(reason),
+            _ if model.runs_in_python() => not_compiled("the version has engine: python"),
+            _ => not_compiled("it needs no Python; push it as it is"),
         });
     };
     if model.signature().matrix.as_ref().is_some_and(|matrix| matrix.is_renamed) {
-        return Err(cannot(
+        return Err(not_compiled(
             "a compiled file cannot hold `columns` of starling.json; give --columns to the push instead",
         ));
     }
     if model.maps_outputs {
-        return Err(cannot(
+        return Err(not_compiled(
             "a compiled file cannot hold `output_map` of starling.json; give --map-output to the push instead",
         ));
     }
-    let written = args.output.display();
+    let output_path = args.output.display();
     write(&args.output, contents)
-        .map_err(|error| CliError::Local(format!("{written} cannot be written: {error}")))?;
-    output::print_done(&format!("wrote {written}: {engine}"))
+        .map_err(|error| CliError::Local(format!("{output_path} cannot be written: {error}")))?;
+    output::print_done(&format!("wrote {output_path}: {engine}"))
 }
 
 /// Writes the file atomically.

@@ -57,31 +57,31 @@ pub async fn run(server: &str, args: ExplainArgs) -> Result<(), CliError> {
         parameters: args.parameter.into_iter().collect(),
         metadata: args.metadata.into_iter().collect(),
     };
-    let answer = admin(server).await?.explain(request).await?.into_inner();
+    let explanation = admin(server).await?.explain(request).await?.into_inner();
     match args.output {
-        OutputFormat::Table | OutputFormat::Wide => output::print_line(&lines(&answer).join("\n")),
-        format => output::print_document(format, &answer),
+        OutputFormat::Table | OutputFormat::Wide => output::print_line(&lines(&explanation).join("\n")),
+        format => output::print_document(format, &explanation),
     }
 }
 
-fn lines(answer: &Explanation) -> Vec<String> {
-    let mut lines = vec![headline(answer)];
-    let numbered = (1..).zip(&answer.steps);
+fn lines(explanation: &Explanation) -> Vec<String> {
+    let mut lines = vec![headline(explanation)];
+    let numbered = (1..).zip(&explanation.steps);
     lines.extend(numbered.map(|(number, step): (u32, _)| format!("  {number}. {}", step.says)));
     lines
 }
 
-fn headline(answer: &Explanation) -> String {
-    let Explanation { model, version, epoch, propensity, .. } = answer;
+fn headline(explanation: &Explanation) -> String {
+    let Explanation { model, version, epoch, propensity, .. } = explanation;
     if version.is_empty() {
         return format!("model {model}: the version that the request named, at revision {epoch}");
     }
     let mut line = format!("model {model}: version {version} at revision {epoch}, propensity {propensity}");
-    if !answer.rollout.is_empty() {
-        line.push_str(&format!(", rollout {}", answer.rollout));
+    if !explanation.rollout.is_empty() {
+        line.push_str(&format!(", rollout {}", explanation.rollout));
     }
-    if !answer.arm.is_empty() {
-        line.push_str(&format!(", arm {}", answer.arm));
+    if !explanation.arm.is_empty() {
+        line.push_str(&format!(", arm {}", explanation.arm));
     }
     line
 }

@@ -35,22 +35,22 @@ pub struct FactorsArgs {
 
 pub async fn run(server: &str, args: FactorsArgs) -> Result<(), CliError> {
     let request = ModelFactorsRequest { model: args.model, versions: args.versions };
-    let answer = admin(server).await?.model_factors(request).await?.into_inner();
-    let labels: Vec<&str> = answer.versions.iter().map(|version| version.label.as_str()).collect();
+    let response = admin(server).await?.model_factors(request).await?.into_inner();
+    let labels: Vec<&str> = response.versions.iter().map(|version| version.label.as_str()).collect();
     let columns = [&["input"][..], &labels].concat();
-    output::print(args.output, &answer, &columns, means)?;
-    for version in answer.versions.iter().filter(|version| !version.without.is_empty()) {
-        output::note(&without(&version.without));
+    output::print(args.output, &response, &columns, means)?;
+    for version in response.versions.iter().filter(|version| !version.without.is_empty()) {
+        output::note(&unlogged_inputs_note(&version.without));
     }
     Ok(())
 }
 
 /// Returns a row for each input, with a column for each version, sorted by importance in the last version.
-fn means(answer: &ModelFactorsResponse) -> Vec<Vec<String>> {
+fn means(response: &ModelFactorsResponse) -> Vec<Vec<String>> {
     let mut by_input: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
-    for (index, version) in answer.versions.iter().enumerate() {
+    for (index, version) in response.versions.iter().enumerate() {
         for factor in &version.means {
-            let means = by_input.entry(&factor.input).or_insert_with(|| vec![0.0; answer.versions.len()]);
+            let means = by_input.entry(&factor.input).or_insert_with(|| vec![0.0; response.versions.len()]);
             means[index] = factor.value;
         }
     }
@@ -67,16 +67,16 @@ fn means(answer: &ModelFactorsResponse) -> Vec<Vec<String>> {
 /// Prints the SHAP values of a logged prediction.
 pub async fn for_decision(server: &str, decision: String, format: OutputFormat) -> Result<(), CliError> {
     let request = DecisionFactorsRequest { decision, top: 0 };
-    let answer = admin(server).await?.decision_factors(request).await?.into_inner();
+    let response = admin(server).await?.decision_factors(request).await?.into_inner();
     match format {
-        OutputFormat::Table | OutputFormat::Wide => output::print_line(&lines(&answer).join("\n")),
-        format => output::print_document(format, &answer),
+        OutputFormat::Table | OutputFormat::Wide => output::print_line(&lines(&response).join("\n")),
+        format => output::print_document(format, &response),
     }
 }
 
-fn lines(answer: &DecisionFactorsResponse) -> Vec<String> {
-    let factors = answer.factors.clone().unwrap_or_default();
-    let mut lines = vec![format!("model {}: version {}", answer.model, answer.version)];
+fn lines(response: &DecisionFactorsResponse) -> Vec<String> {
+    let factors = response.factors.clone().unwrap_or_default();
+    let mut lines = vec![format!("model {}: version {}", response.model, response.version)];
     for (number, row) in (1_usize..).zip(&factors.rows) {
         if factors.rows.len() > 1 {
             lines.extend([String::new(), format!("row {number} of {}", factors.rows.len())]);
@@ -84,7 +84,7 @@ fn lines(answer: &DecisionFactorsResponse) -> Vec<String> {
         lines.extend(for_row(row));
     }
     if !factors.without.is_empty() {
-        lines.push(without(&factors.without));
+        lines.push(unlogged_inputs_note(&factors.without));
     }
     lines.push(format!("background data: {}", factors.background));
     lines
@@ -98,20 +98,20 @@ fn for_row(row: &RowFactors) -> Vec<String> {
         "score" => " (score)",
         _ => "",
     };
-    let named = factors.iter().map(|factor| vec![factor.input.clone(), format!("{:+.4}", factor.value)]);
-    let extra = [("other inputs", *others), ("base value", *base)];
-    let extra = extra.map(|(name, value)| vec![name.to_owned(), format!("{value:+.4}")]);
+    let input_rows = factors.iter().map(|factor| vec![factor.input.clone(), format!("{:+.4}", factor.value)]);
+    let closing_rows = [("other inputs", *others), ("base value", *base)];
+    let closing_rows = closing_rows.map(|(name, value)| vec![name.to_owned(), format!("{value:+.4}")]);
     let mut lines = vec![format!("{output}{on_scale} is {sum:.4}")];
     lines.extend(class.iter().map(|class| format!("explained class: {class}")));
     if FactorSign::named(&row.direction).is_some_and(|direction| direction != FactorSign::Both) {
         lines.push(format!("only {} SHAP values are listed", row.direction));
     }
-    lines.extend(output::table_lines(&["input", "shap value"], named.chain(extra).collect()));
+    lines.extend(output::table_lines(&["input", "shap value"], input_rows.chain(closing_rows).collect()));
     lines.extend(error.map(|error| format!("each is exact to about {error:.4}")));
     lines
 }
 
-fn without(inputs: &[String]) -> String {
+fn unlogged_inputs_note(inputs: &[String]) -> String {
     format!("no SHAP value, because `capture` keeps them out of the inference log: {}", inputs.join(", "))
 }
 

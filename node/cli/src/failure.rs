@@ -96,7 +96,7 @@ impl From<tonic::Status> for CliError {
     }
 }
 
-/// Limits of the cluster have the same code as full queues, but tell the client not to try again.
+/// Limits of the cluster have the same code as full queues, but their negative retry delay means "do not retry".
 fn is_final(status: &tonic::Status) -> bool {
     status.metadata().get(PUSHBACK).is_some_and(|pushback| pushback.as_bytes().starts_with(b"-"))
 }

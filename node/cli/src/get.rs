@@ -83,38 +83,40 @@ pub async fn run(server: &str, args: GetArgs) -> Result<(), CliError> {
     let request = ListRequest { model: args.name.unwrap_or_default(), stale: args.stale };
     match args.what {
         Listing::Models => {
-            let answer = client.list_models(request).await?.into_inner();
-            output::print(format, &answer.models, MODEL_COLUMNS, |models| {
+            let response = client.list_models(request).await?.into_inner();
+            output::print(format, &response.models, MODEL_COLUMNS, |models| {
                 models.iter().map(model_row).collect()
             })
         }
         Listing::Versions => {
-            let answer = client.list_versions(request).await?.into_inner();
+            let response = client.list_versions(request).await?.into_inner();
             let wide = format == OutputFormat::Wide;
             let columns = if wide { VERSION_COLUMNS_WIDE } else { VERSION_COLUMNS };
             if matches!(format, OutputFormat::Json | OutputFormat::Yaml) {
-                return output::print_document(format, &answer.versions);
+                return output::print_document(format, &response.versions);
             }
-            let rows = answer.versions.iter().map(|version| version_row(version, wide)).collect();
-            let reasons: Vec<String> = answer.versions.into_iter().map(|version| version.reason).collect();
+            let rows = response.versions.iter().map(|version| version_row(version, wide)).collect();
+            let reasons: Vec<String> = response.versions.into_iter().map(|version| version.reason).collect();
             output::print_wrapped(&output::lines_with_reasons(columns, rows, &reasons))
         }
         Listing::Nodes => {
-            let answer = client.list_nodes(request).await?.into_inner();
+            let response = client.list_nodes(request).await?.into_inner();
             let wide = format == OutputFormat::Wide;
             let columns = if wide { NODE_COLUMNS_WIDE } else { NODE_COLUMNS };
-            output::print(format, &answer.nodes, columns, |nodes| {
+            output::print(format, &response.nodes, columns, |nodes| {
                 nodes.iter().map(|node| node_row(node, wide)).collect()
             })
         }
         Listing::Routes => {
-            let answer = client.list_routes(request).await?.into_inner();
+            let response = client.list_routes(request).await?.into_inner();
             let wide = format == OutputFormat::Wide;
             let columns = if wide { ROUTE_COLUMNS_WIDE } else { ROUTE_COLUMNS };
             let rows = if wide { route_rows_wide } else { route_rows };
-            output::print(format, &answer.routes, columns, |routes| routes.iter().flat_map(rows).collect())?;
+            output::print(format, &response.routes, columns, |routes| {
+                routes.iter().flat_map(rows).collect()
+            })?;
             if matches!(format, OutputFormat::Table | OutputFormat::Wide) {
-                print_route_extras(&answer.routes)?;
+                print_route_extras(&response.routes)?;
             }
             Ok(())
         }
@@ -156,7 +158,7 @@ async fn names(server: &str, args: GetArgs) -> Result<Vec<String>, CliError> {
         }
         Listing::Resources(kind) => {
             let found = resource::one_or_all(server, kind, name, stale).await?;
-            found.iter().map(|one| format!("{}/{}", kind.name.to_lowercase(), one.name)).collect()
+            found.iter().map(|entry| format!("{}/{}", kind.name.to_lowercase(), entry.name)).collect()
         }
         Listing::Decisions => {
             return Err(CliError::Local(

@@ -58,7 +58,7 @@ pub enum JobCommand {
 
 pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
     let table = OutputFormat::Table;
-    let (run, name, wait, format, done) = match command {
+    let (run, name, wait, format, status_text) = match command {
         JobCommand::Run { name, time: None, run_id: None, wait, output } => {
             (control_run(server, &name, Action::Run).await?, name, wait, output, "starts")
         }
@@ -95,7 +95,9 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
     if wait {
         return follow(server, &name, &run).await;
     }
-    output::print_done(&format!("job {name}: run {run} {done}; `starling describe job {name}` shows it"))
+    output::print_done(&format!(
+        "job {name}: run {run} {status_text}; `starling describe job {name}` shows it"
+    ))
 }
 
 /// Returns the id of the run.

@@ -248,9 +248,8 @@ impl Cli {
         let command = help_groups::with_groups(short_help::with_short_help(Self::command()));
         let matches = command.try_get_matches_from(words);
         matches.and_then(|matches| Self::from_arg_matches(&matches)).unwrap_or_else(|error| {
-            let parse_command_line =
-                std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-            let error = other_tools::with_suggestion(error, &Self::command(), parse_command_line);
+            let arguments = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+            let error = other_tools::with_suggestion(error, &Self::command(), arguments);
             let _ = error.print();
             // `--help` and `--version` are errors too.
             exit::end(if error.use_stderr() { exit::CANNOT_START } else { exit::SUCCESS })

@@ -19,6 +19,7 @@ pub enum Listing {
     Resources(&'static KindInfo),
 }
 
+/// The plural and the singular name of each built-in listing. `deletable` relies on models being first.
 const LISTING_NAMES: &[(&str, &str, Listing)] = &[
     ("models", "model", Listing::Models),
     ("versions", "version", Listing::Versions),

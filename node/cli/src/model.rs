@@ -196,7 +196,7 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
     let mut client = admin(server).await?;
     let model = &args.model;
     let versions = versions(&mut client, model).await?;
-    let same = same_version(&versions, &file, &settings)
+    let duplicate_label = same_version(&versions, &file, &settings)
         .filter(|version| version.phase != "failed")
         .map(|version| version.label.clone());
     let label = match (&args.label, &local.source) {
@@ -220,19 +220,20 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
     } else {
         output::print_done(&format!("{model} {label} (ordinal {ordinal}) already holds these bytes"))?;
     }
-    if let Some(same) = same
+    if let Some(duplicate_label) = duplicate_label
         && changed
     {
         // The same files may have been resolved to newer packages.
-        let now = self::versions(&mut client, model).await.unwrap_or_default();
-        let packages = |label: &str| now.iter().find(|it| it.label == label).map(|it| &it.locked_packages);
-        output::note(&if packages(&label) == packages(&same) {
+        let current_versions = self::versions(&mut client, model).await.unwrap_or_default();
+        let packages =
+            |label: &str| current_versions.iter().find(|it| it.label == label).map(|it| &it.locked_packages);
+        output::note(&if packages(&label) == packages(&duplicate_label) {
             format!(
-                "warning: {label} has the bytes and settings of {same}; if one is enough: `starling model delete {model} --version {label}`"
+                "warning: {label} has the bytes and settings of {duplicate_label}; if one is enough: `starling model delete {model} --version {label}`"
             )
         } else {
             format!(
-                "{label} has the files of {same}, but other packages; `starling describe version {model} {label}` lists them"
+                "{label} has the files of {duplicate_label}, but other packages; `starling describe version {model} {label}` lists them"
             )
         });
     }

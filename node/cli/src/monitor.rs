@@ -53,9 +53,9 @@ pub async fn warn_of_lost_reference(
     live: &str,
     new: &str,
 ) -> Result<(), CliError> {
-    let has_one =
+    let has_reference =
         async |label| exists(server, DriftReference::NAME, &DriftReference::name_of(model, label)).await;
-    if has_one(live).await? && !has_one(new).await? {
+    if has_reference(live).await? && !has_reference(new).await? {
         output::note(&format!(
             "warning: {model} {live} has a drift reference, and {new} has none; give it one with --monitor TABLE, or `starling drift {model} --version {new} --reference TABLE`"
         ));

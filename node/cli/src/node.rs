@@ -49,7 +49,7 @@ pub struct RemoveArgs {
 pub async fn run(server: &str, command: NodeCommand) -> Result<(), CliError> {
     let mut client = admin(server).await?;
     let request_id = new_request_id();
-    let (node_id, done, already, answer) = match command {
+    let (node_id, changed_text, unchanged_text, response) = match command {
         NodeCommand::Drain(NodeArgs { node_id }) => {
             let request = DrainNodeRequest { node_id, request_id };
             (node_id, "draining", "already draining", client.drain_node(request).await?)
@@ -62,11 +62,11 @@ pub async fn run(server: &str, command: NodeCommand) -> Result<(), CliError> {
             (args.node.node_id, "removed", "already removed", remove(&mut client, &args).await?)
         }
     };
-    let WriteResponse { changed, log_index, notice } = answer.into_inner();
+    let WriteResponse { changed, log_index, notice } = response.into_inner();
     if !notice.is_empty() {
         output::note(&format!("warning: {notice}"));
     }
-    let what = if changed { done } else { already };
+    let what = if changed { changed_text } else { unchanged_text };
     output::print_done(&format!("node {node_id} {what} (log index {log_index})"))
 }
 

@@ -117,11 +117,11 @@ pub fn with_suggestion(mut error: Error, known: &Command, typed: impl Iterator<I
     if !matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::InvalidValue) {
         return error;
     }
-    if let Some(equivalent_command) = equivalent_command(known, typed) {
+    if let Some(suggestion) = equivalent_command(known, typed) {
         // clap suggests words that only look similar, which would mislead.
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedValue);
-        let tip = format!("`{equivalent_command}` does that");
+        let tip = format!("`{suggestion}` does that");
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
@@ -130,17 +130,18 @@ pub fn with_suggestion(mut error: Error, known: &Command, typed: impl Iterator<I
 /// `typed` does not include the name of the program.
 fn equivalent_command(known: &Command, typed: impl Iterator<Item = String>) -> Option<&'static str> {
     let mut command = known;
-    let mut before = String::new();
+    let mut parent_name = String::new();
     let mut words = typed;
     while let Some(word) = words.next() {
         if word == "--server" {
             words.next();
         } else if let Some(next) = command.find_subcommand(&word) {
             command = next;
-            before = next.get_name().to_owned();
+            parent_name = next.get_name().to_owned();
         } else if !word.starts_with('-') {
-            let is_match = |(parent, theirs, _): &&Row| *parent == before && theirs.contains(&word.as_str());
-            return ROWS.iter().find(is_match).map(|(.., equivalent_command)| *equivalent_command);
+            let is_match =
+                |(parent, aliases, _): &&Row| *parent == parent_name && aliases.contains(&word.as_str());
+            return ROWS.iter().find(is_match).map(|(.., suggestion)| *suggestion);
         }
     }
     None

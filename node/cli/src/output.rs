@@ -121,20 +121,20 @@ fn wrap_line(line: &str, characters_max: usize) -> String {
         return line.to_owned();
     }
     let mut text = String::new();
-    let mut on_line = 0;
+    let mut line_width = 0;
     for word in line.split_whitespace() {
         let characters = word.chars().count() + 1;
         if text.is_empty() {
             text += INDENT;
-            on_line = INDENT.len() - 1;
-        } else if on_line + characters > characters_max {
+            line_width = INDENT.len() - 1;
+        } else if line_width + characters > characters_max {
             text += &format!("\n{INDENT}{INDENT}");
-            on_line = 2 * INDENT.len() - 1;
+            line_width = 2 * INDENT.len() - 1;
         } else {
             text.push(' ');
         }
         text += word;
-        on_line += characters;
+        line_width += characters;
     }
     text
 }
@@ -189,10 +189,9 @@ pub fn require_replaceable(path: &Path) -> Result<(), CliError> {
     // `/dev/stdout` is a link to the file that the shell has opened.
     let is_opened = fs::read_link(path).is_ok_and(|to| to.starts_with("/proc"));
     match fs::metadata(path) {
-        Ok(found) if is_opened || !(found.is_file() || found.is_dir()) => Err(CliError::Local(format!(
-            "{}: it is a device or a pipe, and a file would replace it",
-            path.display()
-        ))),
+        Ok(metadata) if is_opened || !(metadata.is_file() || metadata.is_dir()) => Err(CliError::Local(
+            format!("{}: it is a device or a pipe, and a file would replace it", path.display()),
+        )),
         _ => Ok(()),
     }
 }

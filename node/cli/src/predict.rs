@@ -154,6 +154,7 @@ fn table(document: &Value) -> (Vec<String>, Vec<Vec<String>>) {
     (columns.into_iter().map(|(name, _)| name).collect(), rows)
 }
 
+/// Converts a response to the JSON document that is printed. Missing values become null.
 fn show(response: &ModelInferResponse) -> Result<Value, String> {
     let mut outputs = Map::new();
     let mut output_parameters = Map::new();

@@ -19,7 +19,7 @@ use super::step_files::{StepArguments, StepFiles};
 use super::{CliError, output, source_config};
 
 /// A model of several files in a bucket or on a web server is fetched only after it was unchanged for this long.
-const QUIET: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// A model on this machine. If it was fetched, dropping it deletes its files.
 pub struct LocalCopy {
@@ -102,7 +102,7 @@ pub async fn resolve(source: &ModelSource) -> Result<ResolvedSource, CliError> {
     Ok(source.resolve(&config).await?)
 }
 
-/// Waits until the model has stopped changing, and downloads it.
+/// Waits until the model has stopped changing, and downloads it. `first` is the result of [`resolve`].
 pub async fn fetch(
     source: &ModelSource,
     first: ResolvedSource,
@@ -118,7 +118,7 @@ pub async fn fetch(
     let scratch = temporary()?;
     output::note(&format!("fetching {}", first.source));
     let mut poller = Poller::default();
-    let resolved = Box::pin(poller.stable(source, first, &config, folder.path(), ("", QUIET))).await?;
+    let resolved = Box::pin(poller.stable(source, first, &config, folder.path(), ("", SETTLE_TIME))).await?;
     let so_far = || format!("fetching {}: {} so far", resolved.source, HumanBytes(bytes_in(folder.path())));
     let fetched = with_progress(source.fetch(&resolved, &config, folder.path()), so_far).await?;
     let path = model_sources::unpack_compressed(&fetched, scratch.path())?;

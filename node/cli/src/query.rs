@@ -58,12 +58,12 @@ pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
     .await
 }
 
-/// Passes the result to `take` in chunks. Notes about possibly missing rows go to stderr.
+/// Passes the result to `on_chunk` in chunks. Notes about possibly missing rows go to stderr.
 pub(super) async fn execute(
     server: &str,
     query: QueryRequest,
     timeout: Duration,
-    mut take: impl FnMut(&[u8]) -> Result<(), CliError>,
+    mut on_chunk: impl FnMut(&[u8]) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let mut request = tonic::Request::new(query);
     request.set_timeout(timeout);
@@ -73,7 +73,7 @@ pub(super) async fn execute(
             Some(Part::Header(header)) => {
                 header.notes.iter().for_each(|note| output::note(&format!("note: {note}")))
             }
-            Some(Part::Chunk(chunk)) => take(&chunk)?,
+            Some(Part::Chunk(chunk)) => on_chunk(&chunk)?,
             None => {}
         }
     }

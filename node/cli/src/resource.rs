@@ -68,17 +68,17 @@ pub async fn list(
     format: OutputFormat,
     stale: bool,
 ) -> Result<(), CliError> {
-    let is_one = name.is_some();
+    let has_name = name.is_some();
     let found = one_or_all(server, kind, name, stale).await?;
-    if let (true, [one], OutputFormat::Json | OutputFormat::Yaml) = (is_one, &found[..], format) {
-        return output::print_document(format, &document(one));
+    if let (true, [resource], OutputFormat::Json | OutputFormat::Yaml) = (has_name, &found[..], format) {
+        return output::print_document(format, &document(resource));
     }
     match format {
         // Prints one document after the other, as `apply` accepts them.
         OutputFormat::Yaml => {
-            for one in &found {
+            for resource in &found {
                 output::print_line("---")?;
-                output::print_document(format, &document(one))?;
+                output::print_document(format, &document(resource))?;
             }
             Ok(())
         }

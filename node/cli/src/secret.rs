@@ -28,21 +28,23 @@ pub enum SecretCommand {
 pub fn run(command: SecretCommand) -> Result<(), CliError> {
     match command {
         SecretCommand::New { file: None } => output::print_line(&ClusterSecret::generate().to_string()),
-        SecretCommand::New { file: Some(file) } => make(&file),
-        SecretCommand::Show => known()?.iter().try_for_each(|secret| output::print_line(&secret.to_string())),
+        SecretCommand::New { file: Some(file) } => create_secret_file(&file),
+        SecretCommand::Show => {
+            read_secrets()?.iter().try_for_each(|secret| output::print_line(&secret.to_string()))
+        }
         SecretCommand::Certificate => {
-            authorities(&known()?)?.iter().try_for_each(|authority| output::print_text(&authority.pem))
+            authorities(&read_secrets()?)?.iter().try_for_each(|authority| output::print_text(&authority.pem))
         }
     }
 }
 
-fn make(file: &Path) -> Result<(), CliError> {
+fn create_secret_file(file: &Path) -> Result<(), CliError> {
     write_secret(file, &ClusterSecret::generate())
         .map_err(|error| CliError::Local(format!("{}: {error}", file.display())))?;
     output::print_done(&format!("{}: written; give it to each node as --secret-file", file.display()))
 }
 
-fn known() -> Result<Vec<ClusterSecret>, CliError> {
+fn read_secrets() -> Result<Vec<ClusterSecret>, CliError> {
     let missing = "there is no secret in ./starling-data: set its location with STARLING_SECRET_FILE, or \
      STARLING_DATA_DIR";
     secrets()?.map(|known| known.secrets).ok_or_else(|| CliError::Local(missing.to_owned()))

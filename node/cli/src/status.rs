@@ -46,9 +46,9 @@ pub async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> {
         return wait_until_healthy(server, &args).await;
     }
     if !args.watch {
-        let answer = fetch_status(server).await?;
-        print(&answer, args.output)?;
-        let fails = args.exit_code && !answer.findings.is_empty();
+        let overview = fetch_status(server).await?;
+        print(&overview, args.output)?;
+        let fails = args.exit_code && !overview.findings.is_empty();
         return if fails { Err(CliError::No("the cluster has findings".to_owned())) } else { Ok(()) };
     }
     loop {
@@ -56,7 +56,7 @@ pub async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> {
         // Moves the cursor to the corner and clears the screen.
         output::print_text("\x1b[H\x1b[J")?;
         match call {
-            Ok(answer) => print(&answer, args.output)?,
+            Ok(overview) => print(&overview, args.output)?,
             Err(error) => output::print_line(&format!("{error}; trying again"))?,
         }
         tokio::time::sleep(args.interval).await;
@@ -68,8 +68,8 @@ async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliEr
     let poll = async {
         loop {
             match fetch_status(server).await {
-                Ok(answer) if answer.findings.is_empty() && answer.nodes_alive == answer.nodes => {
-                    return Ok(answer);
+                Ok(overview) if overview.findings.is_empty() && overview.nodes_alive == overview.nodes => {
+                    return Ok(overview);
                 }
                 Err(error) if !error.is_transient() && !matches!(error, CliError::TimedOut(_)) => {
                     return Err(error);
@@ -79,12 +79,12 @@ async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliEr
             tokio::time::sleep(args.interval).await;
         }
     };
-    if let Ok(answer) = tokio::time::timeout(args.timeout, poll).await {
-        return print(&answer?, args.output);
+    if let Ok(overview) = tokio::time::timeout(args.timeout, poll).await {
+        return print(&overview?, args.output);
     }
     let problem = match last {
-        Ok(answer) => {
-            print(&answer, args.output)?;
+        Ok(overview) => {
+            print(&overview, args.output)?;
             "the cluster is not healthy".to_owned()
         }
         Err(error) => error.to_string(),
@@ -102,25 +102,27 @@ pub(super) async fn leaders_time(server: &str) -> Result<Timestamp, CliError> {
 }
 
 /// The leader's time, or that of this machine if it is not known.
-fn time_of(answer: &OverviewResponse) -> Timestamp {
-    let micros = answer.leader_unix_us.and_then(|micros| i64::try_from(micros).ok());
+fn time_of(overview: &OverviewResponse) -> Timestamp {
+    let micros = overview.leader_unix_us.and_then(|micros| i64::try_from(micros).ok());
     micros.and_then(|micros| Timestamp::from_microsecond(micros).ok()).unwrap_or_else(Timestamp::now)
 }
 
-fn print(answer: &OverviewResponse, format: OutputFormat) -> Result<(), CliError> {
+fn print(overview: &OverviewResponse, format: OutputFormat) -> Result<(), CliError> {
     match format {
-        OutputFormat::Table | OutputFormat::Wide => {
-            output::print_wrapped(&lines(answer, format == OutputFormat::Wide, time_of(answer).as_second()))
-        }
-        OutputFormat::Json | OutputFormat::Yaml => output::print_document(format, answer),
+        OutputFormat::Table | OutputFormat::Wide => output::print_wrapped(&lines(
+            overview,
+            format == OutputFormat::Wide,
+            time_of(overview).as_second(),
+        )),
+        OutputFormat::Json | OutputFormat::Yaml => output::print_document(format, overview),
     }
 }
 
 /// `now` is in seconds since the Unix epoch.
-fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
-    let rate = answer.requests_per_second;
+fn lines(overview: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
+    let rate = overview.requests_per_second;
     let rate = rate.map_or_else(String::new, |rate| format!(", {rate:.1} requests per second"));
-    let OverviewResponse { nodes, nodes_alive, models, .. } = answer;
+    let OverviewResponse { nodes, nodes_alive, models, .. } = overview;
     let pluralize =
         |count: u32, noun: &str| if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") };
     let traffic = format!(
@@ -128,14 +130,14 @@ fn lines(answer: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
         pluralize(*nodes, "node"),
         pluralize(*models, "model")
     );
-    if answer.findings.is_empty() {
+    if overview.findings.is_empty() {
         return vec![format!("nothing is wrong: {traffic}")];
     }
     let (displayed_max, characters_max) =
         if is_wide { (usize::MAX, usize::MAX) } else { (DISPLAYED_MAX, CHARACTERS_MAX) };
     let mut rows = Vec::new();
     let mut reasons = Vec::new();
-    for group in answer.findings.chunk_by(|noun, other| noun.signal == other.signal) {
+    for group in overview.findings.chunk_by(|finding, next| finding.signal == next.signal) {
         for finding in group.iter().take(displayed_max) {
             let Finding { signal, about, why: reason, command, .. } = finding;
             let cut = reason.char_indices().nth(characters_max);

@@ -13,7 +13,7 @@ pub const HEAD_START: Duration = Duration::from_secs(1);
 
 /// The node that responded last. A command may connect several times, and should not wait for a dead node
 /// each time.
-static ANSWERED: Mutex<Option<String>> = Mutex::new(None);
+static LAST_SERVER: Mutex<Option<String>> = Mutex::new(None);
 
 /// Splits a list of servers at its commas.
 pub fn servers(server_list: &str) -> Vec<&str> {
@@ -30,18 +30,18 @@ where
     let Some(preferred) = servers.first().cloned() else {
         return connect(server_list.to_owned()).await.map(|reached| (server_list.to_owned(), reached));
     };
-    let last_server = ANSWERED.lock().clone();
-    let is_known = last_server.is_some();
+    let last_server = LAST_SERVER.lock().clone();
+    let has_connected_before = last_server.is_some();
     // The server that responded last comes first. The others keep their order.
     servers.sort_by_key(|server| Some(server) != last_server.as_ref());
     let (server, reached) = first_of(servers, HEAD_START, connect).await?;
     if let Some(warn) = super::ON_WARNING.get()
         && server != preferred
-        && !is_known
+        && !has_connected_before
     {
         warn(&format!("{preferred} does not respond; using {server}"));
     }
-    *ANSWERED.lock() = Some(server.clone());
+    *LAST_SERVER.lock() = Some(server.clone());
     Ok((server, reached))
 }
 

@@ -43,8 +43,8 @@ pub struct Authorization(Option<MetadataValue<Ascii>>);
 
 impl tonic::service::Interceptor for Authorization {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
-        if let Some(presented) = &self.0 {
-            request.metadata_mut().insert("authorization", presented.clone());
+        if let Some(header) = &self.0 {
+            request.metadata_mut().insert("authorization", header.clone());
         }
         Ok(request)
     }
@@ -107,6 +107,7 @@ async fn has_joined_since(server: &str) -> bool {
     tokio::time::timeout(CONNECT_TIMEOUT, lookup).await.ok().flatten().unwrap_or(false)
 }
 
+/// Connects to one server. The token is sent only over TLS or to this machine.
 pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channel, ClientError> {
     let invalid = || ClientError::Local(format!("'{server}' is not HOST:GRPC_PORT"));
     let tls_address = server.strip_prefix(HTTPS);
@@ -127,9 +128,9 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
             "a token is sent only over TLS: give the server as {HTTPS}{host_port}"
         )));
     }
-    let presented = token.map(|token| format!("Bearer {token}").parse()).transpose();
-    let presented =
-        presented.map_err(|_| ClientError::Local("the token contains invalid characters".to_owned()))?;
+    let header = token.map(|token| format!("Bearer {token}").parse()).transpose();
+    let header =
+        header.map_err(|_| ClientError::Local("the token contains invalid characters".to_owned()))?;
     let channel = match tls_address {
         None => endpoint.connect().await,
         Some(_) => {
@@ -160,7 +161,7 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
         )),
         reason => ClientError::Unreachable { server: host_port.clone(), reason },
     };
-    Ok(InterceptedService::new(channel.map_err(unreachable)?, Authorization(presented)))
+    Ok(InterceptedService::new(channel.map_err(unreachable)?, Authorization(header)))
 }
 
 /// Whether the host is this machine, so that nobody can read unencrypted requests on the way.

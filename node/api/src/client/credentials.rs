@@ -78,7 +78,8 @@ impl UserAuth {
         Ok(credentials)
     }
 
-    /// Derives the credentials of an administrator from the cluster's secrets.
+    /// Derives the credentials of an administrator from the cluster's secrets. `is_explicit` means that the user
+    /// named the secret file.
     pub fn from_secrets(secrets: &[ClusterSecret], is_explicit: bool) -> Result<Self, ClientError> {
         let authorities = authorities(secrets)?.into_iter().map(|authority| authority.certificate);
         Ok(Self {
@@ -117,17 +118,20 @@ impl Login {
     /// If the file with the cluster's secret can be read, derives the token from it again.
     pub fn credentials(self) -> Result<UserAuth, ClientError> {
         let secrets = self.secret_file.as_ref().and_then(|file| fs::read_to_string(file).ok());
-        let (mut credentials, named) = match secrets.and_then(|text| ClusterSecret::read_all(&text).ok()) {
-            // The stored authority may belong to an older secret.
-            Some(secrets) => (UserAuth::from_secrets(&secrets, true)?, self.ca),
-            None => {
-                let credentials = UserAuth { token: Some(self.token), ..UserAuth::default() };
-                (credentials, self.authority + &self.ca)
-            }
-        };
-        let named = CertificateDer::pem_slice_iter(named.as_bytes()).collect::<Result<Vec<_>, _>>();
-        let named = named.map_err(|error| ClientError::Local(format!("the login: {error}; log in again")))?;
-        credentials.authorities.extend(named);
+        let (mut credentials, certificates) =
+            match secrets.and_then(|text| ClusterSecret::read_all(&text).ok()) {
+                // The stored authority may belong to an older secret.
+                Some(secrets) => (UserAuth::from_secrets(&secrets, true)?, self.ca),
+                None => {
+                    let credentials = UserAuth { token: Some(self.token), ..UserAuth::default() };
+                    (credentials, self.authority + &self.ca)
+                }
+            };
+        let certificates =
+            CertificateDer::pem_slice_iter(certificates.as_bytes()).collect::<Result<Vec<_>, _>>();
+        let certificates =
+            certificates.map_err(|error| ClientError::Local(format!("the login: {error}; log in again")))?;
+        credentials.authorities.extend(certificates);
         credentials.is_for_any_server = false;
         Ok(credentials)
     }

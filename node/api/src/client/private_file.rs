@@ -37,7 +37,7 @@ pub fn write(path: &Path, content: &impl Serialize) -> Result<(), ClientError> {
     // Other users might have opened a file that an earlier process left.
     let _ = fs::remove_file(&temp_path);
     let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path);
-    written.and_then(|mut temp_path| temp_path.write_all(&text)).map_err(|error| failed(path, &error))?;
+    written.and_then(|mut file| file.write_all(&text)).map_err(|error| failed(path, &error))?;
     fs::rename(&temp_path, path).map_err(|error| failed(path, &error))
 }
 

@@ -94,6 +94,7 @@ impl<'a> Example<'a> {
     pub fn row(&self) -> Option<ExampleRow> {
         let entry = |field: &RequestField| {
             let shape = self.shape(field);
+            // A row has no batch axis (-1 is a dynamic length), and a single value is written without a list.
             let row_shape = match (field.shape.first(), &shape[..]) {
                 (Some(-1 | 1), [1, 1]) => &[],
                 (Some(-1 | 1) | None, [1, row_shape @ ..]) => row_shape,

@@ -70,6 +70,7 @@ impl Snippets {
         Self { commands: vec![target.curl(&url, &format!("'{json}'"))], python: Some(python), client, notes }
     }
 
+    /// Snippets that send one file, such as an image, as the request body.
     fn with_upload(target: &SnippetTarget<'_>) -> Self {
         const TYPE: &str = "application/octet-stream";
         let url = target.url("v1", ":predict");
@@ -85,16 +86,17 @@ impl Snippets {
         }
     }
 
+    /// Snippets that get the request from `starling describe --example` instead of containing it.
     fn with_file(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
         let model = shell_quote(target.model);
-        let (described, of_version) = match target.version.map(shell_quote) {
+        let (described, version_flag) = match target.version.map(shell_quote) {
             Some(version) => (format!("version {model} {version}"), format!(" --version {version}")),
             None => (format!("model {model}"), String::new()),
         };
         let describe = format!("starling describe {described} --example");
         let is_row = example.has_files() && target.takes_rows;
         if !example.fits_protocol_json() && !is_row {
-            let command = format!("{describe} | starling predict {model} --input -{of_version}");
+            let command = format!("{describe} | starling predict {model} --input -{version_flag}");
             return Self { commands: vec![command], ..Self::default() };
         }
         let url = if is_row { target.url("v1", ":predict") } else { target.url("v2", "/infer") };

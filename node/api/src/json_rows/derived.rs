@@ -35,18 +35,22 @@ pub(super) struct Derived {
 struct Cells<'s, 'j> {
     schema: &'s RequestSchema,
     by_field: Vec<Vec<(usize, Json<'j>)>>,
-    has_others: bool,
+    /// Whether the body has data that is in none of the fields.
+    has_unread_data: bool,
+    /// Whether a nested object matches the start of a field's dotted name.
     is_nested: bool,
     problem: Option<String>,
 }
 
+/// Finds the rows in the body, groups their values by field, and makes a tensor of each field that is valid.
 pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Derived {
-    let split = at(body, "dataframe_split");
+    let split = value_at(body, "dataframe_split");
     let keys = ROW_KEYS
         .into_iter()
         .chain(["inputs"])
         .filter(|key| !schema.main_knows(key) && !schema.is_key_of_service(key));
-    let mut listed = keys.filter_map(|key| at(body, key)).chain(split.and_then(|split| at(split, "data")));
+    let mut listed =
+        keys.filter_map(|key| value_at(body, key)).chain(split.and_then(|split| value_at(split, "data")));
     let (form, list) = match listed.find(|it| it.kind() == JsonKind::List) {
         Some(list) => (AnswerForm::Predictions, Some(list)),
         None if body.kind() == JsonKind::List && vector_input(body, schema).is_none() => {
@@ -54,26 +58,26 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
         }
         None => (AnswerForm::Row, None),
     };
-    let names = split.and_then(|split| at(split, "columns")).into_iter().flat_map(Json::elements);
+    let names = split.and_then(|split| value_at(split, "columns")).into_iter().flat_map(Json::elements);
     let names: Vec<Cow<'_, str>> = names.map(|name| name.as_str().unwrap_or_default()).collect();
     let rows = list.map_or(1, |list| list.elements().count());
     let mut request = ModelInferRequest::default();
-    let has_others = form == AnswerForm::Predictions && !keep_parameters(body, &mut request);
+    let has_unread_data = form == AnswerForm::Predictions && !keep_parameters(body, &mut request);
     let mut cells = Cells {
         schema,
         by_field: vec![Vec::new(); schema.fields.len()],
-        has_others,
+        has_unread_data,
         is_nested: false,
         problem: None,
     };
     let repeats_a_column = BTreeSet::from_iter(&names).len() < names.len();
     if repeats_a_column || rows.saturating_mul(schema.fields.len()) > CELLS_MAX {
-        cells.has_others = true;
+        cells.has_unread_data = true;
     } else {
         let all = list.into_iter().flat_map(Json::elements).chain(list.is_none().then_some(body));
         all.enumerate().for_each(|(row, value)| cells.add_row(row, value, &names));
     }
-    let mut is_complete = !cells.has_others && rows > 0;
+    let mut is_complete = !cells.has_unread_data && rows > 0;
     let mut kept = Vec::new();
     let mut problem = cells.problem.map(RequestError::from);
     for (field, values) in schema.fields.iter().zip(&cells.by_field) {
@@ -101,21 +105,21 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
 
 /// Adds the model's parameters to the request. Returns whether the envelope has nothing else but its rows.
 fn keep_parameters(envelope: Json<'_>, request: &mut ModelInferRequest) -> bool {
-    let mut entries = 1;
-    for parameters in ["params", "parameters"].into_iter().filter_map(|key| at(envelope, key)) {
+    let mut known_entries = 1;
+    for parameters in ["params", "parameters"].into_iter().filter_map(|key| value_at(envelope, key)) {
         if matches!(parameters.kind(), JsonKind::Object | JsonKind::Null)
             && add_parameters(parameters, request).is_ok()
         {
-            entries += 1;
+            known_entries += 1;
         }
     }
     // A service may have its own meaning for these, so they must not fail the request.
     let count = request.parameters.len();
     request.parameters.retain(|name, _| !is_for_server(name) && name != FACTORS_REQUEST_PARAMETER);
-    request.parameters.len() == count && envelope.entries().nth(entries).is_none()
+    request.parameters.len() == count && envelope.entries().nth(known_entries).is_none()
 }
 
-fn at<'j>(object: Json<'j>, key: &str) -> Option<Json<'j>> {
+fn value_at<'j>(object: Json<'j>, key: &str) -> Option<Json<'j>> {
     object.entries().find(|(name, _)| name == key).map(|(_, value)| value)
 }
 
@@ -124,7 +128,7 @@ impl<'j> Cells<'_, 'j> {
         match (value.kind(), &self.schema.fields[..]) {
             (JsonKind::Object, _) => value.entries().for_each(|(name, value)| self.add(row, &name, value, 0)),
             (JsonKind::List, _) if !names.is_empty() && value.elements().count() != names.len() => {
-                self.has_others = true;
+                self.has_unread_data = true;
             }
             (JsonKind::List, _) if !names.is_empty() => {
                 names.iter().zip(value.elements()).for_each(|(name, value)| self.add(row, name, value, 0));
@@ -153,7 +157,7 @@ impl<'j> Cells<'_, 'j> {
                 let problem =
                     if known.is_some() { "is in the row twice" } else { "the model has no such field" };
                 self.problem.get_or_insert_with(|| located(Some(row + 1), name, problem));
-                self.has_others = true;
+                self.has_unread_data = true;
             }
         }
     }
@@ -182,7 +186,7 @@ fn add_field(
     };
     let mut values = values.iter().peekable();
     for row in 0..rows {
-        let pushed = match values.next_if(|(own, _)| *own == row) {
+        let pushed = match values.next_if(|(value_row, _)| *value_row == row) {
             Some((_, value)) => {
                 sent.push(*value, JsonColumn::push_row).map_err(|problem| problem.to_string())
             }

@@ -43,9 +43,9 @@ pub fn read_for_service(
             // A rebuilt call adds the envelope that the caller has left out.
             let is_bare = schema.envelope.is_some() && unwrapped.is_none();
             // A rebuilt call also leaves out the pass-through fields.
-            let is_only_kept = |name: &str| schema.field(name).is_some_and(|field| !field.is_input());
-            let has_kept = read.request.inputs.iter().any(|input| is_only_kept(&input.name));
-            raw.set_form(if is_bare || has_kept {
+            let is_pass_through = |name: &str| schema.field(name).is_some_and(|field| !field.is_input());
+            let has_pass_through = read.request.inputs.iter().any(|input| is_pass_through(&input.name));
+            raw.set_form(if is_bare || has_pass_through {
                 BodyForm::Translated
             } else {
                 classify_layout(body, &read, schema)
@@ -78,7 +78,8 @@ pub fn read_for_service(
     Ok(read)
 }
 
-/// Classifies the layout of a body that fits the model's fields.
+/// Classifies the layout of a body that fits the model's fields. `Translated` means that the service would not
+/// understand the original bytes, so the node must rebuild the call from the tensors.
 fn classify_layout(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyForm {
     let entry = |key: &str| body.entries().find(|(name, _)| name == key).map(|(_, value)| value);
     let (form, rows) = match (read.form, body.kind()) {

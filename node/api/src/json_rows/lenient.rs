@@ -63,6 +63,7 @@ impl FlatValue {
     }
 }
 
+/// Returns one element as JSON. Infinities and numbers for a string input are quoted, and missing values are null.
 fn element(value: Json<'_>, data_type: DataType) -> String {
     let json = value.text();
     let string = value.as_str();
@@ -78,15 +79,16 @@ fn element(value: Json<'_>, data_type: DataType) -> String {
     }
 }
 
+/// Writes the elements as nested JSON lists of these lengths: four elements and `[2, 2]` give `[[a,b],[c,d]]`.
 fn nest(elements: &[String], lengths: &[i64], text: &mut String) {
     let Some((length, inner)) = lengths.split_first() else {
         return text.extend(elements.iter().map(String::as_str));
     };
-    let each = elements.len().checked_div(*length as usize).unwrap_or_default();
+    let stride = elements.len().checked_div(*length as usize).unwrap_or_default();
     text.push('[');
     for at in 0..*length as usize {
         text.extend((at > 0).then_some(','));
-        nest(&elements[at * each..][..each], inner, text);
+        nest(&elements[at * stride..][..stride], inner, text);
     }
     text.push(']');
 }

@@ -38,6 +38,7 @@ impl<'s, 'j> MatrixRows<'s, 'j> {
         })
     }
 
+    /// Adds rows that are objects. A `Repeated` record has the keys of the first one, in the same order.
     pub(super) fn add_records(&mut self, mut records: Records<'j>) -> Option<()> {
         let mut positions = vec![0; self.values.len()];
         self.add_row(records.first.entries(), |column, position| positions[column] = position)?;
@@ -55,11 +56,11 @@ impl<'s, 'j> MatrixRows<'s, 'j> {
         Some(())
     }
 
-    /// `found` gets the index of each column, with its position in the row.
+    /// `on_column` gets the index of each column, with its position in the row.
     pub(super) fn add_row(
         &mut self,
         entries: impl Iterator<Item = Entry<'j>>,
-        mut found: impl FnMut(usize, usize),
+        mut on_column: impl FnMut(usize, usize),
     ) -> Option<()> {
         for (position, (name, value)) in entries.enumerate() {
             let is_in_order =
@@ -68,7 +69,7 @@ impl<'s, 'j> MatrixRows<'s, 'j> {
             if value.kind() == JsonKind::List || self.values[column].replace(value).is_some() {
                 return None;
             }
-            found(column, position);
+            on_column(column, position);
         }
         self.rows += 1;
         self.values.iter_mut().try_for_each(|value| self.column.push_slice(value.take()?).ok())

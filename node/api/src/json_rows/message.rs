@@ -32,7 +32,7 @@ pub struct MessageLayout {
 pub struct Feed {
     /// Index among the fields of the schema, followed by its matrices.
     target: usize,
-    /// Has several entries only if a map lists several fields.
+    /// Indexes of the message's fields. There are several only if a `--map` lists several fields.
     pub sources: Vec<usize>,
 }
 
@@ -61,7 +61,7 @@ pub fn names_in_messages(schema: &RequestSchema) -> impl Iterator<Item = &str> {
     targets(schema).map(|target| name_in(schema, target))
 }
 
-/// If several matrices have the same name, only the first is included.
+/// Lists the possible values of `Feed::target`. If several matrices have the same name, only the first is included.
 fn targets(schema: &RequestSchema) -> impl Iterator<Item = usize> {
     let fields = &schema.fields;
     let matrices = &schema.matrices;
@@ -94,13 +94,13 @@ impl MessageLayout {
                     listed(names_in_messages(schema))
                 )
             })?;
-            let may_lack = |field: &RequestField| {
+            let may_be_absent = |field: &RequestField| {
                 field.looked_up.is_some()
                     || target >= schema.main.field_count && field.presence != Presence::Required
             };
             match fields.iter().map(|field| find(field).ok_or(field)).collect() {
                 Ok(sources) => feeds.insert(target, sources),
-                Err(_) if schema.fields.get(target).is_some_and(may_lack) => feeds.remove(&target),
+                Err(_) if schema.fields.get(target).is_some_and(may_be_absent) => feeds.remove(&target),
                 Err(field) => {
                     return Err(format!(
                         "--map: there is no field '{field}'; there are {}",
@@ -132,7 +132,8 @@ impl MessageLayout {
     }
 }
 
-/// Matches names as in a request. Where a request would have a field twice, the nearest name counts.
+/// Matches names as in a request, and returns the `sources` of each `target` (see [`Feed`]). If several names match
+/// one target, the closest spelling is used.
 fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTreeMap<usize, Vec<usize>> {
     let matrices = Vec::from_iter(targets(schema).filter(|target| *target >= schema.fields.len()));
     let matrix_names = NameIndex::from_iter(matrices.iter().map(|target| name_in(schema, *target)));
@@ -179,18 +180,18 @@ fn choose_forms(
         if !feeds.contains_key(&target) {
             continue;
         }
-        let namesake = schema.position(&matrix.input.name);
+        let same_name_field = schema.position(&matrix.input.name);
         let columns = Vec::from_iter(matrix.columns.iter().filter_map(|name| schema.position(name)));
-        let is_lacking = |at: &usize| {
+        let is_missing = |at: &usize| {
             *at < schema.main.field_count
                 && schema.fields[*at].presence != Presence::Optional
                 && !feeds.contains_key(at)
         };
         let is_main_matrix = schema.main.matrix.as_ref().is_some_and(|own| own.name == matrix.input.name);
-        let has_none =
-            (is_main_matrix || namesake.is_none()) && !columns.iter().any(|at| feeds.contains_key(at));
-        if mapped.contains(&target) || has_none || columns.iter().any(is_lacking) {
-            columns.iter().chain(&namesake).for_each(|at| drop(feeds.remove(at)));
+        let has_no_columns =
+            (is_main_matrix || same_name_field.is_none()) && !columns.iter().any(|at| feeds.contains_key(at));
+        if mapped.contains(&target) || has_no_columns || columns.iter().any(is_missing) {
+            columns.iter().chain(&same_name_field).for_each(|at| drop(feeds.remove(at)));
             in_matrices.extend(columns);
         } else {
             feeds.remove(&target);
@@ -214,15 +215,15 @@ pub fn read_message(
     layout: &MessageLayout,
     schema: &RequestSchema,
 ) -> Result<ModelInferRequest, String> {
-    let side_by_side = |feed: &Feed| match feed.sources.iter().map(|at| values[*at]) {
+    let join_as_list = |feed: &Feed| match feed.sources.iter().map(|at| values[*at]) {
         one if one.len() == 1 => Ok(None),
         several if several.clone().any(|value| value.kind() == JsonKind::List) => {
             Err(located(None, feed.name(schema), "is mapped from several fields, and one of them is a list"))
         }
         several => Ok(Some(format!("[{}]", Vec::from_iter(several.map(Json::text)).join(",")))),
     };
-    let lists = layout.feeds.iter().map(side_by_side).collect::<Result<Vec<_>, _>>()?;
-    let fed =
+    let lists = layout.feeds.iter().map(join_as_list).collect::<Result<Vec<_>, _>>()?;
+    let feed_values =
         layout.feeds.iter().zip(&lists).map(|(feed, list)| parsed(list).unwrap_or(values[feed.sources[0]]));
     let read = |values: &mut dyn Iterator<Item = Json<'_>>, may_leave_out: bool| {
         let mut table = JsonTable::new(schema, Dialect::Message);
@@ -233,11 +234,12 @@ pub fn read_message(
         )?;
         table.finish(&mut request).map(|_| request)
     };
-    let is_complete =
+    let has_read_all =
         |request: &ModelInferRequest| request.inputs.iter().all(|input| input.datatype != UNREAD_TYPE);
-    if let Some(request) = read(&mut fed.clone(), false).ok().filter(is_complete) {
+    if let Some(request) = read(&mut feed_values.clone(), false).ok().filter(has_read_all) {
         return Ok(request);
     }
+    // The strict attempt has failed. The second one rewrites values by the more lenient rules of tables.
     let rewrite = |(feed, value): (&Feed, Json<'_>)| {
         let (data_type, shape) = feed.input_type(schema)?;
         let fits = |value: Json<'_>| JsonColumn::new(data_type, shape, false).push_row(value).is_ok();
@@ -245,8 +247,9 @@ pub fn read_message(
         // If both fail, the error is about the value that was sent.
         parsed(&text).is_some_and(fits).then_some(text?)
     };
-    let rewritten = Vec::from_iter(layout.feeds.iter().zip(fed.clone()).map(rewrite));
-    let request = read(&mut fed.zip(&rewritten).map(|(value, text)| parsed(text).unwrap_or(value)), true);
+    let rewritten = Vec::from_iter(layout.feeds.iter().zip(feed_values.clone()).map(rewrite));
+    let request =
+        read(&mut feed_values.zip(&rewritten).map(|(value, text)| parsed(text).unwrap_or(value)), true);
     request.map_err(|reason| reason.strip_prefix("row 1, ").map_or_else(|| reason.clone(), str::to_owned))
 }
 

@@ -151,6 +151,8 @@ fn read_rows(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Result
     })
 }
 
+/// Reads a body without flattening nested objects. Tries it as rows, as rows with exact names, and as columns. If
+/// all fail, returns the first error.
 fn read_as_written(
     body: Json<'_>,
     schema: &RequestSchema,
@@ -265,9 +267,10 @@ fn vector_input<'s>(list: Json<'_>, schema: &'s RequestSchema) -> Option<&'s str
         _ => return None,
     };
     // An input of any width also takes rows of one value.
-    let is_of_service =
+    let service_takes_vector =
         schema.contract(schema.ordinal).is_some_and(|contract| contract.form == RequestForm::Vector);
-    matches!(schema.input_type(name)?.1, [_, width] if *width > 1 || is_of_service).then_some(name.as_str())
+    matches!(schema.input_type(name)?.1, [_, width] if *width > 1 || service_takes_vector)
+        .then_some(name.as_str())
 }
 
 fn is_single_value(value: Json<'_>) -> bool {
@@ -297,7 +300,7 @@ fn read_envelope<'j>(
                 }
             }
             "instances" | "dataframe_records" if key == rows_key => {
-                table.add_rows(for_kind(key, value, JsonKind::List)?)?
+                table.add_rows(require_kind(key, value, JsonKind::List)?)?
             }
             "inputs" if key == rows_key => {
                 add_rows_or_columns(table, value)?;
@@ -308,7 +311,7 @@ fn read_envelope<'j>(
             "dataframe_split" if key == rows_key => {
                 let mut columns = None;
                 let mut data = None;
-                for (key, value) in for_kind(key, value, JsonKind::Object)?.entries() {
+                for (key, value) in require_kind(key, value, JsonKind::Object)?.entries() {
                     match &*key {
                         "columns" => columns = Some(value),
                         "data" => data = Some(value),
@@ -325,9 +328,9 @@ fn read_envelope<'j>(
             }
             "columns" | "index" if rows_key == "data" => {}
             "parameters" | "params" | "id" | "client_request_id" if value.kind() == JsonKind::Null => {}
-            "parameters" | "params" => add_parameters(for_kind(key, value, JsonKind::Object)?, request)?,
+            "parameters" | "params" => add_parameters(require_kind(key, value, JsonKind::Object)?, request)?,
             "id" | "client_request_id" => {
-                request.id = string(for_kind(key, value, JsonKind::String)?)?;
+                request.id = string(require_kind(key, value, JsonKind::String)?)?;
             }
             // TensorFlow Serving's clients name the signature, and a version has only one.
             "signature_name"
@@ -350,12 +353,13 @@ fn add_rows_or_columns<'j>(table: &mut JsonTable<'_, 'j>, value: Json<'j>) -> Re
     }
 }
 
+/// Adds a table in the `split` format of pandas: a list of column names, and a list of values for each row.
 fn add_split<'j>(
     table: &mut JsonTable<'_, 'j>,
     columns: Option<Json<'j>>,
     data: Json<'j>,
 ) -> Result<(), String> {
-    let data = for_kind("data", data, JsonKind::List)?;
+    let data = require_kind("data", data, JsonKind::List)?;
     // pandas numbers the columns of a table that has no names.
     let has_names = |columns: &Json<'_>| {
         let is_numbered =
@@ -363,7 +367,7 @@ fn add_split<'j>(
         columns.kind() != JsonKind::Null && !(columns.kind() == JsonKind::List && is_numbered())
     };
     match columns.filter(has_names) {
-        Some(columns) => table.add_split_rows(for_kind("columns", columns, JsonKind::List)?, data),
+        Some(columns) => table.add_split_rows(require_kind("columns", columns, JsonKind::List)?, data),
         None => table.add_rows(data),
     }
 }
@@ -395,7 +399,7 @@ fn string(value: Json<'_>) -> Result<String, String> {
     json_column::string(value).map(Cow::into_owned).map_err(|error| error.to_string())
 }
 
-fn for_kind<'j>(key: &str, value: Json<'j>, kind: JsonKind) -> Result<Json<'j>, String> {
+fn require_kind<'j>(key: &str, value: Json<'j>, kind: JsonKind) -> Result<Json<'j>, String> {
     if value.kind() == kind {
         Ok(value)
     } else {

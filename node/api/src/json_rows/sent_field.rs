@@ -34,6 +34,7 @@ pub(super) struct SentField<'s, 'j> {
 }
 
 impl<'s, 'j> SentField<'s, 'j> {
+    /// Adds the value of the next row. `push` writes it to the column, if the field has one.
     #[inline(always)]
     pub(super) fn push(
         &mut self,
@@ -133,9 +134,11 @@ impl<'s, 'j> SentField<'s, 'j> {
 fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, InferParameter)> + use<> {
     let rows = [(NULL_PARAMETER, column.first_null_row), (FRACTION_PARAMETER, column.first_fraction_row)];
     let parameter = |row: usize| InferParameter::from(ParameterChoice::Uint64Param(row as u64));
+    // Rows count from 1, and 0 means that there is no such row.
     rows.into_iter().filter(|(_, row)| *row > 0).map(move |(name, row)| (name.to_owned(), parameter(row)))
 }
 
+/// Formats an error with its row, counted from 1, and its field.
 #[cold]
 pub(super) fn located(row: Option<usize>, field: &str, problem: impl Display) -> String {
     let row = row.map(|row| format!("row {row}, ")).unwrap_or_default();

@@ -75,16 +75,17 @@ impl Nesting<'_> {
         self.write(&Vec::from_iter(entries.iter().map(|(name, value)| (&**name, *value))), 0, 0, json);
     }
 
-    /// The names have their first `start` bytes in common. The rest of a name is not split if its first part is a field too.
+    /// Writes the fields as one object: `a.b` and `a.c` become `{"a": {"b": …, "c": …}}`, unless `a` is a field
+    /// too. The first `start` bytes of each name are the path of this object.
     fn write(&self, fields: &[(&str, Json<'_>)], start: usize, depth: usize, json: &mut String) {
         let plain = fields.iter().filter(|(name, _)| self.parent(name, start).is_none());
         let mut by_path = IndexMap::<_, _>::from_iter(plain.map(|(name, _)| (*name, Vec::new())));
-        let plain = by_path.len();
+        let plain_count = by_path.len();
         for &(name, value) in fields {
-            let is_free = |path: &&str| {
-                depth < DEPTH_MAX && by_path.get_index_of(path).is_none_or(|index| index >= plain)
+            let can_nest_under = |path: &&str| {
+                depth < DEPTH_MAX && by_path.get_index_of(path).is_none_or(|index| index >= plain_count)
             };
-            let path = self.parent(name, start).filter(is_free).unwrap_or(name);
+            let path = self.parent(name, start).filter(can_nest_under).unwrap_or(name);
             by_path.entry(path).or_default().push((name, value));
         }
         json.push('{');

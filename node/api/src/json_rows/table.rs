@@ -158,11 +158,11 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         Some(())
     }
 
-    /// `found` gets the index of each entry's field.
+    /// `on_field` gets the index of each entry's field.
     fn add_record(
         &mut self,
         entries: impl Iterator<Item = (Cow<'j, str>, Json<'j>)>,
-        mut found: impl FnMut(usize),
+        mut on_field: impl FnMut(usize),
     ) -> Result<(), String> {
         let mut next = 0;
         for (name, value) in entries {
@@ -172,7 +172,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 _ => self.index_of(&name, Some(self.rows + 1))?,
             };
             self.add_value(index, value)?;
-            found(index);
+            on_field(index);
             next = index + 1;
         }
         self.end_row()
@@ -397,7 +397,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             }
             let label = cells.iter().find_map(|(_, cell)| cell.as_ref()?.0.clone());
             for (index, cell) in &mut cells {
-                let Some((_, value)) = cell.take().filter(|(own, _)| own.is_none() || *own == label) else {
+                let Some((_, value)) =
+                    cell.take().filter(|(cell_label, _)| cell_label.is_none() || *cell_label == label)
+                else {
                     let problem =
                         "is missing; all fields of a table must have the same rows, in the same order";
                     return Err(located(Some(self.rows + 1), self.name_at(*index), problem));
@@ -487,6 +489,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         self.find(name).ok_or_else(|| located(row, name, self.no_such_field(name)))
     }
 
+    /// Returns the index in `fields` for a name from the request, which may be spelled differently.
     fn find(&self, name: &str) -> Option<usize> {
         let RequestSchema { fields, matrices, .. } = self.schema;
         let matrix_index =
@@ -510,9 +513,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             return self.index_of(name, None);
         }
         let needed = only((0..fields.len()).filter(|index| fields[*index].presence != Presence::Optional));
-        let of_another = (is_list && !self.schema.matrices.is_empty()).then_some(fields.len());
+        let first_matrix = (is_list && !self.schema.matrices.is_empty()).then_some(fields.len());
         needed
-            .or(of_another)
+            .or(first_matrix)
             .or_else(|| only((0..fields.len()).filter(|index| fields[*index].is_input())))
             .ok_or_else(|| {
                 format!(
@@ -574,7 +577,7 @@ pub(super) fn type_in(schema: &RequestSchema, index: usize) -> Option<(DataType,
     let main_matrix = schema.main.matrix.as_ref().filter(|matrix| matrix.name == listed.name);
     let matrix = main_matrix.unwrap_or(listed);
     // If versions differ in their columns, the serving version checks the width.
-    let is_alone =
+    let has_known_shape =
         main_matrix.is_some() || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
-    Some((matrix.data_type, if is_alone { &matrix.shape } else { &[-1, -1] }))
+    Some((matrix.data_type, if has_known_shape { &matrix.shape } else { &[-1, -1] }))
 }

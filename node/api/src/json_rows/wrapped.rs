@@ -28,9 +28,9 @@ pub(super) fn require_only_rows(unwrapped: &Unwrapped<'_>) -> Result<(), Request
 
 /// In the rows of the response, dotted names become nested objects, and the only output of a service a plain
 /// value.
-pub fn wrap_response_rows(envelope: &Envelope, form: AnswerForm, answer: String) -> String {
-    let mut json = String::with_capacity(answer.len());
-    match (form, Json::parse(answer.as_bytes())) {
+pub fn wrap_response_rows(envelope: &Envelope, form: AnswerForm, response: String) -> String {
+    let mut json = String::with_capacity(response.len());
+    match (form, Json::parse(response.as_bytes())) {
         (AnswerForm::Row, Ok(row)) => write_row(row, &mut json),
         (AnswerForm::Rows, Ok(rows)) if rows.kind() == JsonKind::List => {
             json.push('[');
@@ -40,7 +40,7 @@ pub fn wrap_response_rows(envelope: &Envelope, form: AnswerForm, answer: String)
             }
             json.push(']');
         }
-        _ => json.push_str(&answer),
+        _ => json.push_str(&response),
     }
     envelope.wrap_response(json)
 }

@@ -4,7 +4,7 @@ use std::env;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-const USUAL: &str = "python3";
+const DEFAULT_PROGRAM: &str = "python3";
 
 #[derive(Debug, thiserror::Error)]
 pub enum InterpreterError {
@@ -28,8 +28,8 @@ pub fn named(program: &Path) -> Result<PathBuf, InterpreterError> {
 /// into.
 pub fn usual() -> Option<PathBuf> {
     let binary = env::current_exe().ok();
-    let sibling = binary.as_deref().and_then(Path::parent).map(|folder| folder.join(USUAL));
-    sibling.filter(|path| is_program(path)).or_else(|| named(Path::new(USUAL)).ok())
+    let sibling = binary.as_deref().and_then(Path::parent).map(|folder| folder.join(DEFAULT_PROGRAM));
+    sibling.filter(|path| is_program(path)).or_else(|| named(Path::new(DEFAULT_PROGRAM)).ok())
 }
 
 fn on_path(program: &Path) -> Option<PathBuf> {

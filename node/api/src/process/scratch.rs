@@ -18,7 +18,7 @@ const IN_DATA_DIR: &str = "node-";
 const ELSEWHERE: &str = "starling-";
 
 /// The folder that this process has created. [`crate::process::exit::end`] removes it.
-static OWN: Mutex<Option<PathBuf>> = Mutex::new(None);
+static PROCESS_FOLDER: Mutex<Option<PathBuf>> = Mutex::new(None);
 
 /// Creates the folder for a node. `TMPDIR` takes precedence if it can be written to. Otherwise the folder is
 /// in the data directory, which a node can always write to and which has the space that it was given. Returns
@@ -49,7 +49,7 @@ pub fn for_command() -> io::Result<PathBuf> {
 /// Removes the folder of this process before the process ends, or another program replaces it. Returns the
 /// parent folder.
 pub fn remove() -> PathBuf {
-    let Some(mut own) = OWN.lock().take() else { return env::temp_dir() };
+    let Some(mut own) = PROCESS_FOLDER.lock().take() else { return env::temp_dir() };
     let _ = fs::remove_dir_all(&own);
     own.pop();
     own
@@ -90,7 +90,7 @@ fn create(parent: &Path, prefix: &str) -> io::Result<PathBuf> {
     let own = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?.keep();
     // SAFETY: no other thread runs yet that could read the environment at the same time.
     unsafe { env::set_var(VARIABLE, &own) };
-    *OWN.lock() = Some(own.clone());
+    *PROCESS_FOLDER.lock() = Some(own.clone());
     Ok(own)
 }
 

@@ -35,7 +35,7 @@ pub enum EncodeError {
 /// Encodes a response with raw outputs.
 pub fn encode(
     response: &ModelInferResponse,
-    decided: DecisionFields<'_>,
+    decision_fields: DecisionFields<'_>,
     form: &OutputEncoding,
 ) -> Result<Encoded, EncodeError> {
     if response.raw_output_contents.len() != response.outputs.len() {
@@ -55,9 +55,9 @@ pub fn encode(
     push_quoted(&response.model_name, &mut json);
     json.push_str(",\"model_version\":");
     push_quoted(&response.model_version, &mut json);
-    if !response.parameters.is_empty() || !decided.is_empty() {
+    if !response.parameters.is_empty() || !decision_fields.is_empty() {
         json.push_str(",\"parameters\":");
-        push_parameters(&response.parameters, decided, None, &mut json);
+        push_parameters(&response.parameters, decision_fields, None, &mut json);
     }
     json.push_str(",\"outputs\":[");
     let mut any_binary = false;
@@ -119,15 +119,16 @@ fn push_number(number: impl Display, json: &mut String) {
 /// `binary_bytes` is the size of a tensor whose data follows the JSON.
 fn push_parameters(
     parameters: &HashMap<String, InferParameter>,
-    decided: DecisionFields<'_>,
+    decision_fields: DecisionFields<'_>,
     binary_bytes: Option<usize>,
     json: &mut String,
 ) {
     let own = parameters.iter().filter(|(key, _)| binary_bytes.is_none() || *key != BINARY_DATA_SIZE);
     let own = own.map(|(key, parameter)| ResponseParameter::Own(key, parameter.parameter_choice.as_ref()));
-    let decided = decided.iter().map(|(key, choice)| ResponseParameter::Own(key, Some(choice)));
+    let decision_fields =
+        decision_fields.iter().map(|(key, choice)| ResponseParameter::Own(key, Some(choice)));
     let mut written: Vec<ResponseParameter<'_>> =
-        own.chain(decided).chain(binary_bytes.map(ResponseParameter::Size)).collect();
+        own.chain(decision_fields).chain(binary_bytes.map(ResponseParameter::Size)).collect();
     written.sort_unstable_by_key(ResponseParameter::key);
     json.push('{');
     for (index, parameter) in written.iter().enumerate() {

@@ -43,20 +43,20 @@ impl<'a> Upload<'a> {
     pub fn new(headers: &'a HeaderMap, body: &[u8]) -> Option<Self> {
         let content_type =
             headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
-        let is =
+        let has_type =
             |wanted: &str| content_type.get(..wanted.len()).is_some_and(|it| it.eq_ignore_ascii_case(wanted));
-        let is_declared = FILE_TYPES.into_iter().any(is);
+        let has_file_type = FILE_TYPES.into_iter().any(has_type);
         let begins_like_json = matches!(body.trim_ascii_start().first(), Some(b'{' | b'[') | None);
-        if begins_like_json && !is_declared {
+        if begins_like_json && !has_file_type {
             return None;
         }
-        if is("multipart/form-data") {
+        if has_type("multipart/form-data") {
             return Some(Self::Form(content_type));
         }
         let is_file = match kind_of(body) {
             MediaKind::Image(_) => true,
-            MediaKind::Other => is_declared || is("application/octet-stream"),
-            MediaKind::Text => is_declared && !begins_like_json,
+            MediaKind::Other => has_file_type || has_type("application/octet-stream"),
+            MediaKind::Text => has_file_type && !begins_like_json,
         };
         is_file.then_some(Self::File)
     }
@@ -93,6 +93,7 @@ pub async fn form_parts(content_type: &str, body: Bytes) -> Result<Vec<FormPart>
 fn from_parts(parts: Vec<FormPart>, schema: &RequestSchema) -> Result<RowsRequest, RequestError> {
     let field_of =
         |name: &str| schema.position(name).or_else(|| schema.resolve_name(name)).map(|at| &schema.fields[at]);
+    // Each column is a field name with its parts, of which there is at least one.
     let mut columns: Vec<(String, Vec<FormPart>)> = Vec::new();
     for part in parts {
         let name = field_of(&part.name).map_or_else(|| part.name.clone(), |field| field.name.clone());
@@ -133,10 +134,10 @@ fn field_for_files<'a>(
     columns: &[(String, Vec<FormPart>)],
     schema: &'a RequestSchema,
 ) -> Result<&'a RequestField, String> {
-    let is_open = |field: &&RequestField| {
+    let is_unfilled = |field: &&RequestField| {
         field.is_input() && field.is_in_examples() && columns.iter().all(|(name, _)| *name != field.name)
     };
-    let mut candidates = Vec::from_iter(schema.fields.iter().filter(is_open));
+    let mut candidates = Vec::from_iter(schema.fields.iter().filter(is_unfilled));
     for is_preferred in [is_needed, |field: &RequestField| field.data_type == Some(DataType::Bytes)] {
         if candidates.iter().any(|field| is_preferred(field)) {
             candidates.retain(|field| is_preferred(field));

@@ -10,6 +10,7 @@ use starling_proto::admin as wire;
 use crate::rollout_text::gate_metric;
 use crate::{RequestError, route_in};
 
+/// `None` if the message leaves the version empty.
 pub(super) type WireVersion = Option<VersionRef>;
 pub(super) type WireResult<T> = Result<T, String>;
 
@@ -180,6 +181,7 @@ fn bandit(plan: &wire::BanditStrategy) -> WireResult<Bandit<WireVersion>> {
         Some(stop) => Some(StopRule {
             probability_best: ppm(&format!("{PATH}.stop.probabilityBest"), stop.probability_best_ppm)?,
             min_rewards: stop.min_rewards,
+            // An absent limit means the default, and 0 means no limit.
             expected_loss: match stop.expected_loss_micro {
                 None => reward.negligible(),
                 Some(0) => None,

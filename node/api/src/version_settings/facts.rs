@@ -65,9 +65,9 @@ pub fn feature_names(signature: &Signature) -> Vec<String> {
 /// applied. A sample is matched by name, and `columns` by position. Even if this is false, the options still
 /// apply to a file with the same names as the old one.
 pub fn keep_names(own: &[String], given: &[String], has_columns: bool) -> bool {
-    let plain =
+    let normalize =
         |name: &String| String::from_iter(name.chars().filter(|it| it.is_alphanumeric())).to_lowercase();
-    let [own, given] = [own, given].map(|names| Vec::from_iter(names.iter().map(plain)));
+    let [own, given] = [own, given].map(|names| Vec::from_iter(names.iter().map(normalize)));
     if has_columns {
         own.is_empty() || own == given
     } else {

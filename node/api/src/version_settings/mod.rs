@@ -171,10 +171,10 @@ fn size(text: &str) -> Result<Size, String> {
 }
 
 fn keyword_parser<T: Words + Send + Sync>() -> impl TypedValueParser<Value = Keyword<T>> {
-    PossibleValuesParser::new(T::WORDS.iter().map(|(keyword_parser, _)| *keyword_parser)).try_map(|text| {
+    PossibleValuesParser::new(T::WORDS.iter().map(|(keyword, _)| *keyword)).try_map(|text| {
         T::WORDS
             .iter()
-            .find(|(keyword_parser, _)| *keyword_parser == text)
+            .find(|(keyword, _)| *keyword == text)
             .map(|(_, value)| Keyword(*value))
             .ok_or("unknown value")
     })
@@ -211,8 +211,8 @@ impl VersionSpec {
             max_run_time_ms: self.max_run_time.map_or(base.max_run_time_ms, |time| time.0.div_ceil(1_000)),
             threads: self.threads.unwrap_or(base.threads),
             spinning: is_on(self.spinning, base.spinning),
-            mode: self.mode.map_or(base.mode, |keyword_parser| keyword_parser.0.into()),
-            device: self.device.map_or(base.device, |keyword_parser| keyword_parser.0.into()),
+            mode: self.mode.map_or(base.mode, |keyword| keyword.0.into()),
+            device: self.device.map_or(base.device, |keyword| keyword.0.into()),
             priority_levels: self.priorities.levels.unwrap_or(base.priority_levels),
             default_priority_level: self.priorities.default.unwrap_or(base.default_priority_level),
             queue_timeout_us: micros(self.queue_timeout, base.queue_timeout_us),

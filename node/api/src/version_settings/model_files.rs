@@ -24,7 +24,8 @@ pub struct ModelFiles {
 }
 
 impl ModelFiles {
-    /// Also returns the name of the file with example rows, which is copied into `samples`. Blocking.
+    /// Hashes an artifact. If the folder `samples` is given, copies the file with example rows into it, and returns
+    /// that file's name too. Blocking.
     pub fn read(artifact: &Path, samples: Option<&Path>) -> io::Result<(Self, Option<String>)> {
         let mut files = Self::default();
         let mut sample = None;

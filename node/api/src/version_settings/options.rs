@@ -200,21 +200,17 @@ fn classes(text: &str) -> Result<(String, Vec<Category>), &'static str> {
 }
 
 /// Values are integers if all are written as such. A JSON list can have commas in its values, or digits as strings.
-fn named_list(text: &str, form: &'static str) -> Result<(String, Vec<Category>), &'static str> {
+fn named_list(text: &str, usage: &'static str) -> Result<(String, Vec<Category>), &'static str> {
     let (name, list) =
-        text.split_once('=').filter(|(name, list)| !name.is_empty() && !list.is_empty()).ok_or(form)?;
+        text.split_once('=').filter(|(name, list)| !name.is_empty() && !list.is_empty()).ok_or(usage)?;
     let values: Vec<Category> = if list.starts_with('[') {
         serde_json::from_str(list).map_err(|_| "is not a JSON list of strings or integers")?
     } else {
         let words = list.split(',').map(str::trim);
-        let integer = |keyword_parser: &str| {
-            keyword_parser.parse::<i64>().ok().filter(|number| number.to_string() == keyword_parser)
-        };
+        let integer = |word: &str| word.parse::<i64>().ok().filter(|number| number.to_string() == word);
         let integers: Option<Vec<Category>> =
-            words.clone().map(|keyword_parser| integer(keyword_parser).map(Category::Integer)).collect();
-        integers.unwrap_or_else(|| {
-            words.map(|keyword_parser| Category::Text(keyword_parser.to_owned())).collect()
-        })
+            words.clone().map(|word| integer(word).map(Category::Integer)).collect();
+        integers.unwrap_or_else(|| words.map(|word| Category::Text(word.to_owned())).collect())
     };
     Ok((name.to_owned(), values))
 }
@@ -230,7 +226,7 @@ impl ModelOptions {
     }
 
     pub fn requires_native_engine(&self) -> bool {
-        self.engine.is_some_and(|keyword_parser| keyword_parser.0 == Engine("native"))
+        self.engine.is_some_and(|Keyword(engine)| engine == Engine("native"))
     }
 
     /// The same options with `engine: python`.
@@ -258,9 +254,9 @@ impl ModelOptions {
         );
         let values = [
             (OptionKey::OutputMap, (!outputs.is_empty()).then_some(Value::Object(outputs))),
-            (OptionKey::Task, self.task.map(|keyword_parser| Value::from(keyword_parser.0.0))),
-            (OptionKey::Pooling, self.pooling.map(|keyword_parser| Value::from(keyword_parser.0.0))),
-            (OptionKey::Engine, self.engine.map(|keyword_parser| Value::from(keyword_parser.0.0))),
+            (OptionKey::Task, self.task.map(|Keyword(choice)| Value::from(choice.0))),
+            (OptionKey::Pooling, self.pooling.map(|Keyword(choice)| Value::from(choice.0))),
+            (OptionKey::Engine, self.engine.map(|Keyword(choice)| Value::from(choice.0))),
             (OptionKey::Columns, self.columns.clone().map(Value::from)),
             (OptionKey::Steps, self.steps.clone().map(Value::from)),
             (OptionKey::Inputs, self.inputs.as_ref().map(|inputs| serde_json::json!(inputs))),
@@ -293,9 +289,9 @@ impl ModelOptions {
             (OptionKey::Categories, &self.category_flags, &self.categories),
             (OptionKey::Classes, &self.class_flags, &self.classes),
         ];
-        for (key, flags, of_manifest) in lists {
+        for (key, flags, from_manifest) in lists {
             for (name, values) in
-                flags.iter().map(|(name, values)| (name, values)).chain(of_manifest.iter().flatten())
+                flags.iter().map(|(name, values)| (name, values)).chain(from_manifest.iter().flatten())
             {
                 object_at(&mut file, key)[name] = Value::Array(values.iter().map(value).collect());
             }

@@ -89,6 +89,7 @@ pub fn remap_positions(
     }
 }
 
+/// Finds the class that the old output map selected among the new model's classes.
 fn class_position(old: &OutputClasses, new: &OutputClasses) -> ClassPosition {
     let Some(pick) = &old.pick else { return ClassPosition::Unconfirmed };
     // Classes numbered from 0 count as unnamed, because a label encoder reassigns the numbers when a class is added.
@@ -120,6 +121,7 @@ fn source_of(entry: &Value) -> &str {
     entry.get("from").unwrap_or(entry).as_str().unwrap_or_default()
 }
 
+/// Splits an entry such as `probabilities[2]` into the output and the position, which counts from 1.
 fn position_in(entry: &Value) -> Option<(String, i64)> {
     match OutputRef::parse(source_of(entry), |_| false) {
         OutputRef { output, element: Some(Element::Position(position)) } => {

@@ -33,6 +33,7 @@ pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<
     output::print_table(COLUMNS, alerts.iter().map(|change| row(change, &deliveries, &declared)).collect())
 }
 
+/// Fetches the past changes to the status details of resources, such as alert states and delivery results.
 async fn details(
     server: &str,
     kind: &str,
@@ -52,10 +53,10 @@ async fn details(
     Ok(details)
 }
 
-fn row(change: &ResourceChange, answers: &Deliveries, declared: &BTreeSet<String>) -> Vec<String> {
+fn row(change: &ResourceChange, deliveries: &Deliveries, declared: &BTreeSet<String>) -> Vec<String> {
     let episode: Value = serde_json::from_str(&change.json).unwrap_or_default();
     let text = |field: &str| episode[field].as_str().unwrap_or_default().to_owned();
-    let (notified, not_notified) = answers.recipients(change, declared);
+    let (notified, not_notified) = deliveries.recipients(change, declared);
     let listed =
         |names: &[String], separator| if names.is_empty() { "-".to_owned() } else { names.join(separator) };
     vec![

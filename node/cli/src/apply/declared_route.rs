@@ -16,6 +16,7 @@ use super::super::CliError;
 use super::super::route::wire_weights;
 use super::plan::{same_weights, version};
 
+/// The traffic share of each version, which is named by its label or ordinal.
 type Weights = [(String, Percent)];
 
 /// Whether the manifest still has the route from before a rollout that is running or has promoted a version.
@@ -35,9 +36,10 @@ pub async fn is_superseded(server: &str, route: &Weights, model: &Model) -> Resu
     // instead.
     let request = ListRolloutsRequest { model: model.name.clone(), stale: false };
     let all = rollouts(server).await?.list_rollouts(request).await?.into_inner().rollouts;
-    let moves = |rollout: &Rollout| matches!(rollout.ending(), RolloutEnding::None | RolloutEnding::Promoted);
+    let moves_traffic =
+        |rollout: &Rollout| matches!(rollout.ending(), RolloutEnding::None | RolloutEnding::Promoted);
     let first = all.iter().min_by_key(|rollout| rollout.started_at_index);
-    Ok(first.is_some_and(|first| is_same(route, &first.before, model)) && all.iter().any(moves))
+    Ok(first.is_some_and(|first| is_same(route, &first.before, model)) && all.iter().any(moves_traffic))
 }
 
 /// Names the first version that the route would give more traffic although it was rolled back. A version that
@@ -46,6 +48,8 @@ pub async fn objection(server: &str, route: &Weights, model: &Model) -> Result<O
     let current = model.route.as_ref().map_or(&[][..], |route| &route.weights);
     let weight_of = |label: &str| current.iter().find(|it| it.version == label).map_or(0, |it| it.weight_ppm);
     for (named, share) in route {
+        // A version's `objection` names the rolled-back version with the same file, which may be itself. That
+        // version's `standing` is the way in which it lost its traffic.
         let gaining = version(model, named).filter(|it| share.ppm() > 0 && weight_of(&it.label) == 0);
         let Some((gaining, earlier)) = gaining.and_then(|it| Some((it, version(model, &it.objection)?)))
         else {
@@ -84,14 +88,14 @@ pub async fn record(
     before: Option<&Model>,
 ) -> Result<(), CliError> {
     // Older nodes keep no record.
-    let is_due = |model: &Model| {
+    let needs_update = |model: &Model| {
         model.declared_route.as_ref().is_some_and(|declared| !is_same(route, &declared.weights, model))
     };
-    let is_due = match before.filter(|model| model.route.is_some()) {
-        Some(model) => is_due(model),
-        None => super::current_model(client, name).await?.as_ref().is_some_and(is_due),
+    let needs_update = match before.filter(|model| model.route.is_some()) {
+        Some(model) => needs_update(model),
+        None => super::current_model(client, name).await?.as_ref().is_some_and(needs_update),
     };
-    if !is_due {
+    if !needs_update {
         return Ok(());
     }
     let request = DeclareRouteRequest {

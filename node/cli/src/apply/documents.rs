@@ -33,7 +33,8 @@ pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError>
     send(server, documents, true, |_| Ok(())).await
 }
 
-/// The cluster's documents of one kind by name, if the manifests have any of that kind.
+/// The cluster's documents of one kind by name, if the manifests have any of that kind. Documents that are being
+/// deleted (`going`) are left out.
 pub async fn stored(
     server: &str,
     declared: &[Document],
@@ -43,7 +44,11 @@ pub async fn stored(
         return Ok(BTreeMap::new());
     }
     let stored = all(&mut resources(server).await?, kind.to_owned(), false).await?;
-    Ok(stored.into_iter().filter(|one| !one.going).map(|one| (one.name, one.document)).collect())
+    Ok(stored
+        .into_iter()
+        .filter(|resource| !resource.going)
+        .map(|resource| (resource.name, resource.document))
+        .collect())
 }
 
 async fn send(
@@ -56,11 +61,14 @@ async fn send(
         return Ok(());
     }
     let mut client = resources(server).await?;
+    // The cluster's documents, by kind and name.
     let mut known: HashMap<(String, String), Resource> = HashMap::new();
     let kinds: BTreeSet<String> = documents.iter().map(|document| document.key.kind.to_string()).collect();
     for kind in kinds {
         let found = all(&mut client, kind, false).await?;
-        known.extend(found.into_iter().map(|one| ((one.kind.clone(), one.name.clone()), one)));
+        known.extend(
+            found.into_iter().map(|resource| ((resource.kind.clone(), resource.name.clone()), resource)),
+        );
     }
     let writes = documents.iter().map(|document| {
         let key = (document.key.kind.to_string(), document.key.name.to_string());

@@ -31,7 +31,8 @@ impl EarlierDocuments {
     pub(super) async fn restore(&self, server: &str, declared: &[Document], unfinished: &[PlannedModel]) {
         for planned in unfinished {
             if let Err(error) = self.restore_model(server, declared, planned).await {
-                let name = &planned.0.name;
+                let (manifest, ..) = planned;
+                let name = &manifest.name;
                 output::note(&format!("warning: {name} may keep its new `remote` and `envelope`: {error}"));
             }
         }
@@ -49,11 +50,13 @@ impl EarlierDocuments {
         if weights(&now) != weights(before) {
             return Ok(());
         }
-        let has = |model: &Option<Model>, label: &str| {
+        let has_version = |model: &Option<Model>, label: &str| {
             model.iter().flat_map(|it| &it.versions).any(|it| it.label == label)
         };
-        let not_pushed =
-            manifest.versions.iter().filter(|it| has(before, &it.label) || !has(&now, &it.label));
+        let not_pushed = manifest
+            .versions
+            .iter()
+            .filter(|it| has_version(before, &it.label) || !has_version(&now, &it.label));
         let remotes =
             not_pushed.map(|it| (Remote::NAME, name_for_version(&manifest.name, &it.label), &self.remotes));
         for (kind, name, earlier) in remotes.chain([(Envelope::NAME, manifest.name.clone(), &self.envelopes)])

@@ -29,8 +29,9 @@ pub async fn execute(
         match step {
             ApplyStep::Push { position, label } => {
                 let Some(desired) = manifest.versions.get(*position) else { continue };
-                let answer = model::upload(client, name, label, desired.settings, &desired.artifact).await?;
-                output::print_done(&format!("model {name}: pushed {label} (ordinal {})", answer.ordinal))?;
+                let response =
+                    model::upload(client, name, label, desired.settings, &desired.artifact).await?;
+                output::print_done(&format!("model {name}: pushed {label} (ordinal {})", response.ordinal))?;
             }
             ApplyStep::SetPlacement { replicas, idle_millis } => {
                 let request = SetPlacementRequest {
@@ -68,18 +69,18 @@ pub async fn execute(
                     force,
                     allow_unavailable: false,
                 };
-                let answer = fenced_write::write(client, name, timeout, |mut client| {
+                let response = fenced_write::write(client, name, timeout, |mut client| {
                     let request = request.clone();
                     async move { client.set_route(request).await }
                 });
-                let answer = answer.await?;
-                print_notice(name, &answer);
+                let response = response.await?;
+                print_notice(name, &response);
                 let split: Vec<String> =
                     weights.iter().map(|(version, percent)| format!("{version}={percent}")).collect();
                 let split = split.join(" ");
                 output::print_done(&format!(
                     "model {name}: route is {split} (revision {})",
-                    answer.log_index
+                    response.log_index
                 ))?;
             }
             ApplyStep::Configure { rules, shadows } => {
@@ -94,12 +95,12 @@ pub async fn execute(
                     request_id: new_request_id(),
                     expected_epoch: 0,
                 };
-                let answer = fenced_write::write(client, name, timeout, |mut client| {
+                let response = fenced_write::write(client, name, timeout, |mut client| {
                     let request = request.clone();
                     async move { client.configure_route(request).await }
                 });
-                let answer = answer.await?;
-                print_notice(name, &answer);
+                let response = response.await?;
+                print_notice(name, &response);
                 let count = |what: &str, count: Option<usize>| {
                     count.map(|count| format!("{count} {what}{}", if count == 1 { "" } else { "s" }))
                 };
@@ -113,7 +114,7 @@ pub async fn execute(
                 let set = set.join(" and ");
                 output::print_done(&format!(
                     "model {name}: route has {set} (revision {})",
-                    answer.log_index
+                    response.log_index
                 ))?;
             }
         }

@@ -36,7 +36,9 @@ impl LineIndex {
 /// A value, with the lines of its fields and elements.
 #[derive(Default)]
 struct LocatedValue {
+    /// The name, line and value of each field of a mapping.
     fields: Vec<(String, u64, LocatedValue)>,
+    /// The line and value of each element of a list.
     items: Vec<(u64, LocatedValue)>,
 }
 

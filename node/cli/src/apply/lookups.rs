@@ -44,8 +44,9 @@ pub async fn unknown_lookup(
     let mut client = resources(server).await?;
     let lookups = all(&mut client, Lookup::NAME.to_owned(), false).await?;
     let exists = |name: &str| {
-        let is_it = |one: &Document| one.key.kind.as_str() == Lookup::NAME && one.key.name.as_str() == name;
-        lookups.iter().any(|one| one.name == name) || declared.iter().any(is_it)
+        let declares_lookup =
+            |one: &Document| one.key.kind.as_str() == Lookup::NAME && one.key.name.as_str() == name;
+        lookups.iter().any(|one| one.name == name) || declared.iter().any(declares_lookup)
     };
     Ok(changed.into_iter().find_map(|document| {
         let lookup =
@@ -77,10 +78,10 @@ pub async fn rebind(
     let current =
         if dropped.is_empty() { None } else { current_model(client, model).await? }.unwrap_or_default();
     let serving = current.route.as_ref().map(serving_versions).unwrap_or_default();
-    let target = current.rollback.as_ref().map(|rollback| rollback.version.as_str());
+    let rollback_target = current.rollback.as_ref().map(|rollback| rollback.version.as_str());
     let mut schemas = BTreeMap::new();
     if !serving.is_empty() {
-        for version in serving.iter().chain(&release.versions).chain(&target) {
+        for version in serving.iter().chain(&release.versions).chain(&rollback_target) {
             let request = RequestSchemaRequest { model: model.to_owned(), version: (*version).to_owned() };
             // A version that is not ready has no schema.
             if let Ok(schema) = client.request_schema(request).await {
@@ -91,17 +92,18 @@ pub async fn rebind(
     let mut kept = Bindings::new();
     let mut warnings = Vec::new();
     for (input, binding) in dropped {
+        // `None` if the version's schema is unknown. Such a version may use the input.
         let uses_input =
             |version: &str| Some(schemas.get(version)?.field(input).is_some_and(|field| field.is_used));
-        let users =
+        let dependent_versions =
             Vec::from_iter(serving.iter().copied().filter(|version| uses_input(version) != Some(false)))
                 .join(", ");
-        if users.is_empty() {
-            if let Some(target) = target
-                && uses_input(target) != Some(false)
+        if dependent_versions.is_empty() {
+            if let Some(rollback_target) = rollback_target
+                && uses_input(rollback_target) != Some(false)
             {
                 kept.insert(input.clone(), binding.clone());
-                warnings.push(format!("warning: inputs {model}: '{input}' is an input of {target}, so its binding stays for a rollback; apply the manifest again when that version is deleted or no longer the rollback target"));
+                warnings.push(format!("warning: inputs {model}: '{input}' is an input of {rollback_target}, so its binding stays for a rollback; apply the manifest again when that version is deleted or no longer the rollback target"));
             }
             continue;
         }
@@ -113,7 +115,9 @@ pub async fn rebind(
         } else {
             "so from now on callers must send it"
         };
-        warnings.push(format!("warning: inputs {model}: '{input}' is an input of {users}, {outcome}"));
+        warnings.push(format!(
+            "warning: inputs {model}: '{input}' is an input of {dependent_versions}, {outcome}"
+        ));
     }
     documents::apply(server, &[order::with_bindings(declared, &kept).map_err(CliError::No)?], false).await?;
     warnings.iter().for_each(|warning| output::note(warning));

@@ -170,6 +170,7 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     }
 }
 
+/// Plans the changes of each model, orders and checks all steps, runs them, and then starts the rollouts.
 async fn apply(
     server: &str,
     args: ApplyArgs,
@@ -330,7 +331,7 @@ fn release_of<'a>(
         versions: plans
             .into_iter()
             .flat_map(|(manifest, ..)| &manifest.versions)
-            .map(|one| one.label.as_str())
+            .map(|version| version.label.as_str())
             .collect(),
     }
 }
@@ -340,10 +341,10 @@ fn release_of<'a>(
 fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan: &ApplyPlan) {
     let known = current.map_or(&[][..], |model| &model.versions);
     let version = |name: &String| {
-        let found =
+        let existing =
             known.iter().find(|version| version.label == *name || version.ordinal.to_string() == *name);
         let planned = manifest.versions.iter().find(|version| version.label == *name);
-        found.cloned().or_else(|| {
+        existing.cloned().or_else(|| {
             let sha256 = planned?.artifact.sha256.clone();
             let outputs = known.last()?.outputs.clone();
             Some(Version { label: name.clone(), sha256, outputs, ..Version::default() })

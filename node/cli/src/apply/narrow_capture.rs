@@ -25,6 +25,7 @@ pub fn narrowed(stored: &str, declared: &Document) -> Result<Option<Document>, S
     let dropped = union("drop");
     let mut hashed = union("hash");
     hashed.retain(|name| !names::is_match(&dropped, name));
+    // The stricter setting for logging the routing key wins: absent, then `hash`, then `plain`.
     let openness = |key: &&Value| ["hash", "plain"].iter().position(|word| *key == word);
     let key = [&old["key"], &new["key"]].into_iter().min_by_key(openness).cloned().unwrap_or_default();
     let mut spec = old.as_object().cloned().unwrap_or_default();

@@ -35,45 +35,46 @@ pub struct Rebinding {
     pub dropped: Bindings,
 }
 
-/// `stored` has the bindings that the cluster has, and `captures` its `Capture` documents, by model. Rollouts follow these steps.
+/// `stored` has the cluster's bindings, and `captures` its inference logging configurations, both by model.
+/// Rollouts follow these steps.
 pub fn steps(
     declared: &[Document],
     stored: &BTreeMap<String, Bindings>,
     captures: &BTreeMap<String, String>,
-    models: usize,
+    model_count: usize,
 ) -> Result<Vec<Step>, String> {
     let documents_of_kind =
         |kind: &'static str| declared.iter().filter(move |document| document.key.kind.as_str() == kind);
-    let mut added = Vec::new();
+    let mut added_bindings = Vec::new();
     let mut rebindings = Vec::new();
     for document in documents_of_kind(Inputs::NAME) {
         let new = bindings(&document.text);
         let old = stored.get(document.key.name.as_str()).cloned().unwrap_or_default();
         let adds_an_input = new.keys().any(|input| !old.contains_key(input));
         if adds_an_input {
-            added.push(with_bindings(document, &old)?);
+            added_bindings.push(with_bindings(document, &old)?);
         }
         if !adds_an_input || old.iter().any(|(input, binding)| new.get(input) != Some(binding)) {
             let dropped = old.into_iter().filter(|(input, _)| !new.contains_key(input)).collect();
             rebindings.push(Step::Rebind(Rebinding { declared: document.clone(), dropped }));
         }
     }
-    let mut early = Vec::new();
-    let mut late = Vec::new();
+    let mut narrowed_captures = Vec::new();
+    let mut final_captures = Vec::new();
     for document in documents_of_kind(Capture::NAME) {
         let stored = captures.get(document.key.name.as_str());
         let narrow = stored.map(|stored| narrowed(stored, document)).transpose()?.flatten();
-        late.extend(
+        final_captures.extend(
             narrow.as_ref().is_none_or(|narrow| narrow.text != document.text).then(|| document.clone()),
         );
-        early.extend(narrow);
+        narrowed_captures.extend(narrow);
     }
     let is_other = |document: &&Document| {
         ![Capture::NAME, Lookup::NAME, Remote::NAME, Envelope::NAME, Inputs::NAME, Quality::NAME]
             .contains(&document.key.kind.as_str())
     };
     let mut steps = vec![
-        Step::Write(early),
+        Step::Write(narrowed_captures),
         Step::Write(
             [Lookup::NAME, Remote::NAME, Envelope::NAME]
                 .into_iter()
@@ -81,12 +82,12 @@ pub fn steps(
                 .cloned()
                 .collect(),
         ),
-        Step::Write(added),
+        Step::Write(added_bindings),
     ];
-    steps.extend((0..models).map(Step::Model));
+    steps.extend((0..model_count).map(Step::Model));
     steps.push(Step::Write(declared.iter().filter(is_other).cloned().collect()));
     steps.extend(rebindings);
-    steps.push(Step::Write(late));
+    steps.push(Step::Write(final_captures));
     // The node checks a model's `quality` against the other documents.
     steps.push(Step::Write(documents_of_kind(Quality::NAME).cloned().collect()));
     Ok(steps)

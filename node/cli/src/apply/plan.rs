@@ -213,13 +213,17 @@ fn require_equal(model: &str, desired: &DesiredVersion, existing: &Version) -> R
     if desired.artifact.sha256 != existing.sha256 {
         return Err(differs("bytes".to_owned()));
     }
-    let found = existing.settings.unwrap_or_default();
-    if !version_settings::are_same(&desired.settings, &found) {
-        let words = |settings| match version_settings::describe(settings) {
+    let stored = existing.settings.unwrap_or_default();
+    if !version_settings::are_same(&desired.settings, &stored) {
+        let describe_settings = |settings| match version_settings::describe(settings) {
             empty if empty.is_empty() => "all at their defaults".to_owned(),
-            words => words,
+            description => description,
         };
-        return Err(differs(format!("settings ({}, not {})", words(&found), words(&desired.settings))));
+        return Err(differs(format!(
+            "settings ({}, not {})",
+            describe_settings(&stored),
+            describe_settings(&desired.settings)
+        )));
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -
         };
         let answer = client.dry_run_rollout(request).await?.into_inner();
         if answer.changes_nothing {
-            let known = known(&mut client, &name).await?.unwrap_or_default();
+            let known = find_rollout(&mut client, &name).await?.unwrap_or_default();
             output::print_line(&unchanged_line(&known, "nothing would change"))?;
             continue;
         }
@@ -44,7 +44,7 @@ pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -
 }
 
 /// Returns `None` if the rollout was never started or has been forgotten.
-async fn known(client: &mut RolloutsClient<Channel>, name: &str) -> Result<Option<Rollout>, CliError> {
+async fn find_rollout(client: &mut RolloutsClient<Channel>, name: &str) -> Result<Option<Rollout>, CliError> {
     let request = GetRolloutRequest { name: name.to_owned(), stale: true };
     match client.get_rollout(request).await {
         Ok(known) => Ok(Some(known.into_inner())),
@@ -67,7 +67,7 @@ pub async fn superseding(
     }
     let mut client = rollouts(server).await?;
     for manifest in manifests.iter().filter(|manifest| manifest.spec.model.as_str() == model.name) {
-        let known = known(&mut client, manifest.name.as_str()).await?;
+        let known = find_rollout(&mut client, manifest.name.as_str()).await?;
         let started_with = |known: &Rollout| known.before.iter().any(|before| before.version == *only);
         let moves = |known: &Rollout| matches!(known.ending(), RolloutEnding::None | RolloutEnding::Promoted);
         let supersedes =
@@ -89,7 +89,7 @@ fn has_plan(known: &Rollout, plan: RolloutSpec) -> bool {
 /// Starts each rollout as soon as its versions are ready.
 pub async fn apply(server: &str, manifests: &[RolloutManifest], timeout: Duration) -> Result<(), CliError> {
     for manifest in manifests {
-        if known(&mut rollouts(server).await?, manifest.name.as_str()).await?.is_none() {
+        if find_rollout(&mut rollouts(server).await?, manifest.name.as_str()).await?.is_none() {
             wait_for_versions(server, manifest, timeout).await?;
         }
         start(server, manifest, false).await?;
@@ -123,7 +123,7 @@ pub async fn start(server: &str, manifest: &RolloutManifest, again: bool) -> Res
     let name = manifest.name.to_string();
     let mut client = rollouts(server).await?;
     if let Some(when_cut_off) = manifest.fence
-        && begins(&mut client, manifest, again).await?
+        && would_start(&mut client, manifest, again).await?
     {
         let model = manifest.spec.model.as_str();
         set_fence(&admin(server).await?, model, when_cut_off, FENCE_TIMEOUT).await?;
@@ -149,7 +149,7 @@ pub async fn start(server: &str, manifest: &RolloutManifest, again: bool) -> Res
 
 /// Whether a start would change anything. If the start would be refused, returns the error, so that the route
 /// gets no fence either.
-async fn begins(
+async fn would_start(
     client: &mut RolloutsClient<Channel>,
     manifest: &RolloutManifest,
     again: bool,
@@ -160,13 +160,13 @@ async fn begins(
     Ok(!client.dry_run_rollout(request).await?.into_inner().changes_nothing)
 }
 
-fn unchanged_line(known: &Rollout, nothing: &str) -> String {
+fn unchanged_line(known: &Rollout, outcome: &str) -> String {
     let name = &known.name;
     if known.ending() == RolloutEnding::None {
-        return format!("rollout {name}: {nothing}, it is under way");
+        return format!("rollout {name}: {outcome}, it is under way");
     }
     format!(
-        "rollout {name}: {nothing}, it has finished ({}); to run it again, rename it or use `starling rollout start -f FILE --again`",
+        "rollout {name}: {outcome}, it has finished ({}); to run it again, rename it or use `starling rollout start -f FILE --again`",
         outcome_name(known.ending())
     )
 }

@@ -22,21 +22,24 @@ pub async fn warn(
     documents: &[Document],
     rollouts: &[RolloutManifest],
 ) -> Result<(), CliError> {
-    let mut named = named(documents, rollouts);
+    let mut named = referenced_contacts(documents, rollouts);
     if named.is_empty() {
         return Ok(());
     }
     for contact in all(&mut resources(server).await?, "Contact".to_owned(), false).await? {
         named.remove(&contact.name);
     }
-    for (contact, by) in named {
-        output::note(&format!("there is no contact '{contact}' yet; {} will not reach it", by.join(", ")));
+    for (contact, referrers) in named {
+        output::note(&format!(
+            "there is no contact '{contact}' yet; {} will not reach it",
+            referrers.join(", ")
+        ));
     }
     Ok(())
 }
 
 /// Leaves out contacts that the same manifests declare.
-fn named(documents: &[Document], rollouts: &[RolloutManifest]) -> ContactReferences {
+fn referenced_contacts(documents: &[Document], rollouts: &[RolloutManifest]) -> ContactReferences {
     let mut named = ContactReferences::new();
     let mut add = |contact: &str, by: String| named.entry(contact.to_owned()).or_default().push(by);
     for naming in documents.iter().filter(|document| NOTIFYING_KINDS.contains(&document.key.kind.as_str())) {

@@ -15,15 +15,15 @@ pub async fn warn(
     documents: &[Document],
     declared_models: &[&str],
 ) -> Result<(), CliError> {
-    let mut named: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut jobs_by_model: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for job in documents.iter().filter(|document| document.key.kind.as_str() == "Job") {
         let document: serde_json::Value = serde_json::from_str(&job.text).unwrap_or_default();
         let model = document["spec"]["model"].as_str().unwrap_or_default();
         if !declared_models.contains(&model) {
-            named.entry(model.to_owned()).or_default().push(job.key.name.to_string());
+            jobs_by_model.entry(model.to_owned()).or_default().push(job.key.name.to_string());
         }
     }
-    for (model, jobs) in named {
+    for (model, jobs) in jobs_by_model {
         if current_model(client, &model).await?.is_none() {
             let jobs = jobs.join(", ");
             output::note(&format!(

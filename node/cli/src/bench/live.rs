@@ -66,12 +66,14 @@ fn line(progress: &BenchProgress, rate: f64, warm_up: Duration) -> String {
 /// The rate over about the last second.
 #[derive(Default)]
 struct RecentRate {
+    /// Pairs of the elapsed time and the number of responses until then, the oldest first.
     readings: VecDeque<(Duration, u64)>,
 }
 
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 impl RecentRate {
+    /// Adds a reading, and returns the responses per second.
     fn after(&mut self, elapsed: Duration, answered: u64) -> f64 {
         self.readings.push_back((elapsed, answered));
         // Keeps one older reading, because a rate needs a time span.

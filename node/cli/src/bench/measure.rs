@@ -58,7 +58,7 @@ pub(super) async fn measure_all(
             ));
         }
         let mut outcome = running.finish()?;
-        add_server_times(&mut outcome, served, [given(at_window).await, at_start]).await;
+        add_server_times(&mut outcome, served, [result_if_finished(at_window).await, at_start]).await;
         report.measurements.push(LoadResult::new(load, outcome));
         if stopped {
             return Ok(());
@@ -67,6 +67,7 @@ pub(super) async fn measure_all(
     Ok(())
 }
 
+/// Starts a load. Also returns the server's statistics from before the start.
 async fn begin(
     served: &ServedModel,
     payload: &Arc<Payload>,
@@ -107,7 +108,7 @@ fn query_at_window(
 }
 
 /// Returns the statistics if they have arrived.
-async fn given(call: Option<JoinHandle<Option<Statistics>>>) -> Option<Statistics> {
+async fn result_if_finished(call: Option<JoinHandle<Option<Statistics>>>) -> Option<Statistics> {
     let call = call?;
     if !call.is_finished() {
         call.abort();

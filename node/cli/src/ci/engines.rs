@@ -52,9 +52,9 @@ pub(super) async fn check(
 
 fn difference(native: &LocalScorer, python: &LocalScorer, row: Vec<Tensor>) -> Option<String> {
     match (native.run(row.clone()), python.run(row)) {
-        (Ok(found), Ok(expected)) => {
+        (Ok(actual), Ok(expected)) => {
             let (output, _) =
-                found.iter().zip(&expected).find(|(found, expected)| !agree(found, expected))?;
+                actual.iter().zip(&expected).find(|(actual, expected)| !agree(actual, expected))?;
             Some(format!("'{}' has other values", output.name))
         }
         (Err(_), Err(_)) => None,
@@ -64,15 +64,15 @@ fn difference(native: &LocalScorer, python: &LocalScorer, row: Vec<Tensor>) -> O
     }
 }
 
-fn agree(found: &Tensor, expected: &Tensor) -> bool {
+fn agree(actual: &Tensor, expected: &Tensor) -> bool {
     let are_close = |data_type, bytes| {
-        let mut pairs = found.raw.chunks(bytes).zip(expected.raw.chunks(bytes));
-        pairs.all(|(found, expected)| is_close(data_type, found, expected, TOLERANCE))
+        let mut pairs = actual.raw.chunks(bytes).zip(expected.raw.chunks(bytes));
+        pairs.all(|(actual, expected)| is_close(data_type, actual, expected, TOLERANCE))
     };
-    found.shape == expected.shape
+    actual.shape == expected.shape
         && match expected.element {
             Element::Fp32 => are_close(Element::Fp32, 4),
             Element::Fp64 => are_close(Element::Fp64, 8),
-            _ => found.raw == expected.raw,
+            _ => actual.raw == expected.raw,
         }
 }

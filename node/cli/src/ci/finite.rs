@@ -20,14 +20,14 @@ pub(super) struct FiniteOutputs {
 impl FiniteOutputs {
     /// Returns the model, with its outputs inspected after each run.
     pub(super) fn watch(self: &Arc<Self>, model: Arc<dyn RowModel>) -> Arc<dyn RowModel> {
-        let found = Arc::clone(self);
+        let tracker = Arc::clone(self);
         Arc::new(MapOutputs(model, move |outputs: Vec<Tensor>| {
-            found.has_run.store(true, Relaxed);
+            tracker.has_run.store(true, Relaxed);
             for output in &outputs {
                 let values = non_finite_values(output);
                 if values > 0 {
-                    found.values.fetch_add(values as u64, Relaxed);
-                    found.first_output.get_or_init(|| output.name.clone());
+                    tracker.values.fetch_add(values as u64, Relaxed);
+                    tracker.first_output.get_or_init(|| output.name.clone());
                 }
             }
             outputs

@@ -55,21 +55,22 @@ impl Limit {
             Ok(measured) => measured,
             Err(reason) => return Check::failed(self.name, reason),
         };
-        let (passed, word) = if self.measure.is_better_if_larger() == Some(true) {
+        let (passed, bound) = if self.measure.is_better_if_larger() == Some(true) {
             (found >= self.value, "at least")
         } else {
             (found <= self.value, "at most")
         };
-        let words: String = quality.skipped_words.iter().map(|word| format!(" or with '{word}'")).collect();
+        let skipped_labels: String =
+            quality.skipped_words.iter().map(|label| format!(" or with '{label}'")).collect();
         let unlabelled = match quality.unlabelled {
             0 => String::new(),
-            count => format!(", and {count} without a label{words} were skipped"),
+            count => format!(", and {count} without a label{skipped_labels} were skipped"),
         };
         let notes: String = notes.iter().flat_map(|note| ["; ", note.as_str()]).collect();
         Check {
             value: Some(found),
             found: format!("{found:.4}"),
-            wanted: format!("{word} {}", self.value),
+            wanted: format!("{bound} {}", self.value),
             description: format!("on {} rows{unlabelled}{notes}", quality.rows),
             ..Check::new(self.name, Some(passed))
         }

@@ -180,12 +180,14 @@ async fn run_checks(server: &str, args: CiArgs) -> Result<(), CliError> {
     }
 }
 
+/// Loads the model and the live version, and adds each check that applies to the report: signature, speed, engines,
+/// predictions, quality and finite outputs.
 async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
     // A node has only the files that were pushed.
     let runtime_options = EngineOptions { has_external_data: false, ..runtime_options(Device::Cpu)? };
-    let found = tokio::task::spawn_blocking(EngineContext::find_and_load).await;
-    let found = found.map_err(|error| CliError::Local(error.to_string()))?;
-    found.map_err(|error| CliError::Local(error.to_string()))?;
+    let runtime_loaded = tokio::task::spawn_blocking(EngineContext::find_and_load).await;
+    let runtime_loaded = runtime_loaded.map_err(|error| CliError::Local(error.to_string()))?;
+    runtime_loaded.map_err(|error| CliError::Local(error.to_string()))?;
     // Temporary files are deleted when this function returns.
     let pushed = NamedTempFile::new()
         .map_err(|error| CliError::Local(format!("cannot create temporary files for the model: {error}")))?;
@@ -442,11 +444,11 @@ async fn timed_rows(
     rows: Option<&Rows<'_>>,
     logged: Option<&LoggedRows>,
 ) -> Result<Vec<Vec<Tensor>>, CliError> {
-    let mut found = single_rows(model, rows, logged, ROWS_TIMED_MAX).await?;
-    if found.is_empty() {
-        found.extend(model.synthetic_row());
+    let mut requests = single_rows(model, rows, logged, ROWS_TIMED_MAX).await?;
+    if requests.is_empty() {
+        requests.extend(model.synthetic_row());
     }
-    Ok(found)
+    Ok(requests)
 }
 
 /// The live version and the candidate.
@@ -468,16 +470,19 @@ async fn compare_with_live<'a>(
             format!("{} rows cannot be scored by both versions. The first: {first}", HumanCount(count)),
         )
     };
-    let mut found = Differences::default();
+    let mut comparison = Differences::default();
     let mut note = String::new();
     if let Some(logged) = logged {
-        let skipped = logged.replay(Arc::new(for_log), &mut found).await?;
+        let skipped = logged.replay(Arc::new(for_log), &mut comparison).await?;
         if let Some(first) = &skipped.refusal {
             return Ok(failed(skipped.refused, first));
         }
         note.extend(logged_rows::left_out(&skipped).map(|note| format!("; {note}")));
-        if found.rows > 0 {
-            return Ok(Check::informational(PREDICTIONS_CHECK, differences(&found, "recorded rows") + &note));
+        if comparison.rows > 0 {
+            return Ok(Check::informational(
+                PREDICTIONS_CHECK,
+                differences(&comparison, "recorded rows") + &note,
+            ));
         }
     }
     let for_files = for_files.map(Arc::new);
@@ -486,12 +491,12 @@ async fn compare_with_live<'a>(
             Ok(pair) => Arc::clone(pair),
             Err(refused) => return Ok(Check::failed(PREDICTIONS_CHECK, refused.to_string())),
         };
-        let refused = score_file(pair, rows.file, &rows.options, &mut found).await?;
+        let refused = score_file(pair, rows.file, &rows.options, &mut comparison).await?;
         if let Some(first) = refused.first() {
             return Ok(failed(refused.count(), &first));
         }
-        if found.rows > 0 {
-            return Ok(Check::informational(PREDICTIONS_CHECK, differences(&found, "rows") + &note));
+        if comparison.rows > 0 {
+            return Ok(Check::informational(PREDICTIONS_CHECK, differences(&comparison, "rows") + &note));
         }
     }
     if !note.is_empty() {
@@ -504,14 +509,15 @@ async fn compare_with_live<'a>(
     ))
 }
 
-fn differences(found: &Differences, row_kind: &str) -> String {
-    let all = HumanCount(found.rows);
+fn differences(comparison: &Differences, row_kind: &str) -> String {
+    let all = HumanCount(comparison.rows);
     let line = |(name, stats): (&String, &OutputDifferences)| {
-        let share = stats.rows as f64 / found.rows as f64 * 100.0;
-        let mean = stats.sum / found.rows as f64;
+        let share = stats.rows as f64 / comparison.rows as f64 * 100.0;
+        let mean = stats.sum / comparison.rows as f64;
         format!("{name} differs in {share:.1}%, by {mean:.4} on average and {:.4} at most", stats.largest)
     };
-    let differing: Vec<String> = found.outputs.iter().filter(|(_, stats)| stats.rows > 0).map(line).collect();
+    let differing: Vec<String> =
+        comparison.outputs.iter().filter(|(_, stats)| stats.rows > 0).map(line).collect();
     if differing.is_empty() {
         format!("the same predictions as the live version for {all} {row_kind}")
     } else {

@@ -68,9 +68,9 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>], are_given: bool) -
                 continue;
             }
             let inputs = row.clone();
-            let at = Instant::now();
+            let run_started = Instant::now();
             match models[index].run(inputs) {
-                Ok(_) => times[index].push(at.elapsed()),
+                Ok(_) => times[index].push(run_started.elapsed()),
                 Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => {
                     if are_given && index == 0 && !models[index].declines(row.clone()) {
                         return Err(format!("the model fails a row of --requests: {reason}"));

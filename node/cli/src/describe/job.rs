@@ -27,32 +27,32 @@ pub async fn describe(server: &str, name: String) -> Result<(), CliError> {
 /// Describes a run in one line.
 pub fn summary(view: &RunView, now: Timestamp) -> String {
     let run = &view.run;
-    let mut message = vec![run.state.name().to_owned()];
+    let mut phrases = vec![run.state.name().to_owned()];
     if run.parts > 0 && !run.state.is_over() {
         let done = view.parts.iter().filter(|(_, part)| part.is_done()).count();
-        message.push(format!("{done} of {} parts", run.parts));
+        phrases.push(format!("{done} of {} parts", run.parts));
     }
     if view.rows() > 0 {
-        message.push(format!("{} rows", HumanCount(view.rows())));
-        message.push(format!("{} per second", HumanCount(view.rate(now) as u64)));
+        phrases.push(format!("{} rows", HumanCount(view.rows())));
+        phrases.push(format!("{} per second", HumanCount(view.rate(now) as u64)));
     }
     if view.bad_rows() > 0 {
-        message.push(format!("{} could not be scored", HumanCount(view.bad_rows())));
+        phrases.push(format!("{} could not be scored", HumanCount(view.bad_rows())));
     }
     for (input, count) in &run.unknown_categories.0 {
-        message
+        phrases
             .push(format!("{} values of '{input}' are not among the model's categories", HumanCount(*count)));
     }
     if let Some(remaining_seconds) = view.remaining_seconds(now) {
-        message.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(remaining_seconds))));
+        phrases.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(remaining_seconds))));
     }
     if !run.reason.is_empty() {
-        message.push(run.reason.clone());
+        phrases.push(run.reason.clone());
     }
     if !run.warning.is_empty() {
-        message.push(format!("warning: {}", run.warning));
+        phrases.push(format!("warning: {}", run.warning));
     }
-    message.join(", ")
+    phrases.join(", ")
 }
 
 fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
@@ -70,7 +70,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
         lines.extend([String::new(), format!("it has never run; `starling job run {}` starts it", job.name)]);
         return lines;
     }
-    let are_requested = runs.iter().any(|view| !view.run.asked.is_empty());
+    let has_requested_runs = runs.iter().any(|view| !view.run.asked.is_empty());
     let row = |view: &RunView| {
         let run = &view.run;
         let mut cells = vec![
@@ -84,14 +84,14 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
             view.node_seconds().to_string(),
             run.reason.clone(),
         ];
-        if are_requested {
+        if has_requested_runs {
             cells.splice(1..1, [run.run_id.clone(), run.at.clone()]);
         }
         cells
     };
     let mut columns =
         vec!["run", "state", "version", "took", "rows", "bad rows", "rows/s", "node seconds", "because"];
-    if are_requested {
+    if has_requested_runs {
         columns.splice(1..1, ["run id", "for"]);
     }
     lines.push(String::new());
@@ -115,7 +115,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
             lines.extend(output::table_lines(STREAM_COLUMNS, view.parts.iter().map(stream_row).collect()));
             return lines;
         }
-        let open = view.parts.iter().filter(|(_, part)| !part.is_done());
+        let unfinished = view.parts.iter().filter(|(_, part)| !part.is_done());
         let row = |(number, part): &(String, Partition)| {
             let on = part.on.map_or_else(|| "waits".to_owned(), |on| on.node.to_string());
             vec![
@@ -126,7 +126,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
                 part.reason.clone(),
             ]
         };
-        let rows: Vec<_> = open.take(PARTS_DISPLAYED).map(row).collect();
+        let rows: Vec<_> = unfinished.take(PARTS_DISPLAYED).map(row).collect();
         if !rows.is_empty() {
             lines.extend(output::table_lines(&["part", "node", "rows", "failed", "because"], rows));
         }
@@ -140,7 +140,7 @@ const STREAM_COLUMNS: &[&str] =
 fn stream_row((node, part): &(String, Partition)) -> Vec<String> {
     let stream = part.stream.clone().unwrap_or_default();
     let partitions: Vec<String> = stream.partitions.iter().map(ToString::to_string).collect();
-    // `part.why` is the reason why the last process ended. It does not apply to a running process.
+    // `part.reason` is the reason why the last process ended. It does not apply to a running process.
     let reason = if part.on.is_none() { part.reason.clone() } else { stream.reason };
     vec![
         node.clone(),

@@ -140,9 +140,9 @@ async fn declined_lines(server: &str, model: &str, versions: &[Version]) -> Vec<
     let routes = client.list_routes(ListRequest { model: model.to_owned(), stale: false }).await;
     let routes = routes.map(|routes| routes.into_inner().routes).unwrap_or_default();
     let line = |Version { label, .. }: &Version| {
-        let own = routes.iter().flat_map(|route| &route.traffic).filter(|it| it.version == *label);
+        let traffic = routes.iter().flat_map(|route| &route.traffic).filter(|it| it.version == *label);
         let (declined, all) =
-            own.fold((0, 0), |(declined, all), it| (declined + it.declined, all + it.requests));
+            traffic.fold((0, 0), |(declined, all), it| (declined + it.declined, all + it.requests));
         (declined > 0).then(|| format!("{label}: {declined} of {all} requests"))
     };
     versions.iter().filter_map(line).collect()
@@ -288,21 +288,21 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
     facts
 }
 
-/// Describes which engine runs this version of a tree model; `None` for all versions.
+/// Names the engine of each version that reports one. `only` selects a single version.
 fn engine_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
     let versions = only.map_or(&model.versions[..], std::slice::from_ref);
     let trees = versions.iter().filter(|version| !version.engine.is_empty());
     trees.map(|version| format!("{}: {}", version.label, version.engine)).collect()
 }
 
-/// Describes why this version is not batched and how to change that; `None` for all versions.
+/// Describes why versions are not batched, and how to change that. `only` selects a single version.
 fn batching_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
     let versions = only.map_or(&model.versions[..], std::slice::from_ref);
     let unbatched = versions.iter().filter(|version| !version.batching_notice.is_empty());
     unbatched.map(|version| format!("{}: {}", version.label, version.batching_notice)).collect()
 }
 
-/// Lists the nodes that lack this version; `None` for all versions.
+/// Lists the nodes on which versions are not loaded. `only` selects a single version.
 fn missing_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
     let versions =
         model.versions.iter().filter(|version| only.is_none_or(|only| only.label == version.label));

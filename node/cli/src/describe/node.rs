@@ -44,15 +44,15 @@ fn lines(node: &Node, versions: &[Version]) -> Vec<String> {
         format!("  version  {}, reads feature level {}", node.starling_version, node.max_feature_level),
         format!("  applied  log entry {}", node.applied_index),
     ];
-    let mut add = |title: &str, found: Vec<String>| {
-        if !found.is_empty() {
+    let mut add_section = |title: &str, entries: Vec<String>| {
+        if !entries.is_empty() {
             lines.extend([String::new(), title.to_owned()]);
-            lines.extend(found.into_iter().map(|line| format!("  {line}")));
+            lines.extend(entries.into_iter().map(|line| format!("  {line}")));
         }
     };
-    add("GPUs", node.gpus.iter().map(gpu_line).collect());
+    add_section("GPUs", node.gpus.iter().map(gpu_line).collect());
     let loaded = versions.iter().filter(|version| version.loaded_on.contains(&node.node_id));
-    add("has loaded", loaded.map(|version| format!("{} {}", version.model, version.label)).collect());
+    add_section("has loaded", loaded.map(|version| format!("{} {}", version.model, version.label)).collect());
     let missing = versions.iter().flat_map(|version| {
         let here = version.missing_on.iter().filter(|absence| absence.node_id == node.node_id);
         here.map(move |absence| {
@@ -60,7 +60,7 @@ fn lines(node: &Node, versions: &[Version]) -> Vec<String> {
             format!("{} {}: {reason}", version.model, version.label)
         })
     });
-    add("lacks", missing.collect());
+    add_section("lacks", missing.collect());
     lines
 }
 

@@ -19,7 +19,7 @@ pub(super) async fn fetch(server: &str, about: About) -> SeriesResponse {
     client.series(request).await.map(tonic::Response::into_inner).unwrap_or_default()
 }
 
-/// The section with the lines of this version; of all versions together if it is empty.
+/// Returns the plots of one version under a heading. An empty `version` selects the totals of all versions.
 pub(super) fn section(series: &SeriesResponse, version: &str) -> Vec<String> {
     let lines = lines(series, version);
     if lines.is_empty() {

@@ -100,9 +100,9 @@ pub fn run(server: &str, args: DriftArgs) -> Result<(), CliError> {
 
 async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
     let periods = &args.periods.resolve(server, &args.model).await?;
-    let found = match (&args.reference, args.against) {
+    let response = match (&args.reference, args.against) {
         (Some(table), _) => match with_table(server, table, &args, periods).await? {
-            Some(found) => found,
+            Some(response) => response,
             None => {
                 let nothing = json!({ "drifted": null, "columns": [], "left_out": [] });
                 return args
@@ -127,11 +127,11 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
                     },
                 )?
             }
-            found => found?,
+            response => response?,
         },
     };
-    report::show(&found, &args.model, args.output, periods)?;
-    if found.columns.is_empty() && found.other_columns.is_empty() {
+    report::show(&response, &args.model, args.output, periods)?;
+    if response.columns.is_empty() && response.other_columns.is_empty() {
         Err(CliError::No(format!("no column of {} could be compared, so its drift is unknown", args.model)))
     } else {
         Ok(())
@@ -156,7 +156,7 @@ async fn with_table(
             output::note(&format!("nothing is compared yet: {reason}"));
             Ok(None)
         }
-        found => found.map(Some),
+        response => response.map(Some),
     }
 }
 
@@ -182,8 +182,10 @@ async fn with_reference(
         earlier_ms: 0,
     };
     match admin(server).await?.drift(request).await {
-        Ok(found) if periods.every.is_some() && found.get_ref().periods.is_empty() => Err(too_old("--every")),
-        Ok(found) => Ok(found.into_inner()),
+        Ok(response) if periods.every.is_some() && response.get_ref().periods.is_empty() => {
+            Err(too_old("--every"))
+        }
+        Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::FailedPrecondition => {
             Err(CliError::No(status.message().to_owned()))
         }
@@ -197,7 +199,7 @@ async fn logged_outputs(server: &str, model: &str) -> Result<LoggedOutputs, CliE
     let models =
         match admin(server).await?.list_models(ListRequest { model: model.to_owned(), stale: true }).await {
             Err(status) if status.code() == Code::NotFound => Vec::new(),
-            found => found?.into_inner().models,
+            response => response?.into_inner().models,
         };
     for version in models.iter().flat_map(|model| &model.versions) {
         outputs.add_version(
@@ -236,16 +238,16 @@ async fn with_earlier_period(
     let until_us = periods.until_us.or_else(|| periods.every.map(|_| end));
     let before = SqlPeriod::before(until_us, against, args.last);
     let recent = SqlPeriod::before(until_us, args.last, Duration::ZERO);
-    let mut found =
+    let mut response =
         Box::pin(logged.against_period(&before, &recent, &parts, &args.declared())).await?.into_response();
     if let Some(unknown) =
-        ignored.iter().find(|name| !found.left_out.keys().any(|column| names_column(name, column)))
+        ignored.iter().find(|name| !response.left_out.keys().any(|column| names_column(name, column)))
     {
         return Err(CliError::Local(format!(
             "--ignore: '{unknown}' is not a logged input or output of {}",
             args.model
         )));
     }
-    logged.add_prediction_drift(&mut found, args.last, end).await;
-    Ok(found)
+    logged.add_prediction_drift(&mut response, args.last, end).await;
+    Ok(response)
 }

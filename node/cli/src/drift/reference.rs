@@ -65,7 +65,7 @@ pub(super) async fn summarize(
     version: &str,
     table: &str,
     args: &TableArgs,
-    named: &DeclaredColumns,
+    declared_columns: &DeclaredColumns,
 ) -> Result<DriftReference, CliError> {
     let Header { ordinal, label, sha256, signature_json, .. } =
         version_header(server, model, version).await?;
@@ -75,10 +75,10 @@ pub(super) async fn summarize(
     let mut inputs =
         table_request::input_columns(&signature).into_iter().map(allow_missing_values).collect::<Vec<_>>();
     add_categories(server, ModelSampleRequest { model: model.to_owned(), ordinal }, &mut inputs).await?;
-    let declared = redacted_names(server, model, false).await?;
-    let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
+    let redaction_rules = redacted_names(server, model, false).await?;
+    let redacted = names::matching(&redaction_rules, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
-    let mut read = read(table, &inputs, is_redacted, args, named).await?;
+    let mut read = read(table, &inputs, is_redacted, args, declared_columns).await?;
     leave_out_ignored(
         &mut read.features,
         args.ignore.as_ref().unwrap_or(&args.ignored_before),
@@ -103,11 +103,14 @@ pub(super) async fn summarize(
     };
     reference.left_out.extend(redacted.iter().map(|input| ((*input).to_owned(), IS_REDACTED.to_owned())));
     require_columns(
-        &named.categorical,
+        &declared_columns.categorical,
         read.features.by_name.keys().chain(read.sources.values()).map(String::as_str),
     )?;
-    let rules =
-        NamingRules { inputs: &inputs, categorical: &named.categorical, has_digests: level >= DIGESTS_SINCE };
+    let rules = NamingRules {
+        inputs: &inputs,
+        categorical: &declared_columns.categorical,
+        has_digests: level >= DIGESTS_SINCE,
+    };
     let uncompared = add_columns(&mut reference, &read, &rules);
     if !uncompared.is_empty() {
         output::note(&format!(
@@ -215,21 +218,21 @@ async fn add_categories(
     let warn = |reason: &str| {
         output::note(&format!("warning: cells such as `NA` are read as they are spelled, because {reason}"))
     };
-    let found = match admin(server).await?.model_categories(version).await {
-        Ok(found) => found.into_inner(),
+    let response = match admin(server).await?.model_categories(version).await {
+        Ok(response) => response.into_inner(),
         Err(status) => {
             warn(&format!("no node reports the model's categories: {}", status.message()));
             return Ok(());
         }
     };
-    for known in &found.inputs {
+    for known in &response.inputs {
         if let Some(input) = inputs.iter_mut().find(|input| input.name == known.name) {
             input.categories =
                 Some(Arc::new(known.categories.iter().map(|category| &category[..]).collect()));
-            input.takes_gaps = found.takes_gaps;
+            input.takes_gaps = response.takes_gaps;
         }
     }
-    found.left_out.iter().for_each(|name| warn(&format!("'{name}' has too many categories")));
+    response.left_out.iter().for_each(|name| warn(&format!("'{name}' has too many categories")));
     Ok(())
 }
 
@@ -272,7 +275,7 @@ async fn read(
     inputs: &[ColumnSpec],
     is_redacted: impl Fn(&ColumnSpec) -> bool,
     args: &TableArgs,
-    named: &DeclaredColumns,
+    declared_columns: &DeclaredColumns,
 ) -> Result<TableInputs, CliError> {
     starling_rows::database::configure(databases()?);
     let options = MapOptions { maps: args.map.clone(), keep: args.ignore.clone() };
@@ -304,7 +307,7 @@ async fn read(
         return Err(CliError::No("the inference log drops or hashes all inputs of the model".to_owned()));
     }
     output::note(&format!("{table}: reading {}", mapping.describe(&wanted)));
-    let read = inputs::read(source, &wanted, &mapping, named, &quarantine).await?;
+    let read = inputs::read(source, &wanted, &mapping, declared_columns, &quarantine).await?;
     if let Some(first) = quarantine.first() {
         let skipped = quarantine.count();
         output::note(&format!(
@@ -339,7 +342,7 @@ struct NamingRules<'a> {
 /// nor hashed.
 fn add_columns(
     reference: &mut DriftReference,
-    read: &TableInputs,
+    table: &TableInputs,
     rules: &NamingRules<'_>,
 ) -> BTreeSet<String> {
     let NamingRules { inputs, categorical, has_digests } = *rules;
@@ -347,8 +350,8 @@ fn add_columns(
     let mut uncompared = BTreeSet::new();
     loop {
         reference.columns.clear();
-        for (name, feature) in &read.features.by_name {
-            let source = read.sources.get(name).cloned();
+        for (name, feature) in &table.features.by_name {
+            let source = table.sources.get(name).cloned();
             let is_categorical =
                 categorical.iter().any(|named| named == name || Some(named) == source.as_ref());
             let mut column = drift_report::summarize(feature, bins, is_categorical);
@@ -379,6 +382,7 @@ fn add_columns(
         }
         bins = (bins * DOCUMENT_BYTES_MAX / bytes).clamp(BINS_MIN, bins - 1);
     }
+    // The summary is too large even with the fewest bins, so the last columns by name are dropped.
     let mut excess = reference.document().len() + NOTE_BYTES - DOCUMENT_BYTES_MAX;
     let mut first = String::new();
     let mut removed = 0;

@@ -11,22 +11,24 @@ use crate::{CliError, output};
 const NAMED_MAX: usize = 5;
 
 pub(super) fn show(
-    found: &DriftResponse,
+    response: &DriftResponse,
     model: &str,
     format: ReportFormat,
     periods: &ReportPeriods,
 ) -> Result<(), CliError> {
-    found.notes.iter().for_each(|note| output::note(&format!("note: {note}")));
-    let left_out = found.left_out.iter().map(|(name, reason)| format!("left out: {name}: {reason}"));
+    response.notes.iter().for_each(|note| output::note(&format!("note: {note}")));
+    let left_out = response.left_out.iter().map(|(name, reason)| format!("left out: {name}: {reason}"));
     match format.document() {
-        Some(format) => output::print_document(format, &document(found, periods)),
+        Some(format) => output::print_document(format, &document(response, periods)),
         None if format == ReportFormat::Csv => {
             left_out.for_each(|note| output::note(&note));
-            csv(found, periods)
+            csv(response, periods)
         }
         None => {
-            let lines =
-                table(found, model).into_iter().chain(left_out).chain(over_time(&found.periods, periods));
+            let lines = table(response, model)
+                .into_iter()
+                .chain(left_out)
+                .chain(over_time(&response.periods, periods));
             output::print_line(&lines.collect::<Vec<_>>().join("\n"))
         }
     }
@@ -41,9 +43,9 @@ fn threshold_and_psi(column: &ColumnDrift) -> [Option<f64>; 2] {
     [column.threshold, column.psi].map(|number| (column.threshold > 0.0).then_some(number))
 }
 
-fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
-    let columns = &found.columns;
-    let has_reference = !found.version.is_empty();
+fn document(response: &DriftResponse, periods: &ReportPeriods) -> Value {
+    let columns = &response.columns;
+    let has_reference = !response.version.is_empty();
     let column = |column: &ColumnDrift| {
         let ColumnDrift { name, drifted, measure, score, p_value, source, .. } = column;
         let [threshold, psi] = threshold_and_psi(column);
@@ -51,7 +53,7 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
         if has_reference {
             entry["p_value"] = json!(p_value);
         }
-        if found.alert.is_some() {
+        if response.alert.is_some() {
             entry["alarming"] = json!(column.alarming);
         }
         if !source.is_empty() {
@@ -59,42 +61,41 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
         }
         entry
     };
-    let left_out = found.left_out.iter().map(|(name, reason)| json!({ "column": name, "reason": reason }));
-    let mut answer = json!({
+    let left_out = response.left_out.iter().map(|(name, reason)| json!({ "column": name, "reason": reason }));
+    let mut report = json!({
         "drifted": 2 * drifted(columns) >= columns.len() && !columns.is_empty(),
         "columns": columns.iter().map(column).collect::<Vec<_>>(),
         "left_out": left_out.collect::<Vec<_>>(),
     });
     if has_reference {
-        answer["rows"] = json!(found.rows);
-        answer["reference"] =
-            json!({ "version": found.version, "from": found.reference, "rows": found.baseline_rows });
+        report["rows"] = json!(response.rows);
+        report["reference"] = json!({ "version": response.version, "from": response.reference, "rows": response.baseline_rows });
     }
-    if let Some(DriftVerdict { columns, drifted }) = &found.alert {
-        answer["alert"] = json!({ "columns": columns, "drifted": drifted });
+    if let Some(DriftVerdict { columns, drifted }) = &response.alert {
+        report["alert"] = json!({ "columns": columns, "drifted": drifted });
         if has_reference {
-            answer["other_columns"] = found.other_columns.iter().map(column).collect();
-            answer["other_columns_problem"] =
-                json!(Some(&found.other_columns_problem).filter(|it| !it.is_empty()));
+            report["other_columns"] = response.other_columns.iter().map(column).collect();
+            report["other_columns_problem"] =
+                json!(Some(&response.other_columns_problem).filter(|it| !it.is_empty()));
         }
     }
-    if let Some(change) = &found.prediction_drift {
-        answer["prediction_drift"] = json!(change);
+    if let Some(change) = &response.prediction_drift {
+        report["prediction_drift"] = json!(change);
     }
-    if !found.periods.is_empty() {
+    if !response.periods.is_empty() {
         let period = |period: &DriftPeriod| {
             let [from, until] = [period.from_unix_us, period.until_unix_us].map(|time| periods.time(time));
             json!({ "from": from, "until": until, "rows": period.rows, "columns": period.columns.iter().map(column).collect::<Vec<_>>() })
         };
-        answer["periods"] = found.periods.iter().map(period).collect();
+        report["periods"] = response.periods.iter().map(period).collect();
     }
-    answer
+    report
 }
 
 /// The lines of the whole time range have no times.
-fn csv(found: &DriftResponse, periods: &ReportPeriods) -> Result<(), CliError> {
-    let overall = ([String::new(), String::new()], found.rows, &found.columns);
-    let parts = found.periods.iter().map(|part| {
+fn csv(response: &DriftResponse, periods: &ReportPeriods) -> Result<(), CliError> {
+    let overall = ([String::new(), String::new()], response.rows, &response.columns);
+    let parts = response.periods.iter().map(|part| {
         ([part.from_unix_us, part.until_unix_us].map(|time| periods.time(time)), part.rows, &part.columns)
     });
     let mut lines = Vec::new();
@@ -135,8 +136,8 @@ fn csv(found: &DriftResponse, periods: &ReportPeriods) -> Result<(), CliError> {
     )
 }
 
-fn table(found: &DriftResponse, model: &str) -> Vec<String> {
-    let DriftResponse { columns, rows, version, baseline_rows, reference, .. } = found;
+fn table(response: &DriftResponse, model: &str) -> Vec<String> {
+    let DriftResponse { columns, rows, version, baseline_rows, reference, .. } = response;
     let row = |column: &ColumnDrift| {
         let name = match column.source.as_str() {
             "" => column.name.clone(),
@@ -173,20 +174,21 @@ fn table(found: &DriftResponse, model: &str) -> Vec<String> {
             "compared: {rows} logged rows of {model} {version} with {baseline_rows} rows of {reference}"
         ));
     }
-    if !found.other_columns.is_empty() {
+    if !response.other_columns.is_empty() {
         lines.push(
             "\nOutputs and other columns missing from the reference, compared with the earlier period:"
                 .to_owned(),
         );
-        lines.extend(table(&found.other_columns));
+        lines.extend(table(&response.other_columns));
         lines.push(String::new());
-    } else if !found.other_columns_problem.is_empty() {
+    } else if !response.other_columns_problem.is_empty() {
         lines.push(format!(
             "outputs were not compared with an earlier period: {}",
-            found.other_columns_problem
+            response.other_columns_problem
         ));
     }
-    if let Some(DriftVerdict { columns, drifted }) = found.alert.as_ref().filter(|alert| alert.columns > 0) {
+    if let Some(DriftVerdict { columns, drifted }) = response.alert.as_ref().filter(|alert| alert.columns > 0)
+    {
         let count = drifted.len();
         let share = drifted.len() as f64 / f64::from(*columns) * 100.0;
         let named = if drifted.is_empty() {

@@ -106,7 +106,7 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
     let progress = progress();
     let mut summary = Summary::default();
     let mut sending = FuturesOrdered::new();
-    let mut keys_sent = VecDeque::<HashSet<String>>::new();
+    let mut keys_in_flight = VecDeque::<HashSet<String>>::new();
     let read = loop {
         // A batch is read only when it is sent, because the file may be larger than memory.
         let batch = next_batch(&mut items, &mut summary).await;
@@ -117,15 +117,15 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
             Some(keys) => sent.len() >= REQUESTS_AT_ONCE || sent.iter().any(|sent| !sent.is_disjoint(keys)),
             None => true,
         };
-        while must_wait(&keys_sent)
-            && let Some(answered) = sending.next().await
+        while must_wait(&keys_in_flight)
+            && let Some(results) = sending.next().await
         {
-            keys_sent.pop_front();
-            progress.inc(summary.add(answered?));
+            keys_in_flight.pop_front();
+            progress.inc(summary.add(results?));
         }
         match (batch, keys) {
             (Ok(batch), Some(keys)) => {
-                keys_sent.push_back(keys);
+                keys_in_flight.push_back(keys);
                 sending.push_back(send(client.clone(), batch, &args));
             }
             (last, _) => break last.map(drop),
@@ -180,9 +180,9 @@ type ItemResults = Vec<(String, FeedbackResult)>;
 
 impl Summary {
     /// Counts the results, and shows the first problems. Returns the number of results.
-    fn add(&mut self, answered: ItemResults) -> u64 {
-        let count = answered.len() as u64;
-        for (location, result) in answered {
+    fn add(&mut self, results: ItemResults) -> u64 {
+        let count = results.len() as u64;
+        for (location, result) in results {
             *self.by_verdict.entry(name(result.verdict())).or_default() += 1;
             if is_accepted(result.verdict()) {
                 continue;

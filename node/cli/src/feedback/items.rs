@@ -103,11 +103,13 @@ impl Items {
     }
 }
 
-/// An empty file counts as JSON Lines, and so do such lines after a first one that is not JSON.
+/// Guesses the format from a file's extension and first bytes. An empty file counts as JSON Lines, and so does one
+/// in which only a later line starts like an object.
 pub(crate) fn is_json(head: &[u8], path: &Path) -> bool {
     if path.extension().is_some_and(|ending| ending == "ndjson" || ending == "jsonl") {
         return true;
     }
+    // The magic bytes of Parquet, Arrow, Avro, ZIP (Excel), gzip and Zstandard.
     if [&b"PAR1"[..], b"ARROW1", b"Obj\x01", b"PK", b"\x1f\x8b", b"\x28\xb5"]
         .iter()
         .any(|it| head.starts_with(it))

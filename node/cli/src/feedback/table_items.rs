@@ -16,9 +16,9 @@ use super::items::LocatedItem;
 use crate::output;
 
 /// Fields that are strings, even if they look like numbers. `decision` is the prediction id.
-const TEXTS: [&str; 8] =
+const STRING_FIELDS: [&str; 8] =
     ["decision", "request_id", "item", "model", "label", "metric", "unit", "observed_at"];
-const OTHERS: [&str; 5] = ["row", "value", "flag", "retract", "label_only"];
+const OTHER_FIELDS: [&str; 5] = ["row", "value", "flag", "retract", "label_only"];
 /// An item has one of these fields.
 const OUTCOMES: [&str; 3] = ["value", "label", "flag"];
 
@@ -47,8 +47,9 @@ impl TableItems {
         let unreadable = |error: &dyn std::fmt::Display| CliError::Local(format!("{file}: {error}"));
         let spooled = piped.map(spool).transpose().map_err(|error| unreadable(&error))?;
         let from = spooled.as_ref().map_or_else(|| file.to_owned(), |copy| copy.path().display().to_string());
-        let mapped = map.iter().filter(|(_, field)| TEXTS.contains(&field.as_str()));
-        let texts = mapped.map(|(column, _)| column.to_lowercase()).chain(TEXTS.map(str::to_owned)).collect();
+        let mapped = map.iter().filter(|(_, field)| STRING_FIELDS.contains(&field.as_str()));
+        let texts =
+            mapped.map(|(column, _)| column.to_lowercase()).chain(STRING_FIELDS.map(str::to_owned)).collect();
         let csv = CsvFormatOptions::new([("names", "yes")]).map_err(CliError::Local)?;
         let selection = Selection { from: vec![from], texts, csv, ..Selection::default() };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
@@ -94,7 +95,7 @@ fn local(error: starling_rows::RowsError) -> CliError {
 
 /// Finds the column of each field: the one in `map`, or else the one with the field's name.
 fn fields_of(columns: &[String], map: &[(String, String)]) -> Result<Vec<(String, &'static str)>, String> {
-    let all = || TEXTS.into_iter().chain(OTHERS);
+    let all = || STRING_FIELDS.into_iter().chain(OTHER_FIELDS);
     let find = |name: &str| {
         let exact = columns.iter().find(|column| *column == name);
         exact.or_else(|| columns.iter().find(|column| column.eq_ignore_ascii_case(name))).cloned()

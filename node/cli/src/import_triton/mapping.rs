@@ -89,6 +89,7 @@ struct Mapping {
     max_batch_size: Option<u32>,
     batching: BatchingSettings,
     settings: VersionSettings,
+    /// The device kind of each `instance_group` so far.
     groups: Vec<DeviceKind>,
     allows_timeouts: bool,
     notes: Vec<ImportNote>,
@@ -211,8 +212,8 @@ impl Mapping {
         for field in batching.value.fields() {
             match field.name.as_str() {
                 "max_queue_delay_microseconds" => self.batching.max_queue_delay_us = unsigned(field)?,
-                "priority_levels" => self.settings.priority_levels = small(field)?,
-                "default_priority_level" => self.settings.default_priority_level = small(field)?,
+                "priority_levels" => self.settings.priority_levels = unsigned_32(field)?,
+                "default_priority_level" => self.settings.default_priority_level = unsigned_32(field)?,
                 "default_queue_policy" => self.queue_policy(field)?,
                 "preferred_batch_size" => self.note(
                     field,
@@ -240,7 +241,7 @@ impl Mapping {
         for field in policy.value.fields() {
             match field.name.as_str() {
                 "max_queue_size" => {
-                    self.settings.max_queue = small(field)?;
+                    self.settings.max_queue = unsigned_32(field)?;
                     if self.settings.max_queue == 0 {
                         let text = "0 is no limit in Triton; here every queue has one, `max_queue` in the configuration of a node";
                         self.note(field, &path("max_queue_size"), text);
@@ -423,7 +424,7 @@ fn unsigned(field: &TextField) -> Result<u64, ImportError> {
     u64::try_from(number(field)?).map_err(|_| invalid(field, "is below zero"))
 }
 
-fn small(field: &TextField) -> Result<u32, ImportError> {
+fn unsigned_32(field: &TextField) -> Result<u32, ImportError> {
     u32::try_from(number(field)?).map_err(|_| invalid(field, "is out of range"))
 }
 

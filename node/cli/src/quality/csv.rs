@@ -5,9 +5,9 @@ use starling_proto::admin::{QualityComparison, QualityMetric, QualityResponse};
 use super::super::CliError;
 use super::super::report_options::{ReportPeriods, print_csv};
 
-const GROUP: [&str; 9] =
+const GROUP_COLUMNS: [&str; 9] =
     ["scope", "version", "from", "until", "segment", "segment_value", "class", "predictions", "labeled"];
-const METRIC: [&str; 5] = ["metric", "value", "low", "high", "unknown"];
+const METRIC_COLUMNS: [&str; 5] = ["metric", "value", "low", "high", "unknown"];
 
 /// `chosen` names the metrics; all if it is empty.
 pub(super) fn print(
@@ -16,7 +16,8 @@ pub(super) fn print(
     periods: &ReportPeriods,
 ) -> Result<(), CliError> {
     let mut rows = Vec::new();
-    let mut add = |group: [&str; GROUP.len()], metrics: &mut dyn Iterator<Item = &QualityMetric>| {
+    let mut add_rows = |group: [&str; GROUP_COLUMNS.len()],
+                        metrics: &mut dyn Iterator<Item = &QualityMetric>| {
         for metric in metrics.filter(|metric| chosen.is_empty() || chosen.contains(&metric.name)) {
             let [value, low, high] = [metric.value, metric.low, metric.high]
                 .map(|number| number.map(|number| number.to_string()).unwrap_or_default());
@@ -39,7 +40,7 @@ pub(super) fn print(
         for group in groups {
             let [from, until] = [group.from_unix_us, group.until_unix_us].map(|time| periods.time(time));
             let [logged, labeled] = [group.rows, group.labeled].map(|count| count.to_string());
-            add(
+            add_rows(
                 [
                     scope,
                     &group.version,
@@ -54,7 +55,7 @@ pub(super) fn print(
                 &mut group.metrics.iter(),
             );
             for class in &group.classes {
-                add(
+                add_rows(
                     [
                         "class",
                         &group.version,
@@ -83,8 +84,8 @@ pub(super) fn print(
             let mut side_metrics = metrics.iter().filter_map(|metric| {
                 [&metric.baseline, &metric.candidate, &metric.difference][side].as_ref()
             });
-            add([scope, version, &from, &until, "", "", "", &logged, &labeled], &mut side_metrics);
+            add_rows([scope, version, &from, &until, "", "", "", &logged, &labeled], &mut side_metrics);
         }
     }
-    print_csv(&[&GROUP[..], &METRIC].concat(), &rows)
+    print_csv(&[&GROUP_COLUMNS[..], &METRIC_COLUMNS].concat(), &rows)
 }

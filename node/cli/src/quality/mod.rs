@@ -122,8 +122,8 @@ fn lines(
     let until = time(*until_unix_us);
     let mut lines =
         vec![format!("model {model}: predictions from {from} to {until}{positive}; 95% intervals")];
-    let account = label_summary(response, |count| HumanCount(count).to_string());
-    lines.extend(account.map(|account| format!("labels: {account}")));
+    let summary = label_summary(response, |count| HumanCount(count).to_string());
+    lines.extend(summary.map(|summary| format!("labels: {summary}")));
     let names = metric_names(response);
     let visible: Vec<&str> = match chosen {
         [] => names
@@ -245,6 +245,7 @@ fn segments(response: &QualityResponse, visible: &[&str], is_wide: bool) -> Vec<
     lines
 }
 
+/// Returns a table with a row for each period or segment, and a column for each of the `visible` metrics.
 fn groups(
     heading: &str,
     groups: Vec<&QualityGroup>,

@@ -49,7 +49,7 @@ impl InheritedFiles {
     }
 
     /// The node cannot distinguish inherited options from flags, so the error gets a hint here.
-    fn named_in(&self, error: CliError) -> CliError {
+    fn add_hint(&self, error: CliError) -> CliError {
         let (what, flag) = match (self.has(OptionKey::Columns), &self.sample) {
             (true, _) => ("columns", "--columns"),
             (false, Some(_)) => ("example rows", "--sample"),
@@ -96,34 +96,34 @@ impl Candidate {
             push_from::local_model_or_steps(&args.source, &args.version.all_options(), args.trust_code)
                 .await?;
         let folder = tempfile::tempdir().map_err(local)?;
-        let maker = CandidateBuilder { server, args, settings, copy: &copy, folder: folder.path() };
-        let mut inheritable_files = InheritedFiles::default();
+        let builder = CandidateBuilder { server, args, settings, copy: &copy, folder: folder.path() };
+        let mut inherited_files = InheritedFiles::default();
         let mut live_files = None;
         let mut is_sample_dropped = false;
         if let Some(live) = live {
-            let (files, offered) = maker.inheritable_files(live).await?;
-            inheritable_files = Box::pin(maker.confirmed(offered.clone(), live, &files)).await?;
+            let (files, offered) = builder.inheritable_files(live).await?;
+            inherited_files = Box::pin(builder.confirmed(offered.clone(), live, &files)).await?;
             live_files = Some(files);
-            is_sample_dropped = offered.sample != inheritable_files.sample;
+            is_sample_dropped = offered.sample != inherited_files.sample;
         }
-        let artifact = maker.artifact(&inheritable_files)?;
+        let artifact = builder.artifact(&inherited_files)?;
         let mut unknown =
             live_files.iter().flat_map(|files| facts::unknown_keys(&files.options)).collect::<Vec<_>>();
         if !unknown.is_empty() && !args.default_settings {
-            let own = maker.files_of(&artifact)?.options;
+            let own = builder.files_of(&artifact)?.options;
             unknown.retain(|name| !own.contains_key(*name));
             unknown.iter().for_each(|name| {
                 output::note(&format!("warning: the unknown option {name} is not inherited"))
             });
         }
-        let inspected = maker.inspect(&artifact).await.map_err(|error| inheritable_files.named_in(error))?;
+        let inspected = builder.inspect(&artifact).await.map_err(|error| inherited_files.add_hint(error))?;
         let inspected = match inspected {
             Some(inspected) => inspected,
             None => {
                 output::note(
                     "warning: the node runs an older release, so inputs and outputs are checked only after the push",
                 );
-                let is_live = live_files == Some(maker.files_of(&artifact)?);
+                let is_live = live_files == Some(builder.files_of(&artifact)?);
                 let same_versions = match live {
                     Some(live) if is_live => vec![live.label.clone()],
                     _ => Vec::new(),
@@ -134,9 +134,9 @@ impl Candidate {
         if !inspected.notice.is_empty() {
             output::note(&format!("warning: {}", inspected.notice));
         }
-        let options = inheritable_files.options.map(|options| options.values()).unwrap_or_default();
+        let options = inherited_files.options.map(|options| options.values()).unwrap_or_default();
         let mut inherited: Vec<String> = options.keys().map(|key| format!("the option {key}")).collect();
-        inherited.extend(inheritable_files.sample.map(|_| "the example rows".to_owned()));
+        inherited.extend(inherited_files.sample.map(|_| "the example rows".to_owned()));
         inherited.extend(Some(version_settings::describe(&base)).filter(|words| !words.is_empty()));
         Ok(Self { artifact, settings, inspected, inherited, is_sample_dropped, copy, _folder: folder })
     }
@@ -208,28 +208,30 @@ impl CandidateBuilder<'_> {
         let options =
             offered.options.map(|options| facts::inherit(options, &files.options, &live.label)).transpose();
         let options = options.map_err(|error| Status::failed_precondition(error.to_string()))?.flatten();
-        let mut inheritable_files = InheritedFiles { options, ..offered };
+        let mut inherited_files = InheritedFiles { options, ..offered };
         if self.args.version.all_options().maps_outputs() {
-            inheritable_files = inheritable_files.without(OptionKey::OutputMap);
+            inherited_files = inherited_files.without(OptionKey::OutputMap);
         }
-        if let Some(options) = inheritable_files.options.clone().filter(picked_classes::has_positions) {
-            inheritable_files.options =
-                Some(self.with_moved_positions(options, &inheritable_files, &live.label).await?);
+        if let Some(options) = inherited_files.options.clone().filter(picked_classes::has_positions) {
+            inherited_files.options =
+                Some(self.with_moved_positions(options, &inherited_files, &live.label).await?);
         }
-        if inheritable_files.sample.is_none() && !inheritable_files.has(OptionKey::Columns) {
-            return Ok(inheritable_files);
+        if inherited_files.sample.is_none() && !inherited_files.has(OptionKey::Columns) {
+            return Ok(inherited_files);
         }
-        let bare = inheritable_files.clone().without_names();
+        // The sample and the columns name the features. They are inherited if the new file has no feature names, if
+        // they preserve its names, or if the live version's file has the same names.
+        let bare = inherited_files.clone().without_names();
         let artifact = self.artifact(&bare)?;
         let own_names = self.names(&artifact, "").await?.feature_names;
         let names_fit = own_names.is_empty()
             || keep_names(
                 &own_names,
-                &self.names(&self.artifact(&inheritable_files)?, "").await?.feature_names,
-                inheritable_files.has(OptionKey::Columns),
+                &self.names(&self.artifact(&inherited_files)?, "").await?.feature_names,
+                inherited_files.has(OptionKey::Columns),
             )
             || own_names == self.names(&artifact, &live.label).await?.compared_feature_names;
-        Ok(if names_fit { inheritable_files } else { bare })
+        Ok(if names_fit { inherited_files } else { bare })
     }
 
     /// Updates inherited options that select a class by position, because the new model may order its classes
@@ -237,18 +239,18 @@ impl CandidateBuilder<'_> {
     async fn with_moved_positions(
         &self,
         options: LiveOptions,
-        inheritable_files: &InheritedFiles,
+        inherited_files: &InheritedFiles,
         live: &str,
     ) -> Result<LiveOptions, CliError> {
-        let inspect = async |inheritable_files: &InheritedFiles| {
-            let artifact = self.artifact(inheritable_files)?;
+        let inspect = async |inherited_files: &InheritedFiles| {
+            let artifact = self.artifact(inherited_files)?;
             let mut client = admin(self.server).await?;
             model::send(&self.args.model, live, self.settings, &artifact, |parts| {
                 client.inspect_classes(parts)
             })
             .await
         };
-        let inspected = match inspect(inheritable_files).await {
+        let inspected = match inspect(inherited_files).await {
             Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => {
                 output::note(
                     "warning: the node runs an older release, so the positions in the outputs are inherited unchecked",
@@ -257,17 +259,17 @@ impl CandidateBuilder<'_> {
             }
             // The example rows or the columns may not fit the new file.
             Err(CliError::Refused(status)) if status.code() == Code::InvalidArgument => {
-                inspect(&inheritable_files.clone().without_names()).await
+                inspect(&inherited_files.clone().without_names()).await
             }
             other => other,
         };
         let inspected = inspected.map_err(|error| self.copy.name_source(error))?;
         let [old, new] =
             [&inspected.of_live_version, &inspected.own].map(|all| output_classes::from_wire(all));
-        let followed = picked_classes::remap_positions(options, live, &old, &new);
-        let followed = followed.map_err(|lost| Status::failed_precondition(lost.to_string()))?;
-        followed.notes.iter().for_each(|note| output::note(note));
-        Ok(followed.options)
+        let remapped = picked_classes::remap_positions(options, live, &old, &new);
+        let remapped = remapped.map_err(|lost| Status::failed_precondition(lost.to_string()))?;
+        remapped.notes.iter().for_each(|note| output::note(note));
+        Ok(remapped.options)
     }
 
     /// Asks the node for the artifact's feature names. The response is empty if the node cannot inspect the
@@ -295,6 +297,8 @@ impl CandidateBuilder<'_> {
         }
     }
 
+    /// Sends the artifact to a node for inspection. `compared` is the label of a version to compare it with, or
+    /// empty.
     async fn call(
         &self,
         artifact: &LocalArtifact,
@@ -307,22 +311,22 @@ impl CandidateBuilder<'_> {
         .await
     }
 
-    fn artifact(&self, inheritable_files: &InheritedFiles) -> Result<LocalArtifact, CliError> {
+    fn artifact(&self, inherited_files: &InheritedFiles) -> Result<LocalArtifact, CliError> {
         let version = &self.args.version;
         let copy = self.copy;
         let flags = self.args.version.all_options();
         let declared = match DeclaredKind::by(&flags) {
-            DeclaredKind::Nothing if inheritable_files.has(OptionKey::Task) => DeclaredKind::Text,
+            DeclaredKind::Nothing if inherited_files.has(OptionKey::Task) => DeclaredKind::Text,
             declared => declared,
         };
-        let sample = version.sample.as_deref().or(inheritable_files.sample.as_deref());
+        let sample = version.sample.as_deref().or(inherited_files.sample.as_deref());
         let read =
             LocalArtifact::read_as(&copy.path, &version.golden.clone().unwrap_or_default(), sample, declared);
         let mut artifact = read
-            .and_then(|read| read.with_options_over(&flags, inheritable_files.options.as_ref()))
+            .and_then(|read| read.with_options_over(&flags, inherited_files.options.as_ref()))
             .and_then(|read| read.with_sample_predictions(version.sample_predictions.as_deref()))
             .map_err(|error| copy.name_source(error))?;
-        let has_additions = version.adds_files() || sample.is_some() || inheritable_files.options.is_some();
+        let has_additions = version.adds_files() || sample.is_some() || inherited_files.options.is_some();
         artifact.origin = copy.source.as_ref().map(|source| model_sources::origin(source, has_additions));
         Ok(artifact)
     }

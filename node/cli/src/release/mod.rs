@@ -150,6 +150,8 @@ impl ClusterModelState {
         let rolled_back_by_user =
             self.model.versions.iter().rev().filter(|it| candidate.inspected.taken_back.contains(&it.label));
         self.identical_versions(candidate).chain(rolled_back_by_user).find_map(|version| {
+            // `objection` names a rolled-back version with the same file, and `standing` is how it lost its
+            // traffic.
             let version =
                 self.model.versions.iter().find(|it| it.label == version.objection).unwrap_or(version);
             let model = &self.model.name;
@@ -213,7 +215,8 @@ struct Started {
     rollout: Option<String>,
 }
 
-/// The drift reference is renewed even if the model is unchanged.
+/// Applies `--monitor` to the version, and returns the result of the release. The drift reference is renewed even
+/// if the model is unchanged.
 async fn monitored(
     server: &str,
     args: &ReleaseArgs,
@@ -227,14 +230,16 @@ async fn monitored(
     Ok(Started { label: Some(label.to_owned()), rollout })
 }
 
+/// Makes one attempt at the release. Pushes the candidate and starts its rollout, unless an earlier run has done
+/// so.
 async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
     let model = &args.model;
     let template = plan::template(server, args.template.as_deref()).await?;
     let before = ClusterModelState::fetch(server, model).await?;
     let candidate = Box::pin(Candidate::new(server, args, before.live()?)).await?;
     // Another run may have pushed the model meanwhile.
-    let known = ClusterModelState::fetch(server, model).await?;
-    let live = known.live()?;
+    let cluster = ClusterModelState::fetch(server, model).await?;
+    let live = cluster.live()?;
     if live.map(|live| live.ordinal) != before.live()?.map(|live| live.ordinal) {
         return Err(Status::aborted(format!(
             "the live version of {model} has changed meanwhile; run the command again"
@@ -242,11 +247,11 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
         .into());
     }
     let Some(live) = live else {
-        return release_first(server, args, &known, &candidate).await;
+        return release_first(server, args, &cluster, &candidate).await;
     };
     let with_last_rollout =
-        |version: &Version| Some((version.label.clone(), known.last_rollout_of(&version.label)?));
-    let last = known
+        |version: &Version| Some((version.label.clone(), cluster.last_rollout_of(&version.label)?));
+    let last = cluster
         .identical_versions(&candidate)
         .filter_map(with_last_rollout)
         .max_by_key(|(_, last)| last.started_at_index);
@@ -258,14 +263,14 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
     // A shadow that has completed leaves the traffic as it was.
     let has_completed =
         |last: &Rollout| last.ending() == RolloutEnding::Completed && last.spec == Some(plan.to_wire());
-    let refusal = known.refusal(&candidate);
+    let refusal = cluster.refusal(&candidate);
     let situation = ReleaseState {
         has_own_rollout: last
             .is_some_and(|last| last.ending() == RolloutEnding::None || !args.again && has_completed(last)),
         is_live: candidate.is(live),
         was_refused: refusal.is_some(),
         again: args.again,
-        blocking_rollout: known.under_way().map(|other| other.name.as_str()),
+        blocking_rollout: cluster.under_way().map(|other| other.name.as_str()),
     };
     match next_step(situation) {
         ReleaseStep::Follow => {
@@ -274,7 +279,7 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
             monitored(server, args, &label, Some(name)).await
         }
         ReleaseStep::Nothing => {
-            let other = known.under_way().map(|other| format!("; rollout {} continues", other.name)).unwrap_or_default();
+            let other = cluster.under_way().map(|other| format!("; rollout {} continues", other.name)).unwrap_or_default();
             output::print_done(&format!("{model} {} is this model already, so nothing changes{other}", live.label))?;
             monitored(server, args, &live.label, None).await
         }
@@ -285,23 +290,23 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
         .into()),
         ReleaseStep::Start => {
             let is_in_the_way = |it: &&Version| Some(&it.label) == args.label.as_ref() && it.phase != "failed" && !candidate.is(it);
-            if let Some(Version { label, .. }) = known.model.versions.iter().find(is_in_the_way) {
+            if let Some(Version { label, .. }) = cluster.model.versions.iter().find(is_in_the_way) {
                 return Err(Status::already_exists(format!("{model} {label} is another model or has other settings; choose another --label")).into());
             }
             let mut lines = plan.lines();
             lines.extend(rollout::label_advice(server, &plan.to_wire()).await?);
             lines.extend((!candidate.inherited.is_empty()).then(|| format!("from {}: {}", live.label, candidate.inherited.join(", "))));
-            lines.extend(unloaded_line(&known, &candidate, &live.label));
+            lines.extend(unloaded_line(&cluster, &candidate, &live.label));
             output::print_done(&lines.join("\n"))?;
             let mut warned = String::new();
             if !candidate.inspected.signature.is_empty() {
-                let label = label_for(args, &known, &candidate);
+                let label = label_for(args, &cluster, &candidate);
                 warned = check(server, &rollout_name(model, &label), &plan_for(&label)?, &candidate).await?;
             }
             if args.dry_run {
                 return Ok(Started::default());
             }
-            let label = push(server, args, &known, &candidate).await?;
+            let label = push(server, args, &cluster, &candidate).await?;
             let started = monitored(server, args, &label, None).await?;
             monitor::warn_of_lost_reference(server, model, &live.label, &label).await?;
             let name = start(server, rollout_name(model, &label), &plan_for(&label)?, &warned).await?;
@@ -313,7 +318,7 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
 async fn release_first(
     server: &str,
     args: &ReleaseArgs,
-    known: &ClusterModelState,
+    cluster: &ClusterModelState,
     candidate: &Candidate,
 ) -> Result<Started, CliError> {
     let model = &args.model;
@@ -324,7 +329,7 @@ async fn release_first(
     if args.dry_run {
         return Ok(Started::default());
     }
-    let label = push(server, args, known, candidate).await?;
+    let label = push(server, args, cluster, candidate).await?;
     match ClusterModelState::fetch(server, model).await?.live()? {
         Some(live) if live.label != label && !candidate.is(live) => Err(Status::failed_precondition(format!(
             "{model} {} has gone live first, so {label} has no traffic; run the command again to roll it out",
@@ -336,11 +341,11 @@ async fn release_first(
 }
 
 /// Two runs at once choose the same label, so the second push changes nothing. Empty if an older node is to choose.
-fn label_for(args: &ReleaseArgs, known: &ClusterModelState, candidate: &Candidate) -> String {
+fn label_for(args: &ReleaseArgs, cluster: &ClusterModelState, candidate: &Candidate) -> String {
     let Candidate { artifact, settings, copy, inspected, .. } = candidate;
     let source_label =
-        |source| push_from::label_for(&known.model.versions, source, &artifact.sha256, settings);
-    let pushed = known.pushed(candidate, args.label.as_deref()).map(|version| version.label.clone());
+        |source| push_from::label_for(&cluster.model.versions, source, &artifact.sha256, settings);
+    let pushed = cluster.pushed(candidate, args.label.as_deref()).map(|version| version.label.clone());
     let label = pushed.or_else(|| args.label.clone()).or_else(|| copy.source.as_ref().map(source_label));
     label.unwrap_or_else(|| inspected.next_label.clone())
 }
@@ -349,13 +354,13 @@ fn label_for(args: &ReleaseArgs, known: &ClusterModelState, candidate: &Candidat
 async fn push(
     server: &str,
     args: &ReleaseArgs,
-    known: &ClusterModelState,
+    cluster: &ClusterModelState,
     candidate: &Candidate,
 ) -> Result<String, CliError> {
     let mut client = admin(server).await?;
     let Candidate { artifact, settings, copy, .. } = candidate;
-    let mut label = label_for(args, known, candidate);
-    if known.pushed(candidate, args.label.as_deref()).is_none() {
+    let mut label = label_for(args, cluster, candidate);
+    if cluster.pushed(candidate, args.label.as_deref()).is_none() {
         let uploaded = model::upload(&mut client, &args.model, &label, *settings, artifact).await;
         label = uploaded.map_err(|error| copy.name_source(error))?.label;
     }
@@ -364,8 +369,8 @@ async fn push(
 }
 
 /// Names the loaded versions that a promotion makes outdated.
-fn unloaded_line(known: &ClusterModelState, candidate: &Candidate, live: &str) -> Option<String> {
-    let versions = known
+fn unloaded_line(cluster: &ClusterModelState, candidate: &Candidate, live: &str) -> Option<String> {
+    let versions = cluster
         .model
         .versions
         .iter()

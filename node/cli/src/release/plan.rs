@@ -85,6 +85,7 @@ impl ReleasePlan {
     /// Lines such as `canary from v7: 10% for 2m, 50% for 2m, 100%`.
     pub(super) fn lines(&self) -> Vec<String> {
         let plan = &self.0;
+        // Stages need version numbers, but the candidate may not be pushed yet, so 1 and 2 are placeholders.
         let candidate = Ordinal::new(2);
         let ordinal =
             |version: &VersionChoice| if *version == plan.from { Ordinal::new(1) } else { candidate };

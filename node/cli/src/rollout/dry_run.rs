@@ -7,25 +7,25 @@ use super::super::{duration, get, output};
 use super::{view, words};
 
 /// Lists the stages, the current results of the gates, and what the first check would lead to.
-pub fn dry_run_lines(name: &str, answer: &DryRunRolloutResponse) -> Vec<String> {
-    let model = answer.spec.as_ref().map(|spec| spec.model.as_str()).unwrap_or_default();
+pub fn dry_run_lines(name: &str, response: &DryRunRolloutResponse) -> Vec<String> {
+    let model = response.spec.as_ref().map(|spec| spec.model.as_str()).unwrap_or_default();
     let mut lines =
-        vec![format!("rollout {name} of model {model} would go through {}:", stages(answer.stages.len()))];
-    let rows = answer.stages.iter().enumerate().map(|(index, stage)| row(index, stage)).collect();
+        vec![format!("rollout {name} of model {model} would go through {}:", stages(response.stages.len()))];
+    let rows = response.stages.iter().enumerate().map(|(index, stage)| row(index, stage)).collect();
     let columns = ["stage", "kind", "weights", "copies to", "at least", "then"];
     lines.extend(output::table_lines(&columns, rows));
-    if answer.gates.is_empty() {
+    if response.gates.is_empty() {
         lines.push("it has no gates, so errors and latency will not roll it back".to_owned());
     } else {
         lines.push("gates, on the traffic so far:".to_owned());
-        lines.extend(view::gate_lines(&answer.gates));
+        lines.extend(view::gate_lines(&response.gates));
     }
-    if let Some(would) = &answer.would {
+    if let Some(next_step) = &response.would {
         lines.push("if it started now:".to_owned());
-        lines.extend(view::next_lines(would, &answer.gates));
+        lines.extend(view::next_lines(next_step, &response.gates));
     }
-    if !answer.notice.is_empty() {
-        lines.push(format!("warning: {}", answer.notice));
+    if !response.notice.is_empty() {
+        lines.push(format!("warning: {}", response.notice));
     }
     lines
 }

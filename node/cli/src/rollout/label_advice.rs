@@ -68,6 +68,7 @@ fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String
     let margin = test.margin_micro as f64 / 1e6;
     let alpha = Alpha::new(f64::from(gate.alpha_ppm) / 1e6).ok()?;
     let needed = labels_needed(standard_error_of(low, high), stable.measured, margin, alpha);
+    // Rounds up to a multiple of 100.
     let needed = needed.max(100).saturating_add(99) / 100 * 100;
     // The margin that can be proven shrinks with the square root of the number of labels.
     let provable = |labels: u64| rounded_up(margin * (needed as f64 / labels.max(1) as f64).sqrt());
@@ -79,13 +80,13 @@ fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String
     } else {
         format!("`minLabels: {needed}`")
     };
-    let own = if needed > labels {
+    let margin_advice = if needed > labels {
         format!("; {labels} labels need `notWorseThan: {}`", provable(labels))
     } else {
         String::new()
     };
     Some(format!(
-        "{name}: the gate decides at {labels} labels; with {setting} an equal model passes at least 80% of the time{own}"
+        "{name}: the gate decides at {labels} labels; with {setting} an equal model passes at least 80% of the time{margin_advice}"
     ))
 }
 

@@ -183,8 +183,13 @@ pub(super) async fn arms(server: &str, command: ArmsCommand) -> Result<(), CliEr
     )
 }
 
-fn print_result(name: &str, answer: WriteResponse, done: &str, already: &str) -> Result<(), CliError> {
+fn print_result(
+    name: &str,
+    answer: WriteResponse,
+    changed_text: &str,
+    unchanged_text: &str,
+) -> Result<(), CliError> {
     super::warn_of(name, &answer);
-    let what = if answer.changed { done } else { already };
+    let what = if answer.changed { changed_text } else { unchanged_text };
     output::print_done(&format!("rollout {name} {what} (log index {})", answer.log_index))
 }

@@ -87,6 +87,7 @@ fn headline(rollout: &Rollout) -> String {
     line
 }
 
+/// A heading, and the function that formats a version's cell.
 type Column = (&'static str, fn(&RolloutVersion) -> String);
 
 const ALWAYS: &[Column] = &[

@@ -112,8 +112,9 @@ pub struct ExplainedModel {
     explainer: Explainer,
     top: usize,
     outputs: Vec<ColumnSpec>,
-    /// Number of rows without an explanation, and the reason for the first of them.
-    failures: (AtomicU64, OnceLock<String>),
+    /// Number of rows without an explanation.
+    failure_count: AtomicU64,
+    first_failure: OnceLock<String>,
 }
 
 impl ExplainedModel {
@@ -142,14 +143,21 @@ impl ExplainedModel {
         let spec = |Tensor { name, element, .. }| ColumnSpec::new(&name, element, &[-1]);
         let added = columns(Ok(&RowFactors::default()), top).into_iter().map(spec);
         let outputs = model.outputs().iter().cloned().chain(added).collect();
-        Ok(Self { model, explainer, top, outputs, failures: Default::default() })
+        Ok(Self {
+            model,
+            explainer,
+            top,
+            outputs,
+            failure_count: AtomicU64::new(0),
+            first_failure: OnceLock::new(),
+        })
     }
 
     pub fn warn_of_failures(&self) {
-        if let (count, Some(first)) = (&self.failures.0, self.failures.1.get()) {
+        if let Some(first) = self.first_failure.get() {
             output::note(&format!(
                 "warning: predictions without an explanation: {}. The column factors_missing has the reasons. The first: {first}",
-                HumanCount(count.load(Ordering::Relaxed))
+                HumanCount(self.failure_count.load(Ordering::Relaxed))
             ));
         }
     }
@@ -222,8 +230,8 @@ impl RowModel for ExplainedModel {
             Err(failure) => {
                 let reason = failure.to_string();
                 outputs.extend(columns(Err(&reason), self.top));
-                self.failures.0.fetch_add(1, Ordering::Relaxed);
-                let _ = self.failures.1.set(reason);
+                self.failure_count.fetch_add(1, Ordering::Relaxed);
+                let _ = self.first_failure.set(reason);
             }
         }
         Ok(outputs)

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf, absolute};
 use sha2::{Digest, Sha256};
 
 /// Number of bytes of the file path's hash that a name includes.
-const BYTES: usize = 4;
+const HASH_BYTES: usize = 4;
 
 pub(super) struct GroupNames {
     /// Name that earlier versions of Starling gave the group. It is the same for all files with the same
@@ -24,7 +24,7 @@ pub(super) fn names(model: &str, is_file: bool, from: &str, to: &str) -> GroupNa
     let now = if is_file {
         let path = absolute(path).unwrap_or_else(|_| PathBuf::from(path));
         let hash = hex::encode(Sha256::digest(path.as_os_str().as_encoded_bytes()));
-        name(&format!("{stem}-{}", &hash[..2 * BYTES]))
+        name(&format!("{stem}-{}", &hash[..2 * HASH_BYTES]))
     } else {
         name(model)
     };

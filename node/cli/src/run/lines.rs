@@ -23,7 +23,7 @@ pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError
             }
         }
     });
-    let answer = move || {
+    let score_all = move || {
         let mut number = 0;
         let mut batch = Vec::new();
         while lines.blocking_recv_many(&mut batch, LINES_AT_ONCE) > 0 {
@@ -36,10 +36,10 @@ pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError
                 .iter()
                 .map(|(_, line)| IncomingMessage { key: None, value: line, is_decoded: false })
                 .collect();
-            let answered = scorer.score(&incoming).map_err(CliError::Local)?;
+            let predictions = scorer.score(&incoming).map_err(CliError::Local)?;
             let mut text = Vec::new();
-            for ((number, _), answer) in numbered.iter().zip(answered) {
-                match answer {
+            for ((number, _), prediction) in numbered.iter().zip(predictions) {
+                match prediction {
                     OutgoingMessage::Message(value, _) => text.extend(value.into_iter().chain([b'\n'])),
                     OutgoingMessage::Refused(reason) => output::note(&format!("line {number}: {reason}")),
                     OutgoingMessage::Deletion | OutgoingMessage::TooLarge | OutgoingMessage::Outputs(_) => {}
@@ -50,6 +50,6 @@ pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError
         }
         Ok(())
     };
-    let ended = tokio::task::spawn_blocking(answer).await;
+    let ended = tokio::task::spawn_blocking(score_all).await;
     ended.unwrap_or_else(|panic| Err(CliError::Local(panic.to_string())))
 }

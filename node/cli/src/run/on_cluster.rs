@@ -20,7 +20,7 @@ const SAME_NAME_MAX: u32 = 100;
 pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
     let spec = spec(&args)?;
     let mut client = resources(server).await?;
-    let (name, revision) = own_name(&mut client, &args, &spec).await?;
+    let (name, revision) = choose_job_name(&mut client, &args, &spec).await?;
     let document = json!({
         "apiVersion": "starling/v1",
         "kind": "Job",
@@ -56,7 +56,7 @@ pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
 
 /// Returns the name for the job, and the revision of the existing job with that name, or 0. An existing job
 /// is not replaced if it has a schedule, or if it is working on something else.
-async fn own_name(
+async fn choose_job_name(
     client: &mut ResourcesClient<Channel>,
     args: &RunArgs,
     spec: &Value,
@@ -72,10 +72,10 @@ async fn own_name(
         };
         let existing: Value = serde_json::from_str(&known.document).unwrap_or_default();
         let is_running = RunView::all(&known).iter().any(|seen| !seen.run.state.is_over());
-        let listed = |one: &Value| if one.is_array() { one.clone() } else { json!([one]) };
-        let differs = |name: &str| listed(&existing["spec"][name]) != listed(&spec[name]);
-        let is_other = ["model", "from", "to"].into_iter().any(differs);
-        if !(existing["spec"]["schedule"].is_string() || is_running && is_other) {
+        let as_list = |value: &Value| if value.is_array() { value.clone() } else { json!([value]) };
+        let differs = |name: &str| as_list(&existing["spec"][name]) != as_list(&spec[name]);
+        let has_other_work = ["model", "from", "to"].into_iter().any(differs);
+        if !(existing["spec"]["schedule"].is_string() || is_running && has_other_work) {
             return Ok((name, known.revision));
         }
         if args.name.is_some() {
@@ -91,7 +91,7 @@ async fn own_name(
 }
 
 fn spec(args: &RunArgs) -> Result<Value, CliError> {
-    let here_only = [
+    let local_only_flags = [
         (args.from.iter().any(|from| from == "-"), "--from -"),
         (args.to.as_deref() == Some("-"), "--to -"),
         (args.limit.is_some(), "--limit"),
@@ -99,7 +99,7 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
         (args.max_batch.is_some(), "--max-batch"),
         (args.quarantine.is_some(), "--quarantine"),
     ];
-    if let Some((_, flag)) = here_only.iter().find(|(is_given, _)| *is_given) {
+    if let Some((_, flag)) = local_only_flags.iter().find(|(is_given, _)| *is_given) {
         return Err(CliError::Local(format!("{flag} is for runs on this machine, without --on-cluster")));
     }
     let mut spec = Map::new();

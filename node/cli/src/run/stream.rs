@@ -63,7 +63,7 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
     if reads_own_output(&from, &to, None) {
         return Err(CliError::Local(format!("--from {READS_OWN_OUTPUT}")));
     }
-    let create_scorer = create_scorer(server, &args).await?;
+    let scorer = create_scorer(server, &args).await?;
     let names = group::names(&args.model, args.uses_model_file(), &from, &to);
     let properties = std::env::var_os("STARLING_KAFKA_PROPERTIES").map(PathBuf::from);
     let mut properties = stream::properties(properties.as_deref())?;
@@ -84,7 +84,7 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
     let mut progress = StreamProgress::begin(&stream);
     Ok(stream::run(
         stream,
-        create_scorer,
+        scorer,
         move |report, status| progress.show(&report, status.is_warning),
         restart_process,
     )

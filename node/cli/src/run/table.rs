@@ -27,6 +27,8 @@ use crate::{CliError, output};
 /// Maximum number of rows that a dry run scores and shows.
 const ROWS_DISPLAYED: usize = 5;
 
+/// Opens the model and the input, scores all rows and prints a summary. `target` is `None` for a dry run or a
+/// topic. The model is stored in `loaded`, so that the caller can stop it after an interruption.
 pub(super) async fn run_to_the_end(
     server: &str,
     mut args: RunArgs,
@@ -118,10 +120,10 @@ pub(super) async fn run_to_the_end(
         .mapping
         .warning(scorer.model.inputs())
         .inspect(|lacking| output::note(&format!("warning: {lacking}")));
-    let mut create_scorer =
+    let mut writer =
         PredictionWriter { target, types, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
-    let outcome = score(source, scorer, threads(), &mut create_scorer).await;
-    let PredictionWriter { sink, progress, rows, .. } = create_scorer;
+    let outcome = score(source, scorer, threads(), &mut writer).await;
+    let PredictionWriter { sink, progress, rows, .. } = writer;
     progress.finish();
     if let Err(error) = outcome {
         // The reasons help the user even if there are no predictions.
@@ -213,18 +215,18 @@ pub(super) fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
 }
 
 pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<Quarantine, CliError> {
-    let create_scorer = target.and_then(SinkTarget::path);
-    create_scorer.map_or(Ok(()), output::require_replaceable)?;
+    let output_path = target.and_then(SinkTarget::path);
+    output_path.map_or(Ok(()), output::require_replaceable)?;
     let path = match &args.quarantine {
         _ if args.dry_run => None,
         // The user does not want to keep the bad rows.
         Some(path) if path == Path::new("/dev/null") => None,
         Some(path) => Some(path.clone()),
-        None => create_scorer.map(sibling),
+        None => output_path.map(sibling),
     };
     path.as_deref().map_or(Ok(()), output::require_replaceable)?;
-    if let (Some(bad_rows), Some(create_scorer)) = (&path, create_scorer)
-        && std::path::absolute(bad_rows).ok() == std::path::absolute(create_scorer).ok()
+    if let (Some(bad_rows), Some(output_path)) = (&path, output_path)
+        && std::path::absolute(bad_rows).ok() == std::path::absolute(output_path).ok()
     {
         return Err(CliError::Local("--quarantine and --to name the same file".to_owned()));
     }
@@ -233,14 +235,14 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
 
 /// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the predictions are a folder or one of its
 /// partitions, the file is written next to that folder, because its readers would take it for rows.
-fn sibling(create_scorer: &Path) -> PathBuf {
+fn sibling(output_path: &Path) -> PathBuf {
     let is_partition =
         |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'='));
     let root =
-        create_scorer.ancestors().find(|path| !is_partition(path)).filter(|root| root.file_name().is_some());
-    let root = root.unwrap_or(create_scorer);
+        output_path.ancestors().find(|path| !is_partition(path)).filter(|root| root.file_name().is_some());
+    let root = root.unwrap_or(output_path);
     let mut name = root.file_name().unwrap_or_default().to_owned();
-    for partition in create_scorer.strip_prefix(root).into_iter().flatten() {
+    for partition in output_path.strip_prefix(root).into_iter().flatten() {
         name.push(".");
         name.push(partition);
     }

@@ -31,7 +31,7 @@ const PAGES: &str = "/ui/";
 pub struct LoopbackProxy {
     listener: TcpListener,
     access_guard: Arc<AccessGuard>,
-    way: Upstream,
+    upstream: Upstream,
 }
 
 /// Authenticates requests. Other users and programs of this machine can reach the port too.
@@ -48,11 +48,11 @@ struct AccessGuard {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     /// Forward the request to the node.
-    Passes,
+    Forward,
     /// Redirect to the web UI, and set the cookie.
-    Enters,
+    SignIn,
     /// Redirect to the web UI.
-    Returns,
+    Redirect,
     Refused(&'static str),
 }
 
@@ -65,22 +65,23 @@ struct Upstream {
 }
 
 impl LoopbackProxy {
-    /// `at` is HOST:PORT of the node's web UI.
-    pub async fn open(at: String, credentials: &UserAuth) -> Result<Self, CliError> {
-        let invalid = |problem: &dyn std::fmt::Display| CliError::Local(format!("{at}: {problem}"));
-        let host = at.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']).to_owned();
+    /// `ui_address` is HOST:PORT of the node's web UI.
+    pub async fn open(ui_address: String, credentials: &UserAuth) -> Result<Self, CliError> {
+        let invalid = |problem: &dyn std::fmt::Display| CliError::Local(format!("{ui_address}: {problem}"));
+        let host =
+            ui_address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']).to_owned();
         let token = credentials.token.as_deref().unwrap_or_default();
-        let way = Upstream {
+        let upstream = Upstream {
             connector: tls(credentials, b"http/1.1")?,
             name: ServerName::try_from(host).map_err(|error| invalid(&error))?,
             authorization: HeaderValue::try_from(format!("Bearer {token}"))
                 .map_err(|error| invalid(&error))?,
-            address: at,
+            address: ui_address,
         };
         let bind_error = |error: io::Error| CliError::Local(format!("no port on loopback: {error}"));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(bind_error)?;
         let port = listener.local_addr().map_err(bind_error)?.port();
-        Ok(Self { listener, access_guard: Arc::new(AccessGuard::new(port)), way })
+        Ok(Self { listener, access_guard: Arc::new(AccessGuard::new(port)), upstream })
     }
 
     pub fn first_address(&self) -> String {
@@ -94,7 +95,7 @@ impl LoopbackProxy {
             let (stream, _) =
                 accepted.map_err(|error| CliError::Local(format!("the local proxy failed: {error}")))?;
             let guard = Arc::clone(&self.access_guard);
-            let upstream = self.way.clone();
+            let upstream = self.upstream.clone();
             let service = service_fn(move |request| {
                 let guard = Arc::clone(&guard);
                 let upstream = upstream.clone();
@@ -125,10 +126,10 @@ impl AccessGuard {
         let cookies = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
         let is_known = cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie);
         if is_known {
-            return if path.starts_with(PAGES) { Verdict::Passes } else { Verdict::Returns };
+            return if path.starts_with(PAGES) { Verdict::Forward } else { Verdict::Redirect };
         }
         if path == self.first_path && !self.is_used.swap(true, Relaxed) {
-            return Verdict::Enters;
+            return Verdict::SignIn;
         }
         Verdict::Refused("this address signs in only one browser; run `starling ui` again for another")
     }
@@ -137,15 +138,15 @@ impl AccessGuard {
 async fn handle_request(guard: &AccessGuard, upstream: &Upstream, request: Request<Incoming>) -> Response {
     let verdict = guard.check_access(request.uri().path(), request.headers());
     match verdict {
-        Verdict::Passes => upstream.forward_request(request).await.unwrap_or_else(|reason| {
+        Verdict::Forward => upstream.forward_request(request).await.unwrap_or_else(|reason| {
             (StatusCode::BAD_GATEWAY, format!("{} does not respond: {reason}", upstream.address))
                 .into_response()
         }),
-        Verdict::Enters => {
+        Verdict::SignIn => {
             let cookie = format!("{}; Path=/; HttpOnly; SameSite=Lax", guard.cookie);
             ([(SET_COOKIE, cookie)], Redirect::to(PAGES)).into_response()
         }
-        Verdict::Returns => Redirect::to(PAGES).into_response(),
+        Verdict::Redirect => Redirect::to(PAGES).into_response(),
         Verdict::Refused(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
     }
 }
@@ -161,11 +162,7 @@ impl Upstream {
         let refused = |error: hyper::Error| innermost(&error);
         let (mut sender, connection) = client::conn::http1::handshake(stream).await.map_err(refused)?;
         tokio::spawn(connection);
-        sender
-            .send_request(request)
-            .await
-            .map(|handle_request| handle_request.map(Body::new))
-            .map_err(refused)
+        sender.send_request(request).await.map(|response| response.map(Body::new)).map_err(refused)
     }
 }
 
@@ -190,14 +187,14 @@ mod tests {
             is_refused(check_access(first, "evil.example:4000", "")),
             "a name that leads to this machine"
         );
-        assert_eq!(check_access(first, here, ""), Verdict::Enters);
+        assert_eq!(check_access(first, here, ""), Verdict::SignIn);
         assert!(is_refused(check_access(first, here, "")), "it works once");
         let cookie = format!("a=b; {}", access_guard.cookie);
         for (path, expected) in [
-            ("/ui/models", Verdict::Passes),
-            (first, Verdict::Returns),
-            ("/", Verdict::Returns),
-            ("/v2/repository/index", Verdict::Returns),
+            ("/ui/models", Verdict::Forward),
+            (first, Verdict::Redirect),
+            ("/", Verdict::Redirect),
+            ("/v2/repository/index", Verdict::Redirect),
         ] {
             assert_eq!(check_access(path, here, &cookie), expected, "{path}");
         }
