@@ -23,6 +23,7 @@ const EXPANSION_MAX: u64 = 12;
 const INPUT_BYTES: u64 = 320;
 const OUTPUT_BYTES: u64 = 80;
 const PARAMETER_BYTES: u64 = 160;
+/// A `Bytes` handle, which shares the buffer of the message.
 const SHARED_BYTES: u64 = 32;
 
 #[derive(Debug, Clone)]
@@ -90,6 +91,7 @@ fn check(message: &[u8]) -> Result<(), Status> {
 
 /// Approximate memory that a decoded `ModelInferRequest` takes. Stops at the first invalid byte, since
 /// decoding will report the error.
+/// Field 4 is `parameters`, 5 `inputs`, 6 `outputs` and 7 `raw_input_contents`.
 fn decoded_bytes(message: &[u8]) -> u64 {
     fields(message)
         .map(|field| match (field.number, field.kind) {
@@ -103,6 +105,7 @@ fn decoded_bytes(message: &[u8]) -> u64 {
         .sum()
 }
 
+/// Field 3 of an input is `shape`, 4 `parameters` and 5 `contents`.
 fn input_bytes(input: &[u8]) -> u64 {
     fields(input)
         .map(|field| match (field.number, field.kind) {
@@ -116,6 +119,7 @@ fn input_bytes(input: &[u8]) -> u64 {
         .sum()
 }
 
+/// Field 2 of a requested output is `parameters`.
 fn output_bytes(output: &[u8]) -> u64 {
     fields(output)
         .map(|field| match (field.number, field.kind) {
@@ -126,6 +130,7 @@ fn output_bytes(output: &[u8]) -> u64 {
         .sum()
 }
 
+/// Fields 3 and 5 of typed contents hold 64-bit integers, 2 and 4 hold 32-bit integers, and 8 holds byte strings.
 fn contents_bytes(contents: &[u8]) -> u64 {
     fields(contents)
         .map(|field| match (field.number, field.kind) {
@@ -153,6 +158,7 @@ enum Kind<'a> {
 fn fields(mut rest: &[u8]) -> impl Iterator<Item = Field<'_>> {
     std::iter::from_fn(move || {
         let tag = varint(&mut rest)?;
+        // The low three bits are the wire type: 0 is a varint, 1 has 64 bits, 2 has a length, and 5 has 32 bits.
         let kind = match tag & 7 {
             0 => varint(&mut rest).map(|_| Kind::Number)?,
             1 => take(&mut rest, 8).map(|_| Kind::Number)?,

@@ -97,6 +97,7 @@ pub struct Consensus {
     core: Arc<Core>,
 }
 
+/// The state that all clones of a [`Consensus`] share.
 pub(crate) struct Core {
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) identity: PeerIdentity,
@@ -105,6 +106,7 @@ pub(crate) struct Core {
     pub(crate) status: watch::Receiver<RaftStatus>,
     pub(crate) peers: Peers,
     pub(crate) timing: RaftTiming,
+    /// Limits the concurrent proposals on the leader.
     pub(crate) in_flight: Semaphore,
 }
 

@@ -7,6 +7,7 @@ use prost::Message;
 pub const HEAD_BYTES: usize = 8;
 pub const RECORD_BYTES_MAX: usize = 64 << 20;
 
+/// Appends a record with its length and checksum.
 pub fn push(content: &mut Vec<u8>, record: &[u8]) {
     let length = u32::try_from(record.len()).unwrap_or(u32::MAX);
     content.extend_from_slice(&length.to_le_bytes());
@@ -19,9 +20,9 @@ pub fn at(content: &[u8], offset: usize) -> Option<&[u8]> {
     let (length, rest) = content.get(offset..)?.split_first_chunk::<4>()?;
     let (crc, rest) = rest.split_first_chunk::<4>()?;
     let record = rest.get(..u32::from_le_bytes(*length) as usize)?;
-    let is_complete = record.len() <= RECORD_BYTES_MAX && crc32c::crc32c(record) == u32::from_le_bytes(*crc);
+    let is_intact = record.len() <= RECORD_BYTES_MAX && crc32c::crc32c(record) == u32::from_le_bytes(*crc);
     // An empty record would make a hole of zeroes look like records.
-    (is_complete && !record.is_empty()).then_some(record)
+    (is_intact && !record.is_empty()).then_some(record)
 }
 
 /// Returns all records up to the first incomplete one.

@@ -95,6 +95,7 @@ struct Inner {
     /// Addresses from Raft's own membership. A new node knows no others before it has applied an entry.
     raft_addresses: Mutex<HashMap<NodeId, String>>,
     channels: Mutex<HashMap<(NodeId, ConnectionKind), Cached>>,
+    /// When each node last responded to a Raft call.
     contacts: Mutex<HashMap<NodeId, Instant>>,
     links: Mutex<Links>,
     health: watch::Sender<ClusterHealth>,

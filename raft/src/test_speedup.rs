@@ -23,6 +23,7 @@ pub fn speedup() -> NonZeroU32 {
     *SPEEDUP
 }
 
+/// Divides a pause by the speedup, but does not shorten it below `PAUSE_MIN`.
 pub fn shortened(pause: Duration) -> Duration {
     (pause / speedup().get()).max(pause.min(PAUSE_MIN))
 }

@@ -194,7 +194,7 @@ macro_rules! stored_as {
                 decoder: &mut D,
             ) -> Result<Self, bincode::error::DecodeError> {
                 let thaw = |$frozen: $form| -> Result<Self, CodecError> { $from };
-                thaw(bincode::Decode::decode(decoder)?).map_err($crate::codec::carried)
+                thaw(bincode::Decode::decode(decoder)?).map_err($crate::codec::to_decode_error)
             }
         }
 
@@ -292,6 +292,7 @@ fn refuse_leftover(what: &'static str, leftover: usize) -> Result<(), CodecError
     Err(CodecError::Damaged { what, reason: format!("{leftover} bytes are left over") })
 }
 
+/// Unwraps an error of [`to_decode_error`], and reports any other as corruption.
 fn damaged(what: &'static str, error: DecodeError) -> CodecError {
     let reason = error.to_string();
     match error {
@@ -302,7 +303,7 @@ fn damaged(what: &'static str, error: DecodeError) -> CodecError {
 
 /// Wraps an error so that it can pass through the library. Only this variant of the library's error can hold
 /// another error.
-fn carried(error: CodecError) -> DecodeError {
+fn to_decode_error(error: CodecError) -> DecodeError {
     DecodeError::Io { inner: std::io::Error::other(error), additional: 0 }
 }
 
@@ -314,6 +315,7 @@ fn stored<T: Encode>(number: u16, version: u16, fields: &T) -> Stored {
     Stored { number, version, payload: freeze(fields) }
 }
 
+/// Writes the type number and the version in front of the payload. [`split`] reads them.
 fn join(stored: Stored) -> Bytes {
     let mut bytes = Vec::with_capacity(4 + stored.payload.len());
     bytes.extend_from_slice(&stored.number.to_be_bytes());

@@ -168,6 +168,7 @@ fn parse(text: &[u8]) -> Option<Decision> {
     rest.is_empty().then_some(decision)
 }
 
+/// `None` if the bytes are invalid, and `Some(None)` if no rule matched. [`take_bucket`] works the same way.
 fn take_rule(rest: &mut &[u8]) -> Option<Option<u16>> {
     match take_varint(rest)?.checked_sub(1) {
         None => Some(None),

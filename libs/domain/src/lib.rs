@@ -201,6 +201,7 @@ impl State {
     /// idle.
     pub fn after_at(&self, command: &Command, log_time: LogTime) -> Result<Self, Rejection> {
         let context = EntryContext {
+            // The command has no log entry, so it gets an index after all real ones.
             log_index: LogIndex::new(u64::MAX),
             log_time,
             wall_time: self.cluster.wall_time,

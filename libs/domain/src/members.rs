@@ -403,10 +403,10 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &MemberEv
         }
         MemberEvent::NodeHandedOver { node_id, stamp } => members.handovers.set_stamp(*node_id, *stamp),
         &MemberEvent::NodeLost { node_id, is_non_voting, last_seen } => {
-            add_loss(state, context, node_id, is_non_voting, (None, last_seen));
+            add_loss(state, context, node_id, is_non_voting, None, last_seen);
         }
         &MemberEvent::NodeDiskRestored { node_id, since, until } => {
-            add_loss(state, context, node_id, false, (Some(since), until));
+            add_loss(state, context, node_id, false, Some(since), until);
         }
         MemberEvent::NodeRemoved { node_id } => {
             members.handovers.last_inherited = members.last_handover(|member| member == *node_id);
@@ -427,7 +427,8 @@ fn add_loss(
     context: &EntryContext,
     node_id: NodeId,
     is_non_voting: bool,
-    (restored_to, last_seen): (Option<WallTime>, WallTime),
+    restored_to: Option<WallTime>,
+    last_seen: WallTime,
 ) {
     let last_handover = state.members.last_handover(|member| member != node_id);
     let index = context.log_index;

@@ -72,6 +72,8 @@ impl OwnershipTable {
         let target = |owner: Ordinal| {
             weights.iter().find(|(named, _)| *named == owner).map_or(0, |(_, weight)| weight.get())
         };
+        // First, each owner keeps buckets up to its new weight. `kept` counts them, and `freed` collects the start
+        // and end of the ranges that are left over.
         let mut kept: Vec<(Ordinal, u32)> = Vec::new();
         let mut intervals: Vec<BucketRange> = Vec::with_capacity(self.intervals.len() + weights.len());
         let mut freed: Vec<(u32, u32)> = Vec::new();
@@ -83,13 +85,15 @@ impl OwnershipTable {
                     kept.len() - 1
                 }
             };
-            let capacity = target(interval.owner) - kept[position].1;
+            let (_, kept_count) = &mut kept[position];
+            let capacity = target(interval.owner) - *kept_count;
             let keep = capacity.min(interval.end - interval.start);
-            kept[position].1 += keep;
+            *kept_count += keep;
             let cut = interval.start + keep;
             intervals.push(BucketRange { start: interval.start, end: cut, owner: interval.owner });
             freed.push((cut, interval.end));
         }
+        // Then the owners that are below their new weight take the freed ranges.
         let mut freed = freed.into_iter().filter(|(start, end)| start < end);
         let mut current = freed.next();
         for (owner, weight) in weights {

@@ -29,6 +29,8 @@ pub fn remember(state: &State) -> Option<Command> {
 
 /// The id of the cluster that wrote a log entry; `None` if that is the present one.
 pub fn writer_of(state: &State, index: LogIndex) -> Option<ClusterId> {
+    // A `uid` is the log index at which the resource was created. The first restore after the entry names its
+    // writer.
     let later_restores = state.resources.for_kind(&KIND.parse().ok()?).filter(|restore| restore.uid > index);
     let name = &later_restores.min_by_key(|restore| restore.uid)?.key.name;
     Some(ClusterId::new(name.as_str().parse().ok()?))

@@ -218,7 +218,10 @@ impl Resources {
         // The empty name is invalid, and sorts before all others.
         let first = ResourceKey { kind: kind.clone(), name: ResourceName::before_all() };
         let kind = kind.clone();
-        self.by_key.range(first..).map(|(_, resource)| resource).take_while(move |one| one.key.kind == kind)
+        self.by_key
+            .range(first..)
+            .map(|(_, resource)| resource)
+            .take_while(move |resource| resource.key.kind == kind)
     }
 
     pub fn get(&self, key: &ResourceKey) -> Option<&Arc<Resource>> {
@@ -253,15 +256,15 @@ impl Resources {
         self.documents_bytes += resource.document.len();
         self.details += resource.details.len();
         let before = self.by_key.insert(resource.key.clone(), Arc::new(resource));
-        self.forget(before);
+        self.subtract_from_totals(before);
     }
 
     fn remove(&mut self, key: &ResourceKey) {
         let gone = self.by_key.remove(key);
-        self.forget(gone);
+        self.subtract_from_totals(gone);
     }
 
-    fn forget(&mut self, gone: Option<Arc<Resource>>) {
+    fn subtract_from_totals(&mut self, gone: Option<Arc<Resource>>) {
         self.documents_bytes -= gone.as_ref().map_or(0, |gone| gone.document.len());
         self.details -= gone.map_or(0, |gone| gone.details.len());
     }

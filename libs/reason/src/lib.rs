@@ -50,9 +50,9 @@ impl Reason {
 
     /// Keeps only the end of a long traceback, which has the exception.
     pub fn with_short_traceback(mut self) -> Self {
-        if let Some(complete) = self.traceback.take_if(|complete| complete.len() > TRACEBACK_BYTES_MAX) {
-            let start = complete.ceil_char_boundary(complete.len() - TRACEBACK_BYTES_MAX);
-            self.traceback = Some(format!("…{}", &complete[start..]).into());
+        if let Some(traceback) = self.traceback.take_if(|traceback| traceback.len() > TRACEBACK_BYTES_MAX) {
+            let start = traceback.ceil_char_boundary(traceback.len() - TRACEBACK_BYTES_MAX);
+            self.traceback = Some(format!("…{}", &traceback[start..]).into());
         }
         self
     }

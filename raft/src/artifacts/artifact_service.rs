@@ -129,6 +129,7 @@ struct FileRange {
 }
 
 impl FileRange {
+    /// A `length` of 0 means up to the end of the file.
     async fn open(
         path: PathBuf,
         offset: u64,

@@ -43,9 +43,10 @@ impl ArtifactStore {
             let Some(artifact_peers) =
                 self.inner.artifact_peers.get().filter(|peers| peers.this_node() != node)
             else {
-                let found = self.clone().check_each(files.to_vec());
-                pin_mut!(found);
-                while let Some((digest, fault)) = found.next().await {
+                // The node to check is this one.
+                let results = self.clone().check_each(files.to_vec());
+                pin_mut!(results);
+                while let Some((digest, fault)) = results.next().await {
                     checked.add(digest, fault);
                 }
                 return Ok(());
@@ -56,9 +57,9 @@ impl ArtifactStore {
                 Code::Unimplemented => "it runs an older starling, which cannot check files".to_owned(),
                 _ => status.message().to_owned(),
             };
-            let mut found =
+            let mut results =
                 ArtefactsClient::new(channel).check(request).await.map_err(describe)?.into_inner();
-            while let Some(CheckResponse { sha256, fault }) = found.message().await.map_err(describe)? {
+            while let Some(CheckResponse { sha256, fault }) = results.message().await.map_err(describe)? {
                 if let Ok(digest) = ArtifactDigest::try_from(&sha256[..]) {
                     checked.add(digest, Some(fault).filter(|fault| !fault.is_empty()));
                 }
@@ -116,8 +117,8 @@ impl FilesChecked {
 pub(super) fn request_repair(mut peer: ArtefactsClient<PeerChannel>, wanted: &FetchTarget) {
     let request = request(&[FileToCheck { digest: wanted.digest, size_bytes: wanted.size_bytes }]);
     tokio::spawn(async move {
-        let mending = async { peer.check(request).await?.into_inner().message().await };
-        let _ = tokio::time::timeout(REPAIR_TIMEOUT, mending).await;
+        let repair = async { peer.check(request).await?.into_inner().message().await };
+        let _ = tokio::time::timeout(REPAIR_TIMEOUT, repair).await;
     });
 }
 

@@ -33,7 +33,7 @@ pub(super) enum ReadSpeed {
 
 #[derive(Debug)]
 pub(super) struct LocalStore {
-    complete: PathBuf,
+    verified: PathBuf,
     incoming: PathBuf,
     unpacked: PathBuf,
     quarantine_dir: PathBuf,
@@ -53,19 +53,19 @@ pub(super) struct PartialFile {
 impl LocalStore {
     /// Creates the folders and deletes unfinished files.
     pub(super) fn open(root: &Path) -> io::Result<Self> {
-        let [complete, incoming, unpacked, quarantine_dir] =
+        let [verified, incoming, unpacked, quarantine_dir] =
             ["sha256", "incoming", "unpacked", "damaged"].map(|name| root.join(name));
         match fs::remove_dir_all(&incoming) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        fs::create_dir_all(&complete)?;
+        fs::create_dir_all(&verified)?;
         fs::create_dir_all(&incoming)?;
         fs::create_dir_all(&unpacked)?;
         sync_folder(root)?;
         let registered = Mutex::default();
         let reserving_space = Mutex::default();
-        let local_store = Self { complete, incoming, unpacked, quarantine_dir, registered, reserving_space };
+        let local_store = Self { verified, incoming, unpacked, quarantine_dir, registered, reserving_space };
         local_store.delete_stray_folders()?;
         Ok(local_store)
     }
@@ -96,7 +96,7 @@ impl LocalStore {
     fn path_of(&self, digest: ArtifactDigest) -> PathBuf {
         let name = digest.to_string();
         let (folder, file) = name.split_at(2);
-        self.complete.join(folder).join(file)
+        self.verified.join(folder).join(file)
     }
 
     /// Path of an artifact, if it exists.
@@ -106,12 +106,12 @@ impl LocalStore {
 
     /// The folder of all artifacts, for messages.
     pub(super) fn folder(&self) -> &Path {
-        &self.complete
+        &self.verified
     }
 
     /// Refuses `bytes` more if they would leave too little space for the log.
     pub(super) fn check_space(&self, bytes: u64) -> io::Result<Result<(), DiskFull>> {
-        disk_space::check_space(self.complete.parent().unwrap_or(&self.complete), bytes)
+        disk_space::check_space(self.verified.parent().unwrap_or(&self.verified), bytes)
     }
 
     /// Checks the space like [`LocalStore::check_space`] and reserves it for a partial file.
@@ -133,22 +133,22 @@ impl LocalStore {
     /// not at all. It replaces an existing file, which may have been corrupt since.
     pub(super) fn put(&self, partial: PartialFile, digest: ArtifactDigest) -> io::Result<PathBuf> {
         let _guard = self.registered.lock();
-        self.put_now(partial, digest)
+        self.put_while_locked(partial, digest)
     }
 
     /// Like [`LocalStore::put`], for an artifact that was pushed to this node and whose version is still to come.
     pub(super) fn put_pushed(&self, partial: PartialFile, digest: ArtifactDigest) -> io::Result<PathBuf> {
         let mut registered = self.registered.lock();
         registered.pushed(digest);
-        self.put_now(partial, digest)
+        self.put_while_locked(partial, digest)
     }
 
-    fn put_now(&self, partial: PartialFile, digest: ArtifactDigest) -> io::Result<PathBuf> {
+    fn put_while_locked(&self, partial: PartialFile, digest: ArtifactDigest) -> io::Result<PathBuf> {
         let path = self.path_of(digest);
-        let folder = path.parent().unwrap_or(&self.complete);
+        let folder = path.parent().unwrap_or(&self.verified);
         if !folder.is_dir() {
             fs::create_dir_all(folder)?;
-            sync_folder(&self.complete)?;
+            sync_folder(&self.verified)?;
         }
         // Its age is measured by this process's clock, which the file system's may differ from.
         touch(&partial.path)?;
@@ -174,6 +174,7 @@ impl LocalStore {
         match sha256_of(&file, pace) {
             Ok(found) if found == digest => return Ok(None),
             Err(error) if error.raw_os_error() != Some(Errno::IO.raw_os_error()) => return Err(error),
+            // Another digest, or a read error of the disk (EIO), means that the file is corrupt.
             _ => {}
         }
         let _guard = self.registered.lock();
@@ -184,7 +185,7 @@ impl LocalStore {
         let quarantined = self.quarantine_path(digest);
         fs::create_dir_all(&self.quarantine_dir)?;
         fs::rename(&path, &quarantined)?;
-        sync_folder(path.parent().unwrap_or(&self.complete))?;
+        sync_folder(path.parent().unwrap_or(&self.verified))?;
         Ok(Some(quarantined))
     }
 
@@ -202,8 +203,8 @@ impl LocalStore {
     /// ignored.
     fn list(&self) -> io::Result<BTreeSet<ArtifactDigest>> {
         let mut names = names_in(&self.quarantine_dir)?;
-        for start in names_in(&self.complete)? {
-            let ends = names_in(&self.complete.join(&start))?;
+        for start in names_in(&self.verified)? {
+            let ends = names_in(&self.verified.join(&start))?;
             names.extend(ends.iter().map(|end| format!("{start}{end}")));
         }
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())

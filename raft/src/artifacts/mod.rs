@@ -332,7 +332,9 @@ impl ArtifactStore {
         let artifact_peers =
             self.inner.artifact_peers.get().ok_or("this node takes part in no cluster yet")?;
         let request = replicate::request(&**artifact_peers, digest, size_bytes);
-        replicate::query_until(artifact_peers, node, request, Instant::now() + timeout).await.1
+        let (_, result) =
+            replicate::query_until(artifact_peers, node, request, Instant::now() + timeout).await;
+        result
     }
 
     /// Returns the transfer of this artifact that is under way, or begins one.

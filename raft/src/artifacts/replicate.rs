@@ -40,8 +40,8 @@ pub(super) async fn replicate(
     let others: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != this_node).collect();
     let mut answers: FuturesUnordered<_> =
         others.iter().map(|voter| query_until(artifact_peers, *voter, request.clone(), deadline)).collect();
-    let wait_for_quorum_loss = wait_for_quorum_loss(artifact_peers, &others, needed - holders, silence_max);
-    tokio::pin!(wait_for_quorum_loss);
+    let quorum_loss = wait_for_quorum_loss(artifact_peers, &others, needed - holders, silence_max);
+    tokio::pin!(quorum_loss);
     let mut faults = Vec::new();
     loop {
         let (voter, answer) = tokio::select! {
@@ -49,8 +49,8 @@ pub(super) async fn replicate(
                 Some(answer) => answer,
                 None => break,
             },
-            silent = &mut wait_for_quorum_loss => {
-                faults.extend(silent);
+            ping_errors = &mut quorum_loss => {
+                faults.extend(ping_errors);
                 break;
             }
         };

@@ -49,11 +49,11 @@ pub(super) async fn fetch(
             Some(Ok(true)) => return Ok(transfer.put().await?),
             Some(Ok(false)) => {}
             Some(Err(error)) => return Err(error.into()),
-            None => return Err(ArtifactFetchError::Otherwise(transfer.refusal_reason())),
+            None => return Err(ArtifactFetchError::Otherwise(transfer.describe_faults())),
         }
         let next_round = Instant::now() + ROUND_PAUSE;
         if next_round >= deadline {
-            return Err(ArtifactFetchError::Otherwise(transfer.refusal_reason()));
+            return Err(ArtifactFetchError::Otherwise(transfer.describe_faults()));
         }
         sleep_until(next_round).await;
     }
@@ -151,10 +151,11 @@ impl Transfer {
             if self.verify().await? {
                 return Ok(true);
             }
-            tracing::error!(node = %holder.0, digest = %self.wanted.digest, "a peer sent an artifact that does not match its digest");
-            check::request_repair(holder.1.clone(), &self.wanted);
-            self.note(holder.0, "its bytes have another SHA-256".to_owned());
-            self.corrupt_peers.insert(holder.0);
+            let (node, client) = holder;
+            tracing::error!(%node, digest = %self.wanted.digest, "a peer sent an artifact that does not match its digest");
+            check::request_repair(client.clone(), &self.wanted);
+            self.record_fault(*node, "its bytes have another SHA-256".to_owned());
+            self.corrupt_peers.insert(*node);
         }
         self.start_over();
         Ok(false)
@@ -167,14 +168,14 @@ impl Transfer {
         candidates.extend(&self.wanted.holders);
         let candidates =
             candidates.into_iter().filter(|node| *node != own && !self.corrupt_peers.contains(node));
-        join_all(candidates.map(|node| self.if_it_holds(node))).await.into_iter().flatten().collect()
+        join_all(candidates.map(|node| self.client_if_holder(node))).await.into_iter().flatten().collect()
     }
 
-    async fn if_it_holds(&self, node: NodeId) -> Option<(NodeId, ArtefactsClient<PeerChannel>)> {
+    async fn client_if_holder(&self, node: NodeId) -> Option<(NodeId, ArtefactsClient<PeerChannel>)> {
         let channel = match self.artifact_peers.channel(node) {
             Ok(channel) => channel,
             Err(unavailable) => {
-                self.note(node, unavailable.reason);
+                self.record_fault(node, unavailable.reason);
                 return None;
             }
         };
@@ -182,9 +183,9 @@ impl Transfer {
         let request = HoldsRequest { sha256: vec![self.wanted.digest.bytes().to_vec().into()] };
         match timeout(HOLDS_DEADLINE, client.holds(request)).await {
             Ok(Ok(answer)) if !answer.get_ref().sha256.is_empty() => return Some((node, client)),
-            Ok(Ok(_)) => self.note(node, "does not hold it".to_owned()),
-            Ok(Err(status)) => self.note(node, status.message().to_owned()),
-            Err(_) => self.note(node, format!("no answer within {HOLDS_DEADLINE:?}")),
+            Ok(Ok(_)) => self.record_fault(node, "does not hold it".to_owned()),
+            Ok(Err(status)) => self.record_fault(node, status.message().to_owned()),
+            Err(_) => self.record_fault(node, format!("no answer within {HOLDS_DEADLINE:?}")),
         }
         None
     }
@@ -195,9 +196,10 @@ impl Transfer {
             while let Some(range) = self.take_missing() {
                 match self.fetch_range(client.clone(), range).await {
                     Ok(()) => {}
-                    Err(FetchFault::Peer { reason, here_bytes }) => {
-                        self.give_back((range.0 + here_bytes, range.1 - here_bytes));
-                        self.note(*node, reason);
+                    Err(FetchFault::Peer { reason, received_bytes }) => {
+                        let (offset, length) = range;
+                        self.give_back((offset + received_bytes, length - received_bytes));
+                        self.record_fault(*node, reason);
                         return Ok(());
                     }
                     Err(FetchFault::Disk(error)) => return Err(error),
@@ -214,29 +216,29 @@ impl Transfer {
         (offset, length): (u64, u64),
     ) -> Result<(), FetchFault> {
         let request = FetchRequest { sha256: self.wanted.digest.bytes().to_vec().into(), offset, length };
-        let mut here_bytes = 0;
-        let fault = |here_bytes, reason: String| FetchFault::Peer { reason, here_bytes };
+        let mut received_bytes = 0;
+        let fault = |received_bytes, reason: String| FetchFault::Peer { reason, received_bytes };
         let silent = || format!("sent nothing for {IDLE_TIMEOUT:?}");
         let mut chunks = match timeout(IDLE_TIMEOUT, client.fetch(request)).await {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) => return Err(fault(0, status.message().to_owned())),
             Err(_) => return Err(fault(0, silent())),
         };
-        while here_bytes < length {
+        while received_bytes < length {
             let chunk = match timeout(IDLE_TIMEOUT, chunks.message()).await {
                 Ok(Ok(Some(message))) => message.chunk,
-                Ok(Ok(None)) => return Err(fault(here_bytes, "its file is too short".to_owned())),
-                Ok(Err(status)) => return Err(fault(here_bytes, status.message().to_owned())),
-                Err(_) => return Err(fault(here_bytes, silent())),
+                Ok(Ok(None)) => return Err(fault(received_bytes, "its file is too short".to_owned())),
+                Ok(Err(status)) => return Err(fault(received_bytes, status.message().to_owned())),
+                Err(_) => return Err(fault(received_bytes, silent())),
             };
             let chunk_bytes = chunk.len() as u64;
-            if here_bytes + chunk_bytes > length {
-                return Err(fault(here_bytes, "sent more than it was asked for".to_owned()));
+            if received_bytes + chunk_bytes > length {
+                return Err(fault(received_bytes, "sent more than it was asked for".to_owned()));
             }
             let file = self.file.clone();
-            let at = offset + here_bytes;
+            let at = offset + received_bytes;
             blocking(move || file.write_all_at(&chunk, at)).await.map_err(FetchFault::Disk)?;
-            here_bytes += chunk_bytes;
+            received_bytes += chunk_bytes;
         }
         Ok(())
     }
@@ -273,11 +275,11 @@ impl Transfer {
         *self.missing.lock() = ranges(self.wanted.size_bytes);
     }
 
-    fn note(&self, node: NodeId, fault: String) {
+    fn record_fault(&self, node: NodeId, fault: String) {
         self.faults.lock().insert(node, fault);
     }
 
-    fn refusal_reason(&self) -> String {
+    fn describe_faults(&self) -> String {
         let faults = self.faults.lock();
         if faults.is_empty() {
             return "no other node is alive".to_owned();
@@ -289,8 +291,8 @@ impl Transfer {
 }
 
 enum FetchFault {
-    /// The peer has failed. The first `here_bytes` of the range have arrived.
-    Peer { reason: String, here_bytes: u64 },
+    /// The peer has failed. The first `received_bytes` of the range have arrived.
+    Peer { reason: String, received_bytes: u64 },
     /// The disk of this node has failed.
     Disk(io::Error),
 }

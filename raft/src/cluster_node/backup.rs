@@ -122,6 +122,7 @@ impl BackupSource {
         state: &State,
         deadline: Instant,
     ) -> Result<(), BackupError> {
+        // The size of each file, and the names of the versions that use it.
         let mut files: BTreeMap<ArtifactDigest, (u64, Vec<String>)> = BTreeMap::new();
         for model in state.models.iter() {
             for version in model.versions.values() {

@@ -111,6 +111,7 @@ impl EventReader {
         let deadline = Instant::now() + timeout;
         let mut gaps = self.watch_gaps();
         loop {
+            // The blocking task takes `read`, and returns it for the next attempt.
             let outcome;
             (outcome, read) =
                 spawn_blocking(move || (with_new_views(&read), read)).await.map_err(std::io::Error::from)?;

@@ -51,7 +51,9 @@ impl GapFiller {
             let mut pause = PAUSE_MIN;
             loop {
                 let known = gaps.borrow().clone();
-                let wanted = Some(known.open()).filter(|open| !open.is_empty()).unwrap_or(known);
+                let open = known.open();
+                // Lost gaps are tried again only when no gap is open.
+                let wanted = if open.is_empty() { known } else { open };
                 let mut made_progress = false;
                 for gap in wanted.iter().rev() {
                     // Single failures are usual, so only a series of them is logged.
@@ -109,6 +111,7 @@ impl GapFiller {
 
     async fn fill_from(&self, peer: NodeId, gap: &HistoryGap) -> Result<FillOutcome, FetchError> {
         let peers = &self.consensus.core().peers;
+        // A peer of an older release cannot list its segments, so the list from its last snapshot is used.
         let (listing, is_current) = match history_transfer::list(peers, peer, Some(gap)).await {
             Err(FetchError::OlderRelease) => {
                 let snapshots = self.snapshots.clone();

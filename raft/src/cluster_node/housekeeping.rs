@@ -41,11 +41,12 @@ pub(super) async fn run(
         tokio::select! {
             changed = newest.changed() => if changed.is_err() { return },
             _ = clock.tick() => {
+                // Nothing is deleted by its age unless most members agree with the clock of this node.
                 let Some(now) = peers.trusted_time() else {
                     clock.reset_after(UNTRUSTED_CLOCK_PAUSE);
                     continue;
                 };
-                // The panic is logged, and the next round begins afresh.
+                // A panic is logged, and does not prevent the next round.
                 let cleaning = clean(now.min(state.cluster.wall_time), &history, &artifacts);
                 let _ = AssertUnwindSafe(cleaning).catch_unwind().await;
             }

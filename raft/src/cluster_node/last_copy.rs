@@ -45,8 +45,8 @@ impl LastCopies {
     pub async fn copy_files(&self, staying: &[NodeId]) -> Result<(), String> {
         let mut local_files = files(&self.consensus);
         local_files.retain(|digest, _| self.artifacts.path(*digest).is_some());
-        let lacked = self.artifacts.held_by_none_of(staying, local_files.keys().copied().collect()).await;
-        for (digest, size_bytes) in local_files.into_iter().filter(|(digest, _)| lacked.contains(digest)) {
+        let missing = self.artifacts.held_by_none_of(staying, local_files.keys().copied().collect()).await;
+        for (digest, size_bytes) in local_files.into_iter().filter(|(digest, _)| missing.contains(digest)) {
             let to = *staying.first().ok_or("no other node without `non_voting` is running")?;
             let copied = self.artifacts.replicate_to(to, digest, size_bytes, copy_time(size_bytes)).await;
             copied.map_err(|reason| format!("node {to} has not copied a model file: {reason}"))?;
@@ -77,24 +77,26 @@ impl LastCopies {
         if staying.iter().any(|node| voters.contains(node)) {
             staying.retain(|node| voters.contains(node));
         }
-        let mut answers = FuturesUnordered::from_iter(staying.into_iter().map(|node| self.gaps_of(node)));
-        let mut lacked: Option<Gaps> = None;
+        let mut answers = FuturesUnordered::from_iter(staying.into_iter().map(|node| self.query_gaps(node)));
+        // The events that all responding nodes are missing; `None` before the first response.
+        let mut missing: Option<Gaps> = None;
         // Usually the first answer has no gap, and a node that hangs is not waited for.
-        while !lacked.as_ref().is_some_and(Gaps::is_empty)
+        while !missing.as_ref().is_some_and(Gaps::is_empty)
             && let Some(answer) = answers.next().await
         {
             if let Some(open) = answer.map(|gaps| gaps.open()) {
-                lacked = Some(lacked.map_or_else(|| open.clone(), |lacked| lacked.shared_with(&open)));
+                missing = Some(missing.map_or_else(|| open.clone(), |missing| missing.shared_with(&open)));
             }
         }
-        let Some(lacked) = lacked.filter(|lacked| !lacked.is_empty()) else { return LastCopy::default() };
-        match self.gaps_of(member).await {
-            Some(member_gaps) => LastCopy { events: lacked.without(&member_gaps), is_confirmed: true },
-            None => LastCopy { events: lacked, is_confirmed: false },
+        let Some(missing) = missing.filter(|missing| !missing.is_empty()) else { return LastCopy::default() };
+        match self.query_gaps(member).await {
+            Some(member_gaps) => LastCopy { events: missing.without(&member_gaps), is_confirmed: true },
+            None => LastCopy { events: missing, is_confirmed: false },
         }
     }
 
-    async fn gaps_of(&self, node: NodeId) -> Option<Gaps> {
+    /// `None` if the node does not respond.
+    async fn query_gaps(&self, node: NodeId) -> Option<Gaps> {
         if node == self.consensus.node_id() {
             return Some(self.history.lock().gaps());
         }

@@ -65,7 +65,7 @@ pub(super) async fn dispatch_connections(listener: TcpListener, http2: Http2, ac
         let acceptor = acceptor.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            if tokio::time::timeout(IDLE_TIMEOUT, acceptor.take(stream, &http2)).await.is_err() {
+            if tokio::time::timeout(IDLE_TIMEOUT, acceptor.dispatch(stream, &http2)).await.is_err() {
                 tracing::debug!("a connection on the peer port is closed: it sent no data");
             }
         });
@@ -73,7 +73,7 @@ pub(super) async fn dispatch_connections(listener: TcpListener, http2: Http2, ac
 }
 
 impl PeerAcceptor {
-    async fn take(&self, stream: tokio::net::TcpStream, http2: &Http2) {
+    async fn dispatch(&self, stream: tokio::net::TcpStream, http2: &Http2) {
         let mut first = [0];
         if !matches!(stream.peek(&mut first).await, Ok(1)) {
             return;
@@ -89,7 +89,10 @@ impl PeerAcceptor {
         };
         let is_forwarding = match &stream {
             PeerStream::Open(_) => first[0] == FORWARDING_MARK[0],
-            PeerStream::Tls(stream) => stream.get_ref().1.alpn_protocol() == Some(FORWARDING),
+            PeerStream::Tls(stream) => {
+                let (_, session) = stream.get_ref();
+                session.alpn_protocol() == Some(FORWARDING)
+            }
         };
         if !is_forwarding {
             // An error means that the server is stopping.

@@ -128,7 +128,7 @@ fn clear(dir: &Path) -> io::Result<()> {
 /// Moves model files to the artifact store and all other files to `folder`. Blocks.
 fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Handle) -> io::Result<()> {
     let mut archive = tar::Archive::new(File::open(backup)?);
-    let mut is_complete = false;
+    let mut has_end_marker = false;
     for entry in archive.entries()? {
         let mut entry = entry.map_err(|error| {
             io::Error::other(format!("it is truncated, or not a backup: take another backup ({error})"))
@@ -141,7 +141,7 @@ fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Han
         }
         match name.parse::<ArtifactDigest>() {
             Ok(digest) => {
-                let kept = keep(&mut entry, digest, artifacts, runtime);
+                let kept = store_model_file(&mut entry, digest, artifacts, runtime);
                 kept.map_err(|error| {
                     io::Error::other(format!(
                         "model file {digest} is incomplete or corrupt: take another backup ({error})"
@@ -150,12 +150,12 @@ fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Han
             }
             Err(_) => drop(io::copy(&mut entry, &mut File::create(folder.join(&name))?)?),
         }
-        is_complete |= name == END_NAME;
+        has_end_marker |= name == END_NAME;
     }
-    if is_complete { Ok(()) } else { Err(io::Error::other("it is truncated: take another backup")) }
+    if has_end_marker { Ok(()) } else { Err(io::Error::other("it is truncated: take another backup")) }
 }
 
-fn keep(
+fn store_model_file(
     file: &mut impl Read,
     digest: ArtifactDigest,
     artifacts: &ArtifactStore,
@@ -269,6 +269,7 @@ fn refound(
         context.log_index = LogIndex::new(context.log_index.get() + 1);
         context.request_id = RequestId::new(Uuid::now_v7());
         let (new_events, outcome) = state.apply(&context, &command);
+        // The first command, the join, creates the id of this node.
         node_id = node_id.or(outcome?.created);
         events.extend(new_events.into_iter().map(|event| HistoryRecord::new(&context, event)));
     }

@@ -65,7 +65,7 @@ pub(super) async fn start(
     peer_services: Routes,
     on_listening: Box<dyn FnOnce() + Send + '_>,
 ) -> Result<ClusterNode, StartError> {
-    let timing = timing_of(&config);
+    let timing = raft_timing(&config);
     let raft_config = openraft_config(&timing).map_err(|error| StartError::Refused(error.to_string()))?;
     if let Some(backup) = &config.restore {
         restore::restore(backup, &config, log_options.clone()).await?;
@@ -163,7 +163,7 @@ pub(super) async fn start(
     membership_service.enter(membership.cluster_id, membership.node_id, admission, gossip.inlet());
     artifacts.connect(Arc::new(PeerSource { consensus: consensus.clone(), peers: peers.clone() }));
     if membership.entry == JoinKind::Founder {
-        found(&raft, &consensus, &identity_store, &config).await?;
+        found_cluster(&raft, &consensus, &identity_store, &config).await?;
     }
 
     let autopilot_config = AutopilotConfig {
@@ -337,7 +337,7 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, membership: &Memb
 
 /// Founds a cluster of one. Every step may be repeated, because a start that was interrupted here runs it
 /// again.
-async fn found(
+async fn found_cluster(
     raft: &RaftCore,
     consensus: &Consensus,
     identity: &IdentityStore,
@@ -504,7 +504,7 @@ fn introduction_of(config: &ClusterNodeConfig) -> Introduction {
     }
 }
 
-fn timing_of(config: &ClusterNodeConfig) -> RaftTiming {
+fn raft_timing(config: &ClusterNodeConfig) -> RaftTiming {
     RaftTiming {
         heartbeat_interval: config.heartbeat_interval,
         election_timeout_min: config.election_timeout_min,

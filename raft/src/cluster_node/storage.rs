@@ -34,11 +34,11 @@ impl Storage {
     pub(super) async fn open(config: &ClusterNodeConfig, log: LogStoreOptions) -> Result<Self, StartError> {
         let dir = config.data_dir.clone();
         let max_artefact_bytes = config.max_artefact_bytes;
-        let opened = spawn_blocking(move || Self::open_now(&dir, log, max_artefact_bytes)).await;
+        let opened = spawn_blocking(move || Self::open_blocking(&dir, log, max_artefact_bytes)).await;
         opened.map_err(|panic| StartError::Other(panic.to_string()))?
     }
 
-    fn open_now(dir: &Path, log: LogStoreOptions, max_artefact_bytes: u64) -> Result<Self, StartError> {
+    fn open_blocking(dir: &Path, log: LogStoreOptions, max_artefact_bytes: u64) -> Result<Self, StartError> {
         let data_dir = data_dir::lock(dir)?;
         // Snapshots and artifacts are opened first. Both delete unfinished files, and the other parts may
         // need that space.

@@ -268,6 +268,7 @@ fn watch_progress<T>(
     chunk_timeout: Duration,
     install_timeout: Duration,
 ) -> (impl Stream<Item = T>, impl Future<Output = Stalled>) {
+    // Each part that is taken restarts the timer, and the end of the stream switches it to `install_timeout`.
     let (progress, mut limit) = watch::channel(chunk_timeout);
     let at_the_end = progress.clone();
     let end = futures::stream::poll_fn(move |_| {

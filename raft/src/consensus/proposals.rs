@@ -34,6 +34,7 @@ pub struct Proposal {
     pub command: Command,
 }
 
+/// The result of one attempt to propose a command.
 #[derive(Debug)]
 pub enum TryResult {
     /// The command was decided, in the same way on every node.
@@ -189,7 +190,7 @@ fn stamp(core: &Core, proposal: &Proposal) -> CommandEnvelope {
     }
 }
 
-/// Encodes the leader's answer to the node that forwarded the command.
+/// Encodes the leader's answer to the node that forwarded the command. An unknown leader is sent as 0.
 pub(crate) fn attempt_to_wire(attempt: TryResult) -> Result<peer::ProposeResponse, Status> {
     let result = match attempt {
         TryResult::Answered(outcome) => WireResult::Outcome(codec::encode_outcome(&outcome)),
@@ -227,6 +228,7 @@ fn was_not_sent(status: &Status) -> bool {
     false
 }
 
+/// `None` if the deadline has passed.
 pub(crate) fn time_until(deadline: Instant) -> Option<Duration> {
     let remaining = deadline.saturating_duration_since(Instant::now());
     (remaining > Duration::ZERO).then_some(remaining)

@@ -46,13 +46,13 @@ pub(crate) struct ServiceDeps {
 /// The service. It is served before there is a Raft core, and answers with an error until then.
 #[derive(Clone, Default)]
 pub(crate) struct RaftService {
-    served: Arc<OnceLock<ServiceDeps>>,
+    deps: Arc<OnceLock<ServiceDeps>>,
 }
 
 impl RaftService {
     /// Begins to answer requests. Must be called only once.
-    pub(crate) fn begin(&self, served: ServiceDeps) {
-        if self.served.set(served).is_err() {
+    pub(crate) fn begin(&self, deps: ServiceDeps) {
+        if self.deps.set(deps).is_err() {
             tracing::error!("a Raft core was started twice; the first is kept");
         }
     }
@@ -65,8 +65,8 @@ impl RaftService {
     }
 
     #[allow(clippy::result_large_err)]
-    fn served(&self) -> Result<&ServiceDeps, Status> {
-        self.served
+    fn deps(&self) -> Result<&ServiceDeps, Status> {
+        self.deps
             .get()
             .ok_or_else(|| Status::unavailable("this node's Raft core does not run yet; try again"))
     }
@@ -74,10 +74,10 @@ impl RaftService {
     /// Checks a request for this node's vote. Refuses it if the disk of this node is an older copy and the
     /// candidate lacks entries that this node had.
     #[allow(clippy::result_large_err)]
-    fn electable(&self, request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
-        let own_vote = self.served()?.consensus.raft().metrics().borrow_watched().vote;
+    fn check_vote_request(&self, request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
+        let own_vote = self.deps()?.consensus.raft().metrics().borrow_watched().vote;
         let request = wire::vote_request_from_wire(request, own_vote).map_err(malformed)?;
-        if self.served()?.stale_disk.may_vote_for(request.last_log_id) {
+        if self.deps()?.stale_disk.may_vote_for(request.last_log_id) {
             Ok(request)
         } else {
             Err(Status::unavailable(
@@ -96,41 +96,41 @@ impl Raft for RaftService {
         &self,
         request: Request<peer::AppendEntriesRequest>,
     ) -> Result<Response<peer::AppendEntriesResponse>, Status> {
-        let served = self.served()?;
+        let deps = self.deps()?;
         let request = request.into_inner();
         let lost_up_to = request.lost_up_to.as_ref().map(wire::log_id_from_wire);
         let leader_has_quorum = !request.has_lost_quorum;
         let request = wire::append_request_from_wire(request).map_err(malformed)?;
-        let raft = served.consensus.raft();
-        let handle_verdict = raft.append_entries(request).await.map_err(stopped)?;
-        if !matches!(handle_verdict, Err(AppendError::HigherVote(_))) {
+        let raft = deps.consensus.raft();
+        let response = raft.append_entries(request).await.map_err(stopped)?;
+        if !matches!(response, Err(AppendError::HigherVote(_))) {
             if leader_has_quorum {
-                served.contact.record();
+                deps.contact.record();
             }
-            let followed_to = handle_verdict.as_ref().ok().copied().flatten();
-            if let Some(may_stand) = served.stale_disk.on_leader_call(lost_up_to, followed_to) {
+            let followed_to = response.as_ref().ok().copied().flatten();
+            if let Some(may_stand) = deps.stale_disk.on_leader_call(lost_up_to, followed_to) {
                 raft.runtime_config().elect(may_stand);
             }
         }
-        Ok(Response::new(wire::append_response_to_wire(&handle_verdict)))
+        Ok(Response::new(wire::append_response_to_wire(&response)))
     }
 
     async fn vote(
         &self,
         request: Request<peer::VoteRequest>,
     ) -> Result<Response<peer::VoteResponse>, Status> {
-        let request = self.electable(request.get_ref())?;
-        let handle_verdict = self.served()?.consensus.raft().vote(request).await.map_err(stopped)?;
-        Ok(Response::new(wire::vote_response_to_wire(&handle_verdict)))
+        let request = self.check_vote_request(request.get_ref())?;
+        let response = self.deps()?.consensus.raft().vote(request).await.map_err(stopped)?;
+        Ok(Response::new(wire::vote_response_to_wire(&response)))
     }
 
     async fn pre_vote(
         &self,
         request: Request<peer::VoteRequest>,
     ) -> Result<Response<peer::VoteResponse>, Status> {
-        let request = self.electable(request.get_ref())?;
-        let handle_verdict = self.served()?.consensus.raft().pre_vote(request).await.map_err(stopped)?;
-        Ok(Response::new(wire::vote_response_to_wire(&handle_verdict)))
+        let request = self.check_vote_request(request.get_ref())?;
+        let response = self.deps()?.consensus.raft().pre_vote(request).await.map_err(stopped)?;
+        Ok(Response::new(wire::vote_response_to_wire(&response)))
     }
 
     async fn transfer_leader(
@@ -138,7 +138,7 @@ impl Raft for RaftService {
         request: Request<peer::TransferLeaderRequest>,
     ) -> Result<Response<peer::TransferLeaderResponse>, Status> {
         let request = wire::transfer_from_wire(request.get_ref()).map_err(malformed)?;
-        let raft = self.served()?.consensus.raft();
+        let raft = self.deps()?.consensus.raft();
         if let Err(refusal) = raft.handle_transfer_leader(request).await.map_err(stopped)? {
             return Err(Status::aborted(refusal.to_string()));
         }
@@ -149,12 +149,12 @@ impl Raft for RaftService {
         &self,
         request: Request<Streaming<peer::InstallSnapshotRequest>>,
     ) -> Result<Response<peer::InstallSnapshotResponse>, Status> {
-        let served = self.served()?;
-        let partial = served.snapshots.partial_path();
+        let deps = self.deps()?;
+        let partial = deps.snapshots.partial_path();
         let (vote, meta, file) =
             snapshot_stream::receive(request.into_inner(), &partial).await.map_err(not_received)?;
-        served.contact.record();
-        let installed = install(served, vote, meta, file).await;
+        deps.contact.record();
+        let installed = install(deps, vote, meta, file).await;
         // The file is still there if the snapshot was refused, or was older than this node's state.
         let _ = tokio::fs::remove_file(&partial).await;
         let vote = installed?;
@@ -165,7 +165,7 @@ impl Raft for RaftService {
         &self,
         request: Request<peer::ProposeRequest>,
     ) -> Result<Response<peer::ProposeResponse>, Status> {
-        let served = self.served()?;
+        let deps = self.deps()?;
         let request = request.into_inner();
         let request_id = Uuid::from_slice(&request.request_id)
             .map_err(|_| Status::invalid_argument("request_id must be the 16 bytes of a UUID"))?;
@@ -175,7 +175,7 @@ impl Raft for RaftService {
             command: codec::decode_command(&request.command)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?,
         };
-        let core = served.consensus.core();
+        let core = deps.consensus.core();
         let attempt = proposals::propose_here(core, &proposal, PROPOSE_TIMEOUT_MAX).await;
         proposals::attempt_to_wire(attempt).map(Response::new)
     }
@@ -184,9 +184,10 @@ impl Raft for RaftService {
         &self,
         _request: Request<peer::ReadIndexRequest>,
     ) -> Result<Response<peer::ReadIndexResponse>, Status> {
-        let core = self.served()?.consensus.core();
+        let core = self.deps()?.consensus.core();
         let leader = core.status.borrow().leader;
         if leader != Some(core.identity.node_id) {
+            // 0 means that no leader is known.
             let leader = WireReadIndex::NotLeader(leader.map_or(0, NodeId::get));
             return Ok(Response::new(peer::ReadIndexResponse { result: Some(leader) }));
         }
@@ -198,7 +199,7 @@ impl Raft for RaftService {
         &self,
         request: Request<peer::CheckpointDigestRequest>,
     ) -> Result<Response<peer::CheckpointDigestResponse>, Status> {
-        let consensus = &self.served()?.consensus;
+        let consensus = &self.deps()?.consensus;
         let index = LogIndex::new(request.get_ref().index);
         consensus
             .wait_applied(index, CHECKPOINT_TIMEOUT_MAX)
@@ -216,17 +217,16 @@ impl Raft for RaftService {
         &self,
         request: Request<peer::CheckHealthRequest>,
     ) -> Result<Response<peer::CheckHealthResponse>, Status> {
-        Ok(Response::new(self.served()?.health.handle_verdict(request.get_ref())))
+        Ok(Response::new(self.deps()?.health.handle_verdict(request.get_ref())))
     }
 
     async fn list_history(
         &self,
         request: Request<peer::ListHistoryRequest>,
     ) -> Result<Response<peer::ListHistoryResponse>, Status> {
-        let served = self.served()?;
-        let applied = served.consensus.applied().index;
-        let listed =
-            history_transfer::serve_list(served.history.clone(), applied, request.into_inner()).await;
+        let deps = self.deps()?;
+        let applied = deps.consensus.applied().index;
+        let listed = history_transfer::serve_list(deps.history.clone(), applied, request.into_inner()).await;
         listed.map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
 
@@ -234,7 +234,7 @@ impl Raft for RaftService {
         &self,
         request: Request<peer::FetchHistorySegmentRequest>,
     ) -> Result<Response<Self::FetchHistorySegmentStream>, Status> {
-        let history = self.served()?.history.clone();
+        let history = self.deps()?.history.clone();
         let peer::FetchHistorySegmentRequest { name, offset } = request.into_inner();
         let chunks = history_transfer::serve(&history, &name, offset).await?;
         Ok(Response::new(Box::pin(chunks)))
@@ -244,14 +244,14 @@ impl Raft for RaftService {
 /// Installs a snapshot without waiting for the events before it. Those events are fetched later in the background.
 #[allow(clippy::result_large_err)]
 async fn install(
-    served: &ServiceDeps,
+    deps: &ServiceDeps,
     vote: wire::Vote,
     meta: wire::SnapshotMeta,
     snapshot: SnapshotFile,
 ) -> Result<wire::Vote, Status> {
-    let core = served.consensus.core();
+    let core = deps.consensus.core();
     let sender = NodeId::new(vote.leader_id.node_id);
-    let snapshots = served.snapshots.clone();
+    let snapshots = deps.snapshots.clone();
     let path = snapshot.path.clone();
     let kept = history_transfer::blocking(move || received_list::keep(&snapshots, sender, &path)).await;
     kept.map_err(|error| {

@@ -40,7 +40,7 @@ pub type SharedHistory = Arc<Mutex<History>>;
 #[derive(Clone)]
 pub struct Applied {
     published: watch::Receiver<AppliedState>,
-    seen: Arc<AppliedInner>,
+    shared: Arc<AppliedInner>,
 }
 
 struct AppliedInner {
@@ -62,17 +62,17 @@ impl Applied {
     /// The log time that a leader would stamp at `then`, now or a little earlier: the time of the last
     /// applied entry, plus the time since then by the monotonic clock. Wait-free.
     pub fn log_time_at(&self, then: Instant) -> LogTime {
-        self.seen.clock.at(then)
+        self.shared.clock.at(then)
     }
 
     /// Digest of the state at the checkpoint at `index`, if this node took it and still has it.
     pub fn digest_at(&self, index: LogIndex) -> Option<StateDigest> {
-        self.seen.digests.lock().get(&index).copied()
+        self.shared.digests.lock().get(&index).copied()
     }
 
     /// Number of snapshots that a leader sent and this process installed.
     pub fn snapshots_installed(&self) -> u64 {
-        self.seen.snapshots_installed.load(Ordering::Relaxed)
+        self.shared.snapshots_installed.load(Ordering::Relaxed)
     }
 }
 
@@ -81,7 +81,7 @@ pub struct StateMachine {
     history: SharedHistory,
     snapshots: SnapshotDir,
     publish: watch::Sender<AppliedState>,
-    seen: Arc<AppliedInner>,
+    shared: Arc<AppliedInner>,
     state: State,
     last_applied: Option<LogId>,
     membership: StoredMembership,
@@ -97,13 +97,13 @@ impl StateMachine {
         };
         let applied_state = AppliedState { index: index_of(last_applied), state: Arc::new(state.clone()) };
         let (publish, published) = watch::channel(applied_state);
-        let seen = Arc::new(AppliedInner {
+        let shared = Arc::new(AppliedInner {
             clock: LogClock::new(state.cluster.log_time),
             digests: Mutex::default(),
             snapshots_installed: AtomicU64::new(0),
         });
-        let applied = Applied { published, seen: seen.clone() };
-        Ok((Self { history, snapshots, publish, seen, state, last_applied, membership }, applied))
+        let applied = Applied { published, shared: shared.clone() };
+        Ok((Self { history, snapshots, publish, shared, state, last_applied, membership }, applied))
     }
 
     async fn apply_batch(&mut self, batch: Vec<io::Result<EntryResponder<TypeConfig>>>) -> io::Result<()> {
@@ -166,7 +166,7 @@ impl StateMachine {
     async fn record_digest(&self, index: LogIndex) -> io::Result<()> {
         let state = self.state.clone();
         let digest = tokio::task::spawn_blocking(move || codec::state_digest(&state)).await?;
-        let mut digests = self.seen.digests.lock();
+        let mut digests = self.shared.digests.lock();
         digests.insert(index, digest);
         while digests.len() > DIGESTS_KEPT {
             digests.pop_first();
@@ -176,7 +176,7 @@ impl StateMachine {
 
     fn publish(&self) {
         let index = index_of(self.last_applied);
-        self.seen.clock.set(self.state.cluster.log_time);
+        self.shared.clock.set(self.state.cluster.log_time);
         self.publish.send_replace(AppliedState { index, state: Arc::new(self.state.clone()) });
     }
 }
@@ -233,7 +233,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.state = installed.state;
         self.last_applied = installed.meta.last_log_id;
         self.membership = installed.meta.last_membership;
-        self.seen.snapshots_installed.fetch_add(1, Ordering::Relaxed);
+        self.shared.snapshots_installed.fetch_add(1, Ordering::Relaxed);
         tracing::info!(%meta, "installed a snapshot");
         self.publish();
         Ok(())

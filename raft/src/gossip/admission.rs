@@ -31,6 +31,7 @@ const ENTRY_BYTES_MAX: usize = 128;
 pub(super) struct Admission {
     /// The identities that are in this node's digest, or may be in its next one.
     known: HashMap<ChitchatId, Known>,
+    /// The identities that peers have listed, and that are not admitted yet.
     candidates: HashMap<ChitchatId, Candidate>,
 }
 
@@ -100,6 +101,8 @@ impl Admission {
         self.candidates.values().filter(|candidate| candidate.is_left_out).count()
     }
 
+    /// An unknown identity is alive if it sent the packet, or if its heartbeat has risen. `remaining` is the free
+    /// space of the digest in bytes.
     fn admits(&mut self, entry: &Entry<'_>, is_sender: bool, remaining: &mut usize, now: Instant) -> bool {
         if let Some(known) = self.known.get_mut(&entry.id) {
             if entry.heartbeat > known.heartbeat {
@@ -140,6 +143,7 @@ fn digest(packet: &[u8]) -> Option<(Vec<Entry<'_>>, &[u8])> {
         let start = rest;
         let id = ChitchatId::deserialize(&mut rest).ok()?;
         let (heartbeat, versions) = rest.split_first_chunk()?;
+        // Skips the two version counters that end an entry.
         rest = versions.get(2 * size_of::<u64>()..)?;
         let bytes = start.get(..start.len() - rest.len()).filter(|bytes| bytes.len() <= ENTRY_BYTES_MAX)?;
         entries.push(Entry { id, heartbeat: u64::from_le_bytes(*heartbeat), bytes });

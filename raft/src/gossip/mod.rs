@@ -167,25 +167,24 @@ impl Drop for Gossip {
 async fn run(
     config: &GossipConfig,
     transport: &PeerTransport,
-    surroundings: &Arc<dyn HostNetwork>,
+    network: &Arc<dyn HostNetwork>,
     vitals: &watch::Receiver<Vitals>,
     live: &watch::Sender<LivePeers>,
 ) -> GossipEnd {
     let name = &config.addresses.peer;
-    let mut own_address = own_address::next(&**surroundings, name, None).await;
+    let mut own_address = own_address::next(&**network, name, None).await;
     let mut generation = config.generation;
     loop {
         let identity = SessionIdentity { own_address, generation };
         let session =
-            GossipSession::start(config, identity, transport, surroundings, vitals.clone(), live.clone())
-                .await;
+            GossipSession::start(config, identity, transport, network, vitals.clone(), live.clone()).await;
         let mut session = match session {
             Ok(session) => session,
             Err(error) => return GossipEnd::Failed(format!("gossip cannot start: {error:#}")),
         };
         tokio::select! {
             reason = session.fatal() => return reason,
-            next = own_address::next(&**surroundings, name, Some(own_address)) => {
+            next = own_address::next(&**network, name, Some(own_address)) => {
                 tracing::info!(before = %own_address, now = %next, "other nodes find this one at another address");
                 own_address = next;
                 generation += 1;

@@ -46,17 +46,17 @@ pub(super) async fn next(network: &dyn HostNetwork, name: &str, current: Option<
     let mut last_logged = None;
     let mut backoff = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
     loop {
-        let is_healthy = current.is_some_and(|current| network.has(current.ip()));
-        if !is_healthy {
-            let found = network.look_up(name).await;
-            let chosen = choose(current, found.as_deref().unwrap_or_default(), |ip| network.has(ip));
+        let has_current_address = current.is_some_and(|current| network.has(current.ip()));
+        if !has_current_address {
+            let resolved = network.look_up(name).await;
+            let chosen = choose(current, resolved.as_deref().unwrap_or_default(), |ip| network.has(ip));
             if let Some(chosen) = chosen.filter(|chosen| Some(*chosen) != current) {
                 return chosen;
             }
-            let describe_wait = describe_wait(name, current, found.err());
-            if last_logged.as_ref() != Some(&describe_wait) {
-                tracing::warn!("{describe_wait}");
-                last_logged = Some(describe_wait);
+            let warning = describe_wait(name, current, resolved.err());
+            if last_logged.as_ref() != Some(&warning) {
+                tracing::warn!("{warning}");
+                last_logged = Some(warning);
             }
         }
         sleep(backoff.next_wait()).await;
@@ -68,15 +68,15 @@ pub(super) async fn next(network: &dyn HostNetwork, name: &str, current: Option<
 /// not have the address under which it is reached.
 fn choose(
     current: Option<SocketAddr>,
-    found: &[SocketAddr],
+    resolved: &[SocketAddr],
     is_here: impl Fn(IpAddr) -> bool,
 ) -> Option<SocketAddr> {
     let here = |address: &SocketAddr| is_here(address.ip());
     current
         .filter(here)
-        .or_else(|| found.iter().copied().find(here))
-        .or_else(|| current.filter(|current| found.contains(current)))
-        .or_else(|| found.first().copied())
+        .or_else(|| resolved.iter().copied().find(here))
+        .or_else(|| current.filter(|current| resolved.contains(current)))
+        .or_else(|| resolved.first().copied())
         .or(current)
 }
 
@@ -113,10 +113,10 @@ mod tests {
             (Some(9), &[2], Some(2), "DNS has heard at last"),
             (Some(9), &[], Some(9), "DNS is away"),
         ];
-        for (current, found, chosen, reason) in cases {
-            let found: Vec<_> = found.iter().copied().map(address).collect();
+        for (current, resolved, chosen, reason) in cases {
+            let resolved: Vec<_> = resolved.iter().copied().map(address).collect();
             let is_here = |ip| ip == address(1).ip() || ip == address(2).ip();
-            assert_eq!(choose(current.map(address), &found, is_here), chosen.map(address), "{reason}");
+            assert_eq!(choose(current.map(address), &resolved, is_here), chosen.map(address), "{reason}");
         }
     }
 

@@ -40,6 +40,7 @@ pub(super) struct HealthVerdict {
     pub(super) members: BTreeSet<NodeId>,
     pub(super) problems: BTreeMap<NodeId, NodeProblem>,
     pub(super) stopping: BTreeSet<NodeId>,
+    /// The first member of a pair cannot connect to the second.
     pub(super) broken_links: BTreeSet<(NodeId, NodeId)>,
     /// Stopping members that need not wait for a change of the voters or of the leader.
     pub(super) may_stop: BTreeSet<NodeId>,
@@ -51,8 +52,10 @@ pub(super) fn judge(
     voters: &[NodeId],
     members: &BTreeMap<NodeId, MemberObservation>,
 ) -> HealthVerdict {
-    let mut problems: BTreeMap<NodeId, NodeProblem> =
-        members.iter().filter_map(|(node, seen)| Some((*node, problem_of(seen, leader)?))).collect();
+    let mut problems: BTreeMap<NodeId, NodeProblem> = members
+        .iter()
+        .filter_map(|(node, observation)| Some((*node, diagnose(observation, leader)?)))
+        .collect();
     if is_leader_unreachable(leader, voters, &problems) {
         problems.retain(|_, problem| *problem != NodeProblem::CannotConnectTo(leader));
         problems.entry(leader).or_insert(NodeProblem::UnreachableLeader);
@@ -61,28 +64,33 @@ pub(super) fn judge(
     let healthy = || members.iter().filter(|(node, _)| is_healthy(node));
     let stopping: BTreeSet<NodeId> = members
         .iter()
-        .filter(|(node, seen)| seen.report.is_stopping && (seen.is_responding || is_healthy(node)))
+        .filter(|(node, observation)| {
+            observation.report.is_stopping && (observation.is_responding || is_healthy(node))
+        })
         .map(|(node, _)| *node)
         .collect();
     let broken_links = healthy()
-        .flat_map(|(from, seen)| seen.report.cannot_connect_to.iter().map(|to| (*from, *to)))
+        .flat_map(|(from, observation)| observation.report.cannot_connect_to.iter().map(|to| (*from, *to)))
         .filter(|(_, to)| is_healthy(to) && !stopping.contains(to))
         .collect();
     let members = members.keys().copied().collect();
     HealthVerdict { members, problems, stopping, broken_links, may_stop: BTreeSet::new() }
 }
 
-fn problem_of(seen: &MemberObservation, leader: NodeId) -> Option<NodeProblem> {
-    if !seen.is_responding && !seen.is_gossiping {
+fn diagnose(observation: &MemberObservation, leader: NodeId) -> Option<NodeProblem> {
+    if !observation.is_responding && !observation.is_gossiping {
         return Some(NodeProblem::Down);
     }
-    if !seen.is_responding && seen.replication == Replication::Silent {
+    if !observation.is_responding && observation.replication == Replication::Silent {
         return Some(NodeProblem::NotReachedBy(leader));
     }
-    let behind = (seen.replication != Replication::Current).then_some(NodeProblem::Behind);
-    let cut_off =
-        seen.report.cannot_connect_to.contains(&leader).then_some(NodeProblem::CannotConnectTo(leader));
-    seen.report.disk.or(behind).or(cut_off)
+    let behind = (observation.replication != Replication::Current).then_some(NodeProblem::Behind);
+    let cut_off = observation
+        .report
+        .cannot_connect_to
+        .contains(&leader)
+        .then_some(NodeProblem::CannotConnectTo(leader));
+    observation.report.disk.or(behind).or(cut_off)
 }
 
 /// The leader is at fault if the voters that can connect to it are no majority, while the others could elect a
@@ -98,6 +106,7 @@ fn is_leader_unreachable(
     };
     let connected = others_with(None);
     let cut_off = others_with(Some(&NodeProblem::CannotConnectTo(leader)));
+    // The 1 is the leader itself.
     connected + 1 < majority && connected + cut_off >= majority
 }
 
@@ -112,13 +121,14 @@ pub(super) struct LocalKnowledge<'a> {
 
 /// Combines the leader's verdict, if there is a recent one, with gossip about the nodes that it does not cover.
 pub(super) fn combine(local: &LocalKnowledge<'_>, verdict: Option<&HealthVerdict>) -> ClusterHealth {
-    let HealthVerdict { members: judged, mut problems, mut stopping, broken_links, .. } =
+    let HealthVerdict { members: evaluated, mut problems, mut stopping, broken_links, .. } =
         verdict.cloned().unwrap_or_default();
-    let silent = local.members.difference(&local.gossiping).filter(|node| !judged.contains(node));
+    let silent = local.members.difference(&local.gossiping).filter(|node| !evaluated.contains(node));
     problems.extend(silent.map(|node| (*node, NodeProblem::Down)));
     problems.extend(local.report.disk.map(|problem| (local.this_node, problem)));
     stopping.extend(local.report.is_stopping.then_some(local.this_node));
-    let known: BTreeSet<NodeId> = judged.union(&local.gossiping).copied().collect();
+    let known: BTreeSet<NodeId> = evaluated.union(&local.gossiping).copied().collect();
+    // If slow disks outnumber the nodes without a problem, they count as healthy, so that work can still be placed.
     let slow_disks = problems.values().filter(|problem| **problem == NodeProblem::DiskSlow).count();
     let without_problem = known.iter().filter(|node| !problems.contains_key(node)).count();
     let is_healthy = |node: &NodeId| match problems.get(node) {
@@ -144,9 +154,10 @@ mod tests {
         let observed = |id| {
             let replication = Replication::Current;
             let report = HealthReport::default();
-            let mut seen = MemberObservation { is_gossiping: true, is_responding: true, replication, report };
-            fault(id, &mut seen);
-            (NodeId::new(id), seen)
+            let mut observation =
+                MemberObservation { is_gossiping: true, is_responding: true, replication, report };
+            fault(id, &mut observation);
+            (NodeId::new(id), observation)
         };
         let members: BTreeMap<NodeId, MemberObservation> = (1..=size).map(observed).collect();
         judge(LEADER, &members.keys().copied().collect::<Vec<_>>(), &members)
@@ -168,10 +179,10 @@ mod tests {
             (true, true, Behind, None, Some(NodeProblem::Behind)),
             (true, true, Silent, Some(NodeProblem::DiskHangs), Some(NodeProblem::DiskHangs)),
         ] {
-            let verdict = verdict(3, |id, seen| {
+            let verdict = verdict(3, |id, observation| {
                 if id == 3 {
                     let report = HealthReport { disk, ..HealthReport::default() };
-                    *seen = MemberObservation { is_gossiping, is_responding, replication, report };
+                    *observation = MemberObservation { is_gossiping, is_responding, replication, report };
                 }
             });
             assert_eq!(problems(&verdict), Vec::from_iter(expected.map(|problem| (3, problem))));
@@ -181,10 +192,10 @@ mod tests {
     #[test]
     fn the_leader_is_blamed_only_if_most_voters_cannot_connect_and_can_replace_it() {
         let cut_off = |size, cut: &[u64], dead: &[u64]| {
-            problems(&verdict(size, |id, seen| {
-                seen.report.cannot_connect_to.extend(cut.contains(&id).then_some(LEADER));
-                seen.is_responding = !dead.contains(&id);
-                seen.is_gossiping = !dead.contains(&id);
+            problems(&verdict(size, |id, observation| {
+                observation.report.cannot_connect_to.extend(cut.contains(&id).then_some(LEADER));
+                observation.is_responding = !dead.contains(&id);
+                observation.is_gossiping = !dead.contains(&id);
             }))
         };
         let follower = NodeProblem::CannotConnectTo(LEADER);
@@ -197,11 +208,11 @@ mod tests {
 
     #[test]
     fn a_link_is_broken_only_between_healthy_nodes() {
-        let verdict = verdict(4, |id, seen| match id {
-            2 => seen.report.cannot_connect_to = nodes(&[3, 4]),
+        let verdict = verdict(4, |id, observation| match id {
+            2 => observation.report.cannot_connect_to = nodes(&[3, 4]),
             4 => {
-                seen.is_responding = false;
-                seen.is_gossiping = false;
+                observation.is_responding = false;
+                observation.is_gossiping = false;
             }
             _ => {}
         });
@@ -214,7 +225,9 @@ mod tests {
         let members = nodes(&[1, 2, 3, 4, 5]);
         let gossiping = nodes(&[1, 3, 4]);
         let local = LocalKnowledge { this_node: LEADER, report: &report, members, gossiping };
-        let verdict = verdict(3, |id, seen| seen.report.disk = (id == 3).then_some(NodeProblem::DiskSlow));
+        let verdict = verdict(3, |id, observation| {
+            observation.report.disk = (id == 3).then_some(NodeProblem::DiskSlow)
+        });
         assert_eq!(combine(&local, Some(&verdict)).healthy, nodes(&[1, 2, 4]));
         let alone = combine(&local, None);
         assert_eq!((alone.healthy, alone.is_confirmed), (nodes(&[1, 3, 4]), false));
@@ -230,8 +243,10 @@ mod tests {
             members: all.clone(),
             gossiping: all.clone(),
         };
-        let health =
-            combine(&local, Some(&verdict(3, |_, seen| seen.report.disk = Some(NodeProblem::DiskSlow))));
+        let health = combine(
+            &local,
+            Some(&verdict(3, |_, observation| observation.report.disk = Some(NodeProblem::DiskSlow))),
+        );
         assert_eq!((health.healthy, health.problems.len()), (all, 3));
     }
 }

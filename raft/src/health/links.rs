@@ -24,6 +24,7 @@ impl Links {
         self.down_since.retain(|to, _| may_be_the_link(*to));
     }
 
+    /// The nodes to which connections have been failing for at least `limit`.
     pub(super) fn down_for(&self, limit: Duration) -> BTreeSet<NodeId> {
         self.down_since.iter().filter(|(_, since)| since.elapsed() >= limit).map(|(to, _)| *to).collect()
     }

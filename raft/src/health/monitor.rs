@@ -184,9 +184,9 @@ impl HealthMonitor {
             let leader = self.consensus.core().usable_leader();
             let Some(leader) = leader.filter(|leader| *leader != self.consensus.node_id()) else { continue };
             let Ok(channel) = self.peers().channel(leader) else { continue };
-            let handle_verdict =
+            let response =
                 timeout(CALL_TIMEOUT, MembershipClient::new(channel).probe(ProbeRequest::default())).await;
-            self.peers().record_link(leader, matches!(handle_verdict, Ok(Ok(_))));
+            self.peers().record_link(leader, matches!(response, Ok(Ok(_))));
         }
     }
 
@@ -215,24 +215,25 @@ impl HealthMonitor {
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut calls = FuturesUnordered::new();
         let mut in_flight = BTreeSet::new();
+        // The members that were called since the last tick or change of the verdict.
         let mut called = BTreeSet::new();
         let mut last_verdict = HealthVerdict::default();
         let mut clocks = BTreeMap::new();
         loop {
-            let mut answers = Vec::new();
+            let mut responses = Vec::new();
             let mut pause = pin!(sleep(EVALUATION_PAUSE));
             tokio::select! {
                 _ = clock.tick() => called.clear(),
                 () = self.changed.notified() => {}
                 () = sleep(CATCH_UP_INTERVAL), if last_verdict.problems.values().any(|problem| *problem == NodeProblem::Behind) => {}
-                Some(handle_verdict) = calls.next() => {
-                    answers.push(handle_verdict);
-                    answers.extend((&mut calls).take_until(&mut pause).collect::<Vec<_>>().await);
+                Some(response) = calls.next() => {
+                    responses.push(response);
+                    responses.extend((&mut calls).take_until(&mut pause).collect::<Vec<_>>().await);
                 }
             }
-            for (node, handle_verdict) in answers {
+            for (node, response) in responses {
                 in_flight.remove(&node);
-                if let Some((report, clock)) = handle_verdict {
+                if let Some((report, clock)) = response {
                     observations.record_response(node, report);
                     clocks.insert(node, clock);
                 }
@@ -291,11 +292,11 @@ impl HealthMonitor {
         request: CheckHealthRequest,
     ) -> Result<(Option<HealthReport>, Option<ClockReading>), Status> {
         let channel = self.peers().raft_channel(node).map_err(|error| Status::unavailable(error.reason))?;
-        let handle_verdict = timeout(CALL_TIMEOUT, RaftClient::new(channel).check_health(request)).await;
-        match handle_verdict.map_err(|_| Status::deadline_exceeded("no answer"))? {
-            Ok(handle_verdict) => {
-                let report = wire::report_from_wire(handle_verdict.get_ref(), self.consensus.node_id());
-                Ok((Some(report), ClockReading::new(handle_verdict.get_ref().unix_us)))
+        let response = timeout(CALL_TIMEOUT, RaftClient::new(channel).check_health(request)).await;
+        match response.map_err(|_| Status::deadline_exceeded("no answer"))? {
+            Ok(response) => {
+                let report = wire::report_from_wire(response.get_ref(), self.consensus.node_id());
+                Ok((Some(report), ClockReading::new(response.get_ref().unix_us)))
             }
             Err(status) if status.code() == Code::Unimplemented => Ok((None, None)),
             Err(status) => Err(status),

@@ -9,6 +9,7 @@ use super::NodeProblem;
 use super::judge::{HealthReport, HealthVerdict};
 use starling_domain::NodeId;
 
+/// The caller sets `agreed_unix_us`.
 pub(super) fn verdict_to_wire(verdict: &HealthVerdict, leader: NodeId, term: u64) -> CheckHealthRequest {
     let problem = |(node, problem): (&NodeId, &NodeProblem)| MemberProblem {
         node_id: node.get(),
@@ -46,6 +47,7 @@ pub(super) fn verdict_from_wire(request: &CheckHealthRequest) -> HealthVerdict {
     }
 }
 
+/// The caller sets `unix_us`.
 pub(super) fn report_to_wire(report: &HealthReport) -> CheckHealthResponse {
     CheckHealthResponse {
         disk: report.disk.map_or(HealthProblem::Unspecified, problem_to_wire).into(),

@@ -55,8 +55,10 @@ impl Checkpoints {
 
     /// `index` must be applied. Writes the checkpoints that are missing on the way.
     pub fn state_at(&self, history: &Mutex<History>, index: LogIndex) -> Result<PastState, HistoryError> {
-        let (mut from, mut state) =
-            self.newest_by(index.get())?.map_or_else(Default::default, |(at, state)| (at + 1, state));
+        let (mut from, mut state) = match self.newest_by(index.get())? {
+            Some((checkpoint_index, state)) => (checkpoint_index + 1, state),
+            None => (0, State::default()),
+        };
         let end = index.get() + 1;
         let gaps = history.lock().gaps().for_class(EventClass::Audit).within(&(from..end));
         if !gaps.lost().is_empty() {
@@ -90,6 +92,7 @@ impl Checkpoints {
     /// Writes the checkpoints that are missing up to `applied`, except those that would need missing events.
     pub fn extend(&self, history: &Mutex<History>, applied: LogIndex) -> Result<(), HistoryError> {
         let mut start = 0;
+        // Each long stretch between two checkpoints is replayed, which writes new checkpoints within it.
         for end in self.indexes()?.into_iter().chain([applied.get() + 1]) {
             let first_gap = history
                 .lock()
@@ -110,6 +113,7 @@ impl Checkpoints {
         Ok(())
     }
 
+    /// The newest readable checkpoint at or before `index`, with its own index. Deletes corrupt ones.
     fn newest_by(&self, index: u64) -> io::Result<Option<(u64, State)>> {
         for at in self.indexes()?.into_iter().rev().filter(|at| *at <= index) {
             match read_snapshot(&self.path(at)) {

@@ -504,6 +504,7 @@ impl History {
         )))
     }
 
+    /// Runs a write, and marks the history as failed if it returns an error.
     fn attempt<T>(&mut self, change: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
         let result = change(self);
         self.failed |= result.is_err();

@@ -19,6 +19,7 @@ pub(crate) fn keep(snapshots: &SnapshotDir, sender: NodeId, received: &Path) -> 
         return Ok(());
     }
     let index = meta.last_log_id.map_or(0, |log_id| log_id.index);
+    // The file's metadata is the sender's id, followed by the last log index of its snapshot.
     let origin = [sender.get().to_be_bytes(), index.to_be_bytes()].concat();
     let written = write_snapshot(&snapshots.path().join(FILE), &origin, &State::default(), &segments);
     written.map(drop).map_err(io::Error::other)
@@ -27,8 +28,9 @@ pub(crate) fn keep(snapshots: &SnapshotDir, sender: NodeId, received: &Path) -> 
 /// Returns a peer's listing of the wanted events, if the kept list is from that peer. Blocks.
 pub(crate) fn listing(snapshots: &SnapshotDir, peer: NodeId, wanted: &HistoryGap) -> Option<Listing> {
     let kept = read_snapshot(&snapshots.path().join(FILE)).ok()?;
-    let index = kept.meta_bytes.strip_prefix(&peer.get().to_be_bytes())?;
-    let indexes = wanted.indexes.start..wanted.indexes.end.min(u64::from_be_bytes(*index.first_chunk()?) + 1);
+    let index_bytes = kept.meta_bytes.strip_prefix(&peer.get().to_be_bytes())?;
+    let last_index = u64::from_be_bytes(*index_bytes.first_chunk()?);
+    let indexes = wanted.indexes.start..wanted.indexes.end.min(last_index + 1);
     let is_wanted = |segment: &SegmentInfo| {
         let overlaps = segment.first_index.get() < indexes.end && segment.last_index.get() >= indexes.start;
         overlaps && segment.class() == Some(wanted.class)

@@ -19,9 +19,9 @@ use crate::consensus::wire::SnapshotMeta;
 use starling_domain::{LogIndex, State};
 
 const KEPT: usize = 2;
-const COMPLETE: &str = "snapshot";
+const EXTENSION: &str = "snapshot";
 /// Extensions of files that are not yet snapshots, or never became one.
-const PARTIAL: [&str; 2] = ["partial", "tmp"];
+const PARTIAL_EXTENSIONS: [&str; 2] = ["partial", "tmp"];
 
 pub struct Snapshot {
     /// Id of the last log entry in the snapshot, and the membership of Raft at that entry.
@@ -60,7 +60,7 @@ impl Snapshot {
 pub struct SnapshotDir {
     dir: Arc<PathBuf>,
     current: Arc<Mutex<Option<(SnapshotMeta, SnapshotFile)>>>,
-    partials: Arc<AtomicU64>,
+    next_partial_number: Arc<AtomicU64>,
     pub checkpoints: Checkpoints,
 }
 
@@ -69,14 +69,17 @@ impl SnapshotDir {
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         for path in files_in(dir)? {
-            if path.extension().is_some_and(|extension| PARTIAL.iter().any(|partial| extension == *partial)) {
+            if path
+                .extension()
+                .is_some_and(|extension| PARTIAL_EXTENSIONS.iter().any(|partial| extension == *partial))
+            {
                 fs::remove_file(path)?;
             }
         }
         Ok(Self {
             dir: Arc::new(dir.to_owned()),
             current: Arc::default(),
-            partials: Arc::default(),
+            next_partial_number: Arc::default(),
             checkpoints: Checkpoints::below(dir),
         })
     }
@@ -109,7 +112,7 @@ impl SnapshotDir {
 
     /// Returns a new path at which a snapshot can be written until it is complete.
     pub fn partial_path(&self) -> PathBuf {
-        let number = self.partials.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_partial_number.fetch_add(1, Ordering::Relaxed);
         self.dir.join(format!("{number}.partial"))
     }
 
@@ -143,7 +146,7 @@ impl SnapshotDir {
 
     fn complete_path(&self, meta: &SnapshotMeta) -> PathBuf {
         let index = meta.last_log_id.map_or(0, |log_id| log_id.index);
-        self.dir.join(format!("{index:020}.{COMPLETE}"))
+        self.dir.join(format!("{index:020}.{EXTENSION}"))
     }
 
     fn set_current(&self, meta: SnapshotMeta, file: SnapshotFile) {
@@ -170,7 +173,7 @@ impl SnapshotDir {
     /// Sorted from the oldest to the newest.
     fn complete_files(&self) -> io::Result<Vec<PathBuf>> {
         let mut files = files_in(&self.dir)?;
-        files.retain(|path| path.extension().is_some_and(|extension| extension == COMPLETE));
+        files.retain(|path| path.extension().is_some_and(|extension| extension == EXTENSION));
         files.sort();
         Ok(files)
     }

@@ -70,17 +70,13 @@ impl Absences {
 
     /// Members that have been unresponsive for at least `limit`.
     pub(super) fn absent_for(&self, limit: Duration) -> BTreeSet<NodeId> {
-        self.absence_times
-            .iter()
-            .filter(|(_, absence_times)| **absence_times >= limit)
-            .map(|(node, _)| *node)
-            .collect()
+        self.absence_times.iter().filter(|(_, absence)| **absence >= limit).map(|(node, _)| *node).collect()
     }
 
     /// Writes the counts if they have changed, but not more often than `WRITE_INTERVAL`.
     pub(super) async fn keep(&mut self, now: Instant) {
         let seconds: Seconds =
-            self.absence_times.iter().map(|(node, absence_times)| (*node, absence_times.as_secs())).collect();
+            self.absence_times.iter().map(|(node, absence)| (*node, absence.as_secs())).collect();
         if now.duration_since(self.written_at) < WRITE_INTERVAL || seconds == self.written {
             return;
         }

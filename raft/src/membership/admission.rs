@@ -117,7 +117,8 @@ pub(super) fn is_removal(refusal: &Status) -> bool {
 pub fn join_command(state: &State, request: &JoinRequest) -> Result<Option<MemberCommand>, String> {
     let node_uuid: NodeUuid = request.node_uuid.parse().map_err(|error| format!("node_uuid: {error}"))?;
     let addresses = addresses(request)?;
-    bounded(request)?;
+    check_limits(request)?;
+    // A new node sends the id 0, and a returning member its own.
     if request.node_id != 0 {
         let node_id = NodeId::new(request.node_id);
         let Some(member) = state.members.get(node_id) else {
@@ -168,7 +169,7 @@ fn addresses(request: &JoinRequest) -> Result<Addresses, String> {
 }
 
 /// Limits the texts that a new node sends, since every node keeps them in memory.
-fn bounded(request: &JoinRequest) -> Result<(), String> {
+fn check_limits(request: &JoinRequest) -> Result<(), String> {
     if request.labels.len() > LABELS_MAX {
         return Err(format!("a node may have {LABELS_MAX} labels at most"));
     }

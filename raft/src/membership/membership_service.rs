@@ -44,7 +44,7 @@ struct Inner {
     joining_cluster: Option<ClusterId>,
     expect: Option<u32>,
     own_address: String,
-    inside: OnceLock<MemberParts>,
+    member: OnceLock<MemberParts>,
     /// The last cluster whose gossip was refused, and when.
     foreign_gossip: Mutex<Option<(ClusterId, Instant)>>,
 }
@@ -71,7 +71,7 @@ impl MembershipService {
             joining_cluster,
             expect,
             own_address,
-            inside: OnceLock::new(),
+            member: OnceLock::new(),
             foreign_gossip: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
@@ -90,8 +90,8 @@ impl MembershipService {
         admission: Arc<dyn JoinPolicy>,
         gossip: GossipInlet,
     ) {
-        let inside = MemberParts { cluster_id, node_id, admission, gossip };
-        if self.inner.inside.set(inside).is_err() {
+        let member = MemberParts { cluster_id, node_id, admission, gossip };
+        if self.inner.member.set(member).is_err() {
             tracing::error!(%cluster_id, "a node entered a cluster twice; the first is kept");
         }
     }
@@ -111,8 +111,8 @@ impl MembershipService {
     }
 
     #[allow(clippy::result_large_err)]
-    fn inside(&self) -> Result<&MemberParts, Status> {
-        self.inner.inside.get().ok_or_else(|| {
+    fn member(&self) -> Result<&MemberParts, Status> {
+        self.inner.member.get().ok_or_else(|| {
             Status::unavailable("this node is starting and does not take part in a cluster yet; try again")
         })
     }
@@ -166,30 +166,30 @@ impl Membership for MembershipService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        let inside = self.inside()?;
+        let member = self.member()?;
         let request = request.into_inner();
-        if !request.cluster_id.is_empty() && request.cluster_id != inside.cluster_id.to_string() {
+        if !request.cluster_id.is_empty() && request.cluster_id != member.cluster_id.to_string() {
             return Err(Status::failed_precondition(format!(
                 "the node belongs to cluster {}, this is cluster {}; correct its --join, or start it with an empty data directory",
-                request.cluster_id, inside.cluster_id
+                request.cluster_id, member.cluster_id
             )));
         }
-        inside.admission.admit(request).await.map(Response::new)
+        member.admission.admit(request).await.map(Response::new)
     }
 
     async fn gossip(&self, request: Request<GossipPacket>) -> Result<Response<GossipPacket>, Status> {
-        let inside = self.inside()?;
+        let member = self.member()?;
         let packet = request.into_inner();
-        if packet.cluster_id != inside.cluster_id.to_string() {
+        if packet.cluster_id != member.cluster_id.to_string() {
             if let Ok(uuid) = packet.cluster_id.parse() {
                 *self.inner.foreign_gossip.lock() = Some((ClusterId::new(uuid), Instant::now()));
             }
             return Err(Status::failed_precondition(format!(
                 "gossip of cluster '{}' came to node {} of cluster {}",
-                packet.cluster_id, inside.node_id, inside.cluster_id
+                packet.cluster_id, member.node_id, member.cluster_id
             )));
         }
-        inside.gossip.receive(packet)?;
+        member.gossip.receive(packet)?;
         // The response of chitchat is sent as a separate packet.
         Ok(Response::new(GossipPacket::default()))
     }

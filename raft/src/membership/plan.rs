@@ -156,8 +156,8 @@ fn replace_voter(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<Vot
     if let Some(removed) = removed {
         return view.set_voters_if_safe(voters, replaced(voters, *removed, spare));
     }
-    if let Some(older_copy) = others().find(|node| view.stale_nodes.contains(node)) {
-        return view.set_voters_if_safe(voters, replaced(voters, *older_copy, spare));
+    if let Some(stale) = others().find(|node| view.stale_nodes.contains(node)) {
+        return view.set_voters_if_safe(voters, replaced(voters, *stale, spare));
     }
     let unhealthy = others().find(|node| view.is_dead(**node) || view.is_non_voting(**node));
     if let Some(unhealthy) = unhealthy
@@ -211,6 +211,7 @@ fn resize(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChang
         odd_at_most((voters.len() + candidates.len() + view.catching_up_count()).min(view.voters_max));
     if expected < voters.len() {
         let others = voters.iter().filter(|node| **node != view.this_node);
+        // An unreachable voter goes first, then an unhealthy or stopping one, then a draining one, then the newest.
         let demoted = others.max_by_key(|node| {
             let draining = view.members.get(node).is_some_and(|member| member.draining);
             (!view.is_reached(**node), !view.stays(**node), draining, **node)

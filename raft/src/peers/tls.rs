@@ -112,37 +112,37 @@ fn is_other_cluster(error: &io::Error) -> bool {
 }
 
 fn keys(secrets: &[ClusterSecret]) -> Result<Keys, NoKeys> {
-    let message = |error: &dyn std::fmt::Display| NoKeys(error.to_string());
+    let to_error = |error: &dyn std::fmt::Display| NoKeys(error.to_string());
     let authorities: Vec<Authority> = secrets
         .iter()
         .map(|secret| Authority::new(secret, AUTHORITY))
         .collect::<Result<_, _>>()
-        .map_err(|error| message(&error))?;
-    let first = authorities.first().ok_or_else(|| message(&"there is no secret"))?;
-    let params = CertificateParams::new([NAME.to_owned()]).map_err(|error| message(&error))?;
-    let CertifiedIdentity { chain, key } = first.certify(params).map_err(|error| message(&error))?;
+        .map_err(|error| to_error(&error))?;
+    let first = authorities.first().ok_or_else(|| to_error(&"there is no secret"))?;
+    let params = CertificateParams::new([NAME.to_owned()]).map_err(|error| to_error(&error))?;
+    let CertifiedIdentity { chain, key } = first.certify(params).map_err(|error| to_error(&error))?;
     let mut trusted = RootCertStore::empty();
     for authority in &authorities {
-        trusted.add(authority.certificate.clone()).map_err(|error| message(&error))?;
+        trusted.add(authority.certificate.clone()).map_err(|error| to_error(&error))?;
     }
     let trusted = Arc::new(trusted);
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let versions = [&rustls::version::TLS13];
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
-        .map_err(|error| message(&error))?
+        .map_err(|error| to_error(&error))?
         .with_root_certificates(Arc::clone(&trusted))
         .with_client_auth_cert(chain.clone(), key.clone_key())
-        .map_err(|error| message(&error))?;
+        .map_err(|error| to_error(&error))?;
     let verifier = WebPkiClientVerifier::builder_with_provider(trusted, Arc::clone(&provider))
         .build()
-        .map_err(|error| message(&error))?;
+        .map_err(|error| to_error(&error))?;
     let mut server = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions)
-        .map_err(|error| message(&error))?
+        .map_err(|error| to_error(&error))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
-        .map_err(|error| message(&error))?;
+        .map_err(|error| to_error(&error))?;
     server.alpn_protocols = vec![HTTP2.to_vec(), FORWARDING.to_vec()];
     Ok(Keys { client: Arc::new(client), server: Arc::new(server) })
 }
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     /// Sends `hello` from `here` to `there`, and returns the text that arrives.
-    async fn message(here: &PeerTls, there: &PeerTls) -> Result<String, String> {
+    async fn send_hello(here: &PeerTls, there: &PeerTls) -> Result<String, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let there = there.clone();
@@ -192,10 +192,10 @@ mod tests {
         let ours = ClusterSecret::generate();
         let theirs = ClusterSecret::generate();
         let required = tls(&[&ours], true);
-        assert_eq!(message(&required, &tls(&[&ours], true)).await, Ok("hello".to_owned()));
-        let refused = message(&tls(&[&theirs], true), &required).await.unwrap_err();
+        assert_eq!(send_hello(&required, &tls(&[&ours], true)).await, Ok("hello".to_owned()));
+        let refused = send_hello(&tls(&[&theirs], true), &required).await.unwrap_err();
         assert!(refused.contains("certificate"), "{refused}");
-        let refused = message(&PeerTls::default(), &required).await.unwrap_err();
+        let refused = send_hello(&PeerTls::default(), &required).await.unwrap_err();
         assert_eq!(refused, "it speaks openly");
     }
 
@@ -206,10 +206,10 @@ mod tests {
         let open = PeerTls::default();
         let moving = tls(&[&ours], false);
         for (here, there) in [(&open, &moving), (&moving, &open), (&moving, &moving)] {
-            assert_eq!(message(here, there).await, Ok("hello".to_owned()));
+            assert_eq!(send_hello(here, there).await, Ok("hello".to_owned()));
         }
-        assert_eq!(message(&moving, &tls(&[&ours], true)).await, Ok("hello".to_owned()));
-        message(&moving, &tls(&[&theirs], true))
+        assert_eq!(send_hello(&moving, &tls(&[&ours], true)).await, Ok("hello".to_owned()));
+        send_hello(&moving, &tls(&[&theirs], true))
             .await
             .expect_err("another cluster is no reason to speak openly");
     }
@@ -225,10 +225,10 @@ mod tests {
         let second = tls(steps[0], true);
         for step in &steps[1..] {
             first.change(&secrets(step)).unwrap();
-            assert_eq!(message(&first, &second).await, Ok("hello".to_owned()));
-            assert_eq!(message(&second, &first).await, Ok("hello".to_owned()));
+            assert_eq!(send_hello(&first, &second).await, Ok("hello".to_owned()));
+            assert_eq!(send_hello(&second, &first).await, Ok("hello".to_owned()));
             second.change(&secrets(step)).unwrap();
         }
-        message(&tls(&[&old], true), &first).await.expect_err("the old secret is worth nothing any more");
+        send_hello(&tls(&[&old], true), &first).await.expect_err("the old secret is worth nothing any more");
     }
 }

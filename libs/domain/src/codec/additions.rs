@@ -23,6 +23,7 @@ use crate::{
 /// that ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18
 /// also keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(19);
+/// The newest schema version of the state.
 pub(super) const STATE_NEWEST: u16 = 24;
 
 /// For each measurement that caused a step: the limit with which it was compared, and the probability that
@@ -168,8 +169,8 @@ impl<T: Extended> Extended for Box<T> {
         T::parts(self)
     }
 
-    fn with_parts(self, found: &mut PartReader<'_>) -> Result<Self, CodecError> {
-        T::with_parts(*self, found).map(Self::new)
+    fn with_parts(self, reader: &mut PartReader<'_>) -> Result<Self, CodecError> {
+        T::with_parts(*self, reader).map(Self::new)
     }
 }
 

@@ -15,6 +15,8 @@ use crate::rollouts::{FeedbackDelta, RolloutCommand, RolloutSpec};
 use crate::routes::fence::FenceCommand;
 use crate::{ClusterCommand, Command, MemberCommand, ModelCommand, RouteCommand};
 
+// `0x0101 Found { cluster_id }` gives a variant its type number and the order of its stored fields. `adds` names a
+// field that grew in later versions. `others` lists the (number, version) pairs that `store` and `restore` handle.
 numbered! {
     Command {
         Cluster(ClusterCommand),
@@ -80,17 +82,17 @@ numbered! {
             Some(idle_millis) => stored(0x0306, 2, &(model, replicas, idle_millis)),
         },
     }
-    restore(found) {
+    restore(reader) {
         (0x0301, 1..=6) => {
-            let (model, label, digest, size_bytes) = found.next()?;
-            let (signature, settings) = restore_version(found)?;
-            let packages = if found.version >= 6 { found.next()? } else { found.part_since(5)? };
-            let contract = found.part_since(6)?;
+            let (model, label, digest, size_bytes) = reader.next()?;
+            let (signature, settings) = restore_version(reader)?;
+            let packages = if reader.version >= 6 { reader.next()? } else { reader.part_since(5)? };
+            let contract = reader.part_since(6)?;
             Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract })
         }
         (0x0306, 1..=2) => {
-            let (model, replicas) = found.next()?;
-            Some(Self::SetPlacement { model, replicas, idle_millis: found.part_since(2)? })
+            let (model, replicas) = reader.next()?;
+            Some(Self::SetPlacement { model, replicas, idle_millis: reader.part_since(2)? })
         }
     }
 }
@@ -140,14 +142,14 @@ numbered! {
             stored(0x070f, 1, &(step, step.more().unwrap_or_default(), arms))
         }
     }
-    restore(found) {
+    restore(reader) {
         (0x070e, 1..=3) => {
-            let (node, sequence) = found.next()?;
-            let (sums, credits, ()) = restore_rewards(found)?;
+            let (node, sequence) = reader.next()?;
+            let (sums, credits, ()) = restore_rewards(reader)?;
             Some(Self::RecordFeedback(FeedbackDelta { node, sequence, sums, credits }))
         }
         (0x070f, 1) => {
-            let (step, more, arms): (StepHeader, _, _) = found.next()?;
+            let (step, more, arms): (StepHeader, _, _) = reader.next()?;
             Some(Self::Quarantine { step: step.with_additions(Some(more)), arms })
         }
     }

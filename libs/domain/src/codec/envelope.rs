@@ -126,7 +126,8 @@ pub struct FrameHeader {
     class: EventClass,
     pub payload_bytes: usize,
     checksum: u32,
-    checksum_so_far: u32,
+    /// CRC32C of bytes 0–11. The check of the payload continues from it.
+    header_checksum: u32,
 }
 
 impl FrameHeader {
@@ -146,15 +147,15 @@ impl FrameHeader {
         Ok(Self {
             number: u16::from_be_bytes([n0, n1]),
             version: u16::from_be_bytes([v0, v1]),
-            class: class_of(class)?,
+            class: class_from_byte(class)?,
             payload_bytes,
             checksum: u32::from_be_bytes([c0, c1, c2, c3]),
-            checksum_so_far: crc32c::crc32c(&bytes[..12]),
+            header_checksum: crc32c::crc32c(&bytes[..12]),
         })
     }
 
     fn check(&self, payload: &[u8]) -> Result<(), EnvelopeError> {
-        let found = crc32c::crc32c_append(self.checksum_so_far, payload);
+        let found = crc32c::crc32c_append(self.header_checksum, payload);
         if found == self.checksum {
             return Ok(());
         }
@@ -169,7 +170,7 @@ fn class_byte(class: EventClass) -> u8 {
     }
 }
 
-fn class_of(byte: u8) -> Result<EventClass, EnvelopeError> {
+fn class_from_byte(byte: u8) -> Result<EventClass, EnvelopeError> {
     match byte {
         0 => Ok(EventClass::Audit),
         1 => Ok(EventClass::Telemetry),

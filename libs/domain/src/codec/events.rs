@@ -14,6 +14,9 @@ use crate::rollouts::{Measure, RolloutEvent, RolloutSpec};
 use crate::routes::fence::FenceEvent;
 use crate::{ClusterEvent, Event, MemberEvent, ModelEvent, RouteEvent};
 
+// `0x8101 ClusterFounded { cluster_id }` gives a variant its type number and the order of its stored fields. `adds`
+// names a field that grew in later versions. `others` lists the (number, version) pairs that `store` and `restore`
+// handle.
 numbered! {
     Event {
         Cluster(ClusterEvent),
@@ -70,10 +73,10 @@ numbered! {
             store_version(0x8301, (model, ordinal, label, digest, size_bytes), signature, settings)
         }
     }
-    restore(found) {
+    restore(reader) {
         (0x8301, 1..=4) => {
-            let (model, ordinal, label, digest, size_bytes) = found.next()?;
-            let (signature, settings) = restore_version(found)?;
+            let (model, ordinal, label, digest, size_bytes) = reader.next()?;
+            let (signature, settings) = restore_version(reader)?;
             Some(Self::VersionRegistered { model, ordinal, label, digest, size_bytes, signature, settings })
         }
     }
@@ -121,15 +124,15 @@ numbered! {
             stored(0x870c, 1, &(name, arms, weights, reason, evidence, evidence.more().unwrap_or_default()))
         }
     }
-    restore(found) {
+    restore(reader) {
         (0x870a, 1..=3) => {
-            let (node, sequence) = found.next()?;
-            let (sums, credits, previous) = restore_rewards(found)?;
+            let (node, sequence) = reader.next()?;
+            let (sums, credits, previous) = restore_rewards(reader)?;
             Some(Self::FeedbackRecorded { node, sequence, sums, credits, previous })
         }
         (0x870c, 1) => {
-            let (name, arms, weights, reason, evidence): (_, _, _, _, Vec<Measure>) = found.next()?;
-            let evidence = evidence.with_additions(Some(found.next()?));
+            let (name, arms, weights, reason, evidence): (_, _, _, _, Vec<Measure>) = reader.next()?;
+            let evidence = evidence.with_additions(Some(reader.next()?));
             Some(Self::RolloutArmsQuarantined { name, arms, weights, reason, evidence })
         }
     }

@@ -12,7 +12,7 @@ pub(super) trait Numbered: Sized {
     fn store(&self) -> Stored;
 
     /// Reads all versions. `None` if the number and version belong to another type.
-    fn restore(found: &mut PartReader<'_>) -> Result<Option<Self>, CodecError>;
+    fn restore(reader: &mut PartReader<'_>) -> Result<Option<Self>, CodecError>;
 }
 
 /// A stored value that is read part by part.
@@ -96,9 +96,9 @@ macro_rules! numbered {
     (
         $live:ident {
             $( $outer:ident($inner:ident), )*
-            $( $number:literal $variant:ident { $($field:ident),* } $(adds $grown:ident: $type:ty)?, )*
+            $( $number:literal $variant:ident { $($field:ident),* } $(adds $extended:ident: $type:ty)?, )*
         }
-        $( others [$($other:expr),*] store { $($store:tt)* } restore($found:ident) { $($restore:tt)* } )?
+        $( others [$($other:expr),*] store { $($store:tt)* } restore($reader:ident) { $($restore:tt)* } )?
     ) => {
         impl $crate::codec::numbers::Numbered for $live {
             fn known() -> Vec<(u16, u16)> {
@@ -117,24 +117,24 @@ macro_rules! numbered {
                     $( Self::$outer(inner) => inner.store(), )*
                     $( Self::$variant { $($field),* } => {
                         $crate::codec::stored($number, 1, &($($field,)*))
-                            $( .followed_by($crate::codec::numbers::Extended::parts($grown)) )?
+                            $( .followed_by($crate::codec::numbers::Extended::parts($extended)) )?
                     } )*
                     $( $($store)* )?
                 }
             }
 
             fn restore(
-                found: &mut $crate::codec::numbers::PartReader<'_>,
+                reader: &mut $crate::codec::numbers::PartReader<'_>,
             ) -> Result<Option<Self>, $crate::codec::CodecError> {
-                $( if let Some(inner) = $inner::restore(found)? {
+                $( if let Some(inner) = $inner::restore(reader)? {
                     return Ok(Some(Self::$outer(inner)));
                 } )*
-                let number_and_version = (found.number, found.version);
-                $( let $found = &mut *found; )?
+                let number_and_version = (reader.number, reader.version);
+                $( let $reader = &mut *reader; )?
                 Ok(match number_and_version {
                     $( ($number, 1 $( ..=<$type as $crate::codec::numbers::Extended>::NEWEST )?) => {
-                        let ($($field,)*) = found.next()?;
-                        $( let $grown = $crate::codec::numbers::Extended::with_parts($grown, found)?; )?
+                        let ($($field,)*) = reader.next()?;
+                        $( let $extended = $crate::codec::numbers::Extended::with_parts($extended, reader)?; )?
                         Some(Self::$variant { $($field),* })
                     } )*
                     $( $($restore)* )?

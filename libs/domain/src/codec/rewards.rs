@@ -41,9 +41,9 @@ pub(super) fn restore_rewards<More: Decode<()> + Default>(
 
 // Two LEB128 varints for each run: the size of the gap before it, and how many numbers follow its first one.
 // There are thousands of runs, and most are single numbers with small gaps.
-stored_as!(RangeSet as Vec<u8>, |live| varints(live), |bytes| runs(&bytes));
+stored_as!(RangeSet as Vec<u8>, |live| encode_runs(live), |bytes| decode_runs(&bytes));
 
-fn varints(ranges: &RangeSet) -> Vec<u8> {
+fn encode_runs(ranges: &RangeSet) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut next = 0;
     for (first, last) in ranges.iter() {
@@ -54,7 +54,7 @@ fn varints(ranges: &RangeSet) -> Vec<u8> {
     bytes
 }
 
-fn runs(mut rest: &[u8]) -> Result<RangeSet, CodecError> {
+fn decode_runs(mut rest: &[u8]) -> Result<RangeSet, CodecError> {
     let damaged = || CodecError::Damaged { what: "runs", reason: "no run begins here".to_owned() };
     let mut runs = RangeSet::default();
     let mut next = 0_u64;

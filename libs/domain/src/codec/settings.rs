@@ -57,6 +57,8 @@ impl From<SettingsV1> for VersionSettings {
     }
 }
 
+/// Encodes a command or event with the type `number` in the oldest schema version that holds it. Version 2 adds the
+/// settings of feature level 2, version 3 the memory limit, and version 4 the named matrix.
 pub(super) fn store_version(
     number: u16,
     leading_fields: impl Encode,
@@ -85,6 +87,7 @@ pub(super) fn restore_version(
         return Ok((signature, reader.next::<SettingsV1>()?.into()));
     }
     let mut settings: VersionSettings = reader.next()?;
+    // Each of these is a plain value in the version that added it, and an `Option` in later ones.
     settings.max_memory_bytes = if reader.version >= 4 { reader.next()? } else { reader.part_since(3)? };
     signature.matrix = if reader.version >= 5 { reader.next()? } else { reader.part_since(4)? };
     Ok((signature, settings))

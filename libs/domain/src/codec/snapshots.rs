@@ -14,7 +14,7 @@ use crate::{
 const STATE: u16 = 0x0601;
 
 /// Id, name, next ordinal, replicas and versions.
-type ModelOf<V> = (u64, ModelName, Ordinal, u32, Vec<V>);
+type StoredModel<V> = (u64, ModelName, Ordinal, u32, Vec<V>);
 /// A version of a model with the settings of feature level 1.
 type VersionV1 = (Ordinal, VersionLabel, ArtifactDigest, u64, Signature, SettingsV1, Phase);
 
@@ -31,11 +31,11 @@ impl Numbered for State {
         let routes: Vec<_> = self.routes.iter().collect();
         let requests: Vec<_> = self.requests.iter().collect();
 
-        let later = parts_of_state(self);
+        let added_parts = parts_of_state(self);
         let mut versions = self.models.iter().flat_map(|model| model.versions.values());
-        let first = if versions.all(|version| version.settings.fit_feature_level_1()) { 1 } else { 2 };
-        let needed = later.iter().filter(|(_, is_needed, _)| *is_needed);
-        let version = needed.map(|(since, ..)| *since).max().unwrap_or(first);
+        let base_version = if versions.all(|version| version.settings.fit_feature_level_1()) { 1 } else { 2 };
+        let needed = added_parts.iter().filter(|(_, is_needed, _)| *is_needed);
+        let version = needed.map(|(since, ..)| *since).max().unwrap_or(base_version);
 
         let mut payload = freeze(&(&self.cluster, members, removed));
         payload.append(&mut match version {
@@ -43,7 +43,7 @@ impl Numbered for State {
             _ => freeze(&models(self, Arc::clone)),
         });
         payload.append(&mut freeze(&(deleted_names, routes, requests)));
-        for (_, _, mut part) in later.into_iter().filter(|(since, ..)| *since <= version) {
+        for (_, _, mut part) in added_parts.into_iter().filter(|(since, ..)| *since <= version) {
             payload.append(&mut part);
         }
         Stored { number: STATE, version, payload }
@@ -59,10 +59,10 @@ impl Numbered for State {
             state.members.remember_removed(node_id, node_uuid);
         }
         if version == 1 {
-            let models: Vec<ModelOf<VersionV1>> = reader.next_of_state()?;
+            let models: Vec<StoredModel<VersionV1>> = reader.next_of_state()?;
             models.into_iter().for_each(|model| state.models.insert(restored_model(model, from_version_v1)));
         } else {
-            let models: Vec<ModelOf<Version>> = reader.next_of_state()?;
+            let models: Vec<StoredModel<Version>> = reader.next_of_state()?;
             models
                 .into_iter()
                 .for_each(|model| state.models.insert(restored_model(model, |version| version)));
@@ -81,7 +81,7 @@ impl Numbered for State {
     }
 }
 
-fn models<V>(state: &State, version: impl Fn(&Arc<Version>) -> V) -> Vec<ModelOf<V>> {
+fn models<V>(state: &State, version: impl Fn(&Arc<Version>) -> V) -> Vec<StoredModel<V>> {
     let stored = |live: &Arc<Model>| {
         let versions = live.versions.values().map(&version).collect();
         (live.id, live.name.clone(), live.next_ordinal, live.replicas, versions)
@@ -89,7 +89,7 @@ fn models<V>(state: &State, version: impl Fn(&Arc<Version>) -> V) -> Vec<ModelOf
     state.models.iter().map(stored).collect()
 }
 
-fn restored_model<V>(model: ModelOf<V>, version: impl Fn(V) -> Version) -> Model {
+fn restored_model<V>(model: StoredModel<V>, version: impl Fn(V) -> Version) -> Model {
     let (id, name, next_ordinal, replicas, versions) = model;
     let versions = versions.into_iter().map(version).map(|version| (version.ordinal, Arc::new(version)));
     Model { id, name, next_ordinal, replicas, idle_millis: 0, versions: versions.collect() }

@@ -44,9 +44,9 @@ impl OutputClasses {
 
     /// Whether these classes are within the state's limits for one version.
     pub fn fit(all: &[Self]) -> bool {
-        let bytes = |one: &Self| {
-            let names = [&*one.output, &*one.source, one.picked_class().unwrap_or_default()];
-            one.classes.iter().map(String::as_str).chain(names).map(|name| name.len() + 1).sum::<usize>()
+        let bytes = |entry: &Self| {
+            let names = [&*entry.output, &*entry.source, entry.picked_class().unwrap_or_default()];
+            entry.classes.iter().map(String::as_str).chain(names).map(|name| name.len() + 1).sum::<usize>()
         };
         all.iter().map(bytes).sum::<usize>() <= CLASSES_BYTES_MAX
     }

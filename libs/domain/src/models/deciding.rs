@@ -106,8 +106,9 @@ fn decide_classes(
         let what = "the classes of a version in bytes".to_owned();
         return Err(Rejection::LimitReached { what, limit: CLASSES_BYTES_MAX as u64 });
     }
-    let widths = |all: &[OutputClasses]| all.iter().filter(|one| one.width > 0).count();
-    if version.classes.as_ref().is_some_and(|known| widths(known) >= widths(classes)) {
+    let count_known_widths = |all: &[OutputClasses]| all.iter().filter(|output| output.width > 0).count();
+    if version.classes.as_ref().is_some_and(|known| count_known_widths(known) >= count_known_widths(classes))
+    {
         return Ok(vec![]);
     }
     Ok(vec![Event::Model(ModelEvent::ClassesSet {
@@ -143,12 +144,13 @@ fn decide_placement(
     replicas: u32,
     idle_millis: Option<u64>,
 ) -> Result<Vec<Event>, Rejection> {
-    let found = state.models.get(model.as_str()).ok_or_else(|| Rejection::UnknownModel(model.clone()))?;
+    let stored_model =
+        state.models.get(model.as_str()).ok_or_else(|| Rejection::UnknownModel(model.clone()))?;
     let mut events = Vec::new();
-    if found.replicas != replicas {
+    if stored_model.replicas != replicas {
         events.push(Event::Model(ModelEvent::PlacementSet { model: model.clone(), replicas }));
     }
-    if let Some(idle_millis) = idle_millis.filter(|idle_millis| *idle_millis != found.idle_millis) {
+    if let Some(idle_millis) = idle_millis.filter(|idle_millis| *idle_millis != stored_model.idle_millis) {
         if idle_millis > IDLE_MILLIS_MAX {
             let what = "the idle time of a model in milliseconds".to_owned();
             return Err(Rejection::LimitReached { what, limit: IDLE_MILLIS_MAX });
@@ -269,8 +271,9 @@ fn decide_ready(state: &State, model: &ModelName, ordinal: Ordinal) -> Result<Ve
 }
 
 fn find<'a>(state: &'a State, model: &ModelName, wanted: &VersionRef) -> Result<&'a Version, Rejection> {
-    let found = state.models.get(model.as_str()).ok_or_else(|| Rejection::UnknownModel(model.clone()))?;
-    let version = found
+    let stored_model =
+        state.models.get(model.as_str()).ok_or_else(|| Rejection::UnknownModel(model.clone()))?;
+    let version = stored_model
         .version(wanted)
         .ok_or_else(|| Rejection::UnknownVersion { model: model.clone(), version: wanted.to_string() })?;
     Ok(version)

@@ -166,7 +166,8 @@ impl Models {
     pub(crate) fn remember_deleted(&mut self, name: ModelName, next_ordinal: Ordinal) {
         self.deleted_names.insert(name, next_ordinal);
         if self.deleted_names.len() > DELETED_NAMES_MAX {
-            self.deleted_names = self.deleted_names.without_min().1;
+            let (_, remaining) = self.deleted_names.without_min();
+            self.deleted_names = remaining;
         }
     }
 

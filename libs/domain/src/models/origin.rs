@@ -41,6 +41,7 @@ impl Origin {
     }
 }
 
+/// Returns the address and the fingerprint.
 fn split(source: &str) -> (&str, &str) {
     source.rsplit_once(FINGERPRINT_MARK).unwrap_or((source, ""))
 }

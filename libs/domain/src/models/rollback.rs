@@ -19,12 +19,12 @@ impl State {
             return None;
         }
         let route = self.routes.get(model.name.as_str())?;
-        let stable_of = |rollout: &Rollout| RollbackTarget {
+        let to_stable_version = |rollout: &Rollout| RollbackTarget {
             ordinal: rollout.stable(),
             rollout: Some(rollout.name.clone()),
         };
         if let Some(running) = self.rollouts.owner_of(&model.name) {
-            return Some(stable_of(running));
+            return Some(to_stable_version(running));
         }
         let can_be_undone = |rollout: &&Rollout| {
             matches!(rollout.phase, RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. })
@@ -35,10 +35,14 @@ impl State {
         let promotions =
             self.rollouts.for_model(model.name.as_str()).map(|rollout| &**rollout).filter(can_be_undone);
         if let Some(last) = promotions.max_by_key(|rollout| rollout.started_at) {
-            return Some(stable_of(last));
+            return Some(to_stable_version(last));
         }
         let newest = route.weights.iter().map(|(ordinal, _)| *ordinal).max()?;
-        let older = model.versions.range(..newest).filter_map(|(ordinal, it)| Some((it.standing?, *ordinal)));
+        // `standing` records how and when a version lost its traffic.
+        let older = model
+            .versions
+            .range(..newest)
+            .filter_map(|(ordinal, version)| Some((version.standing?, *ordinal)));
         let eligible = older.filter(|(standing, _)| standing.loss != TrafficLoss::Refused);
         let (_, ordinal) = eligible.max_by_key(|(standing, ordinal)| (standing.since, *ordinal))?;
         Some(RollbackTarget { ordinal, rollout: None })

@@ -38,7 +38,7 @@ impl Model {
     /// `version` itself, or one with the same file, that a user reverted or that a rollout rolled back with
     /// the same settings. A later version of that file that has served well clears the objection.
     pub fn objection(&self, version: &Version) -> Option<&Version> {
-        let counts = |other: &&Arc<Version>| {
+        let is_relevant = |other: &&Arc<Version>| {
             other.digest == version.digest
                 && other
                     .traffic_loss()
@@ -47,8 +47,8 @@ impl Model {
         let last = self
             .versions
             .values()
-            .filter(counts)
-            .max_by_key(|it| it.standing.map(|standing| standing.since))?;
+            .filter(is_relevant)
+            .max_by_key(|other| other.standing.map(|standing| standing.since))?;
         (last.traffic_loss() != Some(TrafficLoss::Replaced)).then_some(&**last)
     }
 
@@ -59,11 +59,12 @@ impl Model {
         let Some(own) = self.versions.get(&ordinal).and_then(|version| version.standing) else {
             return false;
         };
-        let follows = |other: TrafficLossRecord| {
+        // Another version has lost its traffic later, in the same way or by being replaced.
+        let supersedes = |other: TrafficLossRecord| {
             other.since > own.since && [own.loss, TrafficLoss::Replaced].contains(&other.loss)
         };
         own.loss == TrafficLoss::Refused
-            || self.versions.values().rev().filter_map(|it| it.standing).any(follows)
+            || self.versions.values().rev().filter_map(|other| other.standing).any(supersedes)
     }
 }
 

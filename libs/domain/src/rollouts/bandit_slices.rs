@@ -6,7 +6,7 @@ use super::spec::Strategy;
 use super::{Rollout, RolloutEpoch};
 use crate::{FeatureLevel, LogTime};
 
-const SINCE: FeatureLevel = FeatureLevel::new(19);
+const CUTS_SINCE: FeatureLevel = FeatureLevel::new(19);
 /// The smallest change of an arm's weight that causes a cut: 20 percentage points.
 const MOVE_PPM_MIN: u32 = 200_000;
 /// Leaves an equal number of slice boundaries for dropping rewards.
@@ -16,8 +16,8 @@ const CUTS_MAX: usize = 128;
 pub(super) fn cut_if_moved(rollout: &mut Rollout, now: LogTime, level: FeatureLevel) {
     let Strategy::Bandit(bandit) = &rollout.spec.strategy else { return };
     let start = rollout.slice_around(now).start;
-    // The discount of `halfLife` counts slices.
-    if level < SINCE
+    // A bandit with a `halfLife` measures age in slices, so a cut would age its rewards too fast.
+    if level < CUTS_SINCE
         || bandit.half_life.is_some()
         || start >= now
         || rollout.learning.cuts().len() >= CUTS_MAX

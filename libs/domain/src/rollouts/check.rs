@@ -104,6 +104,7 @@ impl SpecProblem {
     }
 }
 
+/// The path of the invalid field, and its problem.
 type Problem = (String, SpecProblem);
 
 /// Returns the plan with its versions looked up.
@@ -116,7 +117,7 @@ pub(super) fn checked(
 ) -> Result<RolloutSpec, Rejection> {
     let resolved = spec.resolved(|version| ready_version(model, version))?;
     check(model, &resolved, level)
-        .and_then(|()| owns_all(model, route, &resolved))
+        .and_then(|()| require_all_traffic_on_stable(model, route, &resolved))
         .map_err(|(field, problem)| Rejection::InvalidRollout { rollout: name.clone(), field, problem })?;
     Ok(resolved)
 }
@@ -147,7 +148,7 @@ pub(super) fn ready_version(model: &Model, wanted: &VersionRef) -> Result<Ordina
     crate::routes::resolve(model, wanted, true)
 }
 
-fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Problem> {
+fn require_all_traffic_on_stable(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Problem> {
     let weight = route.weights.iter().find(|(ordinal, _)| *ordinal == spec.from);
     let weight_ppm = weight.map_or(0, |(_, weight)| weight.get());
     if weight_ppm == PartsPerMillion::ALL.get() {
@@ -169,7 +170,7 @@ pub fn check_plan(spec: &RolloutSpec) -> Result<(), (String, SpecProblem)> {
 
 fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), Problem> {
     in_range("spec.interval", spec.interval.0, INTERVAL_MIN.0, WAIT_MAX.0)?;
-    wait("spec.inconclusiveAfter", spec.inconclusive_after)?;
+    check_wait("spec.inconclusiveAfter", spec.inconclusive_after)?;
     at_most("spec.notify", spec.webhooks.len(), WEBHOOKS_MAX)?;
     for (index, url) in spec.webhooks.iter().enumerate() {
         in_range(&format!("spec.notify[{index}].webhook"), url.len() as u64, 1, WEBHOOK_BYTES_MAX as u64)?;
@@ -184,8 +185,8 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
                 check_validation(&format!("{path}.validate"), validation)?;
             }
             check_growth(&format!("{path}.steps"), steps)?;
-            wait(&format!("{path}.every"), *every)?;
-            wait(&format!("{path}.keepBlueWarm"), *keep_warm)
+            check_wait(&format!("{path}.every"), *every)?;
+            check_wait(&format!("{path}.keepBlueWarm"), *keep_warm)
         }
         Strategy::Canary { to, steps } => {
             let path = "spec.strategy.canary.steps";
@@ -194,7 +195,7 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
             check_growth(path, &weights)?;
             for (index, step) in steps.iter().enumerate() {
                 if let Pause::For(pause) = step.pause {
-                    wait(&format!("{path}[{index}].pause"), pause)?;
+                    check_wait(&format!("{path}[{index}].pause"), pause)?;
                 }
                 check_gates(&format!("{path}[{index}].gates"), spec, &step.gates)?;
             }
@@ -228,8 +229,8 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
                 &experiment.metric,
                 level,
             )?;
-            alpha(&format!("{path}.alpha"), experiment.alpha)?;
-            enrolment(&format!("{path}.enrolment"), experiment.enrolment)?;
+            check_alpha(&format!("{path}.alpha"), experiment.alpha)?;
+            check_enrolment(&format!("{path}.enrolment"), experiment.enrolment)?;
             in_range(&format!("{path}.maxDuration"), experiment.max_duration.0, 1, WAIT_MAX.0)
         }
         Strategy::Bandit(bandit) => {
@@ -239,7 +240,7 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
             in_range(&format!("{path}.floor"), bandit.floor.get().into(), 0, total / arms)?;
             check_arms(model, spec.from, &format!("{path}.arms"), &bandit.arms, bandit.floor, level)?;
             check_reward(&format!("{path}.reward"), &bandit.reward)?;
-            enrolment(&format!("{path}.enrolment"), bandit.enrolment)?;
+            check_enrolment(&format!("{path}.enrolment"), bandit.enrolment)?;
             in_range(&format!("{path}.publishEvery"), bandit.publish_every.0, INTERVAL_MIN.0, WAIT_MAX.0)?;
             check_missing(&format!("{path}.reward.missing"), &bandit.reward)?;
             if let Some(loss) = bandit.stop.and_then(|stop| stop.expected_loss) {
@@ -335,7 +336,7 @@ pub fn first_difference(old: &Signature, new: &Signature) -> Option<String> {
     None
 }
 
-/// Whether `wide` allows every shape that `narrow` allows.
+/// Whether `wide` allows every shape that `narrow` allows. An axis of -1 has any length.
 fn covers(wide: &[i64], narrow: &[i64]) -> bool {
     wide.len() == narrow.len() && wide.iter().zip(narrow).all(|(wide, narrow)| *wide == -1 || wide == narrow)
 }
@@ -389,7 +390,7 @@ fn check_growth(path: &str, weights: &[PartsPerMillion]) -> Result<(), Problem> 
 }
 
 fn check_validation(path: &str, validation: &Validation) -> Result<(), Problem> {
-    wait(&format!("{path}.shadow"), validation.hold)?;
+    check_wait(&format!("{path}.shadow"), validation.hold)?;
     let total = PartsPerMillion::ALL.get().into();
     in_range(&format!("{path}.portion"), validation.portion.get().into(), 1, total)?;
     check_conditions(&format!("{path}.when"), &validation.when)?;
@@ -410,7 +411,7 @@ fn check_conditions(path: &str, conditions: &[Condition]) -> Result<(), Problem>
 fn check_gates(path: &str, spec: &RolloutSpec, gates: &[Gate]) -> Result<(), Problem> {
     at_most(path, gates.len(), GATES_MAX)?;
     for (index, gate) in gates.iter().enumerate() {
-        alpha(&format!("{path}[{index}].alpha"), gate.alpha)?;
+        check_alpha(&format!("{path}[{index}].alpha"), gate.alpha)?;
         in_range(&format!("{path}[{index}].window"), gate.window.0, WINDOW_MIN.0, WAIT_MAX.0)?;
         if let GateTest::LatencyRatio { quantile, max_ratio } = gate.test {
             in_range(&format!("{path}[{index}].quantile"), quantile.get().into(), 1, 999_999)?;
@@ -518,7 +519,7 @@ fn check_guardrails(
             ));
         }
         check_missing(&format!("{path}.missing"), &guardrail.reward)?;
-        alpha(&format!("{path}.alpha"), guardrail.alpha)?;
+        check_alpha(&format!("{path}.alpha"), guardrail.alpha)?;
         if let MaxDrop::By(drop) = guardrail.max_drop {
             require_positive(&format!("{path}.maxDrop"), drop)?;
         }
@@ -533,15 +534,15 @@ fn require_positive(path: &str, found: Micro) -> Result<(), Problem> {
     Err((path.to_owned(), SpecProblem::OutOfRange { found: found.0, min: 1, max: i64::MAX }))
 }
 
-fn alpha(path: &str, alpha: PartsPerMillion) -> Result<(), Problem> {
+fn check_alpha(path: &str, alpha: PartsPerMillion) -> Result<(), Problem> {
     in_range(path, alpha.get().into(), 1, 500_000)
 }
 
-fn enrolment(path: &str, enrolment: PartsPerMillion) -> Result<(), Problem> {
+fn check_enrolment(path: &str, enrolment: PartsPerMillion) -> Result<(), Problem> {
     in_range(path, enrolment.get().into(), 1, PartsPerMillion::ALL.get().into())
 }
 
-fn wait(path: &str, wait: Millis) -> Result<(), Problem> {
+fn check_wait(path: &str, wait: Millis) -> Result<(), Problem> {
     in_range(path, wait.0, 0, WAIT_MAX.0)
 }
 

@@ -79,8 +79,8 @@ impl RangeSet {
     pub fn push(&mut self, first: u64, last: u64) -> bool {
         match self.0.last_mut() {
             _ if first > last => return false,
-            Some(before) if first <= before.1 => return false,
-            Some(before) if first == before.1 + 1 => before.1 = last,
+            Some((_, previous_last)) if first <= *previous_last => return false,
+            Some((_, previous_last)) if first == *previous_last + 1 => *previous_last = last,
             _ => self.0.push((first, last)),
         }
         true

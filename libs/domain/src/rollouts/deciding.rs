@@ -215,8 +215,9 @@ fn drop_learning(state: &State, name: &RolloutName, from: LogTime, to: LogTime) 
 /// Slices without rewards are included, because rewards of their decisions may still arrive and are not
 /// wanted.
 fn slices_to_drop(rollout: &Rollout, from: LogTime, to: LogTime, now: LogTime) -> Option<(u32, u32)> {
-    let slices = (rollout.slice_of(from), rollout.slice_of(to.min(now)));
-    (from <= now).then(|| rollout.learning.still_to_drop(slices.0, slices.1)).flatten()
+    let first = rollout.slice_of(from);
+    let last = rollout.slice_of(to.min(now));
+    if from <= now { rollout.learning.still_to_drop(first, last) } else { None }
 }
 
 fn advance(state: &State, step: &StepHeader, stage: u32) -> DecideResult {
@@ -266,7 +267,7 @@ fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult 
         require_arm(rollout, *ordinal)?;
     }
     let sum_ppm: u64 = weights.iter().map(|(_, weight)| u64::from(weight.get())).sum();
-    let twice = weights.windows(2).any(|pair| matches!(pair, [one, other] if one.0 == other.0));
+    let twice = weights.windows(2).any(|pair| matches!(pair, [(version, _), (next, _)] if version == next));
     if twice || sum_ppm != u64::from(PartsPerMillion::ALL.get()) {
         return Err(Rejection::WeightsDoNotSum { model: rollout.spec.model.clone(), sum_ppm });
     }
@@ -327,6 +328,7 @@ impl Rollout {
     /// in the plan no longer exists, it is assumed to be the one that the rollout has in that role: a
     /// manifest of a finished rollout stays in git for longer than the versions that it names.
     fn was_requested(&self, model: &Model, spec: &RolloutSpec<VersionRef>) -> bool {
+        // `resolved` visits the versions of a plan in a fixed order, so the two passes pair them by role.
         let mut known_ordinals = Vec::new();
         let collected = self.spec.resolved(|ordinal| {
             known_ordinals.push(*ordinal);

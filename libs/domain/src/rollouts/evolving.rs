@@ -175,16 +175,16 @@ pub(in super::super) fn epoch_started(state: &mut State, model: &ModelName) {
     let name = owner.name.clone();
     let since = state.cluster.log_time;
     state.rollouts.update(&name, |rollout| {
-        let stratum = stratum_of(rollout, weights);
+        let stratum = find_or_add_stratum(rollout, weights);
         let epochs = Arc::make_mut(&mut rollout.epochs);
         epochs.push(RolloutEpoch { epoch, since, stratum, table });
-        let surplus = surplus_of(epochs);
+        let surplus = count_surplus_epochs(epochs);
         epochs.drain(..surplus);
     });
 }
 
 /// Number of the oldest epochs that must be dropped to respect the limits.
-fn surplus_of(epochs: &[RolloutEpoch]) -> usize {
+fn count_surplus_epochs(epochs: &[RolloutEpoch]) -> usize {
     let mut intervals = 0;
     let fits = |known: &&RolloutEpoch| {
         intervals += known.table.intervals().len();
@@ -286,7 +286,7 @@ fn reweigh(state: &mut State, context: &EntryContext, name: &RolloutName, weight
 
 /// Index of the weights in [`Rollout::strata`], which epochs with equal weights share. A bandit has a single
 /// stratum, because its estimates are per arm.
-fn stratum_of(rollout: &mut Rollout, weights: Weights) -> u32 {
+fn find_or_add_stratum(rollout: &mut Rollout, weights: Weights) -> u32 {
     let is_bandit = matches!(rollout.spec.strategy, Strategy::Bandit(_));
     let known = rollout.strata.iter().position(|known| is_bandit || *known == weights);
     let index = known.unwrap_or_else(|| {
@@ -299,7 +299,7 @@ fn stratum_of(rollout: &mut Rollout, weights: Weights) -> u32 {
     index as u32
 }
 
-/// See [`BY_DECISION_SINCE`].
+/// Whether a reward belongs to the time of its prediction, and not to that of its arrival.
 fn is_by_decision(state: &State) -> bool {
     state.cluster.feature_level >= BY_DECISION_SINCE
 }

@@ -1,5 +1,7 @@
 //! Formats the numbers of a rollout's plan in the units of its manifest, for error messages.
 
+/// `field` is a path such as `spec.gates[0].alpha`. Its last name decides whether `number` is in parts per million,
+/// in milliseconds, in millionths, or a count.
 pub(super) fn as_written(field: &str, number: i64) -> String {
     let name = field.rsplit('.').next().unwrap_or(field);
     let name = name.split('[').next().unwrap_or(name);

@@ -163,7 +163,7 @@ impl Learning {
         let mut merged: Vec<(u32, u32)> = Vec::with_capacity(dropped.len());
         for (first, last) in dropped.drain(..) {
             match merged.last_mut() {
-                Some(before) if first <= before.1.saturating_add(1) => before.1 = before.1.max(last),
+                Some((_, end)) if first <= end.saturating_add(1) => *end = last.max(*end),
                 _ => merged.push((first, last)),
             }
         }
@@ -197,12 +197,13 @@ impl Learning {
         if self.dropped.iter().any(|(first, last)| (*first..=*last).contains(&cell.slice)) {
             return;
         }
-        self.add_as_is(self.still_distinct(cell), totals);
+        self.add_as_is(self.redirect_if_merged(cell), totals);
     }
 
     /// Merges this slice and all before it, and later also rewards that arrive for them.
     pub(super) fn merge_until(&mut self, slice: u32) {
         if slice > 0 {
+            // Merging follows `SLICES_MAX` behind the newest slice, so that slice is moved forward.
             self.see_and_merge(slice.saturating_add(SLICES_MAX));
         }
     }
@@ -223,7 +224,7 @@ impl Learning {
     /// Drops the rewards in these slices, and those that will arrive later for slices before the `present`
     /// one. The present slice still gets rewards of new decisions.
     pub(super) fn drop_slices(&mut self, first: u32, last: u32, present: u32) {
-        let within = self.complete_slices(first, last);
+        let within = self.droppable_slices(first, last);
         self.cells = self
             .cells
             .iter()
@@ -235,21 +236,21 @@ impl Learning {
 
     /// Number of rewards in these slices, for the primary metric.
     pub fn count_in(&self, first: u32, last: u32) -> i64 {
-        let slices = self.complete_slices(first, last);
+        let slices = self.droppable_slices(first, last);
         let within = self.cells().filter(|(cell, _)| cell.metric == PRIMARY && slices.contains(&cell.slice));
         within.map(|(_, totals)| totals.count).fold(0, i64::saturating_add)
     }
 
     /// Whether there are cells for these slices, even if their rewards cancel out.
     pub(super) fn has_any_in(&self, first: u32, last: u32) -> bool {
-        let slices = self.complete_slices(first, last);
+        let slices = self.droppable_slices(first, last);
         self.cells().any(|(cell, _)| slices.contains(&cell.slice))
     }
 
     /// First and last of these slices that can still be dropped. `None` if all of them were merged or dropped
     /// already.
     pub(super) fn still_to_drop(&self, first: u32, last: u32) -> Option<(u32, u32)> {
-        let all_merged = *self.complete_slices(first, last).start() == 0;
+        let all_merged = *self.droppable_slices(first, last).start() == 0;
         let first = if all_merged { first } else { first.max(self.newest_merged() + 1) };
         let is_dropped = self.dropped.iter().any(|(from, to)| *from <= first && last <= *to);
         (first <= last && !is_dropped).then_some((first, last))
@@ -257,7 +258,7 @@ impl Learning {
 
     /// Range of cells for these slices. Merged slices can only be dropped together, so slice 0 is included
     /// only if the span covers all of them.
-    fn complete_slices(&self, first: u32, last: u32) -> RangeInclusive<u32> {
+    fn droppable_slices(&self, first: u32, last: u32) -> RangeInclusive<u32> {
         let all_merged = first <= 1 && last >= self.newest_merged();
         if all_merged { 0..=last } else { first..=last }
     }
@@ -275,12 +276,13 @@ impl Learning {
         }
     }
 
+    /// The slices up to this one have been merged into slice 0.
     fn newest_merged(&self) -> u32 {
         self.newest_slice.saturating_sub(SLICES_MAX)
     }
 
     /// Redirects a late reward to slice 0 if its slice has been merged.
-    fn still_distinct(&self, cell: RewardCell) -> RewardCell {
+    fn redirect_if_merged(&self, cell: RewardCell) -> RewardCell {
         if cell.slice <= self.newest_merged() { RewardCell { slice: 0, ..cell } } else { cell }
     }
 

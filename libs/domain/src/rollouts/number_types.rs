@@ -40,6 +40,7 @@ pub fn with_open_classes(signature: &Signature, classes: [&[OutputClasses]; 2]) 
             .flatten()
             .any(|known| known.output == output.name && known.pick.is_none() && !known.classes.is_empty());
         if is_named && let [_, columns] = &mut output.shape[..] {
+            // -1 marks a dynamic axis.
             *columns = -1;
         }
     }
@@ -50,6 +51,7 @@ pub fn with_open_classes(signature: &Signature, classes: [&[OutputClasses]; 2]) 
 fn first_type_conflict(old: &Signature, new: &Signature) -> Option<String> {
     let (old, new) = old.in_common_form(new);
     let old_inputs = old.input_finder();
+    // Every accepted change of type is undone in a copy, so that the strict comparison finds only the others.
     let mut new = new.into_owned();
     for input in &mut new.inputs {
         let before = old_inputs.get(&input.name).filter(|before| is_wider(input.data_type, before.data_type));

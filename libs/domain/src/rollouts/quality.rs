@@ -121,6 +121,8 @@ impl Rollout {
     }
 }
 
+/// Accepts the first verdict of a gate, and ignores later ones. `run` is the log index at which the measured rollout
+/// started.
 pub(super) fn record(
     state: &State,
     name: &RolloutName,

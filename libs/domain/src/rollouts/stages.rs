@@ -49,10 +49,9 @@ impl RolloutSpec {
                 };
                 let mut stages: Vec<Stage> =
                     validate.iter().map(|validation| validation.stage(self.from, *to)).collect();
-                let (last, before) = steps.split_last().map_or((&PartsPerMillion::ALL, &[][..]), |both| both);
+                let (last, before) = steps.split_last().unwrap_or((&PartsPerMillion::ALL, &[][..]));
                 stages.extend(before.iter().map(shift));
-                let complete = Stage { hold: *keep_warm, ..shift(last) };
-                stages.push(Stage { kind: StageKind::KeepWarm, ..complete });
+                stages.push(Stage { kind: StageKind::KeepWarm, hold: *keep_warm, ..shift(last) });
                 stages
             }
             Strategy::Canary { to, steps } => steps.iter().map(|step| step.stage(self.from, *to)).collect(),

@@ -38,7 +38,7 @@ pub(super) fn decide(
     Ok(if is_known { vec![] } else { vec![Event::Route(event)] })
 }
 
-/// Weights that are not in effect when they are declared have been superseded before.
+/// Stores the weights as superseded. [`weights_changed`] then clears that mark if the route has these weights.
 pub(super) fn evolve(state: &mut State, name: &ModelName, weights: &DeclaredWeights) {
     let Some(route) = state.routes.get(name.as_str()) else { return };
     let declared = Some(DeclaredRoute { weights: weights.clone(), is_superseded: true });
@@ -52,14 +52,15 @@ pub(crate) fn weights_changed(state: &mut State, name: &ModelName, is_promotion:
         return;
     };
     let Some(known) = &route.declared else { return };
-    let is_superseded = (known.is_superseded || is_promotion) && labelled(model, route) != known.weights;
+    let is_superseded =
+        (known.is_superseded || is_promotion) && weights_by_label(model, route) != known.weights;
     if is_superseded != known.is_superseded {
         let declared = Some(DeclaredRoute { is_superseded, ..known.clone() });
         state.routes.insert(name.clone(), Route { declared, ..Route::clone(route) });
     }
 }
 
-fn labelled(model: &Model, route: &Route) -> DeclaredWeights {
+fn weights_by_label(model: &Model, route: &Route) -> DeclaredWeights {
     let weights = route.weights.iter();
     let mut weights = Vec::from_iter(
         weights.filter_map(|(ordinal, weight)| Some((model.versions.get(ordinal)?.label.clone(), *weight))),

@@ -41,6 +41,7 @@ pub(super) struct ClassSegments {
 }
 
 impl ClassSegments {
+    /// Loads the segments of a class, and cleans up after a crash.
     pub(super) fn open(dir: &Path, class: EventClass) -> io::Result<Self> {
         let mut sealed = Vec::new();
         let mut open = Vec::new();
@@ -78,6 +79,7 @@ impl ClassSegments {
             let parsed: SegmentName = stem.parse().map_err(|()| unknown())?;
             sealed.push(SealedSegment::open(&path, parsed)?);
         }
+        // Only a segment that follows all others may stay open.
         let newest = open.pop_if(|open| sealed.iter().all(|segment| segment.last < open.extent.first));
         for segment in open {
             sealed.push(segment.seal(dir)?);

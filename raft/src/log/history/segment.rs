@@ -136,10 +136,10 @@ impl Footer {
     fn from_bytes(bytes: &[u8; FOOTER_BYTES]) -> Option<Self> {
         let u64_at = |at: usize| bytes[at..].first_chunk().map(|chunk| u64::from_be_bytes(*chunk));
         let u32_at = |at: usize| bytes[at..].first_chunk().map(|chunk| u32::from_be_bytes(*chunk));
-        let sound = bytes.starts_with(FOOTER_MAGIC)
+        let is_valid = bytes.starts_with(FOOTER_MAGIC)
             && bytes[6..8] == FORMAT_VERSION.to_be_bytes()
             && u32_at(76)? == crc32c::crc32c(&bytes[..76]);
-        if !sound {
+        if !is_valid {
             return None;
         }
         Some(Self {
@@ -312,6 +312,7 @@ impl OpenSegment {
         finish_seal(dir, &self.path, self.name)
     }
 
+    /// The current path, and the path once the segment is sealed.
     pub(super) fn view(&self) -> (PathBuf, PathBuf) {
         (self.path.clone(), self.path.with_extension("seg"))
     }
@@ -425,7 +426,7 @@ impl SegmentReader {
             return Ok(None);
         }
         match self.read_frame()? {
-            Ok(found) => Ok(Some(found)),
+            Ok(id_and_time) => Ok(Some(id_and_time)),
             Err(error) => Err(corrupt_error(&self.path, &format!("at byte {}: {error}", self.offset))),
         }
     }
@@ -436,7 +437,7 @@ impl SegmentReader {
             return Ok(None);
         }
         match self.read_frame()? {
-            Ok(found) => Ok(Some(found)),
+            Ok(id_and_time) => Ok(Some(id_and_time)),
             // The file is not torn but newer. Truncating it would destroy events that another binary wrote.
             Err(error @ EnvelopeError::Version(newer)) if newer > 1 => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -470,6 +471,7 @@ impl SegmentReader {
             Ok(frame) => frame,
             Err(error) => return Ok(Err(error)),
         };
+        // The payload begins with the index (8 bytes), the position (4), the log time (8) and the wall time (8).
         let short = EnvelopeError::CutOff { needed: 28, found: frame.payload.len() };
         let Some(id) = EventId::new(&frame) else { return Ok(Err(short)) };
         let Some(wall_time) = frame.payload.get(20..).and_then(|rest| rest.first_chunk()) else {

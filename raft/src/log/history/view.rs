@@ -261,7 +261,12 @@ impl ClassView {
             }
             events += 1;
             bytes += size;
-            while entries.len() > 1 && (events - entries[0].0.len() >= limit || bytes > PAGE_BYTES) {
+            // Drops the oldest entry while the others fill the page without it.
+            while entries.len() > 1
+                && entries
+                    .front()
+                    .is_some_and(|(oldest, _)| events - oldest.len() >= limit || bytes > PAGE_BYTES)
+            {
                 let (oldest, oldest_bytes) = entries.pop_front().unwrap_or_default();
                 events -= oldest.len();
                 bytes -= oldest_bytes;
@@ -324,6 +329,7 @@ impl ClassCursor {
         }
     }
 
+    /// Returns the current event with its encoded size, and moves to the next.
     fn take(&mut self) -> io::Result<(HistoryRecord, usize)> {
         let (Some(reader), Some(id)) = (&self.reader, self.id) else {
             return Err(io::Error::other("history reader was asked beyond its end"));

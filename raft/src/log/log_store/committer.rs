@@ -253,7 +253,8 @@ impl<D: Disk> Committer<D> {
     /// Writes the group, syncs, and updates the high-water record.
     fn commit(&mut self) -> io::Result<()> {
         let mut writer = Writer::default();
-        let mut promised = self.high_water;
+        let mut next_high_water = self.high_water;
+        // The index after the last appended entry, and the `epoch` of its append.
         let mut written: Option<(u64, u64)> = None;
         let mut appends = 0;
         let mut entries_appended = 0;
@@ -265,7 +266,7 @@ impl<D: Disk> Committer<D> {
                     }
                     for entry in entries {
                         writer.put_entry(entry);
-                        promised.last_log_id = Some(entry.log_id);
+                        next_high_water.last_log_id = Some(entry.log_id);
                         written = Some((entry.log_id.index + 1, *epoch));
                     }
                     appends += 1;
@@ -273,18 +274,18 @@ impl<D: Disk> Committer<D> {
                 }
                 LogOperation::SaveVote { vote, .. } => {
                     writer.put(Meta::Vote, encode_vote(vote));
-                    promised.vote = Some(*vote);
+                    next_high_water.vote = Some(*vote);
                 }
                 LogOperation::SetMarker { marker, .. } => {
                     writer.put(Meta::Marker, encode_marker(marker));
-                    promised.marker = Some(*marker);
+                    next_high_water.marker = Some(*marker);
                 }
                 LogOperation::SaveCommitted { committed } => self.unwritten_committed = *committed,
                 LogOperation::Purge { upto } => {
                     writer.put(Meta::Purged, encode_log_id(Meta::Purged, upto));
                     self.purge_below = Some(upto.index + 1);
-                    if promised.last_log_id.is_none_or(|last| last.index <= upto.index) {
-                        promised.last_log_id = Some(*upto);
+                    if next_high_water.last_log_id.is_none_or(|last| last.index <= upto.index) {
+                        next_high_water.last_log_id = Some(*upto);
                     }
                 }
                 LogOperation::Truncate { .. } | LogOperation::Close { .. } => {}
@@ -298,8 +299,8 @@ impl<D: Disk> Committer<D> {
         }
         self.write_and_sync(writer.into_batches())?;
         self.inject_refusal(appends)?;
-        if promised != self.high_water {
-            self.high_water = promised;
+        if next_high_water != self.high_water {
+            self.high_water = next_high_water;
             write_high_water(&mut self.disk, &mut self.high_water)?;
         }
 

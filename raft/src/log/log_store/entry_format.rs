@@ -35,6 +35,7 @@ const CHUNK_PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - CHUNK_HEADER_BYTES;
 /// Largest entry that can be stored. Artefacts do not go through the log.
 pub(super) const ENTRY_BYTES_MAX: usize = 16 << 20;
 
+const LOG_KEY_BYTES: usize = 1 + 8 + 2;
 const META_PREFIX: u8 = 0;
 const LOG_PREFIX: u8 = 1;
 
@@ -84,7 +85,7 @@ impl Meta {
 }
 
 pub(super) fn log_key(index: u64, chunk: u16) -> Vec<u8> {
-    let mut key = Vec::with_capacity(11);
+    let mut key = Vec::with_capacity(LOG_KEY_BYTES);
     key.push(LOG_PREFIX);
     key.extend_from_slice(&index.to_be_bytes());
     key.extend_from_slice(&chunk.to_be_bytes());
@@ -172,7 +173,7 @@ pub(super) fn entry_size_bytes(entry: &LogEntry) -> usize {
             nodes + voters
         }
     };
-    CHUNK_HEADER_BYTES + 11 + payload_bytes
+    CHUNK_HEADER_BYTES + LOG_KEY_BYTES + payload_bytes
 }
 
 /// Refuses an entry that is too large to be stored.
@@ -184,7 +185,7 @@ pub(super) fn check_entry_size(entry: &LogEntry) -> Result<(), FormatError> {
     Ok(())
 }
 
-/// Returns the chunks of an entry, in order. Callers must call [`check_entry_size`] first.
+/// Returns the key and value of each chunk of an entry, in order. Callers must call [`check_entry_size`] first.
 pub(super) fn encode_entry(entry: &LogEntry) -> Vec<(Vec<u8>, Vec<u8>)> {
     let body = encode_payload(&entry.payload);
     let chunk_count = body.len().div_ceil(CHUNK_PAYLOAD_BYTES_MAX).max(1);

@@ -53,6 +53,7 @@ impl HighWater {
         const WHAT: &str = "a slot of the high-water file";
         let mut reader = ByteReader::new(WHAT, slot);
         let body_bytes = usize::from(reader.u8()?);
+        // The length byte is followed by 5 bytes of version and checksum, and then the body.
         let sealed = slot.get(1..1 + 5 + body_bytes).ok_or(FormatError::TooShort { what: WHAT })?;
         let mut reader = ByteReader::new(WHAT, unseal(WHAT, sealed)?);
         let high_water = Self {

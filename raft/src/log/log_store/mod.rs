@@ -30,7 +30,7 @@ pub use self::store::{LogStats, LogStore};
 pub struct OpenLog {
     /// The storage for openraft.
     pub store: LogStore,
-    /// Becomes `Some(why)` after a failed write. The process must then end: nothing is retried, and no
+    /// Becomes `Some(reason)` after a failed write. The process must then end: nothing is retried, and no
     /// further operation is accepted.
     pub fatal: watch::Receiver<Option<String>>,
 }
@@ -61,12 +61,18 @@ pub fn open_on(
         }
     };
 
-    let known = Arc::new(SharedLog::new(recovered.tail));
+    let shared_log = Arc::new(SharedLog::new(recovered.tail));
     let (fatal_sender, fatal) = watch::channel(None);
     let (sender, queue) = mpsc::channel();
-    let store = LogStore::new(Arc::clone(&known), disk.reader(), sender, options.queue_bytes_max);
-    let committer =
-        Committer::new(disk, known, recovered.high_water, queue, fatal_sender, options.fail_after_appends);
+    let store = LogStore::new(Arc::clone(&shared_log), disk.reader(), sender, options.queue_bytes_max);
+    let committer = Committer::new(
+        disk,
+        shared_log,
+        recovered.high_water,
+        queue,
+        fatal_sender,
+        options.fail_after_appends,
+    );
     std::thread::Builder::new()
         .name("log-commit".to_owned())
         .spawn(move || committer.run())

@@ -78,11 +78,13 @@ struct MetaValues {
     origin: Option<u64>,
 }
 
+/// The log as it was read from disk, with entries at the indexes `start..end`.
 struct FoundLog {
     meta: MetaValues,
     start: u64,
     end: u64,
     last_log_id: Option<RaftLogId>,
+    /// The last entries, as many as fit into the cache.
     newest: VecDeque<LogEntry>,
     /// For each run of entries by one leader, the log id of its first entry.
     leaders: Vec<RaftLogId>,
@@ -114,21 +116,21 @@ impl FoundLog {
 }
 
 fn describe_loss(found: &FoundLog, recorded: Option<&HighWater>) -> Option<String> {
-    let Some(promised) = recorded else {
+    let Some(acknowledged) = recorded else {
         let reason =
             "its high-water file is missing or cannot be read, so nothing shows that all of it is there";
         return (!found.is_empty()).then(|| reason.to_owned());
     };
-    if promised.marker.is_some() && promised.marker != found.meta.marker {
+    if acknowledged.marker.is_some() && acknowledged.marker != found.meta.marker {
         return Some("it no longer says which cluster it belongs to".to_owned());
     }
-    if let Some(vote) = promised.vote
+    if let Some(vote) = acknowledged.vote
         && found.meta.vote.is_none_or(|found_vote| found_vote < vote)
     {
         let found_vote = found.meta.vote.map_or_else(|| "none".to_owned(), |vote| vote.to_string());
         return Some(format!("vote {vote} was given, the log holds {found_vote}"));
     }
-    if let Some(last) = promised.last_log_id
+    if let Some(last) = acknowledged.last_log_id
         && !found.contains(&last)
     {
         let found_last = found.last_log_id.map_or_else(|| "nothing".to_owned(), |last| last.to_string());

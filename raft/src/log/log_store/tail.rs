@@ -11,6 +11,7 @@ use super::entry_format::{LogEntry, RaftLogId, RaftVote, entry_size_bytes};
 pub(super) struct Tail {
     pub(super) vote: Option<RaftVote>,
     pub(super) committed: Option<RaftLogId>,
+    /// The id of the cluster to which the log belongs.
     pub(super) marker: Option<[u8; 16]>,
     pub(super) purged: Option<RaftLogId>,
     /// Id of the last entry, or of the purge mark if no entry follows it.

@@ -41,6 +41,7 @@ pub struct SeedReply {
     pub cluster_id: Option<ClusterId>,
     /// Its `--bootstrap-expect`; 0 if it never founds a cluster with others.
     pub expect: u32,
+    /// The number of its current candidacy. It has renounced all lower ones.
     pub candidacy: u32,
 }
 
@@ -112,12 +113,12 @@ impl BootstrapConfig {
     }
 }
 
-/// Decides the next step of a node that belongs to no cluster. `bound_for` is the cluster that the node was
+/// Decides the next step of a node that belongs to no cluster. `joining` is the cluster that the node was
 /// joining when it was interrupted. `seen` holds the latest answers of the seeds, `grants` the nodes that
 /// have granted its current candidacy.
 pub fn next_step(
     identity: &Identity,
-    bound_for: Option<ClusterId>,
+    joining: Option<ClusterId>,
     settings: &BootstrapConfig,
     seen: &[SeedReply],
     grants: &BTreeSet<NodeUuid>,
@@ -125,10 +126,10 @@ pub fn next_step(
     if let Some(reason) = one_uuid_at_two_addresses(identity, settings, seen) {
         return BootstrapStep::Refuse { reason };
     }
-    if let Some(step) = cluster_seen(bound_for, seen) {
+    if let Some(step) = cluster_seen(joining, seen) {
         return step;
     }
-    if let Some(cluster_id) = bound_for {
+    if let Some(cluster_id) = joining {
         if settings.seeds.is_empty() {
             return BootstrapStep::Refuse {
                 reason: format!(
@@ -141,7 +142,7 @@ pub fn next_step(
         };
     }
     match settings.expect {
-        Some(expect) => meet(identity, expect, settings, seen, grants),
+        Some(expect) => elect_founder(identity, expect, settings, seen, grants),
         None if settings.seeds.is_empty() => found_alone(identity),
         None => BootstrapStep::Wait { reason: no_cluster_among(identity, settings, seen) },
     }
@@ -187,7 +188,7 @@ fn one_uuid_at_two_addresses(
     None
 }
 
-fn cluster_seen(bound_for: Option<ClusterId>, seen: &[SeedReply]) -> Option<BootstrapStep> {
+fn cluster_seen(joining: Option<ClusterId>, seen: &[SeedReply]) -> Option<BootstrapStep> {
     let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
     for seed in seen {
         if let Some(cluster_id) = seed.cluster_id {
@@ -205,7 +206,7 @@ fn cluster_seen(bound_for: Option<ClusterId>, seen: &[SeedReply]) -> Option<Boot
         });
     }
     let (cluster_id, addresses) = clusters.pop_first()?;
-    if let Some(expected) = bound_for.filter(|expected| *expected != cluster_id) {
+    if let Some(expected) = joining.filter(|expected| *expected != cluster_id) {
         return Some(BootstrapStep::Refuse {
             reason: format!(
                 "this node was on its way into cluster {expected}, but the --join addresses belong to cluster {cluster_id}; correct --join, or start with an empty data directory"
@@ -227,7 +228,8 @@ fn found_alone(identity: &Identity) -> BootstrapStep {
     }
 }
 
-fn meet(
+/// The next step under `--bootstrap-expect`: the node with the lowest UUID collects grants, and the others wait.
+fn elect_founder(
     identity: &Identity,
     expect: u32,
     settings: &BootstrapConfig,
@@ -356,15 +358,15 @@ pub fn release(identity: &mut Identity, candidacy: Candidacy) {
 
 /// Claims the right to found `cluster_id`. Returns false if `candidacy` is no longer valid.
 pub fn claim(identity: &mut Identity, candidacy: Candidacy, cluster_id: ClusterId) -> bool {
-    let stands = identity.cluster_id.is_none()
+    let is_valid = identity.cluster_id.is_none()
         && identity.founding.is_none()
         && identity.granted == Some(candidacy)
         && candidacy.node_uuid == identity.node_uuid
         && candidacy.number == identity.candidacy;
-    if stands {
+    if is_valid {
         identity.founding = Some(cluster_id);
     }
-    stands
+    is_valid
 }
 
 #[cfg(test)]

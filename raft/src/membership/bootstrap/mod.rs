@@ -52,7 +52,7 @@ pub enum BootstrapOutcome {
 /// file, and the next start continues from there.
 pub async fn begin(
     identity: &IdentityStore,
-    bound_for: Option<ClusterId>,
+    joining_cluster: Option<ClusterId>,
     settings: &BootstrapConfig,
     introduction: &Introduction,
     tls: &PeerTls,
@@ -62,7 +62,7 @@ pub async fn begin(
     let mut backoff = Backoff::new(ROUND_PAUSE_MIN, ROUND_PAUSE_MAX);
     loop {
         let seen = bootstrap.probe_seeds().await;
-        let step = next_step(&identity.current(), bound_for, settings, &seen, &bootstrap.grants);
+        let step = next_step(&identity.current(), joining_cluster, settings, &seen, &bootstrap.grants);
         match step {
             BootstrapStep::Refuse { reason } => return Err(StartError::Refused(reason)),
             BootstrapStep::Found => {
@@ -80,7 +80,7 @@ pub async fn begin(
                 }
             }
             BootstrapStep::Request { candidacy, addresses } => {
-                bootstrap.send_request(candidacy, &addresses).await?;
+                bootstrap.request_grants(candidacy, &addresses).await?;
                 backoff.reset();
                 if bootstrap.grants.len() >= settings.expect.unwrap_or(1) as usize {
                     continue;
@@ -156,7 +156,7 @@ impl<'a> Bootstrap<'a> {
     }
 
     /// Grants the candidacy itself, then asks the other nodes, all at once.
-    async fn send_request(&mut self, candidacy: Candidacy, addresses: &[String]) -> Result<(), StartError> {
+    async fn request_grants(&mut self, candidacy: Candidacy, addresses: &[String]) -> Result<(), StartError> {
         let expect = self.settings.expect.unwrap_or(0);
         let granted =
             self.update(move |identity| decision::grant(identity, Some(expect), candidacy, expect)).await?;

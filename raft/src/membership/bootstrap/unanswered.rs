@@ -68,29 +68,29 @@ impl UnreachableSeeds {
                 self.by_address.remove(*address);
                 continue;
             };
-            let silent = self.by_address.entry((*address).to_owned());
-            let silent =
-                silent.or_insert(UnreachableSeed { since: now, checked_at: None, last_logged: None });
-            let is_due = match silent.checked_at {
-                None => now - silent.since >= REPORT_AFTER,
+            let seed = self.by_address.entry((*address).to_owned());
+            let seed = seed.or_insert(UnreachableSeed { since: now, checked_at: None, last_logged: None });
+            let is_due = match seed.checked_at {
+                None => now - seed.since >= REPORT_AFTER,
                 Some(at) => now - at >= RECHECK_AFTER,
             };
             if is_due {
-                silent.checked_at = Some(now);
+                seed.checked_at = Some(now);
                 due.push((*address, *code));
             }
         }
         due
     }
 
+    /// Whether the fault is new or due to be repeated. If so, it is recorded as logged.
     fn is_changed(&mut self, address: &str, fault: &SeedError, now: Instant) -> bool {
-        let Some(silent) = self.by_address.get_mut(address) else { return false };
-        let is_known = silent
+        let Some(seed) = self.by_address.get_mut(address) else { return false };
+        let is_known = seed
             .last_logged
             .as_ref()
             .is_some_and(|(last_logged, at)| last_logged == fault && now - *at < REPORT_AGAIN_AFTER);
         if !is_known {
-            silent.last_logged = Some((fault.clone(), now));
+            seed.last_logged = Some((fault.clone(), now));
         }
         !is_known
     }
