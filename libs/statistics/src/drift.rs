@@ -191,6 +191,7 @@ fn exact_distance_p_value(distance: f64, m: usize, n: usize) -> f64 {
     outside[n].min(1.0)
 }
 
+/// Returns each category's share of the reference and of the current values.
 fn shares(
     reference: &BTreeMap<String, u64>,
     current: &BTreeMap<String, u64>,
@@ -235,15 +236,16 @@ fn homogeneity(
     if frequent.len() < 2 {
         return Ok(1.0);
     }
-    let total = frequent.iter().fold((0.0, 0.0), |sum, (one, other)| (sum.0 + one, sum.1 + other));
+    let (reference_total, current_total) =
+        frequent.iter().fold((0.0, 0.0), |sum, (one, other)| (sum.0 + one, sum.1 + other));
     let term = |(one, other): &(f64, f64)| {
-        let expected = (one + other) * total.0 / (total.0 + total.1);
+        let expected = (one + other) * reference_total / (reference_total + current_total);
         let expected_other = one + other - expected;
         let distance = (one - expected).powi(2);
         distance / expected + distance / expected_other
     };
     // One of the columns contains none of the frequent categories.
-    if total.0 == 0.0 || total.1 == 0.0 {
+    if reference_total == 0.0 || current_total == 0.0 {
         return Ok(0.0);
     }
     chi_squared_upper_tail(frequent.iter().map(term).sum(), frequent.len() as f64 - 1.0)

@@ -4,7 +4,7 @@
 /// Number of steps after which any finite bracket has shrunk to neighbouring floats.
 const STEPS_MAX: u32 = 300;
 /// If the bracket has not halved within this number of steps, it is bisected.
-const WAIT_TIMEOUT: u32 = 3;
+const STEPS_BEFORE_BISECTION: u32 = 3;
 /// Relative width at which the search ends.
 const RELATIVE_WIDTH: f64 = 1e-14;
 
@@ -17,7 +17,7 @@ pub(crate) fn crossing(below: f64, above: f64, function: impl Fn(f64) -> f64) ->
     let mut below = End { at: below, value: function(below) };
     let mut above = End { at: above, value: function(above) };
     let mut halved_at = (below.at - above.at).abs();
-    let mut steps_left = WAIT_TIMEOUT;
+    let mut steps_left = STEPS_BEFORE_BISECTION;
     let mut last_was_above = None;
     for _ in 0..STEPS_MAX {
         let width = (above.at - below.at).abs();
@@ -28,10 +28,10 @@ pub(crate) fn crossing(below: f64, above: f64, function: impl Fn(f64) -> f64) ->
         }
         if width <= halved_at / 2.0 {
             halved_at = width;
-            steps_left = WAIT_TIMEOUT;
+            steps_left = STEPS_BEFORE_BISECTION;
         }
         let guess = if steps_left == 0 { middle } else { false_position(&below, &above, middle) };
-        steps_left = if steps_left == 0 { WAIT_TIMEOUT } else { steps_left - 1 };
+        steps_left = if steps_left == 0 { STEPS_BEFORE_BISECTION } else { steps_left - 1 };
 
         let value = function(guess);
         let is_above = value >= 0.0;

@@ -158,7 +158,7 @@ impl Ensemble {
         let last_sum = sums.max().filter(|last| *last < SUMS_MAX && !scores.is_empty());
         let last_sum = last_sum.ok_or_else(|| invalid("the number of outputs is not from 1 to 65536"))?;
         Ok(Self {
-            depth: depth_of(&roots, &splits, leaves)?,
+            depth: checked_depth(&roots, &splits, leaves)?,
             initial_sums: vec![0.0; last_sum + 1],
             precision: Precision::Double,
             leaves: ranges,
@@ -185,7 +185,7 @@ impl Ensemble {
     pub fn scores(&self, row: &[f64]) -> Vec<f64> {
         let mut sums = self.initial_sums.clone();
         for root in &self.roots {
-            for weight in self.weights(self.leaf_of(*root, row)) {
+            for weight in self.weights(self.find_leaf(*root, row)) {
                 sums[weight.sum] += weight.value;
             }
         }
@@ -199,7 +199,7 @@ impl Ensemble {
         scores
     }
 
-    fn leaf_of(&self, mut next: Branch, row: &[f64]) -> usize {
+    fn find_leaf(&self, mut next: Branch, row: &[f64]) -> usize {
         loop {
             match next {
                 Branch::Leaf(leaf) => return leaf,
@@ -212,7 +212,8 @@ impl Ensemble {
     }
 }
 
-fn depth_of(roots: &[Branch], splits: &[Split], leaves: usize) -> Result<usize, TreeError> {
+/// Returns the depth of the deepest tree, after checking every branch and the size limits.
+fn checked_depth(roots: &[Branch], splits: &[Split], leaves: usize) -> Result<usize, TreeError> {
     let mut deepest = 0;
     let mut paths = 0;
     let mut pending: Vec<(Branch, usize)> = roots.iter().map(|root| (*root, 0)).collect();

@@ -72,8 +72,8 @@ const EPISODE_COLUMNS: [ColumnDef<Episode>; 4] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |episode, _| {
-            let look = if episode.state == "firing" { Tone::Error } else { Tone::Waits };
-            Some(state(look, state_name(&episode.state)))
+            let tone = if episode.state == "firing" { Tone::Error } else { Tone::Waits };
+            Some(state(tone, state_name(&episode.state)))
         },
     },
     ColumnDef {
@@ -207,12 +207,12 @@ fn recipients(spec: &Spec, view: &PageContext) -> Markup {
                 a href=(documents::address("contacts", contact, view)) { (contact) }
             }
         }
-        @if let Some(runbook) = &spec.runbook { p.long { "Runbook: " (page_of(runbook)) } }
+        @if let Some(runbook) = &spec.runbook { p.long { "Runbook: " (link_if_http(runbook)) } }
     }
 }
 
 /// A link, if the text is the address of a page. Other addresses could run scripts.
-fn page_of(text: &str) -> Markup {
+fn link_if_http(text: &str) -> Markup {
     let begins =
         |scheme: &str| text.get(..scheme.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(scheme));
     html! {

@@ -142,9 +142,9 @@ pub(super) async fn gather(api: &AdminApi, alert: &Resource) -> Result<AlertHist
         Some(oldest) => Arc::new(with_deliveries(api, &changes, oldest.log_index).await?),
         None => AlertHistory::default(),
     };
-    let is_answered =
+    let are_deliveries_finished =
         |newest: &ResourceChange| Timestamp::now().duration_since(at(newest)) > DELIVERY_TIME_MAX;
-    if changes.first().is_none_or(is_answered) {
+    if changes.first().is_none_or(are_deliveries_finished) {
         api.leader.histories.remember(alert, &history);
     }
     Ok(history)
@@ -159,6 +159,7 @@ async fn with_deliveries(
     let kind = "Contact".to_owned();
     let name = String::new();
     let (deliveries, is_complete) = newest_details(api, kind, name, after, DELIVERY_CHANGES_MAX).await?;
+    // Delivery results are known from this log index on. `u64::MAX` means that none is known.
     let known_from = match deliveries.last() {
         _ if is_complete => 0,
         Some(oldest) => oldest.log_index,

@@ -41,6 +41,7 @@ pub(super) enum CallProgress<T> {
     },
 }
 
+/// The time at which a call ended, by the monotonic clock and by the wall clock, and its result.
 type Outcome<T> = (Instant, Timestamp, Result<Arc<T>, Status>);
 
 struct Call<T> {

@@ -58,25 +58,20 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decisi
     };
     let records = api.list_decisions(api_request).await.map(|answer| answer.records);
     // The event history may be too short to explain the decision. The model is then taken from the routing record.
-    let render_record = records.as_ref().ok().and_then(|records| records.first());
+    let first_record = records.as_ref().ok().and_then(|records| records.first());
     let model = if model.is_empty() {
-        render_record.map_or("", |render_record| render_record.model.as_str())
+        first_record.map_or("", |record| record.model.as_str())
     } else {
         model.as_str()
     };
     let (recorded, factors) = if wants_record && !model.is_empty() {
-        let api_request = |columns| {
-            logged_rows_sql(
-                columns,
-                model,
-                &decision,
-                render_record.map(|render_record| render_record.arrived_unix_us),
-            )
+        let sql = |columns| {
+            logged_rows_sql(columns, model, &decision, first_record.map(|record| record.arrived_unix_us))
         };
         let recorded = async {
-            match rows(api, api_request(WITH_THUMBNAILS)).await {
+            match rows(api, sql(WITH_THUMBNAILS)).await {
                 // The log has no inputs, or no outputs.
-                Err(status) if status.code() == Code::InvalidArgument => rows(api, api_request("*")).await,
+                Err(status) if status.code() == Code::InvalidArgument => rows(api, sql("*")).await,
                 recorded => recorded,
             }
         };

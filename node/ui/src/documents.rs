@@ -80,11 +80,11 @@ pub(super) fn is_part_of_model(plural: &str) -> bool {
 
 /// Tabs for the lists of the kinds that users write themselves. They are shown above a list, which may be
 /// long.
-pub(super) fn kinds(formatted: &str, view: &PageContext) -> Markup {
+pub(super) fn kinds(selected_plural: &str, view: &PageContext) -> Markup {
     html! {
         nav.choice.after aria-label="Kinds of resources" {
-            @for kind in KINDS.iter().filter(|kind| kind.plural == formatted || !is_part_of_model(kind.plural)) {
-                a href=(list_address(kind.plural, view)) aria-current=[(kind.plural == formatted).then_some("page")] {
+            @for kind in KINDS.iter().filter(|kind| kind.plural == selected_plural || !is_part_of_model(kind.plural)) {
+                a href=(list_address(kind.plural, view)) aria-current=[(kind.plural == selected_plural).then_some("page")] {
                     (title(kind.plural))
                 }
             }
@@ -99,7 +99,7 @@ fn title(plural: &str) -> String {
 }
 
 fn show(kind: &KindInfo, declared: &[DeclaredResource], view: &PageContext) -> Markup {
-    let fills = match kind.plural {
+    let create_command = match kind.plural {
         "silences" => "starling alert silence ALERT --for 1h".to_owned(),
         "tokens" => "starling token create NAME --role viewer".to_owned(),
         _ => format!("starling apply -f {}.yaml", kind.name.to_lowercase()),
@@ -110,7 +110,7 @@ fn show(kind: &KindInfo, declared: &[DeclaredResource], view: &PageContext) -> M
             (command(&format!("starling get {}", kind.plural)))
         }
         @if declared.is_empty() {
-            (empty_state(&format!("There are no {} yet.", kind.plural), &fills))
+            (empty_state(&format!("There are no {} yet.", kind.plural), &create_command))
         } @else {
             (TABLE.list(declared, view))
         }

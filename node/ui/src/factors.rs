@@ -54,7 +54,7 @@ fn for_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Markup {
                 @for factor in factors {
                     tr {
                         th.long scope="row" { (factor.input) }
-                        td.long { (recorded.and_then(|row| given(row, &factor.input)).unwrap_or_default()) }
+                        td.long { (recorded.and_then(|row| input_value(row, &factor.input)).unwrap_or_default()) }
                         td.num { (signed_bar(factor.value / largest)) (format!("{:+.4}", factor.value)) }
                     }
                 }
@@ -68,7 +68,7 @@ fn for_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Markup {
 }
 
 /// The value of an input, or of one of its elements, such as `x[3]`.
-fn given(row: &LoggedRow, input: &str) -> Option<String> {
+fn input_value(row: &LoggedRow, input: &str) -> Option<String> {
     let inputs = row.get("inputs")?;
     let element = || {
         let (name, index) = input.strip_suffix(']')?.rsplit_once('[')?;

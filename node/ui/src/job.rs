@@ -34,7 +34,7 @@ struct Job {
     spec: Option<Spec>,
     /// The oldest first.
     runs: Vec<RunView>,
-    /// See [`RunView::missing_dates`].
+    /// Each date without output, the reason, and the command that scores it.
     missing_dates: Vec<[String; 3]>,
     /// Only streams have plots.
     series: Option<Result<SeriesResponse, Status>>,

@@ -21,9 +21,9 @@ const DISPLAYED_MAX: usize = 20;
 type NumberedPart = (String, Partition);
 
 const PARTS: HtmlTable<'static, NumberedPart> =
-    HtmlTable { kind: "part", columns: &PART_COLUMNS, name: |part| &part.0 };
+    HtmlTable { kind: "part", columns: &PART_COLUMNS, name: |(number, _)| number };
 const NODES: HtmlTable<'static, NumberedPart> =
-    HtmlTable { kind: "node", columns: &NODE_COLUMNS, name: |part| &part.0 };
+    HtmlTable { kind: "node", columns: &NODE_COLUMNS, name: |(number, _)| number };
 
 const PART_COLUMNS: [ColumnDef<NumberedPart>; 5] = [
     ColumnDef {
@@ -104,7 +104,7 @@ const NODE_COLUMNS: [ColumnDef<NumberedPart>; 7] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |(_, part), _| {
-            // `part.why` is the reason why the last process ended. It does not apply to a running process.
+            // `part.reason` is the reason why the last process ended. It does not apply to a running process.
             let reason = match (&part.on, &part.stream) {
                 (None, _) => &part.reason,
                 (Some(_), stream) => &stream.as_ref()?.reason,
@@ -119,21 +119,21 @@ fn node(id: &str, view: &PageContext) -> Markup {
 }
 
 /// The reports of all nodes that work for a stream; empty for other jobs.
-pub(super) fn streams(seen: &RunView) -> impl Iterator<Item = &StreamReport> {
-    seen.parts.iter().filter_map(|(_, part)| part.stream.as_ref())
+pub(super) fn streams(run_view: &RunView) -> impl Iterator<Item = &StreamReport> {
+    run_view.parts.iter().filter_map(|(_, part)| part.stream.as_ref())
 }
 
-pub(super) fn section(job: &str, seen: &RunView, view: &PageContext) -> Markup {
+pub(super) fn section(job: &str, run_view: &RunView, view: &PageContext) -> Markup {
     let describes = format!("starling describe job {job}");
-    if streams(seen).next().is_some() {
-        return html! { section { (heading("Nodes", &describes)) (NODES.excerpt(&seen.parts, view)) } };
+    if streams(run_view).next().is_some() {
+        return html! { section { (heading("Nodes", &describes)) (NODES.excerpt(&run_view.parts, view)) } };
     }
     html! {
-        (progress(seen, view))
+        (progress(run_view, view))
         section {
             (heading("Parts", &describes))
-            @match (seen.run.state, seen.run.on) {
-                (RunStage::Scoring, _) => (scoring(seen, view)),
+            @match (run_view.run.state, run_view.run.on) {
+                (RunStage::Scoring, _) => (scoring(run_view, view)),
                 (RunStage::Planning, Some(on)) => {
                     p { "Node " (node(&on.node.to_string(), view)) " inspects the input and plans the parts." }
                 }
@@ -150,10 +150,10 @@ pub(super) fn section(job: &str, seen: &RunView, view: &PageContext) -> Markup {
 }
 
 /// Shows the progress of the run as headline figures.
-fn progress(seen: &RunView, view: &PageContext) -> Markup {
-    let rows = seen.rows();
-    let bad = seen.bad_rows();
-    let expected = seen.run.expected_rows.filter(|expected| *expected > 0);
+fn progress(run_view: &RunView, view: &PageContext) -> Markup {
+    let rows = run_view.rows();
+    let bad = run_view.bad_rows();
+    let expected = run_view.run.expected_rows.filter(|expected| *expected > 0);
     if expected.is_none() && rows + bad == 0 {
         return html! {};
     }
@@ -167,22 +167,23 @@ fn progress(seen: &RunView, view: &PageContext) -> Markup {
             } @else if rows > 0 {
                 div { dt { "rows" } dd { (count(rows)) } }
             }
-            @if let Some(remaining_seconds) = seen.remaining_seconds(view.now) {
+            @if let Some(remaining_seconds) = run_view.remaining_seconds(view.now) {
                 div { dt { "left" } dd { (duration(SignedDuration::from_secs(remaining_seconds as i64))) } }
             }
-            @if rows > 0 { div { dt { "rows per second" } dd { (count(seen.rate(view.now) as u64)) } } }
+            @if rows > 0 { div { dt { "rows per second" } dd { (count(run_view.rate(view.now) as u64)) } } }
             @if bad > 0 { div { dt { "rows could not be scored" } dd { (count(bad)) } } }
         }
     }
 }
 
-fn scoring(seen: &RunView, view: &PageContext) -> Markup {
-    let open: Vec<NumberedPart> = seen.parts.iter().filter(|(_, part)| !part.is_done()).cloned().collect();
-    let done = seen.parts.len() - open.len();
+fn scoring(run_view: &RunView, view: &PageContext) -> Markup {
+    let open: Vec<NumberedPart> =
+        run_view.parts.iter().filter(|(_, part)| !part.is_done()).cloned().collect();
+    let done = run_view.parts.len() - open.len();
     let scored = open.iter().filter(|(_, part)| part.on.is_some()).count();
-    let waiting = (seen.run.parts as usize).saturating_sub(done + scored);
+    let waiting = (run_view.run.parts as usize).saturating_sub(done + scored);
     html! {
-        (squares(seen))
+        (squares(run_view))
         p.soft.small { "Done: " (done) ", being scored: " (scored) ", waiting: " (waiting) "." }
         @if !open.is_empty() {
             div.after { (PARTS.excerpt(&open[..open.len().min(DISPLAYED_MAX)], view)) }
@@ -190,13 +191,13 @@ fn scoring(seen: &RunView, view: &PageContext) -> Markup {
     }
 }
 
-/// Draws a square for each part. `seen.parts` omits the parts that were never assigned to a node.
-fn squares(seen: &RunView) -> Markup {
+/// Draws a square for each part. `run_view.parts` omits the parts that were never assigned to a node.
+fn squares(run_view: &RunView) -> Markup {
     let known: BTreeMap<u32, &Partition> =
-        seen.parts.iter().filter_map(|(number, part)| Some((number.parse().ok()?, part))).collect();
+        run_view.parts.iter().filter_map(|(number, part)| Some((number.parse().ok()?, part))).collect();
     html! {
         ul.parts aria-hidden="true" {
-            @for number in 0..seen.run.parts {
+            @for number in 0..run_view.run.parts {
                 @let (look, words) = known.get(&number).map_or(("", "waits"), |part| square(part));
                 li class=[class(look)] title=(format!("part {number:04}: {words}")) {}
             }
@@ -204,6 +205,7 @@ fn squares(seen: &RunView) -> Markup {
     }
 }
 
+/// Returns the CSS class and the tooltip of a part's square.
 fn square(part: &Partition) -> (&'static str, &'static str) {
     match (part.is_done(), part.on.is_some(), part.tries) {
         (true, ..) => ("done", "done"),
@@ -222,8 +224,8 @@ mod tests {
     use super::*;
 
     fn render(run: Run, parts: &[NumberedPart]) -> String {
-        let seen = RunView { id: "20261222T143000Z".to_owned(), run, parts: parts.to_vec() };
-        section("nightly", &seen, &PageContext::for_test("/ui/jobs/nightly", Role::Viewer)).into_string()
+        let run_view = RunView { id: "20261222T143000Z".to_owned(), run, parts: parts.to_vec() };
+        section("nightly", &run_view, &PageContext::for_test("/ui/jobs/nightly", Role::Viewer)).into_string()
     }
 
     fn held(node: u64, part: Partition) -> Partition {

@@ -5,7 +5,7 @@
 //!
 //! 1. A file such as `events.rs` with three functions, like `rollouts.rs`: `gather(&AdminApi)` returns a
 //!    plain struct, `show(&Events, &PageContext) -> Markup` is pure and tested with literal structs, and
-//!    `page(Extension(visit)) -> Page` joins them with `visit.page(title, &content)`.
+//!    `page(PageRequest) -> Page` joins them with `page_request.page(title, &content)`.
 //! 2. Its route in [`router`], and its path with the smallest role in `servers/endpoints.rs`.
 //! 3. A line in `calls!` of `admin_client.rs` for each missing call. Read lists with `stale: true`: the
 //!    page is up to date five seconds later anyway, and the leader is left alone. Answers that only the
@@ -22,7 +22,7 @@
 //! `PageAction { … }.offer(view)` makes a button with its confirmation dialog, or names the required role
 //! (see `nodes.rs`), and `offer_with` adds fields to the dialog (see `silences.rs`). Its form goes to a path
 //! of its own below the page, with its role in `servers/endpoints.rs`. The handler takes `Form<ActionForm>`,
-//! passes `request` on as the request id, and ends with `visit.done(&["nodes"])`. If the call expects an
+//! passes `request` on as the request id, and ends with `page_request.done(&["nodes"])`. If the call expects an
 //! epoch or revision, set `seen`, and read it with a form type of your own.
 //!
 //! # Add a plot

@@ -167,7 +167,7 @@ pub(super) async fn for_model(api: &AdminApi, model: &str, version: Option<&Vers
 
 /// Whether the line is about another version. Its field `version` is an ordinal if it is a number, or else a label.
 fn names_another(line: &str, version: &Version) -> bool {
-    let text = read(line).1;
+    let (_, text) = read(line);
     // The fields follow the message, which may contain the same words.
     let verdict = text.split_whitespace().rev().find_map(|word| {
         let (field, value) = word.split_once('=')?;
@@ -242,10 +242,10 @@ fn version_in(fields: &str) -> Option<&str> {
 }
 
 /// Renders the filter form and the lines. A view of all nodes shows the node of each line.
-pub(super) fn show(log: &Result<LogData, Status>, is_of_all: bool, view: &PageContext) -> Markup {
+pub(super) fn show(log: &Result<LogData, Status>, has_all_nodes: bool, view: &PageContext) -> Markup {
     html! {
         (form(view))
-        (or_error(log, |log| lines(log, is_of_all, view)))
+        (or_error(log, |log| lines(log, has_all_nodes, view)))
     }
 }
 
@@ -278,7 +278,7 @@ fn form(view: &PageContext) -> Markup {
     }
 }
 
-fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
+fn lines(log: &LogData, has_all_nodes: bool, view: &PageContext) -> Markup {
     html! {
         @for (node_id, reason) in &log.unresponsive_nodes { p.wait { "Node " (node_id) " is missing: " (reason) } }
         @if log.lines.is_empty() {
@@ -287,7 +287,7 @@ fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
             table.after {
                 thead { tr {
                     th scope="col" { "Time" }
-                    @if is_of_all { th scope="col" { "Node" } }
+                    @if has_all_nodes { th scope="col" { "Node" } }
                     th scope="col" { "Level" }
                     th scope="col" { "Line" }
                 } }
@@ -295,7 +295,7 @@ fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
                     @for line in &log.lines {
                         tr id=(format!("line-{}-{}", line.node_id, line.at.as_microsecond())) {
                             th scope="row" { (view.exact_time(line.at)) }
-                            @if is_of_all {
+                            @if has_all_nodes {
                                 @let node_id = line.node_id.to_string();
                                 td { a href=(view.link(&["nodes", &node_id])) { (node_id) } }
                             }

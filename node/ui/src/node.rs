@@ -50,39 +50,39 @@ struct NodeVersion {
 }
 
 const VERSIONS: HtmlTable<'static, NodeVersion> =
-    HtmlTable { kind: "version", columns: &COLUMNS, name: |node_versions| &node_versions.name };
+    HtmlTable { kind: "version", columns: &COLUMNS, name: |version| &version.name };
 
 const COLUMNS: [ColumnDef<NodeVersion>; 3] = [
     ColumnDef {
         title: "Version",
         class: "",
-        key: |node_versions| SortKey::Text(node_versions.name.clone()),
-        cell: |node_versions, view| {
-            Some(html! { a href=(view.link(&["models", &node_versions.model])) { (node_versions.name) } })
+        key: |version| SortKey::Text(version.name.clone()),
+        cell: |version, view| {
+            Some(html! { a href=(view.link(&["models", &version.model])) { (version.name) } })
         },
     },
     ColumnDef {
         title: "State",
         class: "",
-        key: |node_versions| SortKey::Text(state_label(node_versions).1.to_owned()),
-        cell: |node_versions, _| {
-            let (look, state_label) = state_label(node_versions);
-            Some(look.map_or_else(|| html! { span.soft { (state_label) } }, |look| state(look, state_label)))
+        key: |version| SortKey::Text(state_label(version).1.to_owned()),
+        cell: |version, _| {
+            let (tone, state_label) = state_label(version);
+            Some(tone.map_or_else(|| html! { span.soft { (state_label) } }, |tone| state(tone, state_label)))
         },
     },
     ColumnDef {
         title: "Reason",
         class: "",
         key: |_| SortKey::Nothing,
-        cell: |node_versions, _| {
-            let reason = node_versions.missing.as_deref().filter(|reason| !reason.is_empty());
+        cell: |version, _| {
+            let reason = version.missing.as_deref().filter(|reason| !reason.is_empty());
             reason.map(|reason| html! { span.long { (reason) } })
         },
     },
 ];
 
-fn state_label(node_versions: &NodeVersion) -> (Option<Tone>, &'static str) {
-    match node_versions.missing.as_deref() {
+fn state_label(version: &NodeVersion) -> (Option<Tone>, &'static str) {
+    match version.missing.as_deref() {
         None => (None, "loaded"),
         Some("") => (Some(Tone::Moves), "loading"),
         Some(_) => (Some(Tone::Error), "missing"),
@@ -98,7 +98,7 @@ fn versions_on_node(node_id: u64, versions: Vec<Version>) -> Vec<NodeVersion> {
         is_held.then(|| NodeVersion { name: format!("{model} {label}"), model, missing })
     };
     let mut node_versions: Vec<NodeVersion> = versions.into_iter().filter_map(to_row).collect();
-    node_versions.sort_by_key(|node_versions| node_versions.missing.is_none());
+    node_versions.sort_by_key(|version| version.missing.is_none());
     node_versions
 }
 

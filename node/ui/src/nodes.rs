@@ -140,8 +140,8 @@ fn state_label(node: &NodeRow) -> (Option<Tone>, &'static str) {
 }
 
 pub(super) fn render_state(node: &NodeRow) -> Markup {
-    let (look, state_label) = state_label(node);
-    look.map_or_else(|| html! { span.soft { (state_label) } }, |look| state(look, state_label))
+    let (tone, state_label) = state_label(node);
+    tone.map_or_else(|| html! { span.soft { (state_label) } }, |tone| state(tone, state_label))
 }
 
 fn used(share: f64) -> Markup {

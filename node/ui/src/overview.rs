@@ -83,7 +83,7 @@ async fn gather(api: &AdminApi) -> Result<Overview, Status> {
         leaders_time: known.and_then(|known| known.leader_unix_us).and_then(moment),
         models_count: known.map_or(models.len(), |known| known.models as usize),
         per_second: known.and_then(|known| known.requests_per_second),
-        changes: events.iter().filter(|event| is_changed(event)).take(DISPLAYED_MAX).cloned().collect(),
+        changes: events.iter().filter(|event| is_notable(event)).take(DISPLAYED_MAX).cloned().collect(),
         rollouts: rollouts.into_iter().filter(|rollout| !rollout.is_over()).collect(),
         jobs: jobs.into_iter().filter(|job| ["running", "waiting"].contains(&&*job.status.state)).collect(),
         drifted,
@@ -102,7 +102,7 @@ fn or_missing<T: Default>(missing: &mut Vec<String>, what: &str, answer: Result<
 }
 
 /// Whether the event is worth showing. Bandits and controllers change something all the time.
-fn is_changed(event: &EventRecord) -> bool {
+fn is_notable(event: &EventRecord) -> bool {
     !["CheckpointTaken", "RolloutPublished"].contains(&event.kind.as_str()) && !event.is_internal
 }
 
@@ -117,7 +117,7 @@ fn verdict(overview: &Overview) -> String {
             count => format!("Nothing is failing, but {count} models have drifted"),
         },
         (1, _) => "1 item needs attention".to_owned(),
-        (count_with_noun, _) => format!("{count_with_noun} items need attention"),
+        (count, _) => format!("{count} items need attention"),
     }
 }
 
@@ -193,12 +193,12 @@ fn state_label(finding: &Finding) -> (Tone, &'static str) {
 
 fn finding(found: &Finding, now: Timestamp, view: &PageContext) -> Markup {
     let Finding { signal, about, kind, name, severity, .. } = found;
-    let (state_label, word) = state_label(found);
+    let (tone, word) = state_label(found);
     let about_kind = about.split(' ').next().unwrap_or_default();
     let since = found.since_unix_us.and_then(moment);
     html! {
         li id=(format!("{signal}-{}", about.replace(' ', "-"))) {
-            (state(state_label, word))
+            (state(tone, word))
             div.what {
                 h2 {
                     (subject::link(about, view))
@@ -422,7 +422,7 @@ mod tests {
             },
         ];
         assert_eq!(
-            changes.iter().chain(&noise).map(is_changed).collect::<Vec<_>>(),
+            changes.iter().chain(&noise).map(is_notable).collect::<Vec<_>>(),
             [true, true, false, false]
         );
         let page = render(&Overview { changes, models_count: 1, ..Overview::default() });

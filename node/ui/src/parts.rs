@@ -17,8 +17,8 @@ pub(crate) enum Tone {
     Passes,
 }
 
-pub(crate) fn state(look: Tone, word: &str) -> Markup {
-    let (class, shape) = match look {
+pub(crate) fn state(tone: Tone, word: &str) -> Markup {
+    let (class, shape) = match tone {
         Tone::Error => ("wrong", "M1.5 1.5h9v9h-9z"),
         Tone::Waits => ("wait", "M6 .3 11.7 6 6 11.7.3 6z"),
         Tone::Full => ("wait", "M6 .8 11.6 11H.4z"),
@@ -56,13 +56,13 @@ pub(crate) fn command(command: &str) -> Markup {
 }
 
 /// Heading of a section, with the command that shows the same.
-pub(crate) fn heading(title: &str, shows: &str) -> Markup {
-    html! { header { h2 { (title) } (command(shows)) } }
+pub(crate) fn heading(title: &str, cli_command: &str) -> Markup {
+    html! { header { h2 { (title) } (command(cli_command)) } }
 }
 
 /// Placeholder for an empty list, with the command that fills it.
-pub(crate) fn empty_state(reason: &str, fills: &str) -> Markup {
-    html! { p.soft { (reason) } (command(fills)) }
+pub(crate) fn empty_state(reason: &str, create_command: &str) -> Markup {
+    html! { p.soft { (reason) } (command(create_command)) }
 }
 
 /// A usage bar for a share from 0 to 1.
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn a_state_is_a_word_a_shape_and_a_colour() {
         let looks = [Tone::Error, Tone::Waits, Tone::Full, Tone::Moves, Tone::Passes];
-        let html = looks.map(|look| state(look, "<b>").into_string());
+        let html = looks.map(|tone| state(tone, "<b>").into_string());
         assert!(html.iter().all(|state| state.ends_with("&lt;b&gt;</span>")), "{html:?}");
         assert!(html[0].starts_with(r#"<span class="state wrong"><svg viewBox="0 0 12 12""#), "{}", html[0]);
     }

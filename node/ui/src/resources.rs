@@ -21,28 +21,24 @@ pub(super) struct KindPage {
     /// Path below `/ui/`, and plural in commands.
     pub(super) plural: &'static str,
     title: &'static str,
-    /// Message for an empty list, with the command that makes one.
-    none: (&'static str, &'static str),
+    empty_message: &'static str,
+    create_command: &'static str,
 }
 
 pub(super) const JOBS: KindPage = KindPage {
     name: "Job",
     plural: "jobs",
     title: "Jobs",
-    none: (
-        "There are no jobs yet. A job runs batch inference on files, tables or Kafka topics.",
-        "starling apply -f job.yaml",
-    ),
+    empty_message: "There are no jobs yet. A job runs batch inference on files, tables or Kafka topics.",
+    create_command: "starling apply -f job.yaml",
 };
 
 pub(super) const ALERTS: KindPage = KindPage {
     name: "Alert",
     plural: "alerts",
     title: "Alerts",
-    none: (
-        "There are no alerts yet. An alert has a metric, a threshold and contacts to notify.",
-        "starling apply -f alerts.yaml",
-    ),
+    empty_message: "There are no alerts yet. An alert has a metric, a threshold and contacts to notify.",
+    create_command: "starling apply -f alerts.yaml",
 };
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -142,7 +138,7 @@ pub(super) fn link(resource: &ResourceRow, view: &PageContext) -> Markup {
 
 pub(super) fn render_state(resource: &ResourceRow) -> Markup {
     let ResourceStatus { state: word, reason, .. } = &resource.status;
-    let look = match word.as_str() {
+    let tone = match word.as_str() {
         _ if resource.is_terminating => Some((Tone::Waits, "being deleted")),
         "firing" | "failed" | "failing" | "expired" => Some((Tone::Error, word.as_str())),
         "pending" | "waiting" | "paused" | "expiring" => Some((Tone::Waits, word.as_str())),
@@ -154,7 +150,7 @@ pub(super) fn render_state(resource: &ResourceRow) -> Markup {
         _ => None,
     };
     html! {
-        @if let Some((look, word)) = look { (state(look, word)) } @else { span.soft { (word) } }
+        @if let Some((tone, word)) = tone { (state(tone, word)) } @else { span.soft { (word) } }
         @if !reason.is_empty() { br; span.small.soft.long { (reason) } }
     }
 }
@@ -171,7 +167,7 @@ fn show(kind: &KindPage, resources: &[ResourceRow], view: &PageContext) -> Marku
             (command(&format!("starling get {}", kind.plural)))
         }
         @if resources.is_empty() {
-            (empty_state(kind.none.0, kind.none.1))
+            (empty_state(kind.empty_message, kind.create_command))
         } @else {
             (TABLE.list(resources, view))
         }

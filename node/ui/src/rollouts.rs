@@ -98,9 +98,9 @@ impl RolloutRow {
     }
 
     pub(super) fn state(&self) -> Markup {
-        let (look, state_label) = self.state_label();
+        let (tone, state_label) = self.state_label();
         html! {
-            @if let Some(look) = look { (state(look, state_label)) } @else { span.soft { (state_label) } }
+            @if let Some(tone) = tone { (state(tone, state_label)) } @else { span.soft { (state_label) } }
             @if !self.reason.is_empty() { br; span.small.soft.long { (self.reason) } }
         }
     }

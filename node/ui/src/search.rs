@@ -65,7 +65,7 @@ fn find_destinations(mut destinations: Vec<Destination>, text: &str) -> Vec<Dest
     // These are named after their model or alert, which is the better destination.
     let is_attached = |section: &str| super::documents::is_part_of_model(section) || section == "silences";
     let is_exact_match =
-        |destination: &&Destination| !is_attached(destination.0) && destination.1.to_lowercase() == text;
+        |(section, name): &&Destination| !is_attached(section) && name.to_lowercase() == text;
     if destinations.iter().filter(is_exact_match).count() == 1 {
         destinations.retain(|destination| is_exact_match(&destination));
     } else {
@@ -135,9 +135,9 @@ mod tests {
             ("oncall", "./resources/contacts?filter=oncall"),
             ("tokens", "./resources/tokens"),
         ] {
-            let find_destinations = find_destinations(destinations.clone(), text);
+            let matching = find_destinations(destinations.clone(), text);
             assert_eq!(
-                find_destinations.iter().map(|destination| address(destination, &view)).collect::<Vec<_>>(),
+                matching.iter().map(|destination| address(destination, &view)).collect::<Vec<_>>(),
                 [expected]
             );
         }

@@ -76,6 +76,7 @@ pub(super) async fn sign_in(
     }
 }
 
+/// Sets the session cookie to `sealed` and redirects. An empty value signs the user out.
 fn signed_in(sealed: &str, peer: &Peer, back: &str) -> Response {
     ([(header::SET_COOKIE, session::set(sealed, peer.is_private()))], back_to(back)).into_response()
 }

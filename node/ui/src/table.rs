@@ -84,7 +84,7 @@ impl<Row> HtmlTable<'_, Row> {
     fn ordered<'r>(&self, rows: &'r [Row], filter: &str, sort: &str) -> Vec<&'r Row> {
         let filter = filter.to_lowercase();
         let found = rows.iter().filter(|row| (self.name)(row).to_lowercase().contains(&filter));
-        let (title, is_falling) = sort.strip_prefix('-').map_or((sort, false), |title| (title, true));
+        let (title, is_descending) = sort.strip_prefix('-').map_or((sort, false), |title| (title, true));
         let Some(column) = self.columns.iter().find(|column| column.title == title && !title.is_empty())
         else {
             return found.collect();
@@ -92,7 +92,7 @@ impl<Row> HtmlTable<'_, Row> {
         let mut keyed: Vec<(SortKey, &Row)> = found.map(|row| ((column.key)(row), row)).collect();
         keyed.sort_by(|(one, _), (other, _)| {
             let order = one.partial_cmp(other).unwrap_or(Ordering::Equal);
-            if is_falling { order.reverse() } else { order }
+            if is_descending { order.reverse() } else { order }
         });
         keyed.into_iter().map(|(_, row)| row).collect()
     }
@@ -105,8 +105,8 @@ impl<Row> HtmlTable<'_, Row> {
             table {
                 thead { tr {
                     @for column in &columns {
-                        @let orders = is_list && rows.iter().any(|row| (column.key)(row) != SortKey::Nothing);
-                        (head(column.title, column.class, orders, view))
+                        @let is_sortable = is_list && rows.iter().any(|row| (column.key)(row) != SortKey::Nothing);
+                        (head(column.title, column.class, is_sortable, view))
                     }
                 } }
                 tbody {
@@ -133,7 +133,7 @@ impl<Row> HtmlTable<'_, Row> {
 
 /// Renders a column header. If the column is sortable, the header is a link that sorts by it, or reverses the
 /// order.
-fn head(title: &str, class: &str, orders: bool, view: &PageContext) -> Markup {
+fn head(title: &str, class: &str, is_sortable: bool, view: &PageContext) -> Markup {
     let class = parts::class(class);
     if title.is_empty() {
         return html! { td class=[class] {} };
@@ -141,15 +141,15 @@ fn head(title: &str, class: &str, orders: bool, view: &PageContext) -> Markup {
     let rising = title.to_owned();
     let falling = format!("-{title}");
     let (sorted, arrow, next) = match view.parameter("sort") {
-        sort if orders && sort == rising => (Some("ascending"), " ↑", &falling),
-        sort if orders && sort == falling => (Some("descending"), " ↓", &rising),
+        sort if is_sortable && sort == rising => (Some("ascending"), " ↑", &falling),
+        sort if is_sortable && sort == falling => (Some("descending"), " ↓", &rising),
         // Numbers are sorted in descending order first.
         _ if class.is_some_and(|class| class.contains("num")) => (None, "", &falling),
         _ => (None, "", &rising),
     };
     html! {
         th scope="col" class=[class] aria-sort=[sorted] {
-            @if orders { a href=(view.with("sort", next)) { (title) (arrow) } } @else { (title) }
+            @if is_sortable { a href=(view.with("sort", next)) { (title) (arrow) } } @else { (title) }
         }
     }
 }

@@ -123,6 +123,7 @@ struct Sample {
     source: PeriodRows,
     /// Parquet files with different columns. Empty if the rows are too few.
     files: Vec<NamedTempFile>,
+    /// The columns that cannot be compared, each with the reason.
     left_out: BTreeMap<String, String>,
 }
 
@@ -144,6 +145,13 @@ impl Sample {
     }
 }
 
+struct SqlColumn {
+    expression: String,
+    name: String,
+    /// Whether the values are files, such as images.
+    has_files: bool,
+}
+
 /// The columns that are compared.
 struct SelectedColumns<'a> {
     /// The SQL select list, such as `inputs.*`.
@@ -152,8 +160,8 @@ struct SelectedColumns<'a> {
     versions: &'a [String],
     /// The outputs, if they come from fewer versions than the inputs.
     outputs: Option<Box<Self>>,
-    /// The expression of each column, its name, and whether it has files. Empty until a period has had enough rows.
-    columns: Vec<(String, String, bool)>,
+    /// Empty until a period has had enough rows.
+    columns: Vec<SqlColumn>,
 }
 
 impl<'a> SelectedColumns<'a> {
@@ -269,8 +277,9 @@ where
         report.rows = sample.source.rows;
         for part in parts {
             let sample = self.sample(&mut selected, &SqlPeriod::absolute(*part)).await?;
-            let of_part = self.repetition(repetition.columns.clone(), &sample).await?;
-            let compared = compare(&features::read_current(&sample.paths(), &kind_of).await?, &of_part)?;
+            let part_repetition = self.repetition(repetition.columns.clone(), &sample).await?;
+            let compared =
+                compare(&features::read_current(&sample.paths(), &kind_of).await?, &part_repetition)?;
             report.add_period(*part, sample.source.rows, compared.beyond_chance());
         }
         Ok(report)
@@ -282,6 +291,7 @@ where
         self.numbers(["count(*)", &job_count_sql, "count(*) FILTER (WHERE \"row\" > 0)"], table).await
     }
 
+    /// Evaluates SQL aggregates over `table`. NULL becomes 0.
     async fn numbers<const N: usize>(&self, aggregates: [&str; N], table: &str) -> Result<[f64; N], Error> {
         let named: [String; N] = std::array::from_fn(|index| format!("{} AS n{index}", aggregates[index]));
         let file = (self.query)(format!("SELECT {} FROM {table}", named.join(", "))).await?;
@@ -296,11 +306,14 @@ where
 
     /// Lists the columns of a query. The log keeps strings as bytes if one that is written with them is not UTF-8, so an
     /// input may have a column of each type. They become one, of the kind that most of its values have.
-    async fn columns(&self, select: &str) -> Result<Vec<(String, String, bool)>, Error> {
+    async fn columns(&self, select: &str) -> Result<Vec<SqlColumn>, Error> {
         let first = (self.query)(format!("{select} LIMIT 1")).await?;
         let all = features::columns(path_of(&first)).await?;
-        let mut columns =
-            Vec::from_iter(all.iter().map(|(name, is_binary)| (quoted(name), name.clone(), *is_binary)));
+        let mut columns = Vec::from_iter(all.iter().map(|(name, is_binary)| SqlColumn {
+            expression: quoted(name),
+            name: name.clone(),
+            has_files: *is_binary,
+        }));
         for (binary, _) in all.iter().filter(|(_, is_binary)| *is_binary) {
             let is_twin = |text: &str| {
                 text.strip_suffix("_text") == Some(binary) || binary.strip_suffix("_binary") == Some(text)
@@ -315,8 +328,9 @@ where
                 self.numbers([&counts[0], &counts[1]], &format!("({select})")).await?;
             let has_files = 2.0 * text_count <= present;
             let name = twin.filter(|it| it.len() < binary.len()).unwrap_or(binary);
-            columns.retain(|(_, name, _)| name != binary && Some(name) != twin);
-            columns.push((if has_files { as_bytes } else { as_texts }, name.clone(), has_files));
+            columns.retain(|SqlColumn { name, .. }| name != binary && Some(name) != twin);
+            let expression = if has_files { as_bytes } else { as_texts };
+            columns.push(SqlColumn { expression, name: name.clone(), has_files });
         }
         Ok(columns)
     }
@@ -410,17 +424,20 @@ where
         if selected.columns.is_empty() {
             selected.columns = self.columns(&few).await?;
         }
-        if selected.columns.iter().all(|(value, name, has_files)| !has_files && *value == quoted(name)) {
+        if selected
+            .columns
+            .iter()
+            .all(|column| !column.has_files && column.expression == quoted(&column.name))
+        {
             sample.files.push((self.query)(all).await?);
             return Ok(sample);
         }
         // Files stay on the nodes, which send only their measurements.
-        let (files, others): (Vec<_>, Vec<_>) =
-            selected.columns.iter().partition(|(_, _, has_files)| *has_files);
+        let (files, others): (Vec<_>, Vec<_>) = selected.columns.iter().partition(|column| column.has_files);
         let [facts, others] = [(&files, "image_facts"), (&others, "")].map(|(columns, function)| {
-            Vec::from_iter(
-                columns.iter().map(|(value, name, _)| format!("{function}({value}) AS {}", quoted(name))),
-            )
+            Vec::from_iter(columns.iter().map(|SqlColumn { expression, name, .. }| {
+                format!("{function}({expression}) AS {}", quoted(name))
+            }))
             .join(", ")
         });
         if !others.is_empty() {
@@ -433,11 +450,9 @@ where
             Ok(file) => sample.files.push(file),
             // Nodes of earlier releases lack the function.
             Err(error) if !others.is_empty() => {
-                sample.left_out.extend(
-                    files
-                        .iter()
-                        .map(|(_, name, _)| (name.clone(), format!("its files cannot be measured: {error}"))),
-                );
+                sample.left_out.extend(files.iter().map(|SqlColumn { name, .. }| {
+                    (name.clone(), format!("its files cannot be measured: {error}"))
+                }));
             }
             Err(error) => return Err(error),
         }
@@ -449,9 +464,9 @@ where
 fn advice_on(reference: &DriftReference) -> Vec<String> {
     let command =
         format!("`starling drift {} --version {} --reference FILE`", reference.model, reference.version);
-    let named = |is_it: fn(&ReferenceColumn) -> bool| {
+    let named = |predicate: fn(&ReferenceColumn) -> bool| {
         let found = Vec::from_iter(
-            reference.columns.iter().filter(|(_, it)| is_it(it)).map(|(name, _)| name.as_str()),
+            reference.columns.iter().filter(|(_, it)| predicate(it)).map(|(name, _)| name.as_str()),
         );
         (!found.is_empty()).then(|| listed(found.into_iter()))
     };

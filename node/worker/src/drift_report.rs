@@ -110,6 +110,7 @@ fn compare(
     }))
 }
 
+/// Returns a result for each measurement of a text or file, or a single result for an embedding.
 fn compare_measurements(
     column: &str,
     baseline: &ReferenceColumn,
@@ -123,6 +124,7 @@ fn compare_measurements(
         else {
             continue;
         };
+        // Only a rise in unknown words counts as drift.
         if let (UNKNOWN_WORDS, ColumnValues::Numbers(shares)) = (name.as_str(), values) {
             compared.drift.has_drifted &=
                 shares.iter().sum::<f64>() / shares.len() as f64 > earlier.summary().mean();
@@ -233,17 +235,19 @@ impl DriftReport {
     }
 
     /// Adds the columns that this report lacks.
-    pub fn with_other_columns(mut self, of: Self) -> Self {
+    pub fn with_other_columns(mut self, additional: Self) -> Self {
         let known: BTreeSet<&str> = self.columns.iter().map(|compared| compared.column.as_str()).collect();
         // One of the reports may have a list as an embedding, and the other by its elements.
         let lists: BTreeSet<&str> = known.iter().map(|name| split_element(name).0).collect();
         let is_known = |name: &str| {
             known.contains(name) || lists.contains(name) || known.contains(split_element(name).0)
         };
-        self.other_columns = of.columns.into_iter().filter(|other| !is_known(&other.column)).collect();
+        self.other_columns =
+            additional.columns.into_iter().filter(|other| !is_known(&other.column)).collect();
         self
     }
 
+    /// Counts the compared columns, and names those that have drifted enough for an alert.
     pub fn verdict(&self) -> DriftVerdict {
         let mut by_column = BTreeMap::new();
         for compared in self.columns.iter().chain(&self.other_columns) {

@@ -194,14 +194,17 @@ pub(super) fn read(segment: &Path) -> Result<BTreeMap<String, InferenceLogRows>,
     let mut labels = BTreeMap::<_, Vec<LoggedLabel>>::new();
     for entry in journal::read(&content).filter_map(|entry| entry.entry) {
         match entry {
-            Entry::Prediction(one) => by_model.entry(one.model.clone()).or_default().push(recorded(one)),
+            Entry::Prediction(one) => {
+                by_model.entry(one.model.clone()).or_default().push(logged_request(one))
+            }
+            // These single-row requests share one set of tensors, which the first of them carries.
             Entry::Joined(JoinedPredictions { requests, inputs, outputs, kept }) => {
                 let mut requests = requests.into_iter();
                 let Some(first) = requests.next() else { continue };
                 let all = by_model.entry(first.model.clone()).or_default();
-                let first = recorded(Prediction { inputs, outputs, kept, ..first });
+                let first = logged_request(Prediction { inputs, outputs, kept, ..first });
                 all.push(LoggedRequest { joined: requests.len(), ..first });
-                all.extend(requests.map(recorded));
+                all.extend(requests.map(logged_request));
             }
             Entry::Shadow(one) => shadows.push(ShadowOutput {
                 time: one.unix_us.cast_signed(),
@@ -210,7 +213,7 @@ pub(super) fn read(segment: &Path) -> Result<BTreeMap<String, InferenceLogRows>,
                 version: one.version,
                 live_version: one.live_version,
                 latency_us: one.latency_us,
-                difference: given(one.difference),
+                difference: non_empty(one.difference),
                 rows: one.rows as usize,
                 outputs: one.outputs.into_iter().filter_map(value).collect(),
             }),
@@ -218,29 +221,29 @@ pub(super) fn read(segment: &Path) -> Result<BTreeMap<String, InferenceLogRows>,
                 time: one.unix_us.cast_signed(),
                 decision: one.decision,
                 model: one.model,
-                metric: given(one.metric),
+                metric: non_empty(one.metric),
                 value: one.value,
-                label: given(one.label),
+                label: non_empty(one.label),
                 retracted: one.retracted,
                 verdict: one.verdict,
             }),
             Entry::Label(one) => labels.entry(labels_table(&one.model)).or_default().push(LoggedLabel {
                 time: one.arrived_unix_us.cast_signed(),
-                decision: given(one.decision),
-                request_id: given(one.request_id),
+                decision: non_empty(one.decision),
+                request_id: non_empty(one.request_id),
                 row: one.row.map(u32::cast_signed),
-                item_key: given(one.item_key),
+                item_key: non_empty(one.item_key),
                 model: one.model,
                 observed_at: one.observed_unix_us.map(u64::cast_signed),
                 value: one.value,
-                label: given(one.label),
+                label: non_empty(one.label),
                 retracted: one.retracted,
             }),
         }
     }
     let mut tables: BTreeMap<String, InferenceLogRows> = by_model
         .into_iter()
-        .map(|(model, recorded)| (model, InferenceLogRows::Predictions(recorded)))
+        .map(|(model, requests)| (model, InferenceLogRows::Predictions(requests)))
         .collect();
     tables.extend(labels.into_iter().map(|(table, labels)| (table, InferenceLogRows::Labels(labels))));
     if !shadows.is_empty() {
@@ -252,15 +255,15 @@ pub(super) fn read(segment: &Path) -> Result<BTreeMap<String, InferenceLogRows>,
     Ok(tables)
 }
 
-fn given(text: String) -> Option<String> {
+fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-fn recorded(mut prediction: Prediction) -> LoggedRequest {
+fn logged_request(mut prediction: Prediction) -> LoggedRequest {
     let ranked = |(row, (rank, item_key))| RankedRow {
         rank,
         item: prediction.items.remove(&row),
-        item_key: given(item_key),
+        item_key: non_empty(item_key),
     };
     let ranks = (0..).zip(prediction.ranks.into_iter().zip(prediction.item_keys)).map(ranked).collect();
     let mut parameters: Vec<LoggedValue> = prediction
@@ -274,17 +277,17 @@ fn recorded(mut prediction: Prediction) -> LoggedRequest {
         decision: prediction.decision,
         version: prediction.version,
         epoch: prediction.epoch,
-        rollout: given(prediction.rollout),
-        arm: given(prediction.arm),
+        rollout: non_empty(prediction.rollout),
+        arm: non_empty(prediction.arm),
         propensity: prediction.propensity,
         node: prediction.node,
         answered_by: Some(prediction.answered_by).filter(|node| *node > 0),
-        request_id: given(prediction.request_id),
+        request_id: non_empty(prediction.request_id),
         principal: prediction.principal,
-        key: given(prediction.key),
+        key: non_empty(prediction.key),
         latency_us: prediction.latency_us,
         outcome: prediction.outcome,
-        error: given(prediction.error),
+        error: non_empty(prediction.error),
         rows: prediction.rows as usize,
         joined: 0,
         ranks,

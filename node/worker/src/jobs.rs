@@ -159,6 +159,7 @@ impl BatchJob {
         warning
     }
 
+    /// Builds the result of planning. `fed` describes which columns feed which inputs.
     fn planned(
         &self,
         request: &WorkerRequest,
@@ -363,6 +364,7 @@ async fn has_other_input(batch: &BatchJob, plan: &Plan) -> Result<bool, Failure>
     }
 }
 
+/// Checks the input and the destination, measures the scoring speed, and divides the input into parts.
 async fn plan_run(
     request: &WorkerRequest,
     mut batch: BatchJob,
@@ -418,9 +420,9 @@ async fn plan_run(
         }
     }
     let total_rows = planner.rows();
-    let even_part_rows = total_rows.div_ceil(u64::from(nodes.max(1)) * PARTS_PER_NODE);
-    let rows = if skips_calibration { even_part_rows } else { (per_second * PART_SECONDS) as u64 };
-    let rows = rows.min(even_part_rows).max((per_second * PART_SECONDS_MIN) as u64);
+    let balanced_part_rows = total_rows.div_ceil(u64::from(nodes.max(1)) * PARTS_PER_NODE);
+    let rows = if skips_calibration { balanced_part_rows } else { (per_second * PART_SECONDS) as u64 };
+    let rows = rows.min(balanced_part_rows).max((per_second * PART_SECONDS_MIN) as u64);
     let plan = planner.plan(rows.max(total_rows.div_ceil(PARTITIONS_MAX)).max(1)).await?;
     if plan.parts() as u64 > PARTITIONS_MAX {
         let reason = format!(
@@ -498,6 +500,7 @@ impl RowReceiver for Calibration {
     }
 }
 
+/// Scores a range of rows of one part, and stages the output and the bad rows for the commit.
 async fn score_part(
     request: &WorkerRequest,
     batch: &BatchJob,
@@ -548,6 +551,7 @@ async fn score_part(
     };
     scorer.watch = watch;
     scorer.log = log.clone().map(|log| log as _);
+    // This row has crashed an earlier process. It becomes a bad row, and an empty range is scored instead.
     if is_poison_row {
         quarantine_all(source.with_types(Arc::clone(&types)), &scorer, "the process that scored it died")
             .await?;

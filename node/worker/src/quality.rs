@@ -79,9 +79,12 @@ fn named_matrix(own: &Signature, other: Option<&Signature>) -> Result<Option<(St
     Ok(matrix.map(|matrix| (matrix.input.name.clone(), matrix.columns.clone())))
 }
 
+/// Loads the baseline (index 0) or the candidate (index 1), to run logged rows through it again.
 struct Versions {
     comparison: ComparisonRequest,
+    /// The fields that the inference log stores as hashes.
     hashed: Vec<String>,
+    /// The fields that the inference log omits.
     dropped: Vec<String>,
 }
 
@@ -110,6 +113,7 @@ impl ModelLoader for Versions {
         let model = Box::pin(LocalScorer::open(file, options, pipeline::threads())).await;
         let model = model.map_err(|error| error.to_string())?;
         model.require_logged_parameters(&[&self.hashed[..], &self.dropped[..]].concat())?;
+        // Each input is paired with the time since which requests have it. Required inputs were always sent.
         let required = other.iter().flat_map(|other| &other.inputs).filter(|input| !input.optional);
         let required = required.map(|input| (input.name.clone(), i64::MIN));
         let sent_inputs = Vec::from_iter(required.chain(self.comparison.new_inputs.iter().cloned()));

@@ -72,6 +72,7 @@ fn outputs(version: &CheckedVersion, stable: &CheckedVersion) -> Result<RowOutpu
             raw: Bytes::new(),
             classes: tried.and_then(|tried| tried.classes.as_deref()).map(table_request::class_names),
         };
+        // With `keeps_list`, probabilities are written twice: as a list, and as a column for each class.
         let list = tried.filter(|tried| tried.keeps_list).map(|_| Tensor { classes: None, ..tensor.clone() });
         list.into_iter().chain([tensor])
     };

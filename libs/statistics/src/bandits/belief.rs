@@ -52,6 +52,7 @@ pub(crate) struct ScalePoint {
     /// Derivative of the mean reward along the scale.
     pub slope: f64,
     ln_value: f64,
+    /// `ln(1 - value)`. Both logarithms are set only on the logit scale.
     ln_rest: f64,
 }
 
@@ -189,7 +190,10 @@ impl Density {
     fn ln_at(&self, point: &ScalePoint) -> f64 {
         match self.belief {
             // The change of scale adds a factor, so the exponents are a and b instead of a - 1 and b - 1.
-            Belief::Beta { a, b } => a * (point.ln_value - self.peak.0) + b * (point.ln_rest - self.peak.1),
+            Belief::Beta { a, b } => {
+                let (peak_ln_value, peak_ln_rest) = self.peak;
+                a * (point.ln_value - peak_ln_value) + b * (point.ln_rest - peak_ln_rest)
+            }
             Belief::Student { location, scale, degrees } => {
                 let z = (point.value - location) / scale;
                 -(degrees + 1.0) / 2.0 * (z * z / degrees).ln_1p()

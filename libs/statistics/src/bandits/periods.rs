@@ -12,8 +12,8 @@ const REWARDS_MIN: u64 = 5;
 /// This check only has to prevent the paradox. The stop rule enforces the required confidence.
 const LEAD_PROBABILITY_MIN: f64 = 0.8;
 
-/// Gives each period a stratum. Batches from `since` on are merged until both arms have a few rewards, and the remainder is
-/// left out.
+/// Returns the reward sums of both arms, with one stratum for each period. A period merges consecutive batches from
+/// `since` on until both arms have `REWARDS_MIN` rewards. An unfinished last period is left out.
 pub fn by_period(arms: [&ArmRewards; 2], since: BatchNumber) -> Result<[ArmSums; 2], InferenceError> {
     let mut batches = BTreeMap::<BatchNumber, Vec<(usize, &Moments)>>::new();
     for (side, arm) in arms.into_iter().enumerate() {

@@ -130,27 +130,28 @@ impl Policy {
             candidates.iter().filter(|candidate| candidate.takes_part).collect();
         self.bounds.fit(taking_part.len())?;
         let beliefs: Vec<Belief> = taking_part.iter().map(|candidate| candidate.belief).collect();
-        let rank_arms = rank_arms(&beliefs)?;
-        let best: Vec<f64> = rank_arms.iter().map(|standing| standing.probability_best).collect();
+        let rankings = rank_arms(&beliefs)?;
+        let best: Vec<f64> = rankings.iter().map(|ranking| ranking.probability_best).collect();
         let wanted = self.spread(&taking_part, &best);
         let parts = self.parts_per_million(&wanted)?;
 
-        let mut of_those_taking_part = rank_arms.into_iter().zip(parts);
+        let mut active_results = rankings.into_iter().zip(parts);
         let arms = rewards.keys().zip(&candidates).map(|(arm, candidate)| {
-            let own = if candidate.takes_part { of_those_taking_part.next() } else { None };
+            let own = if candidate.takes_part { active_results.next() } else { None };
             ArmEstimate {
                 arm: *arm,
                 probability_ppm: own.map_or(0, |(_, parts)| parts),
                 posterior_mean: candidate.belief.mean(),
                 posterior_deviation: candidate.belief.deviation(),
-                probability_best: own.map(|(standing, _)| standing.probability_best),
-                expected_loss: own.map(|(standing, _)| standing.expected_loss),
+                probability_best: own.map(|(ranking, _)| ranking.probability_best),
+                expected_loss: own.map(|(ranking, _)| ranking.expected_loss),
                 samples: candidate.samples,
             }
         });
         Ok(Allocation { arms: arms.collect() })
     }
 
+    /// Returns each arm's traffic share before the floor and the ceiling are applied.
     fn spread(&self, arms: &[&Candidate], probabilities_best: &[f64]) -> Vec<f64> {
         match self.explore {
             Explore::Thompson => probabilities_best.to_vec(),

@@ -71,17 +71,17 @@ impl StopCriteria {
     pub fn evaluate_stop(&self, allocation: &Allocation) -> StopVerdict {
         let mut unmet = Vec::new();
         let mut leading: Option<(&ArmEstimate, f64, f64)> = None;
-        for outlook in &allocation.arms {
-            let (Some(best), Some(loss)) = (outlook.probability_best, outlook.expected_loss) else {
+        for estimate in &allocation.arms {
+            let (Some(best), Some(loss)) = (estimate.probability_best, estimate.expected_loss) else {
                 continue;
             };
-            if outlook.samples < self.samples_min {
-                let arm = outlook.arm;
-                let have = outlook.samples;
+            if estimate.samples < self.samples_min {
+                let arm = estimate.arm;
+                let have = estimate.samples;
                 unmet.push(UnmetCondition::Samples { arm, have, need: self.samples_min });
             }
             if leading.is_none_or(|(_, highest, _)| best > highest) {
-                leading = Some((outlook, best, loss));
+                leading = Some((estimate, best, loss));
             }
         }
         let Some((leader, best, loss)) = leading else {
@@ -102,7 +102,7 @@ impl StopCriteria {
 mod tests {
     use super::*;
 
-    fn outlook(arm: u32, best: Option<f64>, loss: f64, samples: u64) -> ArmEstimate {
+    fn estimate(arm: u32, best: Option<f64>, loss: f64, samples: u64) -> ArmEstimate {
         ArmEstimate {
             arm: ArmId(arm),
             probability_ppm: 0,
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn a_winner_is_sure_cheap_and_seen_often_enough() {
         let rule = StopCriteria::new(0.95, 0.01, 100).unwrap();
-        let arms = vec![outlook(0, Some(0.03), 0.2, 100), outlook(1, Some(0.97), 0.001, 400)];
+        let arms = vec![estimate(0, Some(0.03), 0.2, 100), estimate(1, Some(0.97), 0.001, 400)];
         let StopVerdict::Winner(winner) = rule.evaluate_stop(&Allocation { arms }) else {
             panic!("arm 1 has won")
         };
@@ -127,8 +127,11 @@ mod tests {
     #[test]
     fn whatever_is_missing_is_named() {
         let rule = StopCriteria::new(0.95, 0.01, 100).unwrap();
-        let arms =
-            vec![outlook(0, Some(0.6), 0.02, 400), outlook(1, Some(0.4), 0.03, 99), outlook(2, None, 0.0, 5)];
+        let arms = vec![
+            estimate(0, Some(0.6), 0.02, 400),
+            estimate(1, Some(0.4), 0.03, 99),
+            estimate(2, None, 0.0, 5),
+        ];
         assert_eq!(
             rule.evaluate_stop(&Allocation { arms }),
             StopVerdict::Wait(vec![
@@ -137,7 +140,7 @@ mod tests {
                 UnmetCondition::ExpectedLoss { arm: ArmId(0), have: 0.02, below: 0.01 },
             ])
         );
-        let nobody = Allocation { arms: vec![outlook(2, None, 0.0, 5)] };
+        let nobody = Allocation { arms: vec![estimate(2, None, 0.0, 5)] };
         assert_eq!(rule.evaluate_stop(&nobody), StopVerdict::Wait(vec![UnmetCondition::NoArms]));
     }
 }

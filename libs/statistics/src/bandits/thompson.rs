@@ -44,15 +44,15 @@ pub fn rank_arms(beliefs: &[Belief]) -> Result<Vec<ArmRanking>, BanditError> {
     let narrowest = beliefs.iter().map(Belief::spread).fold(f64::INFINITY, f64::min);
     points.dedup_by(|next, kept| *next - *kept <= PANEL_SPREADS_MIN * narrowest);
 
-    let mut rank_arms = vec![ArmRanking { probability_best: 0.0, expected_loss: 0.0 }; beliefs.len()];
+    let mut rankings = vec![ArmRanking { probability_best: 0.0, expected_loss: 0.0 }; beliefs.len()];
     for (low, high) in panels(&points) {
-        add_panel(scale, low, high, &mut arms, &mut rank_arms);
+        add_panel(scale, low, high, &mut arms, &mut rankings);
     }
-    let sum: f64 = rank_arms.iter().map(|standing| standing.probability_best).sum();
-    for standing in &mut rank_arms {
-        standing.probability_best /= sum;
+    let sum: f64 = rankings.iter().map(|ranking| ranking.probability_best).sum();
+    for ranking in &mut rankings {
+        ranking.probability_best /= sum;
     }
-    Ok(rank_arms)
+    Ok(rankings)
 }
 
 /// Top-two Thompson sampling (Russo 2016). The best arm gets the share `leader`, limited to 0 to 1, and the
@@ -105,7 +105,8 @@ impl Arm {
     }
 }
 
-fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], rank_arms: &mut [ArmRanking]) {
+/// Adds the integrals over one panel, the interval from `low` to `high`. Panels must be added in ascending order.
+fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], rankings: &mut [ArmRanking]) {
     let width = high - low;
     let points = RULE.nodes(low, high).map(|at| scale.point(at));
     let weights = RULE.weights(width);
@@ -126,11 +127,11 @@ fn add_panel(scale: DensityScale, low: f64, high: f64, arms: &mut [Arm], rank_ar
     let mut others_below = vec![1.0; arms.len()];
     for node in 0..NODES {
         products_of_others(&distributions, node, &mut others_below);
-        for (arm, standing) in rank_arms.iter_mut().enumerate() {
+        for (arm, ranking) in rankings.iter_mut().enumerate() {
             let others = others_below[arm];
-            standing.probability_best += weights[node] * densities[arm][node] * others;
+            ranking.probability_best += weights[node] * densities[arm][node] * others;
             // E[(M - θ)+] = ∫ P(θ < x < M) dx, where M is the best of the others.
-            standing.expected_loss +=
+            ranking.expected_loss +=
                 weights[node] * points[node].slope * distributions[arm][node] * (1.0 - others);
         }
     }
@@ -164,8 +165,8 @@ mod tests {
     #[test]
     fn equal_arms_are_equally_likely_the_best() {
         for arms in [1, 2, 3, 10] {
-            for standing in betas(&vec![(0.5, 0.5); arms]) {
-                assert!((standing.probability_best - 1.0 / arms as f64).abs() < 1e-12);
+            for ranking in betas(&vec![(0.5, 0.5); arms]) {
+                assert!((ranking.probability_best - 1.0 / arms as f64).abs() < 1e-12);
             }
         }
     }
@@ -173,8 +174,8 @@ mod tests {
     #[test]
     fn two_uniform_beliefs_have_the_loss_of_the_textbook() {
         // For two uniform variables, E|X - Y| = 1/3, and each arm has half of it.
-        for standing in betas(&[(1.0, 1.0), (1.0, 1.0)]) {
-            assert!((standing.expected_loss - 1.0 / 6.0).abs() < 1e-12);
+        for ranking in betas(&[(1.0, 1.0), (1.0, 1.0)]) {
+            assert!((ranking.expected_loss - 1.0 / 6.0).abs() < 1e-12);
         }
     }
 

@@ -43,13 +43,13 @@ impl AsymptoticSequence {
 
     pub(crate) fn evaluate_interim(
         &self,
-        look: &InterimEstimate,
+        interim: &InterimEstimate,
         alpha: Alpha,
     ) -> Result<SequentialResult, InferenceError> {
-        let InterimEstimate { estimate, variance, observations, step } = *look;
+        let InterimEstimate { estimate, variance, observations, step } = *interim;
         let ratio = self.ratio(positive("the number of observations", observations)?, alpha);
         let squared_errors =
-            if estimate == 0.0 { 0.0 } else { estimate * estimate / look.variance_with_floor() };
+            if estimate == 0.0 { 0.0 } else { estimate * estimate / interim.variance_with_floor() };
         let log_evidence = 0.5 * (squared_errors * ratio / (1.0 + ratio) - ratio.ln_1p());
         let z = self.z(observations, alpha);
         Ok(SequentialResult {
@@ -60,11 +60,11 @@ impl AsymptoticSequence {
 
     /// The factor by which the data must grow, so that a difference like this one is found in 80% of all tests. `None`
     /// above [`GROWTH_MAX`].
-    pub(crate) fn growth_needed(&self, look: &InterimEstimate, alpha: Alpha) -> Option<f64> {
+    pub(crate) fn growth_needed(&self, interim: &InterimEstimate, alpha: Alpha) -> Option<f64> {
         const Z_OF_POWER: f64 = 0.84;
         let is_enough = |factor: &f64| {
-            let error = (look.variance_with_floor() / factor).sqrt();
-            look.estimate.abs() > (self.z(look.observations * factor, alpha) + Z_OF_POWER) * error
+            let error = (interim.variance_with_floor() / factor).sqrt();
+            interim.estimate.abs() > (self.z(interim.observations * factor, alpha) + Z_OF_POWER) * error
         };
         std::iter::successors(Some(1.0), |factor| Some(factor * 1.02))
             .take_while(|it| *it <= GROWTH_MAX)

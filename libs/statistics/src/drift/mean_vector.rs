@@ -60,6 +60,7 @@ fn dot(one: &[f64], other: &[f64]) -> f64 {
 }
 
 impl VectorSum {
+    /// `hash` identifies the vector, and decides whether it is kept in the sample.
     pub fn add(&mut self, hash: u64, vector: &[f64]) {
         if self.count == 0 {
             self.length = vector.len();
@@ -103,6 +104,7 @@ impl VectorSum {
         .filter(MeanVector::is_usable)
     }
 
+    /// Estimates the traces of the covariance's square and cube, from the inner products of the kept vectors.
     fn higher_traces(&self) -> [f64; 2] {
         let k = self.kept.len() as f64;
         let center = Vec::from_iter(

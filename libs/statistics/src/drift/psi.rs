@@ -11,6 +11,7 @@ impl Summary {
     /// Numbers are counted in the deciles of the reference, as closely as its bins allow. `None` where
     /// [`Self::drift`] has no result.
     pub fn psi(&self, current: &ColumnValues) -> Option<f64> {
+        // Each bin has the count of the reference, and then that of the current values.
         let counts: Vec<[f64; 2]> = match (self, current) {
             (Self::Numbers(bins), ColumnValues::Numbers(numbers)) => {
                 let (edges, mut counts): (Vec<f64>, Vec<[f64; 2]>) =
@@ -49,7 +50,10 @@ fn decile_bins(bins: &[Bin]) -> Vec<(f64, f64)> {
         let decile = Some(((counted + count / 2.0) / tenth) as usize);
         counted += count;
         match merged.last_mut() {
-            Some(last) if decile == previous => *last = (bin.edge, last.1 + count),
+            Some((edge, merged_count)) if decile == previous => {
+                *edge = bin.edge;
+                *merged_count += count;
+            }
             _ => merged.push((bin.edge, count)),
         }
         previous = decile;

@@ -55,9 +55,9 @@ impl Summary {
     pub fn new(values: &ColumnValues, bins: usize) -> Self {
         if let ColumnValues::Numbers(numbers) = values
             && has_more_values(numbers, CATEGORICAL_VALUES_MAX)
-            && let drift_result @ [_, _, ..] = &in_bins(&sorted(numbers), bins)[..]
+            && let binned @ [_, _, ..] = &in_bins(&sorted(numbers), bins)[..]
         {
-            return Self::Numbers(drift_result.to_vec());
+            return Self::Numbers(binned.to_vec());
         }
         Self::from_categories(values, bins)
     }
@@ -78,7 +78,7 @@ impl Summary {
             Self::Categories { named, .. } => named.keys().filter_map(|name| name.parse().ok()).collect(),
         };
         known.retain(|number| number.fract() != 0.0);
-        let is_of_one_side = |round: &fn(f64) -> f64| {
+        let fits_either_side = |round: &fn(f64) -> f64| {
             // Reading a summary from JSON may change the last digit.
             let fits =
                 |it: &f64| it.fract() == 0.0 || (round(*it) - it).abs() <= it.abs() * 4.0 * f64::EPSILON;
@@ -88,7 +88,7 @@ impl Summary {
         if known.is_empty() {
             return Cow::Borrowed(current);
         }
-        let Some(round) = precisions.into_iter().find(is_of_one_side) else {
+        let Some(round) = precisions.into_iter().find(fits_either_side) else {
             return Cow::Borrowed(current);
         };
         let by_rounded: HashMap<u64, f64> = known.into_iter().map(|it| (round(it).to_bits(), it)).collect();
@@ -341,8 +341,8 @@ fn categories_p_value(
     let expected = now / (before + now);
     let smaller = before.min(now) / (before + now);
     let cell = |(name, count): (&String, &u64)| {
-        let (earlier, drift_result) = divisors.apply(*count, current.get(name).copied().unwrap_or_default());
-        (drift_result, drift_result + earlier)
+        let (earlier, current_count) = divisors.apply(*count, current.get(name).copied().unwrap_or_default());
+        (current_count, current_count + earlier)
     };
     let is_rare = |(_, both): &(f64, f64)| *both > 0.0 && both * smaller < EXPECTED_MIN;
     let mut rare: Vec<(f64, f64)> = reference.iter().map(cell).filter(is_rare).collect();
@@ -350,10 +350,12 @@ fn categories_p_value(
     if rare.is_empty() {
         return Ok(frequent);
     }
-    rare.push(rare.iter().fold((0.0, 0.0), |sum, (drift_result, both)| (sum.0 + drift_result, sum.1 + both)));
+    rare.push(
+        rare.iter().fold((0.0, 0.0), |sum, (current_count, both)| (sum.0 + current_count, sum.1 + both)),
+    );
     let part = |share: f64, expected: f64| if share > 0.0 { share * (share / expected).ln() } else { 0.0 };
-    let tail = |(drift_result, both): &(f64, f64)| {
-        (-both * (part(drift_result / both, expected) + part(1.0 - drift_result / both, 1.0 - expected)))
+    let tail = |(current_count, both): &(f64, f64)| {
+        (-both * (part(current_count / both, expected) + part(1.0 - current_count / both, 1.0 - expected)))
             .exp()
     };
     let rarest = 2.0 * rare.len() as f64 * rare.iter().map(tail).fold(1.0, f64::min);

@@ -152,8 +152,9 @@ pub fn compare(
         None => return Err(InferenceError::NoVariation { what: "the metric" }),
     };
     let observations = effect.count as f64 / repetition.per_unit.min(REWARDS_PER_UNIT_MAX);
-    let look = InterimEstimate { estimate: effect.estimate, variance: effect.variance, observations, step };
-    let result = sequence.evaluate_interim(&look, alpha)?;
+    let interim =
+        InterimEstimate { estimate: effect.estimate, variance: effect.variance, observations, step };
+    let result = sequence.evaluate_interim(&interim, alpha)?;
     let most = range.unwrap_or(f64::INFINITY);
     let comparison = ArmComparison {
         advantage: effect.estimate,
@@ -164,7 +165,7 @@ pub fn compare(
         p_value: result.p_value,
         units,
         rewards_per_unit: repetition.per_unit,
-        growth_needed: sequence.growth_needed(&look, alpha),
+        growth_needed: sequence.growth_needed(&interim, alpha),
     };
     if metric.direction() == Direction::HigherIsBetter {
         return Ok(comparison);

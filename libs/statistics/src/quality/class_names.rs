@@ -1,5 +1,6 @@
 //! Rules for the names of classes, which the node and its worker process share.
 
+/// Reads a label as a boolean; `None` if it is not one.
 #[must_use]
 pub fn as_flag(label: &str) -> Option<bool> {
     match label.to_lowercase().as_str() {
@@ -26,7 +27,7 @@ pub fn are_same(one: &str, other: &str) -> bool {
 /// then.
 #[must_use]
 pub fn positive_column(second: Option<&str>, missing: Option<&str>) -> usize {
-    usize::from(
-        !second.zip(missing).is_some_and(|(second, missing)| is_word(second) && are_same(second, missing)),
-    )
+    let is_second_default =
+        second.zip(missing).is_some_and(|(second, missing)| is_word(second) && are_same(second, missing));
+    usize::from(!is_second_default)
 }

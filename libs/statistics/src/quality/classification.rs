@@ -264,6 +264,7 @@ impl ClassSample {
         format!("class '{}' is never predicted", self.classes[class])
     }
 
+    /// Number of scores in each row.
     pub(super) fn width(&self) -> usize {
         if self.is_binary() { 1 } else { self.classes.len() }
     }
@@ -313,19 +314,20 @@ impl ClassSample {
             };
             classes += f64::from(is_counted);
             if is_counted && denominator > 0.0 {
-                let of_rare = self.variance_if_rare(rows.rows(weights));
+                let class_variance = self.variance_if_rare(rows.rows(weights));
                 ratios[class] = (
                     rows.correct as f64 / denominator,
-                    if of_rare.is_some() { 0.0 } else { 1.0 / denominator },
+                    if class_variance.is_some() { 0.0 } else { 1.0 / denominator },
                 );
-                rare_variance += of_rare.unwrap_or_default();
+                rare_variance += class_variance.unwrap_or_default();
             }
         }
+        let (label_weight, predicted_weight) = weights;
         let term = |(label, predicted): (usize, usize)| {
-            let (of_label, label_scale) = ratios[label];
-            let (of_predicted, predicted_scale) = ratios[predicted];
-            let as_labelled = (f64::from(label == predicted) - weights.0 * of_label) * label_scale;
-            (as_labelled - weights.1 * of_predicted * predicted_scale) / classes
+            let (label_value, label_scale) = ratios[label];
+            let (predicted_value, predicted_scale) = ratios[predicted];
+            let as_labelled = (f64::from(label == predicted) - label_weight * label_value) * label_scale;
+            (as_labelled - predicted_weight * predicted_value * predicted_scale) / classes
         };
         let value = ratios.iter().map(|(value, _)| value).sum::<f64>() / classes;
         Ok(Linearized {

@@ -14,7 +14,7 @@ const ALL_GAINS: &str = "every returned item has a gain, so it cannot tell ranke
 /// The values of one request.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ListScores {
-    /// In the order of the metrics of [`Task::Ranking`].
+    /// NDCG, reciprocal rank and hit (0 or 1), in the order of the metrics of [`Task::Ranking`].
     pub values: [f64; 3],
     /// The discounted gains, before they are divided by those of the best order.
     dcg: f64,
@@ -149,6 +149,7 @@ fn difference<'a>(
     let [baseline, candidate] = sides.map(|values| {
         let mut sums = ArmSums::default();
         for (list, value) in values {
+            // Fibonacci hashing spreads the units over 256 clusters.
             let cluster = (list.unit.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;
             sums.observe(Stratum(list.epoch), cluster, Fixed::from_f64(value)?)?;
         }

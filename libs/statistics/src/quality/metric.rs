@@ -135,24 +135,28 @@ impl Metric {
     /// The name in manifests, flags, JSON and alerts.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        self.facts().0
+        let (name, ..) = self.facts();
+        name
     }
 
     /// The name in headings.
     #[must_use]
     pub const fn title(self) -> &'static str {
-        self.facts().1
+        let (_, title, ..) = self.facts();
+        title
     }
 
     #[must_use]
     pub const fn ideal(self) -> Ideal {
-        self.facts().2
+        let (_, _, ideal, _) = self.facts();
+        ideal
     }
 
     /// Whether the metric is a share of rows or pairs, such as accuracy.
     #[must_use]
     pub const fn is_share(self) -> bool {
-        self.facts().3
+        let (.., is_share) = self.facts();
+        is_share
     }
 
     /// Whether the metric is computed from the predicted classes, and not from scores.

@@ -27,6 +27,7 @@ impl NumberSample {
         }
     }
 
+    /// Returns the metric's value, and each row's term of its sampling error.
     /// `None` if the metric is not one for numbers.
     pub(super) fn linearized(&self, metric: Metric) -> Option<Linearized> {
         match metric {
@@ -60,7 +61,11 @@ impl NumberSample {
         let value = numerator / denominator;
         Linearized {
             value,
-            terms: rows().map(|row| (row.0 - value * row.1) / denominator).collect(),
+            terms: rows()
+                .map(|(row_numerator, row_denominator)| {
+                    (row_numerator - value * row_denominator) / denominator
+                })
+                .collect(),
             rare_variance: 0.0,
         }
     }

@@ -213,7 +213,7 @@ impl LabelledSample {
     fn standard_error(&self, metric: Metric, linearized: &Linearized, units: &Units) -> Result<f64, String> {
         let Linearized { value, terms, rare_variance } = linearized;
         let rows = self.len();
-        let of_terms = match self {
+        let term_variance = match self {
             Self::Classes(sample) if metric == Metric::Auc => {
                 let factors: Vec<f64> =
                     sample.unit_counts(units).into_iter().map(|units| bessel(units).sqrt()).collect();
@@ -221,7 +221,7 @@ impl LabelledSample {
             }
             _ => units.squares(rows, |row| terms[row]) * bessel(units.len(rows)),
         };
-        let variance = of_terms + rare_variance;
+        let variance = term_variance + rare_variance;
         if (value * value).is_finite() && variance.is_finite() {
             Ok(variance.sqrt())
         } else {

@@ -11,17 +11,17 @@ use crate::quantity::{Interval, Probability};
 /// Passes if at most `max` of the requests are errors.
 #[must_use]
 pub fn error_rate(errors: u64, requests: u64, max: Probability, settings: &TestSettings) -> TestResult {
-    let judged = rate(errors, requests, settings)
+    let outcome = rate(errors, requests, settings)
         .map(|(estimate, interval)| TestResult::at_most(max.get(), estimate, interval, requests, settings));
-    judged.unwrap_or_else(|error| TestResult::open(max.get(), requests, error))
+    outcome.unwrap_or_else(|error| TestResult::open(max.get(), requests, error))
 }
 
 /// Passes if at least `min` of the compared responses agree.
 #[must_use]
 pub fn agreement(agreed: u64, compared: u64, min: Probability, settings: &TestSettings) -> TestResult {
-    let judged = rate(agreed, compared, settings)
+    let outcome = rate(agreed, compared, settings)
         .map(|(estimate, interval)| TestResult::at_least(min.get(), estimate, interval, compared, settings));
-    judged.unwrap_or_else(|error| TestResult::open(min.get(), compared, error))
+    outcome.unwrap_or_else(|error| TestResult::open(min.get(), compared, error))
 }
 
 /// Passes if the candidate's rate of bad events exceeds the stable version's by at most `margin`. Counts are
@@ -29,20 +29,20 @@ pub fn agreement(agreed: u64, compared: u64, min: Probability, settings: &TestSe
 /// counts must come from the same stratum, a period with one traffic split.
 #[must_use]
 pub fn rate_difference(
-    stable: (u64, u64),
-    candidate: (u64, u64),
+    (stable_events, stable_requests): (u64, u64),
+    (candidate_events, candidate_requests): (u64, u64),
     margin: f64,
     settings: &TestSettings,
 ) -> TestResult {
-    let samples = stable.1.min(candidate.1);
+    let samples = stable_requests.min(candidate_requests);
     let half = TestSettings { alpha: settings.alpha.share(0.5), ..*settings };
-    let judged = || {
-        let (stable_rate, stable) = rate(stable.0, stable.1, &half)?;
-        let (candidate_rate, candidate) = rate(candidate.0, candidate.1, &half)?;
+    let evaluate = || {
+        let (stable_rate, stable) = rate(stable_events, stable_requests, &half)?;
+        let (candidate_rate, candidate) = rate(candidate_events, candidate_requests, &half)?;
         let interval = Interval::new(candidate.lower() - stable.upper(), candidate.upper() - stable.lower())?;
         Ok(TestResult::at_most(margin, candidate_rate - stable_rate, interval, samples, settings))
     };
-    judged().unwrap_or_else(|error: InferenceError| TestResult::open(margin, samples, error))
+    evaluate().unwrap_or_else(|error: InferenceError| TestResult::open(margin, samples, error))
 }
 
 /// Passes if the candidate is at most `margin` worse. `difference` is candidate minus stable, for a metric of
@@ -67,12 +67,12 @@ pub fn superior(
     samples: u64,
     settings: &TestSettings,
 ) -> TestResult {
-    let judgement = TestResult::at_least(margin, difference, interval, samples, settings);
+    let result = TestResult::at_least(margin, difference, interval, samples, settings);
     // A difference that equals the margin is not better.
-    if judgement.verdict == Verdict::Pass && interval.lower() <= margin && difference <= margin {
-        return TestResult { verdict: Verdict::Inconclusive(Reason::StillOpen), ..judgement };
+    if result.verdict == Verdict::Pass && interval.lower() <= margin && difference <= margin {
+        return TestResult { verdict: Verdict::Inconclusive(Reason::StillOpen), ..result };
     }
-    judgement
+    result
 }
 
 fn rate(events: u64, trials: u64, settings: &TestSettings) -> Result<(f64, Interval), InferenceError> {
@@ -111,8 +111,8 @@ mod tests {
             (100, 3000, Verdict::Fail),
         ];
         for (errors, requests, expected) in table {
-            let judgement = error_rate(errors, requests, one_percent, &TestSettings::DEFAULT);
-            assert_eq!(judgement.verdict, expected, "{errors} of {requests}: {judgement}");
+            let result = error_rate(errors, requests, one_percent, &TestSettings::DEFAULT);
+            assert_eq!(result.verdict, expected, "{errors} of {requests}: {result}");
         }
     }
 
@@ -137,8 +137,8 @@ mod tests {
             (9500, 10_000, Verdict::Fail),
         ];
         for (agreed, compared, expected) in table {
-            let judgement = agreement(agreed, compared, min, &TestSettings::DEFAULT);
-            assert_eq!(judgement.verdict, expected, "{agreed} of {compared}: {judgement}");
+            let result = agreement(agreed, compared, min, &TestSettings::DEFAULT);
+            assert_eq!(result.verdict, expected, "{agreed} of {compared}: {result}");
         }
     }
 
@@ -151,15 +151,15 @@ mod tests {
             ((100, 10_000), (100, 10_000), Verdict::Pass),
         ];
         for (stable, candidate, expected) in table {
-            let judgement = rate_difference(stable, candidate, 0.01, &TestSettings::DEFAULT);
-            assert_eq!(judgement.verdict, expected, "{stable:?} {candidate:?}: {judgement}");
+            let result = rate_difference(stable, candidate, 0.01, &TestSettings::DEFAULT);
+            assert_eq!(result.verdict, expected, "{stable:?} {candidate:?}: {result}");
         }
     }
 
     #[test]
     fn more_errors_than_requests_are_refused_and_not_judged() {
-        let judgement = error_rate(3, 2, Probability::new(0.5).unwrap(), &TestSettings::DEFAULT);
-        assert!(matches!(judgement.verdict, Verdict::Inconclusive(Reason::Refused(_))), "{judgement}");
+        let result = error_rate(3, 2, Probability::new(0.5).unwrap(), &TestSettings::DEFAULT);
+        assert!(matches!(result.verdict, Verdict::Inconclusive(Reason::Refused(_))), "{result}");
     }
 
     #[test]
@@ -169,8 +169,8 @@ mod tests {
         let non_inferiority =
             [(0.0, 0.005, Verdict::Pass), (-0.005, 0.02, still_open()), (-0.05, 0.02, Verdict::Fail)];
         for (difference, half, expected) in non_inferiority {
-            let judgement = non_inferior(difference, around(difference, half), 0.01, 500, &bar);
-            assert_eq!(judgement.verdict, expected, "{judgement}");
+            let result = non_inferior(difference, around(difference, half), 0.01, 500, &bar);
+            assert_eq!(result.verdict, expected, "{result}");
         }
         let superiority = [
             (0.05, 0.02, Verdict::Pass),
@@ -179,8 +179,8 @@ mod tests {
             (-0.05, 0.02, Verdict::Fail),
         ];
         for (difference, half, expected) in superiority {
-            let judgement = superior(difference, around(difference, half), 0.0, 500, &bar);
-            assert_eq!(judgement.verdict, expected, "{judgement}");
+            let result = superior(difference, around(difference, half), 0.0, 500, &bar);
+            assert_eq!(result.verdict, expected, "{result}");
         }
     }
 }

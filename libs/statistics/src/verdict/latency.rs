@@ -48,7 +48,7 @@ pub fn latency_ratio(
         let need = settings.samples_min.max(1);
         return TestResult::open(gate.max_ratio, 0, Reason::TooFew { have: 0, need });
     }
-    let judged = || {
+    let evaluate = || {
         let stable = enclose(stable, gate.quantile, settings.alpha.share(0.5))?;
         let candidate = enclose(candidate, gate.quantile, settings.alpha.share(0.5))?;
         let interval = Interval::new(
@@ -58,7 +58,7 @@ pub fn latency_ratio(
         let estimate = candidate.value / stable.value;
         Ok(TestResult::at_most(gate.max_ratio, estimate, interval, samples, settings))
     };
-    judged().unwrap_or_else(|error: InferenceError| TestResult::open(gate.max_ratio, samples, error))
+    evaluate().unwrap_or_else(|error: InferenceError| TestResult::open(gate.max_ratio, samples, error))
 }
 
 struct BoundedEstimate {
@@ -74,6 +74,7 @@ fn enclose(
     let count = values.count();
     // One half of the level is for the ranks, and the other for the largest value.
     let half = alpha.share(0.5);
+    // The interval is tightest when about 20 values are above the quantile.
     let tuned_for = 1.0 / (1.0 - quantile.get()).max(f64::MIN_POSITIVE) * 20.0;
     let ranks = quantile_ranks(count, quantile, half, tuned_for)?;
     let error = values.relative_error();

@@ -151,6 +151,7 @@ pub struct TestResult {
 }
 
 impl TestResult {
+    /// An inconclusive result without an estimate.
     #[must_use]
     pub fn open(threshold: f64, samples: u64, reason: impl Into<Reason>) -> Self {
         Self {

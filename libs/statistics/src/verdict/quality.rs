@@ -82,16 +82,16 @@ pub enum Obstacle {
 #[must_use]
 pub fn evidence(
     metric: Metric,
-    account: LabelCounts,
+    counts: LabelCounts,
     difference: Difference,
     labels_min: u64,
     margin: f64,
     alpha: Alpha,
 ) -> Evidence {
-    let LabelCounts { with_label, own_labels, compared, left_out, unusable, usable, units, .. } = account;
-    let waits = with_label < labels_min || own_labels < OWN_LABELS_MIN;
+    let LabelCounts { with_label, own_labels, compared, left_out, unusable, usable, units, .. } = counts;
+    let needs_labels = with_label < labels_min || own_labels < OWN_LABELS_MIN;
     match difference {
-        _ if waits && unusable >= OWN_LABELS_MIN && unusable > usable => {
+        _ if needs_labels && unusable >= OWN_LABELS_MIN && unusable > usable => {
             Evidence::Obstacle(Obstacle::UnusableLabels)
         }
         _ if with_label < labels_min => Evidence::TooFewLabels,
@@ -106,12 +106,12 @@ pub fn evidence(
         }
         _ if compared < labels_min => Evidence::TooFewLabels,
         // A constant prediction has a perfect recall, and a high accuracy if its class is frequent.
-        _ if account.has_one_class_left && metric.uses_predicted_classes() => Evidence::Undefined,
-        _ if account
+        _ if counts.has_one_class_left && metric.uses_predicted_classes() => Evidence::Undefined,
+        _ if counts
             .events
             .is_some_and(|events| needs_more_events(metric, events, difference, margin, alpha)) =>
         {
-            if account.events == Some(0) || with_label >= WAITED_LABELS_MAX {
+            if counts.events == Some(0) || with_label >= WAITED_LABELS_MAX {
                 Evidence::Obstacle(Obstacle::FewEvents)
             } else {
                 Evidence::TooFewEvents
@@ -121,10 +121,10 @@ pub fn evidence(
         Difference::Unknown => Evidence::Obstacle(Obstacle::UnknownDifference),
         Difference::UndefinedForStable => Evidence::Obstacle(Obstacle::UndefinedForStable),
         Difference::Known(advantage) => match quality(advantage, margin, alpha) {
-            judgement if account.is_coverage_uneven && judgement.verdict == Verdict::Pass => {
-                Evidence::Uneven(judgement)
+            result if counts.is_coverage_uneven && result.verdict == Verdict::Pass => {
+                Evidence::Uneven(result)
             }
-            judgement => Evidence::Judged(judgement),
+            result => Evidence::Judged(result),
         },
     }
 }

@@ -85,7 +85,7 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
             unsupported @ TreeError::Unsupported(_) => unsupported,
         })?;
     }
-    let (mut link, mut factor) = link_of(header.text("objective"))?;
+    let (mut link, mut factor) = parse_objective(header.text("objective"))?;
     // The forests of those early releases apply the link function to their leaves in training.
     let has_linked_leaves =
         header.0.contains_key("average_output") && link != Link::Identity && !text.contains("\nend of trees");
@@ -108,7 +108,7 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     // The categories come last. Before them, every release since 2.2 writes its parameters, unless it has none because
     // it loaded an older file.
     let last_line = trailer.rsplit('\n').next().unwrap_or_default();
-    let is_cut_off = line(PANDAS_LINE).is_none()
+    let is_truncated = line(PANDAS_LINE).is_none()
         && (!has_parameters && header.text("version") != "v2"
             || !last_line.is_empty() && PANDAS_LINE.starts_with(last_line));
     Ok(Booster {
@@ -124,13 +124,13 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
         sorts_scores: false,
         missing: None,
         correction: has_linked_leaves.then_some("it no longer applies the link function to its forest twice"),
-        mismatch_reason: is_cut_off.then(|| invalid(TRUNCATED)),
+        mismatch_reason: is_truncated.then(|| invalid(TRUNCATED)),
         warning: None,
     })
 }
 
 /// Returns the link of an objective such as `binary sigmoid:1`, and the factor of the raw scores.
-fn link_of(objective: &str) -> Result<(Link, f64), TreeError> {
+fn parse_objective(objective: &str) -> Result<(Link, f64), TreeError> {
     let words: Vec<&str> = objective.split_ascii_whitespace().collect();
     let sigmoid = words.iter().find_map(|word| word.strip_prefix("sigmoid:")?.parse().ok());
     Ok(match words.first().copied().unwrap_or("custom") {
@@ -212,6 +212,7 @@ struct Forest {
 }
 
 impl Forest {
+    /// Appends a tree whose leaves add to the output with the index `sum`.
     fn add(&mut self, tree: &Section<'_>, sum: usize) -> Result<(), TreeError> {
         if !["", "0"].contains(&tree.text("is_linear")) {
             return Err(unsupported("its leaves are linear models (linear_tree)"));

@@ -25,8 +25,8 @@ impl Booster {
             let feature = features.get(name).or_else(|| features.get(&name.replace(' ', "_")));
             let feature = *feature.ok_or_else(|| format!("the model has no feature '{name}'"))?;
             let distinct = match values {
-                CategoryValues::Strings(by_feature) => by_feature.iter().collect::<HashSet<_>>().len(),
-                CategoryValues::Integers(by_feature) => by_feature.iter().collect::<HashSet<_>>().len(),
+                CategoryValues::Strings(list) => list.iter().collect::<HashSet<_>>().len(),
+                CategoryValues::Integers(list) => list.iter().collect::<HashSet<_>>().len(),
             };
             let count = values.count();
             let needed = codes_needed[feature];

@@ -28,6 +28,7 @@ impl<'de> Reader<'de> {
         Ok(*bytes)
     }
 
+    /// Consumes `byte` if it comes next, and returns whether it did.
     fn skip(&mut self, byte: u8) -> bool {
         let is_next = self.rest.first() == Some(&byte);
         self.rest = &self.rest[usize::from(is_next)..];
@@ -96,6 +97,7 @@ struct Items<'a, 'de> {
 }
 
 impl<'de> Items<'_, 'de> {
+    /// Returns whether another item follows, and counts it as read.
     fn has_next(&mut self) -> bool {
         if self.left.is_none() && self.reader.skip(self.end) {
             self.left = Some(0);

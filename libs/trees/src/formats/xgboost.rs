@@ -25,6 +25,8 @@ const UINT8: i64 = 10;
 const UINT16: i64 = 12;
 const UINT32: i64 = 14;
 const UINT64: i64 = 16;
+/// The left child of a leaf.
+const NO_CHILD: i32 = -1;
 const OUTPUTS_MAX: usize = 1 << 16;
 /// Maximum number of words in the category sets of all splits together.
 const CATEGORY_WORDS_MAX: usize = 1 << 24;
@@ -172,7 +174,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     if !(1..=OUTPUTS_MAX).contains(&outputs) {
         return Err(invalid(format!("it has {outputs} outputs")));
     }
-    let (link, margin_of) = link_of(&objective.name)?;
+    let (link, to_margin) = parse_objective(&objective.name)?;
     let (model, tree_weights) = trees_of(gradient_booster)?;
     // Only the classes for scikit-learn stop at the best iteration. `Booster.predict` uses all trees.
     let estimator = attributes.get("scikit_learn");
@@ -218,7 +220,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     let mut ensemble = Ensemble::new(roots, splits, leaves, weights, scores, link)?;
     ensemble.precision = Precision::Single;
     let bases = base_scores(&learner_model_param, outputs)?;
-    ensemble.initial_sums = bases.into_iter().map(|base| f64::from(margin_of(base))).collect();
+    ensemble.initial_sums = bases.into_iter().map(|base| f64::from(to_margin(base))).collect();
     let mut categories = Vec::new();
     let mut coded_features = Vec::new();
     // In a matrix without names, categories are their own codes.
@@ -281,6 +283,7 @@ impl Estimator {
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TreeError> {
+    // In JSON, a quote or whitespace follows the opening brace. In UBJSON, a type marker does.
     if !bytes.iter().take(2).any(|byte| *byte == b'"' || byte.is_ascii_whitespace()) {
         return ubjson::from_slice(bytes).map_err(|error| invalid(error.to_string()));
     }
@@ -315,9 +318,9 @@ fn parameter<T: FromStr>(parameters: &BTreeMap<String, String>, name: &str) -> R
 }
 
 /// Turns a base score into the raw score that every row starts with.
-type MarginOf = fn(f32) -> f32;
+type ToMargin = fn(f32) -> f32;
 
-fn link_of(objective: &str) -> Result<(Link, MarginOf), TreeError> {
+fn parse_objective(objective: &str) -> Result<(Link, ToMargin), TreeError> {
     Ok(match objective {
         "reg:squarederror"
         | "reg:linear"
@@ -450,7 +453,7 @@ impl Forest {
                 return Err(invalid("there is a cycle, or a node with two parents"));
             }
             let condition = tree.split_conditions[node].unwrap_or(f32::NAN);
-            let next = if tree.left_children[node] == -1 {
+            let next = if tree.left_children[node] == NO_CHILD {
                 let values = if width > 1 { self.leaf_vector(tree, node, width)? } else { &[condition] };
                 let weights = values.iter().enumerate().map(|(index, value)| Weight {
                     leaf: self.leaves,

@@ -184,6 +184,7 @@ impl<F: Float> Blocks<F> {
     }
 }
 
+/// Returns the number of the leaf that each row reaches.
 #[inline(always)]
 fn leaves_reached<const HAS_SETS: bool>(tree: &ByteTree, bins: &[Bytes]) -> [u8; BLOCK_ROWS] {
     let is_above = |bin: u8, split: &ByteSplit| {
@@ -222,12 +223,14 @@ impl<K: Copy + Ord> BinTable<K> {
         let mut limits = vec![padding; size];
         for (node, limit) in limits.iter_mut().enumerate().take(1 << levels).skip(1) {
             let level = node.ilog2();
+            // The node's position in an in-order traversal, which is its index in `sorted`.
             let rank = ((2 * (node - (1 << level)) + 1) << (levels - level - 1)) - 1;
             *limit = sorted.get(rank).copied().unwrap_or(padding);
         }
         Self { limits: limits.into(), levels }
     }
 
+    /// Writes the bin of each key. The limits of a small table are counted, and those of a large one are searched.
     #[inline(always)]
     fn bin(&self, keys: &[K; BLOCK_ROWS], rows: usize, bins: &mut [u8; BLOCK_ROWS]) {
         let Some(limits) = self.limits.first_chunk::<{ TABLE_LIMITS_MAX + 1 }>() else {

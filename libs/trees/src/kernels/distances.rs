@@ -16,21 +16,21 @@ pub(crate) enum Measure {
     Manhattan,
 }
 
-/// `rows` is laid out feature by feature, and so is each group of stored rows. `found` receives the results of each
+/// `rows` is laid out feature by feature, and so is each group of stored rows. `results` receives the results of each
 /// row, group by group.
 #[cfg_attr(target_arch = "x86_64", expect(unsafe_code, reason = "calls code for a detected instruction set"))]
 pub(crate) fn compare<const ROWS: usize>(
     measure: Measure,
     rows: &[[f64; ROWS]],
     groups: &[[f64; LANES]],
-    found: &mut [Vec<[f64; LANES]>; ROWS],
+    results: &mut [Vec<[f64; LANES]>; ROWS],
 ) {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") {
         // SAFETY: the processor has AVX2.
-        return unsafe { with_avx2(measure, rows, groups, found) };
+        return unsafe { with_avx2(measure, rows, groups, results) };
     }
-    by_measure(measure, rows, groups, found);
+    by_measure(measure, rows, groups, results);
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -39,9 +39,9 @@ fn with_avx2<const ROWS: usize>(
     measure: Measure,
     rows: &[[f64; ROWS]],
     groups: &[[f64; LANES]],
-    found: &mut [Vec<[f64; LANES]>; ROWS],
+    results: &mut [Vec<[f64; LANES]>; ROWS],
 ) {
-    by_measure(measure, rows, groups, found);
+    by_measure(measure, rows, groups, results);
 }
 
 #[inline(always)]
@@ -49,14 +49,14 @@ fn by_measure<const ROWS: usize>(
     measure: Measure,
     rows: &[[f64; ROWS]],
     groups: &[[f64; LANES]],
-    found: &mut [Vec<[f64; LANES]>; ROWS],
+    results: &mut [Vec<[f64; LANES]>; ROWS],
 ) {
     match measure {
-        Measure::DotProduct => add_up(rows, groups, found, |own, stored| own * stored),
+        Measure::DotProduct => add_up(rows, groups, results, |input, stored| input * stored),
         Measure::SquaredDistance => {
-            add_up(rows, groups, found, |own, stored| (own - stored) * (own - stored))
+            add_up(rows, groups, results, |input, stored| (input - stored) * (input - stored))
         }
-        Measure::Manhattan => add_up(rows, groups, found, |own, stored| (own - stored).abs()),
+        Measure::Manhattan => add_up(rows, groups, results, |input, stored| (input - stored).abs()),
     }
 }
 
@@ -64,20 +64,20 @@ fn by_measure<const ROWS: usize>(
 fn add_up<const ROWS: usize>(
     rows: &[[f64; ROWS]],
     groups: &[[f64; LANES]],
-    found: &mut [Vec<[f64; LANES]>; ROWS],
+    results: &mut [Vec<[f64; LANES]>; ROWS],
     term: impl Fn(f64, f64) -> f64,
 ) {
     for (index, group) in groups.chunks_exact(rows.len()).enumerate() {
         let mut sums = [[0.0; LANES]; ROWS];
-        for (own, stored) in rows.iter().zip(group) {
+        for (input, stored) in rows.iter().zip(group) {
             for row in 0..ROWS {
                 for lane in 0..LANES {
-                    sums[row][lane] += term(own[row], stored[lane]);
+                    sums[row][lane] += term(input[row], stored[lane]);
                 }
             }
         }
         for row in 0..ROWS {
-            found[row][index] = sums[row];
+            results[row][index] = sums[row];
         }
     }
 }

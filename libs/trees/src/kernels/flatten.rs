@@ -42,6 +42,7 @@ impl<K: PartialEq> FlatTree<K> {
         if !is_full {
             return None;
         }
+        // In pre-order, the leftmost path comes first. A split's level follows from the size of its left subtree.
         let levels = self.splits.get(..self.depth)?;
         let is_like_its_level = |split: &FlatSplit<K>| {
             let first = &levels[self.depth - 1 - (split.right_leaf - split.first_leaf).ilog2() as usize];
@@ -135,21 +136,21 @@ pub(super) fn flatten<F: Float>(ensemble: &Ensemble) -> Result<Flat<'_, F>, Tree
 
 /// Returns how the feature is encoded, the limit, and whether the values above the limit are those that pass.
 fn comparison<F: Float>(split: &Split) -> (Encoding, F::Key, bool) {
-    let none = F::Key::from(BELOW_ALL);
-    let at_most = |limit: f64| if limit.is_nan() { none } else { F::key_at_most(limit) };
-    let below = |limit: f64| if limit == f64::NEG_INFINITY { none } else { at_most(limit.next_down()) };
+    let below_all = F::Key::from(BELOW_ALL);
+    let at_most = |limit: f64| if limit.is_nan() { below_all } else { F::key_at_most(limit) };
+    let below = |limit: f64| if limit == f64::NEG_INFINITY { below_all } else { at_most(limit.next_down()) };
     let one_of = |numbers: &[f64]| Encoding::OneOf(numbers.iter().map(|number| number.to_bits()).collect());
     match &split.test {
         SplitTest::AtMost(limit) => (Encoding::Number, at_most(*limit), false),
         SplitTest::Below(limit) => (Encoding::Number, below(*limit), false),
         SplitTest::AtLeast(limit) | SplitTest::Above(limit) if limit.is_nan() => {
-            (Encoding::Number, none, false)
+            (Encoding::Number, below_all, false)
         }
         SplitTest::AtLeast(limit) => (Encoding::Number, below(*limit), true),
         SplitTest::Above(limit) => (Encoding::Number, at_most(*limit), true),
         SplitTest::NonZeroAtMost(limit) => (Encoding::NonZero, at_most(*limit), false),
-        SplitTest::NotEqual(number) => (one_of(&[*number]), none, false),
-        SplitTest::OneOf(numbers) => (one_of(numbers), none, true),
+        SplitTest::NotEqual(number) => (one_of(&[*number]), below_all, false),
+        SplitTest::OneOf(numbers) => (one_of(numbers), below_all, true),
         SplitTest::Category(set) => {
             (Encoding::Code { truncates_negative: set.truncates_negative }, F::KEY_MAX, true)
         }

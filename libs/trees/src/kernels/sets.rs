@@ -41,6 +41,7 @@ pub(super) struct KeySets<'a> {
 }
 
 impl<'a> KeySets<'a> {
+    /// Returns the set's index in `all`, and adds the set if it is new.
     pub(super) fn number(&mut self, set: KeySet<'a>) -> Result<usize, TreeError> {
         let number = *self.numbers.entry(set).or_insert(self.all.len());
         if number == self.all.len() {

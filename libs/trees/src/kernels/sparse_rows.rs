@@ -9,6 +9,7 @@ use crate::heap::bytes_of;
 
 #[derive(Debug)]
 pub(super) struct Baseline<F: Float> {
+    /// The key of each source twice: with a missing value as the smallest key, and as the largest.
     keys: Vec<[F::Key; 2]>,
     /// The key sources that read each column.
     sources: Groups<u32>,
@@ -45,8 +46,8 @@ impl<F: Float> Kernels<F> {
     }
 
     pub(super) fn score_sparse(&self, rows: &Groups<(u32, f64)>, scores: &mut Vec<f64>) {
-        let Baseline { keys: usual, sources } = &self.baseline;
-        let mut keys = usual.clone();
+        let Baseline { keys: baseline_keys, sources } = &self.baseline;
+        let mut keys = baseline_keys.clone();
         let mut sums = Vec::new();
         for row in (0..rows.len()).map(|row| rows.get(row)) {
             for (column, value) in row {
@@ -58,7 +59,7 @@ impl<F: Float> Kernels<F> {
             self.walk.add_keys(&self.leaves, keys.as_flattened(), 1, &mut sums);
             self.push_scores(|sum| sums[sum], scores);
             for source in row.iter().flat_map(|(column, _)| sources.get(*column as usize)) {
-                keys[*source as usize] = usual[*source as usize];
+                keys[*source as usize] = baseline_keys[*source as usize];
             }
         }
     }

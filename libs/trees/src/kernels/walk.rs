@@ -199,6 +199,7 @@ impl<F: Float> WalkKernel<F> {
         }
     }
 
+    /// Walks from the nodes `at` to their leaves. `first_keys` has the offset of each path's row in `keys`.
     #[inline(always)]
     fn descend<const HAS_SETS: bool, const PATHS: usize>(
         &self,

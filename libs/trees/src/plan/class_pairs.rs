@@ -24,15 +24,15 @@ pub(super) fn vote(scores: &[f64], votes: &mut [f64]) {
 }
 
 /// Gives each class its votes, plus its total score squeezed to less than a third of a vote. Here a score of zero counts
-/// for the first class. `found` starts as zeros.
-pub(super) fn one_versus_rest(scores: &[f64], found: &mut [f64]) {
-    for ((first, second), score) in pairs(found.len()).zip(scores) {
-        found[first] += score;
-        found[second] -= score;
+/// for the first class. `class_scores` starts as zeros.
+pub(super) fn one_versus_rest(scores: &[f64], class_scores: &mut [f64]) {
+    for ((first, second), score) in pairs(class_scores.len()).zip(scores) {
+        class_scores[first] += score;
+        class_scores[second] -= score;
     }
-    found.iter_mut().for_each(|total| *total /= 3.0 * (total.abs() + 1.0));
-    for ((first, second), score) in pairs(found.len()).zip(scores) {
-        found[if *score < 0.0 { second } else { first }] += 1.0;
+    class_scores.iter_mut().for_each(|total| *total /= 3.0 * (total.abs() + 1.0));
+    for ((first, second), score) in pairs(class_scores.len()).zip(scores) {
+        class_scores[if *score < 0.0 { second } else { first }] += 1.0;
     }
 }
 
@@ -44,8 +44,10 @@ pub(super) fn couple(scores: &[f64], sigmoids: &[[Number; 2]], shares: &mut [f64
     scratch.resize(classes * (classes + 1), 0.0);
     // The shares minimise the quadratic form of this matrix. `slopes` is its product with them.
     let (slopes, matrix) = scratch.split_at_mut(classes);
-    for (((first, second), score), [slope, offset]) in pairs(classes).zip(scores).zip(sigmoids) {
-        let wins = (1.0 / (1.0 + (slope.0 * score + offset.0).exp())).clamp(MARGIN, 1.0 - MARGIN);
+    for (((first, second), score), [Number(slope), Number(offset)]) in
+        pairs(classes).zip(scores).zip(sigmoids)
+    {
+        let wins = (1.0 / (1.0 + (slope * score + offset).exp())).clamp(MARGIN, 1.0 - MARGIN);
         let loses = 1.0 - wins;
         matrix[first * classes + first] += loses * loses;
         matrix[second * classes + second] += wins * wins;

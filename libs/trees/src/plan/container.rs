@@ -25,13 +25,13 @@ impl Container {
     /// # Errors
     /// The file is corrupt, or has another format.
     pub fn split<'a>(&self, file: &'a [u8]) -> Result<(u32, &'a [u8], &'a [u8]), TreeError> {
-        let cut_off = || invalid("it is truncated");
-        let (contents, checksum) = file.split_last_chunk::<32>().ok_or_else(cut_off)?;
-        let rest = contents.strip_prefix(self.magic).ok_or_else(cut_off)?;
+        let truncated = || invalid("it is truncated");
+        let (contents, checksum) = file.split_last_chunk::<32>().ok_or_else(truncated)?;
+        let rest = contents.strip_prefix(self.magic).ok_or_else(truncated)?;
         if Sha256::digest(contents)[..] != checksum[..] {
             return Err(invalid("its checksum is wrong"));
         }
-        let (format, rest) = rest.split_first_chunk().ok_or_else(cut_off)?;
+        let (format, rest) = rest.split_first_chunk().ok_or_else(truncated)?;
         let format = u32::from_le_bytes(*format);
         if !(1..=self.format).contains(&format) {
             return Err(unsupported(format!(
@@ -39,12 +39,12 @@ impl Container {
                 self.format
             )));
         }
-        let (length, rest) = rest.split_first_chunk().ok_or_else(cut_off)?;
+        let (length, rest) = rest.split_first_chunk().ok_or_else(truncated)?;
         let length = u32::from_le_bytes(*length) as usize;
         if length > HEADER_BYTES_MAX {
             return Err(unsupported(format!("its header is larger than {} MiB", HEADER_BYTES_MAX >> 20)));
         }
-        let (header, data) = rest.split_at_checked(length).ok_or_else(cut_off)?;
+        let (header, data) = rest.split_at_checked(length).ok_or_else(truncated)?;
         Ok((format, header, data))
     }
 

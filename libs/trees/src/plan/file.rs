@@ -152,6 +152,7 @@ struct Sources<'a> {
     vectorizers: &'a [Vectorizer],
     /// Number of input columns, and of those that have been added so far.
     columns: usize,
+    /// Number of errors that the user's traced code can raise.
     faults: usize,
     /// The trees of each member so far.
     trees: Vec<Option<Ensemble>>,
@@ -271,6 +272,7 @@ impl Sources<'_> {
         Features::new(blocks, self.lookups, self.data)
     }
 
+    /// Reads the computed columns, which are numbered after the inputs, and assigns each the lookups that read it.
     fn added(&mut self, stored: Vec<StoredAdded>) -> Result<Vec<AddedColumnGroup>, TreeError> {
         let expressions = stored.iter().filter(|it| matches!(it, StoredAdded::Expression { .. }));
         at_most(expressions.count(), EXPRESSIONS_MAX, "expressions")?;
@@ -317,6 +319,7 @@ impl Sources<'_> {
         }
     }
 
+    /// Reads a model and its outputs. A member is one predictor with its features and post-processing steps.
     fn prediction(
         &mut self,
         members: Vec<StoredMember>,
@@ -330,8 +333,8 @@ impl Sources<'_> {
         let width =
             if is_side_by_side { members.iter().map(|member| member.width).sum() } else { first_width };
         at_most(width, SCORES_MAX, "scores")?;
-        let have_mean = members.iter().all(|member| member.width == width);
-        require(is_side_by_side || have_mean, "its predictors differ in their outputs")?;
+        let have_same_width = members.iter().all(|member| member.width == width);
+        require(is_side_by_side || have_same_width, "its predictors differ in their outputs")?;
         let model = Model { members, is_side_by_side, width };
         let outputs = outputs.into_iter().map(|it| self.output(it, &model)).collect::<Result<_, _>>()?;
         Ok(Prediction { model, outputs })
@@ -346,7 +349,7 @@ impl Sources<'_> {
         let join = join.map(|stored| stored.read(&model.members, &links, self.data)).transpose()?;
         let link = if let [only] = links[..] { only } else { None };
         let width =
-            steps::complete(&mut steps, join.as_ref().map_or(model.width, |it| it.width), link, self.data)?;
+            steps::prepare(&mut steps, join.as_ref().map_or(model.width, |it| it.width), link, self.data)?;
         let read = |labels: Vec<Section>| -> Result<_, TreeError> {
             labels.iter().map(|label| Ok(self.data.bytes(*label)?.to_vec())).collect()
         };
@@ -358,7 +361,7 @@ impl Sources<'_> {
         let features = self.features(features)?;
         let (predictor, trees) = Predictor::read(predictor, &features, self.data)?;
         let width =
-            steps::complete(&mut steps, predictor.width(), trees.as_ref().map(|it| it.link), self.data)?;
+            steps::prepare(&mut steps, predictor.width(), trees.as_ref().map(|it| it.link), self.data)?;
         Ok((Member { features, predictor, steps, width }, trees))
     }
 }
@@ -375,7 +378,7 @@ impl StoredJoin {
             from = from.end..from.end + member.width;
             let Some(mut steps) = steps else { continue };
             let start = if is_sum { 0 } else { width };
-            let to = start..start + steps::complete(&mut steps, member.width, *link, data)?;
+            let to = start..start + steps::prepare(&mut steps, member.width, *link, data)?;
             require(
                 !is_sum || parts.is_empty() || to.end == width,
                 "its predictors differ in their outputs",

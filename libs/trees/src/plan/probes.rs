@@ -38,13 +38,15 @@ pub struct Probes<'a> {
     /// Whether the column is mixed with other columns in such a way that a huge number gives no comparable
     /// prediction.
     pub is_mixed: bool,
+    /// The category lookups that read the column, each with its index in the plan.
     lookups: Vec<(usize, &'a Lookup)>,
+    /// The features of the column whose operations may refuse a value.
     refusing: Vec<&'a Block>,
     tables: Vec<&'a InvertedTables>,
 }
 
 impl Probes<'_> {
-    /// Ignores the refusals of added columns.
+    /// Whether the plan refuses this value in the column. Refusals of computed columns are not considered.
     pub fn refuses(&self, value: Value<'_>) -> bool {
         let slot = |index: usize| self.lookups.iter().find(|(own, _)| *own == index)?.1.slot(value).ok();
         self.lookups.iter().any(|(_, lookup)| lookup.slot(value).is_err())

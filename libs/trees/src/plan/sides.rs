@@ -28,6 +28,7 @@ pub struct RefusalSite {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct ComparisonOutcome {
     column: usize,
+    /// The index of the bin edge that is compared; 0 for other operations.
     edge: usize,
     /// `None` if one is NaN.
     ordering: Option<Ordering>,
@@ -141,6 +142,8 @@ impl<'a> BranchCoverage<'a> {
         conditions.map(|(column, _)| column).filter(|column| !has_both(*column)).collect()
     }
 
+    /// Returns the sides that each row takes. Expressions are visited last to first, so that it is known whether a
+    /// result is used before its operands are marked.
     fn outcomes_of_rows(&self, chunk: &mut Chunk<'_>) -> Result<Vec<Vec<ComparisonOutcome>>, Refusal> {
         chunk.add_columns(self.plan)?;
         let mut sides = vec![Vec::new(); chunk.len()];

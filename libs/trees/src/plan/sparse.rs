@@ -32,6 +32,7 @@ pub(super) struct Features {
 pub(super) struct InvertedTables {
     pub lookup: usize,
     pub column: usize,
+    /// For each slot (category index), the features that differ from the baseline: their index and value.
     by_slot: Groups<(u32, Result<f64, RefusalKind>)>,
 }
 
@@ -49,6 +50,7 @@ impl Features {
         let mut by_vectorizer = BTreeMap::<_, Vec<_>>::new();
         for (index, block) in blocks.iter().enumerate() {
             let first = baseline.len() as u32;
+            // A feature is sparse if it has a usual value: that of most categories, or that of an absent term.
             let usual = match &block.source {
                 Source::Table(table) if 2 * table.others.len() < lookups[table.lookup].slots => {
                     block.finish(table.usual).ok().filter(|usual| !usual.is_infinite())
@@ -182,7 +184,7 @@ impl Features {
             numbers.map_or(0.0, |it| (0..chunk.len()).map(|row| it.get(row).abs()).fold(0.0, f64::max))
         };
         let sizes = self.blocks.iter().map(|block| (largest(block), block.column));
-        sizes.max_by(|one, other| one.0.total_cmp(&other.0)).map_or(0, |(_, column)| column)
+        sizes.max_by(|(size, _), (other, _)| size.total_cmp(other)).map_or(0, |(_, column)| column)
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) enum Step {
     Couple(Vec<[Number; 2]>),
 }
 
-/// An array of floats. It is empty until [`complete`] has read it.
+/// An array of floats. It is empty until [`prepare`] has read it.
 #[derive(Debug, Deserialize)]
 #[serde(from = "Section")]
 pub(super) struct Array {
@@ -76,7 +76,7 @@ pub(super) enum Calibrator {
 }
 
 /// Reads the arrays of the steps, and returns the number of values that they make of `width` scores.
-pub(super) fn complete(
+pub(super) fn prepare(
     steps: &mut [Step],
     mut width: usize,
     link: Option<Link>,
@@ -102,7 +102,7 @@ pub(super) fn complete(
     Ok(width)
 }
 
-/// Applies the steps to rows of `width` numbers. [`complete`] must have accepted them.
+/// Applies the steps to rows of `width` numbers. [`prepare`] must have accepted them.
 pub(super) fn apply(steps: &[Step], mut numbers: Vec<f64>, mut width: usize) -> Vec<f64> {
     for step in steps {
         step.apply(&mut numbers, width);

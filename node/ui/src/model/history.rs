@@ -151,10 +151,11 @@ type HistoryRevision = [u64; 3];
 
 pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHistory>, Status> {
     let epoch = model.route.as_ref().map_or(0, |route| route.epoch);
-    let age = [model.created_at_index, epoch, model.versions.last().map_or(0, |version| version.ordinal)];
+    let revision =
+        [model.created_at_index, epoch, model.versions.last().map_or(0, |version| version.ordinal)];
     // A push stays known after a change.
     let pushes = match api.leader.model_histories.get(&model.name) {
-        Some((cached_age, past)) if cached_age == age => return Ok(past),
+        Some((cached_revision, past)) if cached_revision == revision => return Ok(past),
         Some((_, older)) => older.pushes.clone(),
         None => BTreeMap::new(),
     };
@@ -174,7 +175,7 @@ pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHis
     let past = Arc::new(past);
     // The history of this node may be a moment behind its state.
     if newest >= epoch {
-        api.leader.model_histories.insert(model.name.clone(), (age, Arc::clone(&past)));
+        api.leader.model_histories.insert(model.name.clone(), (revision, Arc::clone(&past)));
     }
     Ok(past)
 }

@@ -163,8 +163,8 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
                         a href=(view.link(&["rollouts", &route.owner])) { (route.owner) }
                     }
                 }
-                @for finding in &page.findings { (found(finding, name, now, view)) }
-                @if let Some(describe_serving_since) = route::describe_serving_since(model, model_history, view) { p { (describe_serving_since) } }
+                @for finding in &page.findings { (render_finding(finding, name, now, view)) }
+                @if let Some(since) = route::describe_serving_since(model, model_history, view) { p { (since) } }
                 @if let Some(target) = &model.rollback { p.long { "Rollback target: " (starling_api::rollback::summary(target)) "." } }
                 div.after { (latest::show(&page.signals, name, None)) }
             }
@@ -242,18 +242,18 @@ fn silent(nodes: impl Iterator<Item = u64>) -> Markup {
     } }
 }
 
-fn found(finding: &Finding, model: &str, now: Timestamp, view: &PageContext) -> Markup {
-    let look = if finding.severity == "info" { Tone::Waits } else { Tone::Error };
+fn render_finding(finding: &Finding, model: &str, now: Timestamp, view: &PageContext) -> Markup {
+    let tone = if finding.severity == "info" { Tone::Waits } else { Tone::Error };
     let is_alert = finding.about.starts_with("alert ");
     let versions = Vec::from_iter(subject::versions(finding, model));
     html! {
         p.long {
-            (state(look, if is_alert { "firing" } else { "fails" })) " "
+            (state(tone, if is_alert { "firing" } else { "fails" })) " "
             @if is_alert { (subject::link(&finding.about, view)) ": " }
             @if !versions.is_empty() { "version " (versions.join(", ")) ": " }
             (subject::reason(finding))
-            @if let Some(describe_serving_since) = finding.since_unix_us.and_then(moment) {
-                ", for " (duration(now.duration_since(describe_serving_since)))
+            @if let Some(since) = finding.since_unix_us.and_then(moment) {
+                ", for " (duration(now.duration_since(since)))
             }
         }
     }

@@ -104,7 +104,9 @@ fn visible_versions<'a>(series: &SeriesResponse, model: &'a Model) -> Vec<Plotte
     let versions = model.versions.iter().map(|version| (rank(&version.label), version));
     let mut busiest: Vec<_> =
         versions.filter(|((weight, requests), _)| *weight > 0 || *requests > 0.0).collect();
-    busiest.sort_by(|(one, _), (other, _)| other.0.cmp(&one.0).then(other.1.total_cmp(&one.1)));
+    busiest.sort_by(|((ppm, requests), _), ((other_ppm, other_requests), _)| {
+        other_ppm.cmp(ppm).then(other_requests.total_cmp(requests))
+    });
     busiest.truncate(VERSIONS_MAX);
     busiest.sort_by_key(|(_, version)| version.ordinal);
     if busiest.is_empty() {
@@ -133,8 +135,8 @@ fn changes(past: &ModelHistory, model: &Model, series: &SeriesResponse) -> Vec<(
     // The labels of changes within one step would cover each other. The newest change is the one that holds.
     seen.dedup_by(|older, newer| newer.at.as_second().abs_diff(older.at.as_second()) < series.step_s);
     let seen = seen.into_iter().take(CHANGES_MAX);
-    let limit_label = |ordinals: &[(u64, u32)]| labelled(ordinals, model).map(|labelled| weights(&labelled));
-    seen.map(|change| (change.at, limit_label(&change.weights).unwrap_or_default())).collect()
+    let split_label = |ordinals: &[(u64, u32)]| labelled(ordinals, model).map(|labelled| weights(&labelled));
+    seen.map(|change| (change.at, split_label(&change.weights).unwrap_or_default())).collect()
 }
 
 /// `present` has the counts under the present route. Right after a change the legends show those, because the
@@ -150,16 +152,16 @@ pub(super) fn show(
     let visible = visible_versions(series, model);
     let changes = changes(past, model, series);
     let changed = changed_within_last_step(past, series);
-    let legend = |drawn: &PlottedMetric| -> Vec<String> {
+    let legend = |metric: &PlottedMetric| -> Vec<String> {
         let text = |line: &PlottedVersion<'_>| match changed {
-            Some(_) => drawn.since_change(line.version, model, present),
-            None => drawn.text(values(series, drawn.signal, line.version).last().copied()),
+            Some(_) => metric.since_change(line.version, model, present),
+            None => metric.text(values(series, metric.signal, line.version).last().copied()),
         };
         visible.iter().map(text).collect()
     };
     html! {
         div.plots {
-            @for drawn in &PLOTTED_METRICS { (drawn.show(series, &visible, &legend(drawn), limits, &changes, view)) }
+            @for metric in &PLOTTED_METRICS { (metric.show(series, &visible, &legend(metric), limits, &changes, view)) }
         }
         @if let Some(at) = changed {
             p.more.soft {
@@ -213,11 +215,9 @@ impl PlottedMetric {
         let limits = limits.iter().filter(|limit| limit.signal == self.signal);
         let limit = limits.min_by(|one, other| one.value.total_cmp(&other.value));
         // The first plot has the labels of the changes.
-        let has_words = self.signal == RATE;
-        let changes: Vec<(Timestamp, &str)> = changes
-            .iter()
-            .map(|(at, limit_label)| (*at, if has_words { limit_label.as_str() } else { "" }))
-            .collect();
+        let has_labels = self.signal == RATE;
+        let changes: Vec<(Timestamp, &str)> =
+            changes.iter().map(|(at, label)| (*at, if has_labels { label.as_str() } else { "" })).collect();
         let plot = Plot {
             title: self.title,
             alt_text: &format!("{}, now {}", self.title, newest.join(", ")),
@@ -235,13 +235,13 @@ impl PlottedMetric {
 
 /// Failed requests among those that failed or succeeded, as `errorRatio` counts them. `None` if there were none.
 pub(super) fn error_rate<'a>(traffic: impl IntoIterator<Item = &'a VersionTraffic>) -> Option<f64> {
-    let (errors, judged) = traffic.into_iter().fold((0, 0), |(errors, judged), one| {
+    let (errors, completed) = traffic.into_iter().fold((0, 0), |(errors, completed), one| {
         (
             errors + one.errors,
-            judged + one.requests.saturating_sub(one.turned_away + one.wrong_input + one.declined),
+            completed + one.requests.saturating_sub(one.turned_away + one.wrong_input + one.declined),
         )
     });
-    (judged > 0).then(|| errors as f64 / judged as f64)
+    (completed > 0).then(|| errors as f64 / completed as f64)
 }
 
 /// Formats the series as CSV. Unknown values are empty.

@@ -22,7 +22,7 @@ const LENGTH_MAX: Duration = Duration::from_hours(10 * 366 * 24);
 /// URL parameters that are preserved when the user chooses another time range.
 const KEPT: [&str; 3] = ["against", "metric", "version"];
 
-pub(super) fn lead(model: &str, title: &str, shows: Option<&str>, view: &PageContext) -> Markup {
+pub(super) fn lead(model: &str, title: &str, cli_command: Option<&str>, view: &PageContext) -> Markup {
     html! {
         div.lead {
             div {
@@ -32,7 +32,7 @@ pub(super) fn lead(model: &str, title: &str, shows: Option<&str>, view: &PageCon
                 }
                 h1 { (title) }
             }
-            @if let Some(shows) = shows { (command(shows)) }
+            @if let Some(cli_command) = cli_command { (command(cli_command)) }
         }
     }
 }

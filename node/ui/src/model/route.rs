@@ -107,9 +107,9 @@ pub(super) fn rollback_offer(
         }
         Rollback::Done | Rollback::NoEarlierSplit => return None,
     };
-    let is_of_them = |version: &&Version| before.iter().any(|one| one.version == version.label);
-    let versions: Vec<&Version> = model.versions.iter().filter(is_of_them).collect();
-    let describe_split = describe_split(&before);
+    let is_in_target = |version: &&Version| before.iter().any(|one| one.version == version.label);
+    let versions: Vec<&Version> = model.versions.iter().filter(is_in_target).collect();
+    let target_split = describe_split(&before);
     let name = &model.name;
     let fields = before.iter().map(|one| {
         let share = encoded(&weight(one.weight_ppm));
@@ -121,7 +121,7 @@ pub(super) fn rollback_offer(
         0 => "It has to be loaded first, which may take a while.".to_owned(),
         nodes => format!("It is still loaded on {}.", count_with_noun(nodes, "node")),
     };
-    let button = format!("Roll back to {describe_split}");
+    let button = format!("Roll back to {target_split}");
     let warning =
         subject::warning(findings, name, &Vec::from_iter(versions.iter().map(|it| it.label.as_str())));
     let follows = format!(
@@ -134,7 +134,7 @@ pub(super) fn rollback_offer(
         to: format!("{}?{}", view.link(&["models", name, "route"]), fields.join("&")),
         button: &button,
         class: if warning.is_some() { "" } else { "main" },
-        question: format!("Roll back from {} to {describe_split}?", self::describe_split(&route.weights)),
+        question: format!("Roll back from {} to {target_split}?", describe_split(&route.weights)),
         follows: &follows,
         command: change_command(name, &before),
         seen: Some(("epoch", route.epoch)),
@@ -142,6 +142,7 @@ pub(super) fn rollback_offer(
     Some(action.offer(view))
 }
 
+/// Whether the version can no longer be loaded.
 fn is_lost(model: &Model, version: &Version) -> bool {
     match model.rollback.as_ref().filter(|target| target.version == version.label) {
         Some(target) => target.availability == starling_api::rollback::LOST,
@@ -163,8 +164,8 @@ pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &PageContext) 
     let nothing = Route::default();
     let route = model.route.as_ref().unwrap_or(&nothing);
     let agreed = |shadow: &str| {
-        let of_shadow = copies.iter().filter(|copies| copies.version == shadow);
-        let (compared, agreed) = of_shadow
+        let shadow_traffic = copies.iter().filter(|copies| copies.version == shadow);
+        let (compared, agreed) = shadow_traffic
             .fold((0, 0), |(compared, agreed), copies| (compared + copies.compared, agreed + copies.agreed));
         (compared > 0).then(|| {
             format!("{} of {} responses agree", percent(agreed as f64 / compared as f64), count(compared))
@@ -204,8 +205,8 @@ pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &PageContext) 
 fn form(model: &Model, route: &Route, typed: &Fields, view: &PageContext) -> Markup {
     let typed = |name: &str| typed.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
     let share = |version: &Version| {
-        let of_version = route.weights.iter().filter(|one| one.version == version.label);
-        of_version.map(|one| one.weight_ppm).sum::<u32>()
+        let version_weights = route.weights.iter().filter(|one| one.version == version.label);
+        version_weights.map(|one| one.weight_ppm).sum::<u32>()
     };
     let usable = model.versions.iter().rev().filter(|version| version.phase != "failed");
     let mut fields: Vec<(&Version, u32)> = usable.map(|version| (version, share(version))).collect();

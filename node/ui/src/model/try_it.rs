@@ -114,6 +114,7 @@ fn example(tensor: &Tensor) -> String {
     if is_text && count > 1 { json!(vec![one; count]).to_string() } else { vec![one; count].join(", ") }
 }
 
+/// Returns the text that the form has submitted for an input.
 fn sent<'a>(fields: &'a Fields, tensor: &Tensor) -> Option<&'a str> {
     let names_this_input = |name: &str| name.strip_prefix(INPUT) == Some(tensor.name.as_str());
     fields.iter().find(|(name, _)| names_this_input(name)).map(|(_, value)| value.as_str())

@@ -50,7 +50,8 @@ fn seconds(cell: &Value) -> Option<i64> {
     moment(cell).filter(|at| at.subsec_nanosecond() == 0).map(Timestamp::as_second)
 }
 
-fn found(answer: &QueryResult) -> Option<(Steps, Vec<ColumnPlot>)> {
+/// Returns the time axis and a plot for each numeric column; `None` if the result is not a time series.
+fn extract_plots(answer: &QueryResult) -> Option<(Steps, Vec<ColumnPlot>)> {
     let has_type = |column: usize, kinds: &[&str]| kinds.contains(&answer.columns[column].datatype.as_str());
     if answer.columns.is_empty() || !has_type(0, &["timestamp", "date"]) {
         return None;
@@ -92,7 +93,7 @@ fn named(cell: &Value) -> String {
 
 /// Plots a result that is a time series. Renders nothing for other results.
 pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
-    let Some((steps, plots)) = found(answer) else { return Markup::default() };
+    let Some((steps, plots)) = extract_plots(answer) else { return Markup::default() };
     html! { @for plotted in &plots { (plot(steps, plotted, view)) } }
 }
 
@@ -149,7 +150,7 @@ mod tests {
             vec![at(2), json!("car"), json!(null)],
         ];
         let answer = answer(&columns, rows);
-        let (steps, plots) = found(&answer).unwrap();
+        let (steps, plots) = extract_plots(&answer).unwrap();
         assert_eq!((steps.step, steps.count), (60, 3));
         let lines = vec![
             ("<b>&\"".to_owned(), vec![Some(0.0), None, Some(131.0)]),
@@ -173,7 +174,7 @@ mod tests {
             (&[], Vec::new()),
         ] {
             let answer = answer(columns, rows);
-            assert!(found(&answer).is_none(), "{answer:?}");
+            assert!(extract_plots(&answer).is_none(), "{answer:?}");
         }
     }
 }

@@ -49,7 +49,7 @@ struct QueryPage {
 enum QueryState {
     Nothing,
     /// A link from another site filled the form. The query runs only if the user confirms it.
-    Elsewhere,
+    Unconfirmed,
     Answered(Result<QueryResult, Status>, Duration),
 }
 
@@ -95,7 +95,7 @@ fn show(page: &QueryPage, view: &PageContext) -> Markup {
                 }
                 @match &page.query {
                     QueryState::Nothing => {}
-                    QueryState::Elsewhere => {
+                    QueryState::Unconfirmed => {
                         p.wait role="status" { "This query comes from a link. Read it before you run it." }
                     }
                     QueryState::Answered(Ok(answer), took) => (render_result(answer, *took, view)),
@@ -187,10 +187,10 @@ fn cell(column: &Column, value: &Value, view: &PageContext) -> Markup {
 pub(super) async fn page(page_request: PageRequest, headers: HeaderMap) -> Page {
     let PageRequest { view, api } = &page_request;
     let sql = view.parameter("sql");
-    let render_result = async {
+    let query_state = async {
         match (sql.trim().is_empty(), is_own(&headers)) {
             (true, _) => QueryState::Nothing,
-            (false, false) => QueryState::Elsewhere,
+            (false, false) => QueryState::Unconfirmed,
             (false, true) => {
                 let started = Instant::now();
                 let answer = run(api, sql).await;
@@ -198,7 +198,7 @@ pub(super) async fn page(page_request: PageRequest, headers: HeaderMap) -> Page 
             }
         }
     };
-    let (query, tables) = tokio::join!(render_result, tables::gather(api));
+    let (query, tables) = tokio::join!(query_state, tables::gather(api));
     let content = show(&QueryPage { query, tables }, view);
     // The query does not refresh automatically.
     Ok(layout::page(view, "SQL", false, &content))
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_link_from_elsewhere_only_fills_the_form() {
-        let page = render(QueryState::Elsewhere, ADDRESS);
+        let page = render(QueryState::Unconfirmed, ADDRESS);
         assert!(page.contains("SELECT '&lt;b&gt;") && page.contains("Read it before you run it"), "{page}");
         assert!(render(QueryState::Nothing, "/ui/query").contains("date_bin"));
         for (headers, expected) in [

@@ -90,7 +90,7 @@ fn gate(
 ) -> Markup {
     let unit = GateUnit::new(report);
     let title = title(report, stable);
-    let (look, word) = verdict(report.verdict());
+    let (tone, word) = verdict(report.verdict());
     let bound = if unit.higher_is_better { "at least" } else { "at most" };
     let limit =
         points.last().map(|last| format!("{bound} {}", unit.format_value(last.limit))).unwrap_or_default();
@@ -103,13 +103,13 @@ fn gate(
                 None => { h3 { (title) } p { (value) } }
             }
             p.small.soft {
-                @if let Some(look) = look { (state(look, word)) } @else { (word) }
+                @if let Some(tone) = tone { (state(tone, word)) } @else { (word) }
                 @if let Some((lower, upper)) = report.lower.zip(report.upper) {
                     ", between " (unit.format_value(lower)) " and " (unit.format_value(upper))
                 }
                 @if report.samples > 0 || report.samples_needed > 0 {
                     ", " (count(report.samples)) " samples"
-                    @if report.samples < report.samples_needed && look != Some(Tone::Error) {
+                    @if report.samples < report.samples_needed && tone != Some(Tone::Error) {
                         " (" (count(report.samples_needed)) " needed)"
                     }
                 }
@@ -149,6 +149,7 @@ fn title(report: &RolloutGateReport, stable: &str) -> String {
     }
 }
 
+/// How a gate's values are displayed: multiplied by `factor`, and followed by `sign`, such as `%`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct GateUnit {
     pub(super) factor: f64,

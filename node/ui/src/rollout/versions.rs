@@ -48,12 +48,12 @@ pub(super) fn show(rollout: &Rollout, view: &PageContext) -> Markup {
     let rows: Vec<Row<'_>> =
         versions.into_iter().map(|version| Row { rollout, version, is_counted }).collect();
     // On a phone, the rewards and buttons of an experiment leave no room for its requests.
-    let of_requests = if candidate(rollout).is_empty() { "num wide" } else { "num" };
+    let request_class = if candidate(rollout).is_empty() { "num wide" } else { "num" };
     let columns = [
         numbers("Version", "", |row, _| Some(name(&row.version))),
         numbers("Traffic", "num", |row, _| Some(html! { (weight(row.version.weight_ppm)) })),
-        numbers("Requests", of_requests, |row, _| row.counted(|version| Some(count(version.requests)))),
-        numbers("Error rate", of_requests, |row, _| {
+        numbers("Requests", request_class, |row, _| row.counted(|version| Some(count(version.requests)))),
+        numbers("Error rate", request_class, |row, _| {
             row.counted(|version| share(version.errors, version.requests))
         }),
         numbers("p50", "num wide", |row, _| row.counted(|version| version.latency_p50_us.map(latency))),

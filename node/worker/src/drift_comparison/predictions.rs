@@ -48,8 +48,8 @@ where
     /// For the 24 hours before `end_us`.
     pub async fn prediction_drift(&self, end_us: i64) -> Result<PredictionDrift, Error> {
         let ages = Vec::from_iter([0].into_iter().chain(BASELINES.concat()));
-        let reach = DAY * (1 + ages.iter().copied().max().unwrap_or_default());
-        let table = self.rows_of(&SqlPeriod::before(Some(end_us), reach, Duration::ZERO), &[]).await?.sql;
+        let lookback = DAY * (1 + ages.iter().copied().max().unwrap_or_default());
+        let table = self.rows_of(&SqlPeriod::before(Some(end_us), lookback, Duration::ZERO), &[]).await?.sql;
         let is_today = SqlPeriod::before(Some(end_us), DAY, Duration::ZERO).start;
         let [all, today] =
             self.numbers(["count(*)", &format!("count(*) FILTER (WHERE {is_today})")], &table).await?;
@@ -58,10 +58,10 @@ where
         }
         let probe =
             (self.query)(format!("SELECT outputs.* FROM {table} AND {is_today} LIMIT {PROBED_ROWS}")).await?;
-        let order =
+        let output_names =
             Vec::from_iter(features::columns(path_of(&probe)).await?.into_iter().map(|(name, _)| name));
         let mut outputs = features::read_current(&[path_of(&probe)], |_| None).await?;
-        let redacted = names::matching(&self.outputs.redacted, order.iter().map(String::as_str));
+        let redacted = names::matching(&self.outputs.redacted, output_names.iter().map(String::as_str));
         outputs
             .by_name
             .retain(|name, output| output.values.count() > 0 && !redacted.contains(split_element(name).0));
@@ -73,7 +73,7 @@ where
                 "(SELECT \"(age)\" AS age, {value} AS x FROM (SELECT {age} AS \"(age)\", outputs.* FROM {table})) WHERE age IN ({listed}) AND x IS NOT NULL"
             )
         };
-        for name in class_outputs(&order, &outputs) {
+        for name in class_outputs(&output_names, &outputs) {
             let table = values(quoted(name));
             let limit = ages.len() * CLASSES_MAX + 1;
             let sql = format!("SELECT age, x, count(*) AS n FROM {table} GROUP BY age, x LIMIT {limit}");
@@ -81,7 +81,7 @@ where
                 return Ok(found);
             }
         }
-        let Some((name, element)) = score_output(&order, &outputs) else { return Ok(no_output()) };
+        let Some((name, element)) = score_output(&output_names, &outputs) else { return Ok(no_output()) };
         let table = values(format!("CAST({}{element} AS DOUBLE)", quoted(name)));
         let sql = format!(
             "SELECT age, count(*) AS n, sum(x) AS total, sum(x * x) AS squares, min(x) AS lowest FROM {table} AND abs(x) < 1e150 GROUP BY age"
@@ -91,27 +91,28 @@ where
 }
 
 /// The outputs that may have a class, the most likely first.
-fn class_outputs<'a>(order: &'a [String], outputs: &FeatureSet) -> Vec<&'a String> {
+fn class_outputs<'a>(output_names: &'a [String], outputs: &FeatureSet) -> Vec<&'a String> {
     let has_classes = |name: &&String| {
         outputs.by_name.get(*name).is_some_and(|output| match &output.values {
             ColumnValues::Numbers(numbers) => numbers.iter().all(|number| number.fract() == 0.0),
             ColumnValues::Categories(words) => words.len() <= CLASSES_MAX,
         })
     };
-    let mut names = Vec::from_iter(order.iter().filter(has_classes));
+    let mut names = Vec::from_iter(output_names.iter().filter(has_classes));
     names.sort_by_key(|name| !is_label(name));
     names
 }
 
 /// An output with a single number, or the second of two. Returns its name and the index in SQL.
-fn score_output<'a>(order: &'a [String], outputs: &FeatureSet) -> Option<(&'a String, &'static str)> {
+fn score_output<'a>(output_names: &'a [String], outputs: &FeatureSet) -> Option<(&'a String, &'static str)> {
     let has = |name: &str, element: &str| {
         outputs
             .by_name
             .get(&format!("{name}{element}"))
             .is_some_and(|output| matches!(output.values, ColumnValues::Numbers(_)))
     };
-    let scores = order.iter().filter(|name| !is_label(name) && !has(name, "[3]"));
+    // SQL indexes start at 1, so this skips lists of three or more numbers.
+    let scores = output_names.iter().filter(|name| !is_label(name) && !has(name, "[3]"));
     let scores = scores
         .filter_map(|name| Some((name, ["", "[2]", "[1]"].into_iter().find(|element| has(name, element))?)));
     scores.min_by_key(|(name, element)| score_rank(name, *element == "[2]"))

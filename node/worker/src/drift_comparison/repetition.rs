@@ -13,6 +13,7 @@ use crate::ScoringError;
 
 pub(super) const TOO_FEW_REQUESTS: &str =
     "it is the same in all rows of a request, and there are too few requests";
+/// The column alias of the prediction id (`decision`), which identifies a request.
 const REQUEST: &str = "(request)";
 const PROBED_PER_REQUEST: usize = 10;
 const PROBED_MAX: usize = 5_000;
@@ -24,6 +25,7 @@ pub(super) struct Repetition {
     has_few_requests: bool,
     /// The mean size of a row's request; 1 if rows count as independent.
     request_rows: f64,
+    /// The fraction of the period's rows that is in the sample.
     sampled_share: f64,
 }
 
@@ -45,6 +47,7 @@ impl Repetition {
     /// The divisors for a comparison with a training table, which is assumed to repeat the same columns as
     /// requests.
     pub(super) fn against_table(&self, rows: u64, column: &str) -> Option<Divisors> {
+        // The table must still count as at least `ROWS_MIN` independent rows.
         let most = if self.repeats(column) { rows as f64 / ROWS_MIN as f64 } else { 1.0 };
         Some(Divisors { reference: self.request_rows.min(most).max(1.0), current: self.divisor(column)? })
     }
@@ -66,8 +69,9 @@ where
         }
         let request = quoted(REQUEST);
         let mut columns = vec![request.clone()];
-        let without_files = selected.columns.iter().filter(|(_, _, has_files)| !has_files);
-        columns.extend(without_files.map(|(value, name, _)| format!("{value} AS {}", quoted(name))));
+        let without_files = selected.columns.iter().filter(|column| !column.has_files);
+        columns
+            .extend(without_files.map(|column| format!("{} AS {}", column.expression, quoted(&column.name))));
         let probe = (self.query)(format!(
             "SELECT {} FROM (SELECT decision AS {request}, {} FROM {} AND \"row\" < {PROBED_PER_REQUEST}) LIMIT {PROBED_MAX}",
             columns.join(", "),

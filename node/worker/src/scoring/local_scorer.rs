@@ -208,10 +208,12 @@ impl LocalScorer {
     /// Nearly all responses of a model have the same classes, so the text is read only when it differs.
     fn class_names(&self, classes: &Arc<str>) -> Arc<[String]> {
         let mut known = self.classes.lock();
-        if known.0 != *classes {
-            *known = (Arc::clone(classes), table_request::class_names(classes));
+        let (json, names) = &mut *known;
+        if *json != *classes {
+            *names = table_request::class_names(classes);
+            *json = Arc::clone(classes);
         }
-        Arc::clone(&known.1)
+        Arc::clone(names)
     }
 
     /// Prepares explanations that compare predictions with these rows. Blocking.
@@ -322,14 +324,15 @@ fn open(
     let signature = model.signature();
     let native = signature.native();
     let input = |declared: ColumnSpec| {
-        let is_it = |index: &usize| native.inputs.get(*index).is_some_and(|it| it.name == declared.name);
-        let known = model.input_rules().categories.iter().find(|(index, _)| is_it(index));
+        let is_this_input =
+            |index: &usize| native.inputs.get(*index).is_some_and(|it| it.name == declared.name);
+        let known = model.input_rules().categories.iter().find(|(index, _)| is_this_input(index));
         let absent_as = model.input_rules().absent_as.get(&declared.name).cloned();
         ColumnSpec {
             optional: declared.optional && absent_as.is_none(),
             absent_as,
             takes_gaps: model.takes_gaps(),
-            is_ignored: model.input_rules().ignored.iter().any(is_it),
+            is_ignored: model.input_rules().ignored.iter().any(is_this_input),
             categories: known.map(|(_, it)| Arc::clone(it)),
             ..declared
         }

@@ -84,13 +84,14 @@ impl<'a> MessageReader<'a> {
             values.push(value);
         }
         let schema = self.schema;
-        let mut spare = None;
+        // Layouts are cached by field names. Once the cache is full, a new layout serves only this message.
+        let mut uncached = None;
         let new = || KnownNames::new(&Vec::from_iter(names.iter().map(AsRef::as_ref)), schema, self.options);
         let at = self.known.iter().position(|known| known.names == names).unwrap_or(self.known.len());
         if at == self.known.len() && at < LAYOUTS_MAX {
             self.known.push(new());
         }
-        let known = self.known.get_mut(at).unwrap_or_else(|| spare.insert(new()));
+        let known = self.known.get_mut(at).unwrap_or_else(|| uncached.insert(new()));
         if at < LAYOUTS_MAX
             && let Some(index) = index
             && known.add_row(index, &values, schema).is_some()
@@ -149,6 +150,7 @@ impl KnownNames {
     }
 }
 
+/// Returns the byte range of the item `at`, given the offset at which each item ends.
 fn span(ends: &[usize], at: usize) -> Range<usize> {
     at.checked_sub(1).map_or(0, |before| ends[before])..ends[at]
 }
@@ -156,7 +158,7 @@ fn span(ends: &[usize], at: usize) -> Range<usize> {
 impl MessageTable {
     /// Changes nothing if a value needs a conversion.
     fn add(&mut self, index: usize, values: &[Json<'_>], layout: &MessageLayout) -> Option<()> {
-        let fits = self.columns.iter_mut().zip(&layout.feeds).all(|(column, feed)| {
+        let is_valid = self.columns.iter_mut().zip(&layout.feeds).all(|(column, feed)| {
             let append = |at: &usize| {
                 let is_allowed = feed.sources.len() == 1 || !values[*at].text().starts_with('[');
                 let count = plain_values::append(&mut column.raw, column.element, values[*at])?;
@@ -165,9 +167,13 @@ impl MessageTable {
             feed.sources.iter().map(append).sum::<Option<usize>>() == element_count(&column.axes)
         });
         for Column { raw, ends, .. } in &mut self.columns {
-            if fits { ends.push(raw.len()) } else { raw.truncate(ends.last().copied().unwrap_or_default()) }
+            if is_valid {
+                ends.push(raw.len())
+            } else {
+                raw.truncate(ends.last().copied().unwrap_or_default())
+            }
         }
-        fits.then(|| {
+        is_valid.then(|| {
             let (text, ends) = &mut self.kept;
             for at in &layout.kept {
                 text.push_str(&messages::kept_text(values[*at]));

@@ -49,6 +49,7 @@ pub(super) enum CallError {
 pub(super) struct Retries {
     backoff: Backoff,
     timeout: Duration,
+    /// The start of the first wait, from which `timeout` counts.
     since: Option<Instant>,
 }
 
@@ -115,7 +116,7 @@ where
 /// A response, or the reason for a refusal after which the message is sent again.
 type Attempt = Result<MessageResult, String>;
 
-fn attempt_of(answer: ModelStreamInferResponse) -> Attempt {
+fn attempt_from_response(answer: ModelStreamInferResponse) -> Attempt {
     let ModelStreamInferResponse { error_message, infer_response } = answer;
     let response = infer_response.unwrap_or_default();
     match response.parameters.get(STREAM_STATUS_CODE).and_then(|code| code.parameter_choice.as_ref()) {
@@ -127,16 +128,20 @@ fn attempt_of(answer: ModelStreamInferResponse) -> Attempt {
     }
 }
 
-/// Derives each message's outcome from the status of a call. `is_of_one` indicates that the call had a single
+/// Derives each message's outcome from the status of a call. `is_single_message` indicates that the call had a single
 /// message.
-fn attempt_of_call(status: &Status, has_answers: bool, is_of_one: bool) -> Result<Attempt, CallError> {
+fn attempt_from_status(
+    status: &Status,
+    has_answers: bool,
+    is_single_message: bool,
+) -> Result<Attempt, CallError> {
     let reason = status.message().to_owned();
     match status.code() {
         // A status with a source was made by this side's transport.
         _ if has_answers || status.source().is_some() => Err(CallError::Broken(reason)),
         Code::PermissionDenied | Code::Unauthenticated => Err(CallError::Refused(reason)),
         code if is_retried(code) => Ok(Err(reason)),
-        code if is_of_one || code == Code::InvalidArgument => Ok(Ok(Err(reason))),
+        code if is_single_message || code == Code::InvalidArgument => Ok(Ok(Err(reason))),
         _ => Err(CallError::Broken(reason)),
     }
 }
@@ -152,11 +157,12 @@ pub(super) async fn run_requests(
         let requests = &requests[first..][..count];
         let answers = &mut answers[first..][..count];
         first += count;
-        retry_until_complete(count, Retries::new(), async |open: &[usize]| {
-            let attempts = infer(connection, open.iter().map(|at| requests[*at].clone()).collect()).await?;
+        retry_until_complete(count, Retries::new(), async |pending_indexes: &[usize]| {
+            let attempts =
+                infer(connection, pending_indexes.iter().map(|at| requests[*at].clone()).collect()).await?;
             let mut still_pending = Vec::new();
             let mut reason = String::new();
-            for (at, attempt) in open.iter().zip(attempts) {
+            for (at, attempt) in pending_indexes.iter().zip(attempts) {
                 match attempt {
                     Ok(answer) => answers[*at] = Some(answer),
                     Err(refusal) => {
@@ -183,7 +189,7 @@ async fn infer(
         return Ok(vec![
             match client.max_decoding_message_size(MESSAGE_BYTES_MAX).model_infer(large).await {
                 Ok(answer) => Ok(Ok(answer.into_inner())),
-                Err(status) => attempt_of_call(&status, false, true)?,
+                Err(status) => attempt_from_status(&status, false, true)?,
             },
         ]);
     }
@@ -192,12 +198,12 @@ async fn infer(
     let called = async {
         let mut responses = client(connection).infer_all(InferAllRequest { requests }).await?.into_inner();
         while let Some(ready) = responses.message().await? {
-            attempts.extend(ready.answers.into_iter().map(attempt_of));
+            attempts.extend(ready.answers.into_iter().map(attempt_from_response));
         }
         Ok::<_, Status>(())
     };
     match called.await {
-        Err(status) => Ok(vec![attempt_of_call(&status, !attempts.is_empty(), false)?; count]),
+        Err(status) => Ok(vec![attempt_from_status(&status, !attempts.is_empty(), false)?; count]),
         Ok(()) if attempts.len() == count => Ok(attempts),
         Ok(()) => Err(CallError::Broken("the node has left out some responses".to_owned())),
     }
@@ -214,6 +220,7 @@ pub(super) struct RowResults {
     pub result: MessageResult,
     /// The prediction ids. This list and `defaults` are empty, or have a string for each row.
     pub decisions: Vec<String>,
+    /// The value of the response parameter `DEFAULTS`.
     pub defaults: Vec<String>,
 }
 
@@ -224,15 +231,16 @@ pub(super) async fn run_rows(
     keys: &[String],
     mut take: impl FnMut(RowResults),
 ) -> Result<(), CallError> {
-    retry_until_complete(keys.len(), Retries::new(), async |open: &[usize]| {
-        let request = if open.len() == keys.len() {
+    retry_until_complete(keys.len(), Retries::new(), async |pending_indexes: &[usize]| {
+        let request = if pending_indexes.len() == keys.len() {
             Some(request.clone())
         } else {
-            RequestRows::new(request.clone(), keys.len()).map(|rows| rows.take(open))
+            RequestRows::new(request.clone(), keys.len()).map(|rows| rows.take(pending_indexes))
         };
-        let call = InferRowsRequest { request, keys: open.iter().map(|at| keys[*at].clone()).collect() };
+        let call =
+            InferRowsRequest { request, keys: pending_indexes.iter().map(|at| keys[*at].clone()).collect() };
         // A node leaves out the rows beyond the rate limit of a token.
-        let mut unanswered = Vec::from_iter(open.iter().copied().map(Some));
+        let mut unanswered = Vec::from_iter(pending_indexes.iter().copied().map(Some));
         let mut reason = "the rate limit is reached".to_owned();
         let mut has_answers = false;
         let called = async {
@@ -241,7 +249,7 @@ pub(super) async fn run_rows(
                 responses.message().await?
             {
                 has_answers = true;
-                match attempt_of(answer.unwrap_or_default()) {
+                match attempt_from_response(answer.unwrap_or_default()) {
                     Ok(result) => {
                         let rows = rows
                             .iter()
@@ -257,7 +265,7 @@ pub(super) async fn run_rows(
             Ok::<_, Status>(())
         };
         if let Err(status) = called.await {
-            match attempt_of_call(&status, has_answers, false)? {
+            match attempt_from_status(&status, has_answers, false)? {
                 Ok(result) => {
                     let rows = unanswered.drain(..).flatten().collect();
                     take(RowResults { rows, result, decisions: Vec::new(), defaults: Vec::new() });
@@ -343,15 +351,15 @@ mod tests {
     async fn only_refused_messages_are_sent_again_and_patience_lasts_while_some_are_answered() {
         let mut sent = Vec::new();
         let impatient = || Retries { timeout: Duration::ZERO, ..Retries::new() };
-        let answered = retry_until_complete(3, impatient(), async |open: &[usize]| {
-            sent.push(open.to_vec());
-            Ok((open[1..].to_vec(), "busy".to_owned()))
+        let answered = retry_until_complete(3, impatient(), async |pending_indexes: &[usize]| {
+            sent.push(pending_indexes.to_vec());
+            Ok((pending_indexes[1..].to_vec(), "busy".to_owned()))
         });
         assert_eq!(answered.await, Ok(()));
         assert_eq!(sent, [vec![0, 1, 2], vec![1, 2], vec![2]]);
 
-        let refused = retry_until_complete(3, impatient(), async |open: &[usize]| {
-            Ok((open.to_vec(), "busy".to_owned()))
+        let refused = retry_until_complete(3, impatient(), async |pending_indexes: &[usize]| {
+            Ok((pending_indexes.to_vec(), "busy".to_owned()))
         });
         assert_eq!(refused.await, Err(CallError::Refused("busy".to_owned())));
     }
@@ -359,8 +367,9 @@ mod tests {
     #[test]
     fn a_call_that_breaks_makes_no_dead_letters() {
         let lost = Status::from_error(Box::new(std::io::Error::other("reset")));
-        let is_broken =
-            |status, has_answers, is_of_one| attempt_of_call(status, has_answers, is_of_one).is_err();
+        let is_broken = |status, has_answers, is_single_message| {
+            attempt_from_status(status, has_answers, is_single_message).is_err()
+        };
         let internal = Status::internal("it failed");
         let busy = Status::resource_exhausted("busy");
         assert!(
@@ -368,7 +377,7 @@ mod tests {
                 && is_broken(&internal, false, false)
                 && is_broken(&busy, true, false)
         );
-        assert_eq!(attempt_of_call(&internal, false, true), Ok(Ok(Err("it failed".to_owned()))));
-        assert_eq!(attempt_of_call(&busy, false, false), Ok(Err("busy".to_owned())));
+        assert_eq!(attempt_from_status(&internal, false, true), Ok(Ok(Err("it failed".to_owned()))));
+        assert_eq!(attempt_from_status(&busy, false, false), Ok(Err("busy".to_owned())));
     }
 }

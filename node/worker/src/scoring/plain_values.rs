@@ -20,15 +20,15 @@ pub(super) fn own_type(value: Json<'_>) -> Option<Element> {
 pub(super) fn append(raw: &mut Vec<u8>, element: Element, value: Json<'_>) -> Option<usize> {
     let json = value.text();
     match element {
-        Element::Fp64 => each(raw, json, leading_float, |number| Some(number.to_le_bytes())),
-        Element::Fp32 => each(raw, json, leading_float, |number| {
+        Element::Fp64 => append_each(raw, json, leading_float, |number| Some(number.to_le_bytes())),
+        Element::Fp32 => append_each(raw, json, leading_float, |number| {
             Some(number as f32).filter(|it| !it.is_infinite()).map(f32::to_le_bytes)
         }),
-        Element::Int64 => each(raw, json, up_to_comma, |value| Some(integer(value)?.to_le_bytes())),
-        Element::Int32 => {
-            each(raw, json, up_to_comma, |value| Some(i32::try_from(integer(value)?).ok()?.to_le_bytes()))
-        }
-        Element::Bool => each(raw, json, up_to_comma, |value| match value {
+        Element::Int64 => append_each(raw, json, up_to_comma, |value| Some(integer(value)?.to_le_bytes())),
+        Element::Int32 => append_each(raw, json, up_to_comma, |value| {
+            Some(i32::try_from(integer(value)?).ok()?.to_le_bytes())
+        }),
+        Element::Bool => append_each(raw, json, up_to_comma, |value| match value {
             b"true" => Some([1]),
             b"false" => Some([0]),
             _ => None,
@@ -49,9 +49,9 @@ pub(super) fn append(raw: &mut Vec<u8>, element: Element, value: Json<'_>) -> Op
     }
 }
 
-/// `next` gives the first value of a text, and the position of the comma after it. If a list holds strings,
-/// lists or objects, their first fragment is refused.
-fn each<'a, T, const BYTES: usize>(
+/// Appends a scalar or the elements of a flat list, and returns their number. `next` parses the first value of a
+/// text, and returns it with the position of the following comma. Strings and nested values give `None`.
+fn append_each<'a, T, const BYTES: usize>(
     raw: &mut Vec<u8>,
     json: &'a str,
     next: impl Fn(&'a [u8]) -> Option<(T, usize)>,

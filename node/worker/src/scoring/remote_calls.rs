@@ -22,14 +22,15 @@ use crate::ScoringError;
 /// A service that is overloaded or down is retried for this long. That is safe, because it has no side
 /// effects.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The shortest and the longest delay between retries.
-const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 struct NodeProxy {
     server: String,
     client: Arc<OnceCell<AdminClient<Channel>>>,
     model: String,
+    /// The name of the external service.
     remote: String,
 }
 
@@ -71,7 +72,7 @@ impl NodeProxy {
             outputs,
         };
         let started = Instant::now();
-        let mut backoff = Backoff::new(PAUSES[0], PAUSES[1]);
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             match client.call_remote(request.clone()).await {
                 Err(status)
@@ -85,8 +86,9 @@ impl NodeProxy {
         }
     }
 
+    /// Makes a call without inputs, to find out whether the node permits calls to the service.
     fn check(&self) -> Result<(), Status> {
-        connections()?.block_on(Box::pin(self.call(Vec::new(), Vec::new(), Vec::new()))).map(drop)
+        io_runtime()?.block_on(Box::pin(self.call(Vec::new(), Vec::new(), Vec::new()))).map(drop)
     }
 }
 
@@ -106,7 +108,7 @@ impl RemoteService for NodeProxy {
                 outputs = Box::pin(self.call(inputs, expected, call.outputs.to_vec())) => outputs,
             }
         };
-        let outputs = connections().and_then(|runtime| runtime.block_on(answered));
+        let outputs = io_runtime().and_then(|runtime| runtime.block_on(answered));
         let outputs = outputs.map_err(|status| through_node::from_status(&status))?.into_iter();
         let outputs =
             outputs.map(through_node::output_from_wire).collect::<Option<Vec<_>>>().map(RemoteResponse::from);
@@ -128,7 +130,7 @@ impl RemoteService for NodeProxy {
 }
 
 /// Sessions run on threads of their own, and not all processes have a runtime.
-fn connections() -> Result<&'static Runtime, Status> {
+fn io_runtime() -> Result<&'static Runtime, Status> {
     static RUNTIME: OnceLock<std::io::Result<Runtime>> = OnceLock::new();
     let runtime = RUNTIME.get_or_init(|| Builder::new_multi_thread().worker_threads(1).enable_all().build());
     runtime.as_ref().map_err(|error| Status::internal(error.to_string()))

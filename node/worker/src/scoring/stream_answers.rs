@@ -44,11 +44,11 @@ type Row = (KeptFields, ModelInferResponse);
 
 /// Writes the response to each message, or the reason why it has none.
 pub(super) fn write(
-    forms: Vec<MessageFormat>,
+    formats: Vec<MessageFormat>,
     answers: Vec<MessageResult>,
     has_left_out_fields: &AtomicBool,
 ) -> Vec<OutgoingMessage> {
-    let mut rows = Vec::with_capacity(forms.len());
+    let mut rows = Vec::with_capacity(formats.len());
     let mut finish =
         |(form, answer): (MessageFormat, MessageResult)| match answer.map(|answer| (form, answer)) {
             Ok((MessageFormat::Row(kept), mut answer)) => {
@@ -70,8 +70,8 @@ pub(super) fn write(
             Ok((MessageFormat::Tensors, answer)) => Some(in_tensors(&answer)),
             Err(reason) => Some(OutgoingMessage::Refused(reason)),
         };
-    // `None` represents a row.
-    let non_rows: Vec<Option<OutgoingMessage>> = forms.into_iter().zip(answers).map(&mut finish).collect();
+    // Rows are collected and written together. `None` keeps the position of each among the other messages.
+    let non_rows: Vec<Option<OutgoingMessage>> = formats.into_iter().zip(answers).map(&mut finish).collect();
     let written = write_rows(&rows).into_iter().zip(&rows);
     let mut written = written.map(|(value, (_, answer))| outgoing(value, headers(answer)));
     let not_written = || OutgoingMessage::Refused("it was not written".to_owned());
@@ -220,7 +220,7 @@ mod tests {
             let (names, values): (Vec<_>, _) = fields.unzip();
             MessageFormat::Row(KeptFields { names: names.into(), values })
         };
-        let forms = [Some(1), Some(2), Some(3), Some(4), None].map(form).into();
+        let formats = [Some(1), Some(2), Some(3), Some(4), None].map(form).into();
         let answers = vec![
             answer("v1", "y", &[0.5]),
             answer("v1", "y", &[1.5]),
@@ -229,7 +229,7 @@ mod tests {
             answer("v1", "y", &[2.5]),
         ];
         let written =
-            write(forms, answers, &AtomicBool::default()).into_iter().map(|outgoing| match outgoing {
+            write(formats, answers, &AtomicBool::default()).into_iter().map(|outgoing| match outgoing {
                 OutgoingMessage::Message(value, headers) => {
                     format!("{}: {}", headers[0].1, String::from_utf8_lossy(&value))
                 }

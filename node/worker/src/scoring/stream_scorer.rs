@@ -149,6 +149,7 @@ impl MessageScorer for StreamScorer {
 }
 
 impl StreamScorer {
+    /// Scores a batch, and repeats it if a call breaks or the model's schema has changed meanwhile.
     fn score_all(&mut self, incoming: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String> {
         let maps = &self.options.maps;
         if matches!(self.model, ModelLocation::Cluster(_)) && !maps.is_empty() {
@@ -214,6 +215,8 @@ impl StreamScorer {
         })
     }
 
+    /// Scores the messages that form tables first, and then the others as single requests. `part` selects the
+    /// connection.
     fn score_part(
         &self,
         part: usize,
@@ -248,16 +251,16 @@ impl StreamScorer {
         singles.sort_by_key(|single| single.index);
         let mut indexes = Vec::new();
         let mut requests = Vec::new();
-        let mut forms = Vec::new();
+        let mut formats = Vec::new();
         for SingleRequest { index, mut request, message_format } in singles {
             self.address(&mut request, incoming[index].key);
             indexes.push(index);
             requests.push(request);
-            forms.push(message_format);
+            formats.push(message_format);
         }
         let answers = match &self.model {
             ModelLocation::Cluster(cluster) => {
-                let answered = score_singles(&cluster.connections()[part], requests, &forms);
+                let answered = score_singles(&cluster.connections()[part], requests, &formats);
                 let answers = self.runtime.block_on(answered)?;
                 answers.iter().for_each(|answer| cluster.note_version(answer));
                 answers
@@ -267,7 +270,7 @@ impl StreamScorer {
                 answers.map(|answer| answer.map_err(|failure| failure.to_string())).collect()
             }
         };
-        for (index, answer) in indexes.into_iter().zip(write(forms, answers, &self.has_left_out_fields)) {
+        for (index, answer) in indexes.into_iter().zip(write(formats, answers, &self.has_left_out_fields)) {
             results[index] = Some(answer);
         }
         let not_scored = || OutgoingMessage::Refused("it was not scored".to_owned());
@@ -331,9 +334,9 @@ impl StreamScorer {
                 answers.rows.iter_mut().for_each(|row| *row += first);
                 let indexes = Vec::from_iter(answers.rows.iter().map(|row| table.indexes[*row]));
                 let written = write_together(table, &answers).unwrap_or_else(|| {
-                    let (forms, answers) =
+                    let (formats, answers) =
                         answers.by_row().map(|(row, it)| (MessageFormat::Row(table.kept(row)), it)).unzip();
-                    write(forms, answers, &self.has_left_out_fields)
+                    write(formats, answers, &self.has_left_out_fields)
                 });
                 indexes.into_iter().zip(written).for_each(|(index, answer)| results[index] = Some(answer));
             };
@@ -342,6 +345,7 @@ impl StreamScorer {
         Ok(too_large)
     }
 
+    /// Adds the model, the routing key and the job's parameters to a request.
     fn address(&self, request: &mut ModelInferRequest, key: Option<&[u8]>) {
         if let ModelLocation::Cluster(cluster) = &self.model {
             cluster.address(request, key);
@@ -360,7 +364,7 @@ fn key_in(parameters: &HashMap<String, InferParameter>) -> &str {
 async fn score_singles(
     connection: &Channel,
     requests: Vec<ModelInferRequest>,
-    forms: &[MessageFormat],
+    formats: &[MessageFormat],
 ) -> Result<Vec<MessageResult>, CallError> {
     let size = |at: &usize| {
         let ModelInferRequest { inputs, raw_input_contents, parameters, .. } = &requests[*at];
@@ -370,7 +374,7 @@ async fn score_singles(
         contents * if has_gaps { 3 } else { 1 } + key_in(parameters).len()
     };
     let is_row = |at: &usize| {
-        matches!(forms[*at], MessageFormat::Row(_) | MessageFormat::Decoded)
+        matches!(formats[*at], MessageFormat::Row(_) | MessageFormat::Decoded)
             && size(at) <= capacity_for_rows(&requests[*at])
     };
     let mut answers = vec![None; requests.len()];
@@ -386,9 +390,12 @@ async fn score_singles(
             run_rows(connection, &join(&rows), &keys, take).await?;
         }
     }
-    let open = answers.iter_mut().zip(requests).filter(|(answer, _)| answer.is_none());
-    let (open, requests): (Vec<_>, Vec<_>) = open.unzip();
-    open.into_iter().zip(run_requests(connection, &requests).await?).for_each(|(slot, it)| *slot = Some(it));
+    let unanswered = answers.iter_mut().zip(requests).filter(|(answer, _)| answer.is_none());
+    let (unanswered, requests): (Vec<_>, Vec<_>) = unanswered.unzip();
+    unanswered
+        .into_iter()
+        .zip(run_requests(connection, &requests).await?)
+        .for_each(|(slot, it)| *slot = Some(it));
     Ok(answers.into_iter().flatten().collect())
 }
 

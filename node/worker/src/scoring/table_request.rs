@@ -109,18 +109,23 @@ fn mark_unusual_values<'a>(
     for (input, raw) in request.inputs.iter_mut().zip(&request.raw_input_contents) {
         let Some(sent) = Element::from_name(&input.datatype).filter(|sent| sent.is_float()) else { continue };
         let numbers = Elements::new(sent, raw);
-        let first = |is_it: fn(f64) -> bool| numbers.iter().position(|it| float(sent, it).is_some_and(is_it));
-        let gap = first(f64::is_nan);
+        let first =
+            |predicate: fn(f64) -> bool| numbers.iter().position(|it| float(sent, it).is_some_and(predicate));
+        let first_missing = first(f64::is_nan);
         let fraction = || first(|number| number.fract().abs() > 0.0);
-        if gap.is_none() && sent != Element::Fp64 {
+        if first_missing.is_none() && sent != Element::Fp64 {
             continue;
         }
-        let (parameter, element) =
-            match spec_of(&input.name).map(|spec| (spec.element != sent, spec.optional)) {
-                Some((true, _) | (_, true)) if gap.is_some() => (NULL_PARAMETER, gap),
-                Some((true, _)) => (FRACTION_PARAMETER, fraction()),
-                _ => continue,
-            };
+        let Some(declared) = spec_of(&input.name) else { continue };
+        let has_other_type = declared.element != sent;
+        let (parameter, element) = if first_missing.is_some() && (has_other_type || declared.optional) {
+            (NULL_PARAMETER, first_missing)
+        } else if has_other_type {
+            (FRACTION_PARAMETER, fraction())
+        } else {
+            continue;
+        };
+        // The parameter holds the element's row, counted from 1.
         let rows = input.shape.first().map_or(1, |rows| *rows as usize);
         let row =
             element.map(|element| ParameterChoice::Uint64Param((element * rows / numbers.len() + 1) as u64));

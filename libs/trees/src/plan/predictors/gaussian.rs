@@ -75,6 +75,7 @@ impl Gaussian {
         self.width() * DEVIATIONS.len()
     }
 
+    /// Returns a feature of a synthetic test row. The rows cycle through the classes for each of `DEVIATIONS`.
     pub(super) fn typical(&self, row: usize, feature: usize) -> f64 {
         let at = row % self.width() * (self.means.len() / self.width()) + feature;
         self.means[at] + DEVIATIONS[row / self.width()] * self.variances[at].sqrt()

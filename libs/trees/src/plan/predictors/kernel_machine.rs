@@ -101,6 +101,8 @@ impl KernelMachine {
     ) -> Result<(), Refusal> {
         self.vectors.for_each_row(self.kernel.measure(), features, chunk, |values| {
             self.kernel.apply(values);
+            // Adds the weighted kernel values of one class. `against` indexes the other classes, skipping `class`
+            // itself.
             let add = |sum: f64, class: usize, against: usize| {
                 let vectors = self.classes[class].clone();
                 let weights = &self.coefficients[against * values.len()..][vectors.clone()];

@@ -8,7 +8,7 @@ use crate::heap::bytes_of;
 use crate::kernels::distances::Measure;
 use crate::plan::data::{Data, Section, require};
 
-/// The best rows so far, each with its distance, as a heap that has the farthest on top.
+/// The distance and index of the nearest rows so far, as a heap that has the farthest on top.
 pub(super) struct Candidates(pub Vec<(f64, u32)>);
 
 impl Candidates {
@@ -18,7 +18,8 @@ impl Candidates {
     }
 
     fn farthest(&self) -> f64 {
-        self.0[0].0
+        let (distance, _) = self.0[0];
+        distance
     }
 
     #[inline]
@@ -40,7 +41,10 @@ impl Candidates {
                     heap[at] = *farther;
                     at = child;
                 }
-                _ => return heap[at] = (distance, row),
+                _ => {
+                    heap[at] = (distance, row);
+                    return;
+                }
             }
         }
     }
@@ -104,6 +108,8 @@ impl KdTree {
         }
     }
 
+    /// Searches a subtree, the nearer child first, and skips a child whose bounding box is too far away. `term`
+    /// turns the difference in one feature into its part of the distance.
     fn visit(&self, node: usize, row: &[f64], candidates: &mut Candidates, term: impl Fn(f64) -> f64 + Copy) {
         if let Some(leaf) = node.checked_sub(self.leaf_ends.len() - 1) {
             let start = leaf.checked_sub(1).map_or(0, |before| self.leaf_ends[before] as usize);

@@ -151,9 +151,10 @@ impl Neighbours {
         }
     }
 
+    /// Appends the weighted mean of the targets. `nearest` has the distance and row index of each neighbour.
     /// Returns false if no neighbour has a weight, because all distances have overflowed.
     fn push_mean(&self, nearest: &mut [(f64, u32)], scores: &mut Vec<f64>) -> bool {
-        nearest.sort_unstable_by(|one, other| one.0.total_cmp(&other.0));
+        nearest.sort_unstable_by(|(distance, _), (other, _)| distance.total_cmp(other));
         let inverse = |measured: f64| match self.measure {
             Measure::SquaredDistance => 1.0 / measured.sqrt(),
             _ => 1.0 / measured,

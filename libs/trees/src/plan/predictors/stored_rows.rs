@@ -155,6 +155,7 @@ impl StoredRows {
     }
 }
 
+/// Buffers `ROWS` input rows at a time, and compares them with the `count` dense stored rows in one pass.
 fn in_passes<const ROWS: usize>(
     groups: &[[f64; LANES]],
     count: usize,

@@ -35,16 +35,16 @@ impl TreeArrays {
         };
         let index = |bytes| u32::from_le_bytes(bytes) as usize;
         let columns = data.array(self.features, index)?;
-        let gaps = data.bytes(self.gap_goes_left)?;
+        let missing_goes_left = data.bytes(self.gap_goes_left)?;
         let left = data.array(self.left, branch)?;
         let right = data.array(self.right, branch)?;
         let thresholds = data.array(self.thresholds, f64::from_le_bytes)?;
-        let lengths = [gaps.len(), left.len(), right.len(), thresholds.len()];
+        let lengths = [missing_goes_left.len(), left.len(), right.len(), thresholds.len()];
         require(lengths == [columns.len(); 4], "the arrays of its splits differ in length")?;
         let split = |at: usize| Split {
             test: SplitTest::AtMost(thresholds[at]),
             column: columns[at],
-            missing_passes: gaps[at] != 0,
+            missing_passes: missing_goes_left[at] != 0,
             passed: left[at],
             failed: right[at],
         };
@@ -61,24 +61,24 @@ impl TreeArrays {
                 SplitTest::Category(set);
         }
 
-        let firsts = data.array(self.leaf_scores, index)?;
+        let first_sums = data.array(self.leaf_scores, index)?;
         let values = data.array(self.leaf_values, f64::from_le_bytes)?;
         let width = self.leaf_width;
         let count = self.initial.len();
-        let fits = firsts.len().checked_mul(width) == Some(values.len())
-            && firsts.iter().all(|first| first + width <= count)
+        let fits = first_sums.len().checked_mul(width) == Some(values.len())
+            && first_sums.iter().all(|first| first + width <= count)
             && [self.factors.len(), self.bases.len()] == [count; 2];
         require(fits, "its leaves do not fit its scores")?;
         let weight = |(at, value): (usize, f64)| Weight {
             leaf: at / width,
-            sum: firsts[at / width] + at % width,
+            sum: first_sums[at / width] + at % width,
             value,
         };
         let weights = values.into_iter().enumerate().filter(|(_, value)| *value != 0.0).map(weight).collect();
         let score = |sum: usize| Score { base: self.bases[sum].0, sum, factor: self.factors[sum].0 };
         let roots = data.array(self.roots, branch)?;
         let scores = (0..count).map(score).collect();
-        let mut trees = Ensemble::new(roots, splits, firsts.len(), weights, scores, Link::Identity)?;
+        let mut trees = Ensemble::new(roots, splits, first_sums.len(), weights, scores, Link::Identity)?;
         trees.initial_sums = floats(&self.initial);
         Ok(trees)
     }

@@ -25,6 +25,7 @@ pub(in crate::plan) struct Trees {
     computed: usize,
     /// The default value of each tested sparse feature.
     baseline: Vec<f64>,
+    /// Whether rows are scored one by one from their sparse entries, instead of as dense columns.
     is_by_row: bool,
 }
 
@@ -35,7 +36,12 @@ impl Trees {
         let mut is_tested = vec![false; features.len()];
         let mut tested = Vec::new();
         trees.splits.iter().for_each(|split| is_tested[split.column] = true);
-        tested.extend(features.computed().map(|(at, _)| at).filter(|at| std::mem::take(&mut is_tested[*at])));
+        // Clearing the flags of the computed features leaves those of the sparse ones.
+        for (feature, _) in features.computed() {
+            if std::mem::take(&mut is_tested[feature]) {
+                tested.push(feature);
+            }
+        }
         let computed = tested.len();
         tested.extend((0..features.len()).filter(|at| is_tested[*at]));
         if tested.len() > TESTED_MAX {

@@ -169,7 +169,7 @@ impl Analyzer {
         classes.clear();
         offsets.clear();
         if replaced.is_ascii() {
-            classes.extend(replaced.iter().map(|byte| self.classes.of_ascii[usize::from(byte & 127)]));
+            classes.extend(replaced.iter().map(|byte| self.classes.by_ascii_code[usize::from(byte & 127)]));
         } else {
             for (offset, character) in as_text(replaced).char_indices() {
                 classes.push(self.classes.get(character));

@@ -28,7 +28,7 @@ pub(super) struct StoredClasses {
 pub(super) struct Classes {
     starts: Vec<u32>,
     classes: Vec<u8>,
-    pub of_ascii: [u8; 128],
+    pub by_ascii_code: [u8; 128],
 }
 
 impl Classes {
@@ -39,12 +39,12 @@ impl Classes {
         require(fits, "its classes of characters are corrupt")?;
         let ascii_classes =
             std::array::from_fn(|code| classes[starts.partition_point(|start| *start <= code as u32) - 1]);
-        Ok(Self { starts, classes, of_ascii: ascii_classes })
+        Ok(Self { starts, classes, by_ascii_code: ascii_classes })
     }
 
     pub(super) fn get(&self, character: char) -> u8 {
         let search = || self.classes[self.starts.partition_point(|start| *start <= character.into()) - 1];
-        self.of_ascii.get(character as usize).copied().unwrap_or_else(search)
+        self.by_ascii_code.get(character as usize).copied().unwrap_or_else(search)
     }
 
     /// The class of each range of code points.
@@ -54,11 +54,11 @@ impl Classes {
 
     /// The first and the last character of each class.
     pub(super) fn examples(&self) -> impl Iterator<Item = char> {
-        let mut found = [None; 256];
+        let mut first_and_last = [None; 256];
         for (start, class) in self.starts.iter().zip(&self.classes) {
-            found[*class as usize].get_or_insert([*start; 2])[1] = *start;
+            first_and_last[*class as usize].get_or_insert([*start; 2])[1] = *start;
         }
-        found.into_iter().flatten().flatten().filter_map(char::from_u32)
+        first_and_last.into_iter().flatten().flatten().filter_map(char::from_u32)
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
@@ -80,7 +80,7 @@ pub(super) struct StoredReplacements {
 /// Lowers the case of a text, and strips its accents.
 #[derive(Debug)]
 pub(super) struct Replacements {
-    of_ascii: [u8; 128],
+    by_ascii_code: [u8; 128],
     others: HashMap<char, Box<str>>,
     drops_others: bool,
     final_sigma: Option<(String, Classes)>,
@@ -88,37 +88,37 @@ pub(super) struct Replacements {
 
 impl Replacements {
     pub(super) fn read(stored: StoredReplacements, data: &Data<'_>) -> Result<Self, TreeError> {
-        let damaged = || invalid("its replacements of characters are corrupt");
+        let corrupt = || invalid("its replacements of characters are corrupt");
         let mut ascii_table = std::array::from_fn(|code| code as u8);
         let mut others = HashMap::default();
         for (code, text) in data.indexes(stored.characters)?.into_iter().zip(data.texts(&stored.texts)?) {
-            match (char::from_u32(code).ok_or_else(damaged)?, text) {
+            match (char::from_u32(code).ok_or_else(corrupt)?, text) {
                 (character, [byte]) if character.is_ascii() && byte.is_ascii() => {
                     ascii_table[code as usize] = *byte
                 }
                 (character, _) if !character.is_ascii() && text.len() <= REPLACEMENT_BYTES_MAX => {
-                    others.insert(character, str::from_utf8(text).map_err(|_| damaged())?.into());
+                    others.insert(character, str::from_utf8(text).map_err(|_| corrupt())?.into());
                 }
-                _ => return Err(damaged()),
+                _ => return Err(corrupt()),
             }
         }
         let read = |(text, classes): (String, StoredClasses)| {
             let classes = Classes::read(&classes, data)?;
             let is_bounded = text.len() <= REPLACEMENT_BYTES_MAX && classes.get(SIGMA) == CASED;
-            if is_bounded { Ok((text, classes)) } else { Err(damaged()) }
+            if is_bounded { Ok((text, classes)) } else { Err(corrupt()) }
         };
         let final_sigma = stored.final_sigma.map(read).transpose()?;
-        Ok(Self { of_ascii: ascii_table, others, drops_others: stored.drops_others, final_sigma })
+        Ok(Self { by_ascii_code: ascii_table, others, drops_others: stored.drops_others, final_sigma })
     }
 
     /// Overwrites `replaced` with the normalised text, which is valid UTF-8.
     pub(super) fn apply(&self, text: &str, replaced: &mut Vec<u8>) {
         replaced.clear();
         if text.is_ascii() {
-            return replaced.extend(text.bytes().map(|byte| self.of_ascii[usize::from(byte & 127)]));
+            return replaced.extend(text.bytes().map(|byte| self.by_ascii_code[usize::from(byte & 127)]));
         }
         for (at, character) in text.char_indices() {
-            if let Some(byte) = self.of_ascii.get(character as usize) {
+            if let Some(byte) = self.by_ascii_code.get(character as usize) {
                 replaced.push(*byte);
                 continue;
             }

@@ -143,9 +143,11 @@ fn count(uncounted: &mut Vec<u32>, counts: &mut Vec<Entry>) {
     uncounted.clear();
     if has_earlier {
         counts.sort_by_key(|(term, _)| *term);
-        counts.dedup_by(|later, earlier| {
-            let is_same = later.0 == earlier.0;
-            earlier.1 += if is_same { later.1 } else { 0.0 };
+        counts.dedup_by(|(term, occurrences), (kept_term, total)| {
+            let is_same = *term == *kept_term;
+            if is_same {
+                *total += *occurrences;
+            }
             is_same
         });
     }

@@ -75,6 +75,7 @@ fn for_each_run(classes: &mut Vec<u8>, shortest: usize, mut take: impl FnMut(Ran
     }
 }
 
+/// Packs the lowest bit of each byte, which is set for `WORD`. The first byte gives bit 0.
 fn lowest_bits(chunk: &[u8; 64]) -> u64 {
     chunk.as_chunks().0.iter().rev().fold(0, |bits, eight| {
         // The multiplication gathers the eight bits in the top byte.

@@ -114,14 +114,14 @@ impl<'a> DriftSelection<'a> {
 }
 
 fn show(
-    question: &DriftSelection<'_>,
+    selection: &DriftSelection<'_>,
     is_recorded: bool,
     found: &CallProgress<DriftResponse>,
     view: &PageContext,
 ) -> Markup {
-    let DriftSelection { model, version, uses_reference, .. } = *question;
+    let DriftSelection { model, version, uses_reference, .. } = *selection;
     let baselines = [(REFERENCE, "training data"), (EARLIER, "the period before")];
-    let mut versions: Vec<&str> = question.references.iter().map(|(label, _)| *label).collect();
+    let mut versions: Vec<&str> = selection.references.iter().map(|(label, _)| *label).collect();
     let has_reference = versions.contains(&version);
     versions.extend((!has_reference).then_some(version));
     let advice = |status: &Status| {
@@ -138,17 +138,17 @@ fn show(
         }
     };
     html! {
-        (report::lead(model, "Drift", Some(&question.command()), view))
-        (report::range_picker(question.last, question.every, view))
+        (report::lead(model, "Drift", Some(&selection.command()), view))
+        (report::range_picker(selection.last, selection.every, view))
         div.choices {
             (report::choice("Compare with", "against", if uses_reference { REFERENCE } else { EARLIER }, baselines, view))
             @if uses_reference && versions.len() > 1 {
                 (report::choice("Version", "version", version, versions.iter().map(|label| (*label, *label)), view))
             }
         }
-        @match &question.problem {
+        @match &selection.problem {
             Some(problem) => { p.notice.after.long { "The time range cannot be used: " (problem) "." } }
-            None => (found.show(view, advice, |found| distributions(found, question.every, view))),
+            None => (found.show(view, advice, |found| distributions(found, selection.every, view))),
         }
     }
 }
@@ -298,16 +298,16 @@ pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, he
     let (model, stored, is_recorded) =
         tokio::join!(find(api, &name), api.all_resources(DriftReference::NAME), is_recorded(api, &name));
     let model = model?;
-    let question = DriftSelection::new(&model, &stored?, view);
+    let selection = DriftSelection::new(&model, &stored?, view);
     // A link from another site must not start a query of the inference log.
-    let found = if question.problem.is_none() && query::is_own(&headers) {
-        let request = question.request();
+    let found = if selection.problem.is_none() && query::is_own(&headers) {
+        let request = selection.request();
         let caller = api.clone();
-        let key = format!("{request:?} {:?}", question.references);
+        let key = format!("{request:?} {:?}", selection.references);
         api.leader.drifts.renew_on_reload(&key, &headers);
         api.leader.drifts.progress(key, async move { caller.drift(request).await }).await
     } else {
         CallProgress::NotStarted
     };
-    Ok(layout::page(view, &format!("Drift of {name}"), false, &show(&question, is_recorded, &found, view)))
+    Ok(layout::page(view, &format!("Drift of {name}"), false, &show(&selection, is_recorded, &found, view)))
 }

@@ -28,7 +28,9 @@ pub(super) fn show(periods: &[DriftPeriod], every: PeriodLength, view: &PageCont
         *psi = psi.max(column.psi);
     }
     let mut worst = Vec::from_iter(worst);
-    worst.sort_by(|(_, one), (_, other)| other.0.cmp(&one.0).then(other.1.total_cmp(&one.1)));
+    worst.sort_by(|(_, (drifted, psi)), (_, (other_drifted, other_psi))| {
+        other_drifted.cmp(drifted).then(other_psi.total_cmp(psi))
+    });
     worst.truncate(COLOURS.len());
     let psi = |name: &str| -> Vec<Option<f64>> {
         periods
@@ -36,8 +38,8 @@ pub(super) fn show(periods: &[DriftPeriod], every: PeriodLength, view: &PageCont
             .map(|period| Some(period.columns.iter().find(|column| column.name == name)?.psi))
             .collect()
     };
-    let indexes: Vec<Vec<Option<f64>>> = worst.iter().map(|(name, _)| psi(name)).collect();
-    let lines = worst.iter().zip(&indexes).enumerate();
+    let psi_by_column: Vec<Vec<Option<f64>>> = worst.iter().map(|(name, _)| psi(name)).collect();
+    let lines = worst.iter().zip(&psi_by_column).enumerate();
     let lines: Vec<PlotLine<'_>> = lines
         .map(|(position, ((name, _), values))| PlotLine { name, class: colour(position), values, band: &[] })
         .collect();

@@ -178,9 +178,10 @@ fn show(
     found: &CallProgress<QualityPanel>,
     view: &PageContext,
 ) -> Markup {
-    let formatted = range.clone().unwrap_or_else(|_| Range::usual(LAST_DEFAULT, view));
-    let periods = report::period_flags(formatted.until, formatted.every, &formatted.zone);
-    let shows = format!("starling quality {model} --last {} {periods}", flag_value(formatted.last));
+    let displayed_range = range.clone().unwrap_or_else(|_| Range::usual(LAST_DEFAULT, view));
+    let periods = report::period_flags(displayed_range.until, displayed_range.every, &displayed_range.zone);
+    let cli_command =
+        format!("starling quality {model} --last {} {periods}", flag_value(displayed_range.last));
     let advice = |status: &Status| {
         html! {
             @match status.code() {
@@ -194,8 +195,8 @@ fn show(
         }
     };
     html! {
-        (report::lead(model, "Model quality", Some(&shows), view))
-        (report::range_picker(formatted.last, formatted.every, view))
+        (report::lead(model, "Model quality", Some(&cli_command), view))
+        (report::range_picker(displayed_range.last, displayed_range.every, view))
         @match range {
             Err(problem) => { p.notice.after.long { "The time range cannot be used: " (problem) "." } }
             Ok(range) => (found.show(view, advice, |found| results(found, range.every, view))),

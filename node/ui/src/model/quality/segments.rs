@@ -20,7 +20,7 @@ struct Ranked<'a> {
     segment: &'a QualityGroup,
     overall: f64,
     /// How much worse the segment is than its version; negative if it is better.
-    gap: f64,
+    excess_loss: f64,
     /// Whether the intervals of the segment and of its version do not overlap.
     is_clearly_worse: bool,
     history: History,
@@ -41,7 +41,7 @@ fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec
             history,
             segment,
             overall: overall.value,
-            gap: own.value - all.value,
+            excess_loss: own.value - all.value,
             is_clearly_worse: own.low > all.high,
         })
     };
@@ -50,7 +50,7 @@ fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec
         let [loss, other_loss] =
             [one, other].map(|ranked| ranked.decline.map_or(0.0, |decline| decline.loss));
         let by_evidence = other_loss.total_cmp(&loss).then(other.is_clearly_worse.cmp(&one.is_clearly_worse));
-        by_evidence.then(other.gap.total_cmp(&one.gap))
+        by_evidence.then(other.excess_loss.total_cmp(&one.excess_loss))
     });
     ranked
 }
@@ -89,7 +89,7 @@ pub(super) fn show(measured: &QualityResponse, metric: &str, axis: &TimeAxis, vi
     let unknown = measured.segments.len() - ranked.len();
     let worst: Vec<&Ranked<'_>> = ranked
         .iter()
-        .filter(|ranked| ranked.gap > 0.0 || ranked.decline.is_some())
+        .filter(|ranked| ranked.excess_loss > 0.0 || ranked.decline.is_some())
         .take(SEGMENTS_MAX)
         .collect();
     html! {
