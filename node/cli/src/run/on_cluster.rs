@@ -114,7 +114,7 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
     add("version", (!args.version.is_empty()).then(|| json!(args.version)));
     add("query", args.query.as_ref().map(|query| json!(query)));
     add("where", args.r#where.as_ref().map(|condition| json!(condition)));
-    add("keep", args.keep.as_ref().map(|columns| json!(columns)));
+    add("keep", args.options().keep.map(|columns| json!(columns)));
     add("capture", args.capture.then_some(Value::Bool(true)));
     add("csv", csv(&args.csv));
     add("value", args.value.as_ref().map(|part| json!(part)));
