@@ -46,7 +46,7 @@ impl ServerAccess {
     }
 
     /// Applies the settings to a request for `server`.
-    pub(crate) fn put_on(&self, head: &mut http::Request<()>, server: &str) -> Result<(), BenchError> {
+    pub(crate) fn apply_to(&self, head: &mut http::Request<()>, server: &str) -> Result<(), BenchError> {
         if head.version() != Version::HTTP_2 {
             head.headers_mut().extend(self.headers.clone());
             return Ok(());
@@ -89,14 +89,14 @@ mod tests {
     fn a_host_takes_the_place_of_the_address() {
         let access = access(&["host=iris.example.com", "authorization=Bearer a=b"]);
         let mut rest = head(Version::HTTP_11, "/v2");
-        access.put_on(&mut rest, "a:1").unwrap();
+        access.apply_to(&mut rest, "a:1").unwrap();
         assert_eq!(rest.headers().get_all("host").iter().collect::<Vec<_>>(), ["iris.example.com"]);
         assert_eq!(
             (&rest.headers()["authorization"], rest.uri().path()),
             (&"Bearer a=b".parse().unwrap(), "/v2")
         );
         let mut grpc = head(Version::HTTP_2, "http://a:1/Infer");
-        access.put_on(&mut grpc, "a:1").unwrap();
+        access.apply_to(&mut grpc, "a:1").unwrap();
         assert_eq!(grpc.uri(), "http://iris.example.com/Infer");
         assert_eq!(grpc.headers()["authorization"], "Bearer a=b");
     }

@@ -15,6 +15,7 @@ pub(crate) struct RunClock {
     pub(crate) begin: Duration,
     /// Nanoseconds after `start`; `NEVER` until the end is known.
     end: AtomicU64,
+    /// Responses until the measurement ends, or `NEVER` if it ends by time. Likewise for `failures_left`.
     answers_left: AtomicU64,
     failures_left: AtomicU64,
 }

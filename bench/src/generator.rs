@@ -144,7 +144,7 @@ impl RunningBench {
         let mut slice = TimeSlice::empty();
         for recorder in &self.recorders {
             let recorder = recorder.lock();
-            progress.answered += recorder.answered_in_all;
+            progress.answered += recorder.answered_since_start;
             progress.failed += recorder.failed;
             if let Some(part) = last_complete.and_then(|index| recorder.slices.get(index)) {
                 slice.merge(part);

@@ -1,4 +1,5 @@
-//! Description of a load: the arrival of requests, the protocol and the duration.
+//! Description of a load: the arrival of requests, the protocol and the duration. In a closed loop, each client
+//! waits for its response. In an open loop, requests arrive at a fixed rate.
 
 use std::time::Duration;
 
@@ -159,7 +160,7 @@ impl LoadSpec {
     }
 
     /// Actual number of gRPC connections.
-    pub(crate) fn connections_of_grpc(&self) -> usize {
+    pub(crate) fn grpc_connections(&self) -> usize {
         let usual = match self.arrivals {
             Arrivals::Closed { clients } => clients,
             Arrivals::Open { .. } => OPEN_LOOP_CONNECTIONS,
@@ -178,13 +179,13 @@ mod tests {
     #[test]
     fn a_closed_loop_has_a_connection_per_client_and_no_more_threads_than_clients() {
         let load = LoadSpec::closed(3, SECOND, SECOND);
-        assert_eq!((load.connections_of_grpc(), load.threads_on(2), load.threads_on(8)), (3, 2, 3));
+        assert_eq!((load.grpc_connections(), load.threads_on(2), load.threads_on(8)), (3, 2, 3));
     }
 
     #[test]
     fn an_open_loop_has_sixteen_connections() {
         let load = LoadSpec::open(100.0, SECOND, SECOND);
-        assert_eq!((load.connections_of_grpc(), load.threads_on(2)), (16, 2));
+        assert_eq!((load.grpc_connections(), load.threads_on(2)), (16, 2));
     }
 
     #[test]

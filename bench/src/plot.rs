@@ -15,6 +15,7 @@ pub struct Labelled<'a> {
 
 const WIDTH: f64 = 860.0;
 const PANEL_HEIGHT: f64 = 300.0;
+// Margins, in pixels.
 const LEFT: f64 = 70.0;
 const RIGHT: f64 = 150.0;
 const TOP: f64 = 40.0;
@@ -207,17 +208,17 @@ fn round_step(rough: f64) -> f64 {
 
 fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
     let all = || panel.series.iter().flat_map(|series| series.points.iter().copied());
-    let x_axis = Axis::linear(all().map(|point| point.0));
+    let x_axis = Axis::linear(all().map(|(x, _)| x));
     let y_axis = if panel.logarithmic {
-        Axis::logarithmic(all().map(|point| point.1))
+        Axis::logarithmic(all().map(|(_, y)| y))
     } else {
-        Axis::linear(all().map(|point| point.1))
+        Axis::linear(all().map(|(_, y)| y))
     };
     let right = WIDTH - RIGHT;
     let bottom = top + PANEL_HEIGHT - BOTTOM;
     let upper = top + 24.0;
-    let x_of = |value: f64| LEFT + x_axis.position(value) * (right - LEFT);
-    let y_of = |value: f64| bottom - y_axis.position(value) * (bottom - upper);
+    let x_pixel = |value: f64| LEFT + x_axis.position(value) * (right - LEFT);
+    let y_pixel = |value: f64| bottom - y_axis.position(value) * (bottom - upper);
     // Writing to a string cannot fail.
     let _ = writeln!(
         svg,
@@ -226,24 +227,24 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
         panel.title
     );
     for tick in &y_axis.ticks {
-        let y = y_of(*tick);
+        let y = y_pixel(*tick);
         let _ = writeln!(
             svg,
             "<line x1=\"{LEFT}\" y1=\"{y:.1}\" x2=\"{right}\" y2=\"{y:.1}\" stroke=\"#ddd\"/>\
              <text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>",
             LEFT - 6.0,
             y + 4.0,
-            short(*tick)
+            format_tick(*tick)
         );
     }
     for tick in &x_axis.ticks {
-        let x = x_of(*tick);
+        let x = x_pixel(*tick);
         let _ = writeln!(
             svg,
             "<line x1=\"{x:.1}\" y1=\"{upper:.1}\" x2=\"{x:.1}\" y2=\"{bottom:.1}\" stroke=\"#eee\"/>\
              <text x=\"{x:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{}</text>",
             bottom + 16.0,
-            short(*tick)
+            format_tick(*tick)
         );
     }
     let middle = LEFT.midpoint(right);
@@ -260,7 +261,8 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
     for (index, series) in panel.series.iter().enumerate() {
         let colour = series.colour;
         let dashes = if series.dashed { " stroke-dasharray=\"6 4\"" } else { "" };
-        let positions: Vec<(f64, f64)> = series.points.iter().map(|(x, y)| (x_of(*x), y_of(*y))).collect();
+        let positions: Vec<(f64, f64)> =
+            series.points.iter().map(|(x, y)| (x_pixel(*x), y_pixel(*y))).collect();
         let points: Vec<String> = positions.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let _ = writeln!(
             svg,
@@ -291,7 +293,7 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
     }
 }
 
-fn short(value: f64) -> String {
+fn format_tick(value: f64) -> String {
     // Adding up steps leads to rounding errors, which are removed here.
     const DIGITS_OF_TICKS: f64 = 1e6;
     let rounded = |value: f64| (value * DIGITS_OF_TICKS).round() / DIGITS_OF_TICKS;
@@ -323,9 +325,9 @@ mod tests {
     #[test]
     fn ticks_have_the_digits_that_they_are_meant_to_have() {
         let axis = Axis::linear([0.9].into_iter());
-        let ticks: Vec<String> = axis.ticks.iter().map(|tick| short(*tick)).collect();
+        let ticks: Vec<String> = axis.ticks.iter().map(|tick| format_tick(*tick)).collect();
         assert_eq!(ticks, ["0", "0.2", "0.4", "0.6", "0.8", "1"]);
-        assert_eq!([0.001, 2_500.0, 1e6].map(short), ["0.001", "2.5k", "1000k"]);
+        assert_eq!([0.001, 2_500.0, 1e6].map(format_tick), ["0.001", "2.5k", "1000k"]);
     }
 
     /// Outcome with these answers and failures in each second, and a constant latency.

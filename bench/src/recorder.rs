@@ -38,12 +38,12 @@ pub(crate) struct TimeSlice {
     pub(crate) latencies: Histogram<u64>,
 }
 
-/// Counts and histograms. Requests that were scheduled for the warm-up are counted only in `answered_in_all`.
+/// Counts and histograms. Requests that were scheduled for the warm-up are counted only in `answered_since_start`.
 #[derive(Debug, Clone)]
 pub(crate) struct Recorder {
     slice: Duration,
     /// Answers at any time, for the live view.
-    pub(crate) answered_in_all: u64,
+    pub(crate) answered_since_start: u64,
     /// Successful responses that arrived during the measurement.
     pub(crate) answered_in_window: u64,
     /// Successful responses to requests of the measurement.
@@ -67,7 +67,7 @@ impl Recorder {
     pub(crate) fn new(slice: Duration) -> Self {
         Self {
             slice,
-            answered_in_all: 0,
+            answered_since_start: 0,
             answered_in_window: 0,
             answered: 0,
             failed: 0,
@@ -90,7 +90,7 @@ impl Recorder {
             slice.failures_come += u64::from(outcome.is_err());
             self.answered_in_window += u64::from(outcome.is_ok());
         }
-        self.answered_in_all += u64::from(outcome.is_ok());
+        self.answered_since_start += u64::from(outcome.is_ok());
         if intended < clock.begin || intended > clock.end() {
             return;
         }
@@ -137,7 +137,7 @@ impl Recorder {
 
     /// Adds the records of another thread.
     pub(crate) fn merge(&mut self, other: &Self) {
-        self.answered_in_all += other.answered_in_all;
+        self.answered_since_start += other.answered_since_start;
         self.answered_in_window += other.answered_in_window;
         self.answered += other.answered;
         self.failed += other.failed;
@@ -220,7 +220,7 @@ mod tests {
         let come: Vec<(u64, u64)> =
             recorder.slices.iter().map(|s| (s.answers_come, s.failures_come)).collect();
         assert_eq!(come, [(0, 0), (0, 0), (3, 1)]);
-        assert_eq!((recorder.answered, recorder.failed, recorder.answered_in_all), (2, 1, 3));
+        assert_eq!((recorder.answered, recorder.failed, recorder.answered_since_start), (2, 1, 3));
         // The request was sent at 1 s and answered at 3 s.
         assert!(recorder.latencies.max() >= 1_990_000_000);
     }

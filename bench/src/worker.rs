@@ -1,5 +1,5 @@
-//! A thread of the generator with its own event loop. It runs its share of the clients, or sends its share of
-//! the arrivals.
+//! A thread of the generator with its own event loop. It runs its share of the clients, or sends its share of the
+//! arrivals. The first is a closed loop, and the second an open loop with a fixed rate.
 
 use std::io;
 use std::pin::pin;
@@ -45,14 +45,14 @@ impl ThreadTask {
         work(&mut self.recorder.lock());
     }
 
-    async fn one_request(
+    async fn send_and_record(
         &self,
         connection: &mut Connection,
         clock: &RunClock,
         intended: Duration,
-        turn: usize,
+        request_number: usize,
     ) {
-        let request = self.payload.request(turn);
+        let request = self.payload.request(request_number);
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         let outcome = connection.call(request, self.load.timeout).await;
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
@@ -74,7 +74,7 @@ const REST_CONNECTIONS_AT_START: usize = 8;
 pub(crate) async fn connect(task: &ThreadTask) -> Result<ThreadConnections, BenchError> {
     if task.payload.protocol() == LoadProtocol::Grpc {
         let mut connections = Vec::new();
-        for _ in 0..task.share(task.load.connections_of_grpc()).max(1) {
+        for _ in 0..task.share(task.load.grpc_connections()).max(1) {
             connections.push(GrpcConnection::connect(&task.address).await?);
         }
         return Ok(ThreadConnections::Grpc(connections));
@@ -117,14 +117,14 @@ async fn closed_loop(task: ThreadTask, connections: ThreadConnections, clock: Ar
         let task = task.clone();
         let clock = clock.clone();
         running.spawn(async move {
-            let mut turn = client;
+            let mut request_number = client;
             loop {
                 let sent = clock.now();
                 if clock.is_over(sent) {
                     return;
                 }
-                task.one_request(&mut connection, &clock, sent, turn).await;
-                turn = turn.wrapping_add(1);
+                task.send_and_record(&mut connection, &clock, sent, request_number).await;
+                request_number = request_number.wrapping_add(1);
             }
         });
     }
@@ -144,8 +144,8 @@ async fn open_loop(
     let free_permits = Arc::new(Semaphore::new(permits));
     let pool = Arc::new(Pool::new(connections));
     let mut schedule = SendSchedule::from_thread(rate, spacing, task.thread, task.threads);
-    let mut turn = task.thread;
-    let mut over = pin!(over(&clock));
+    let mut request_number = task.thread;
+    let mut ended = pin!(wait_for_end(&clock));
     for intended in schedule.by_ref() {
         let sent_at = end_of_gathering(intended, task.load.gathered_for);
         let due = async {
@@ -157,7 +157,7 @@ async fn open_loop(
         let permit = tokio::select! {
             biased;
             permit = due => permit?,
-            () = &mut over => {
+            () = &mut ended => {
                 count_not_sent(&task, &clock, intended);
                 break;
             }
@@ -174,13 +174,13 @@ async fn open_loop(
         let clock = clock.clone();
         let pool = pool.clone();
         tokio::spawn(async move {
-            if let Some(mut connection) = pool.take(&task, &clock, intended, turn).await {
-                task.one_request(&mut connection, &clock, intended, turn).await;
+            if let Some(mut connection) = pool.take(&task, &clock, intended, request_number).await {
+                task.send_and_record(&mut connection, &clock, intended, request_number).await;
                 pool.put_back(connection);
             }
             drop(permit);
         });
-        turn = turn.wrapping_add(1);
+        request_number = request_number.wrapping_add(1);
     }
     // These requests were scheduled for the measurement, but had no free slot.
     let left = schedule.take_while(|intended| !clock.is_over(*intended));
@@ -193,7 +193,7 @@ async fn open_loop(
     Ok(())
 }
 
-/// Time at which an arrival is sent that is due at `intended`.
+/// Rounds `intended` up to a multiple of `gathered_for`, so that close arrivals are sent together.
 fn end_of_gathering(intended: Duration, gathered_for: Duration) -> Duration {
     match gathered_for.as_nanos() {
         0 => intended,
@@ -205,7 +205,7 @@ fn end_of_gathering(intended: Duration, gathered_for: Duration) -> Duration {
 }
 
 /// Ends when the measurement does.
-async fn over(clock: &RunClock) {
+async fn wait_for_end(clock: &RunClock) {
     /// Pause between two checks, which limits how quickly a waiting loop notices a stop.
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
     loop {
@@ -244,10 +244,10 @@ impl Pool {
         task: &ThreadTask,
         clock: &RunClock,
         intended: Duration,
-        turn: usize,
+        request_number: usize,
     ) -> Option<Connection> {
         match self {
-            Self::Grpc(shared) => Some(Connection::Grpc(shared[turn % shared.len()].clone())),
+            Self::Grpc(shared) => Some(Connection::Grpc(shared[request_number % shared.len()].clone())),
             Self::Rest(idle) => {
                 let idle = idle.lock().pop();
                 if let Some(connection) = idle {

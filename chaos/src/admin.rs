@@ -91,7 +91,7 @@ impl Admin {
         }));
         let requests: Vec<_> =
             parts.into_iter().map(|part| wire::PushVersionRequest { part: Some(part) }).collect();
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let requests = requests.clone();
             async move { client.push_version(futures::stream::iter(requests)).await }
         })
@@ -114,7 +114,7 @@ impl Admin {
             expected_epoch: 0,
             force: false,
         };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.set_route(request).await }
         })
@@ -129,7 +129,7 @@ impl Admin {
             when_cut_off: fence.into(),
             request_id: request_id(),
         };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.set_fence(request).await }
         })
@@ -163,7 +163,7 @@ impl Admin {
             request_id: request_id(),
             expected_epoch: 0,
         };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.configure_route(request).await }
         })
@@ -177,7 +177,7 @@ impl Admin {
             key: key.to_owned(),
             ..wire::ExplainRequest::default()
         };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.explain(request).await }
         })
@@ -222,7 +222,7 @@ impl Admin {
             request_id: request_id(),
             idle_ms,
         };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.set_placement(request).await }
         })
@@ -231,7 +231,7 @@ impl Admin {
 
     pub async fn delete_model(&self, model: &str) -> Result<wire::WriteResponse> {
         let request = wire::DeleteModelRequest { model: model.to_owned(), request_id: request_id() };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.delete_model(request).await }
         })
@@ -245,7 +245,7 @@ impl Admin {
             version: version.to_owned(),
             request_id: request_id(),
         };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.delete_version(request).await }
         })
@@ -255,7 +255,7 @@ impl Admin {
     /// Moves work and leadership away from a node.
     pub async fn drain(&self, node_id: u64) -> Result<wire::WriteResponse> {
         let request = wire::DrainNodeRequest { node_id, request_id: request_id() };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.drain_node(request).await }
         })
@@ -265,7 +265,7 @@ impl Admin {
     /// Allows a drained node to work again.
     pub async fn undrain(&self, node_id: u64) -> Result<wire::WriteResponse> {
         let request = wire::UndrainNodeRequest { node_id, request_id: request_id() };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.undrain_node(request).await }
         })
@@ -274,7 +274,7 @@ impl Admin {
 
     pub async fn remove(&self, node_id: u64) -> Result<wire::WriteResponse> {
         let request = wire::RemoveNodeRequest { node_id, request_id: request_id(), if_safe: false };
-        self.write(|mut client| {
+        self.retry(|mut client| {
             let request = request.clone();
             async move { client.remove_node(request).await }
         })
@@ -285,7 +285,7 @@ impl Admin {
     pub async fn versions(&self, model: &str) -> Result<Vec<wire::Version>> {
         let request = wire::ListRequest { model: model.to_owned(), stale: false };
         let answer = self
-            .write(|mut client| {
+            .retry(|mut client| {
                 let request = request.clone();
                 async move { client.list_versions(request).await }
             })
@@ -297,7 +297,7 @@ impl Admin {
     pub async fn nodes(&self) -> Result<Vec<wire::Node>> {
         let request = wire::ListRequest { model: String::new(), stale: false };
         let answer = self
-            .write(|mut client| {
+            .retry(|mut client| {
                 let request = request.clone();
                 async move { client.list_nodes(request).await }
             })
@@ -309,7 +309,7 @@ impl Admin {
     pub async fn routes(&self, model: &str) -> Result<Vec<wire::Route>> {
         let request = wire::ListRequest { model: model.to_owned(), stale: false };
         let answer = self
-            .write(|mut client| {
+            .retry(|mut client| {
                 let request = request.clone();
                 async move { client.list_routes(request).await }
             })
@@ -318,7 +318,7 @@ impl Admin {
     }
 
     pub async fn events(&self, from_index: u64) -> Result<Vec<wire::EventRecord>> {
-        self.write(|mut client| async move {
+        self.retry(|mut client| async move {
             let request = wire::EventsRequest { from_index, ..wire::EventsRequest::default() };
             let stream = client.events(request).await?.into_inner();
             Ok(tonic::Response::new(stream.try_collect().await?))
@@ -328,14 +328,14 @@ impl Admin {
 
     /// Compares the state digests of all nodes at the same log index.
     pub async fn verify(&self) -> Result<wire::ClusterVerifyResponse> {
-        self.write(
+        self.retry(
             |mut client| async move { client.cluster_verify(wire::ClusterVerifyRequest::default()).await },
         )
         .await
     }
 
-    // Calls one node after the other until one gives a final response. Reads use this function too.
-    async fn write<T, F>(&self, call: impl Fn(AdminClient<Channel>) -> F) -> Result<T>
+    /// Calls one node after the other until one gives a final response.
+    async fn retry<T, F>(&self, call: impl Fn(AdminClient<Channel>) -> F) -> Result<T>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {

@@ -59,27 +59,28 @@ pub struct FailedAttempt {
 pub struct RetryingClient {
     targets: Targets,
     home: usize,
-    links: Vec<Option<GrpcInferenceServiceClient<Channel>>>,
+    /// Indexed by node; `None` while there is no connection.
+    connections: Vec<Option<GrpcInferenceServiceClient<Channel>>>,
     home_again_at: Instant,
 }
 
 impl RetryingClient {
     /// Creates a client that prefers the node with the index `home`.
     pub fn new(targets: Targets, home: usize) -> Self {
-        let links = vec![None; targets.count()];
-        Self { targets, home, links, home_again_at: Instant::now() }
+        let connections = vec![None; targets.count()];
+        Self { targets, home, connections, home_again_at: Instant::now() }
     }
 
     /// Returns the response, or the last failed attempt. Gives up if no node has answered for 20 seconds, or
-    /// if an error would be the same on every node. `missed` is called for each attempt that is followed by
+    /// if an error would be the same on every node. `on_retry` is called for each attempt that is followed by
     /// another one.
     pub async fn infer(
         &mut self,
         request: &ModelInferRequest,
-        mut missed: impl FnMut(FailedAttempt),
+        mut on_retry: impl FnMut(FailedAttempt),
     ) -> Result<ModelInferResponse, FailedAttempt> {
         let deadline = Instant::now() + REQUEST_LIMIT;
-        let nodes = self.links.len();
+        let nodes = self.connections.len();
         let mut node = if Instant::now() < self.home_again_at { (self.home + 1) % nodes } else { self.home };
         let mut attempts = 0;
         loop {
@@ -93,7 +94,7 @@ impl RetryingClient {
             if !failure.cause.is_transient() || Instant::now() >= deadline {
                 return Err(failure);
             }
-            missed(failure);
+            on_retry(failure);
             attempts += 1;
             node = (node + 1) % nodes;
             if attempts % nodes == 0 {
@@ -113,7 +114,7 @@ impl RetryingClient {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            self.links[node] = None;
+            self.connections[node] = None;
             if failure.cause != Cause::Unsent || resends == RESENDS_MAX {
                 return Err(failure);
             }
@@ -126,7 +127,7 @@ impl RetryingClient {
         node: usize,
         request: &ModelInferRequest,
     ) -> Result<ModelInferResponse, FailedAttempt> {
-        let mut client = match self.links[node].take() {
+        let mut client = match self.connections[node].take() {
             Some(client) => client,
             None => self.connect(node).await?,
         };
@@ -136,12 +137,12 @@ impl RetryingClient {
         let answer = tokio::time::timeout(ATTEMPT_LIMIT, client.model_infer(attempt)).await;
         match answer {
             Ok(Ok(response)) => {
-                self.links[node] = Some(client);
+                self.connections[node] = Some(client);
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => {
                 let cause = Cause::from_call(&status);
-                Err(FailedAttempt { node, cause, message: described(&status) })
+                Err(FailedAttempt { node, cause, message: describe_error(&status) })
             }
             Err(_) => Err(FailedAttempt {
                 node,
@@ -160,12 +161,12 @@ impl RetryingClient {
         channel.map(GrpcInferenceServiceClient::new).map_err(|error| FailedAttempt {
             node,
             cause: Cause::from_connect(&error),
-            message: described(&error),
+            message: describe_error(&error),
         })
     }
 }
 
-fn described(error: &(dyn std::error::Error + 'static)) -> String {
+fn describe_error(error: &(dyn std::error::Error + 'static)) -> String {
     let mut messages = vec![error.to_string()];
     let mut source = error.source();
     while let Some(error) = source {

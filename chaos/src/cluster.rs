@@ -21,6 +21,9 @@ use crate::wait;
 /// This is long enough for a debug build on two busy cores.
 pub const START_LIMIT: Duration = Duration::from_secs(60);
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
+// Last octets of the first node's address and of its proxy's, in a cluster whose links can be cut.
+const FIRST_NODE_OCTET: usize = 11;
+const FIRST_PROXY_OCTET: usize = 111;
 
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
@@ -174,7 +177,7 @@ impl TestCluster {
         args.extend_from_slice(&self.config.args);
         let name = format!("node {}", index + 1);
         let host = self.host(index);
-        let advertise = self.config.partitionable.then(|| self.own_address(111 + index));
+        let advertise = self.config.partitionable.then(|| self.own_address(FIRST_PROXY_OCTET + index));
         let home = self.home(index);
         NodeSpec { name, home, host, advertise, ports, args, env: self.config.env.clone() }
     }
@@ -186,7 +189,11 @@ impl TestCluster {
 
     /// Address on which a node listens, even one that does not exist yet.
     pub fn host(&self, index: usize) -> Ipv4Addr {
-        if self.config.partitionable { self.own_address(11 + index) } else { Ipv4Addr::LOCALHOST }
+        if self.config.partitionable {
+            self.own_address(FIRST_NODE_OCTET + index)
+        } else {
+            Ipv4Addr::LOCALHOST
+        }
     }
 
     fn own_address(&self, last: usize) -> Ipv4Addr {

@@ -154,6 +154,7 @@ fn count_miss(misses: &mut BTreeMap<MissKind, Misses>, phase: &str, miss: Failed
 /// State that the workers share.
 #[derive(Debug)]
 struct Inner {
+    /// The name and start time of the current phase.
     phase: Mutex<(String, Instant)>,
     lasted: Mutex<Vec<(String, Duration)>>,
     stop: AtomicBool,
@@ -182,7 +183,7 @@ impl Inner {
 #[derive(Debug)]
 pub struct Load {
     inner: Arc<Inner>,
-    ledgers: Vec<Arc<Mutex<LoadStats>>>,
+    worker_stats: Vec<Arc<Mutex<LoadStats>>>,
     workers: Vec<JoinHandle<Result<()>>>,
 }
 
@@ -211,16 +212,16 @@ impl Load {
             pause_us: AtomicU64::new(micros(config.pause)),
             rewards,
         });
-        let mut ledgers = Vec::new();
+        let mut worker_stats = Vec::new();
         let mut workers = Vec::new();
         for worker in 0..targets.count() * config.workers_per_node {
             let ledger = Arc::new(Mutex::new(LoadStats::default()));
             let home = worker % targets.count();
             let caller = RetryingClient::new(targets.clone(), home);
             workers.push(tokio::spawn(work(Arc::clone(&inner), Arc::clone(&ledger), caller, home)));
-            ledgers.push(ledger);
+            worker_stats.push(ledger);
         }
-        Self { inner, ledgers, workers }
+        Self { inner, worker_stats, workers }
     }
 
     /// Ends the current phase and starts a new one.
@@ -239,7 +240,7 @@ impl Load {
     /// Counts so far.
     pub fn ledger(&self) -> Result<LoadStats> {
         let mut sum = LoadStats::default();
-        for ledger in &self.ledgers {
+        for ledger in &self.worker_stats {
             sum.add(&ledger.lock())?;
         }
         sum.lasted = self.inner.lasted.lock().clone();
@@ -325,7 +326,7 @@ fn count_response(
     served.correct += u64::from(correct);
     let client_latency = match ledger.client_latency.entry((started_in, home)) {
         std::collections::btree_map::Entry::Occupied(client_latency) => client_latency.into_mut(),
-        std::collections::btree_map::Entry::Vacant(none) => none.insert(ClientLatency::new()?),
+        std::collections::btree_map::Entry::Vacant(vacant) => vacant.insert(ClientLatency::new()?),
     };
     client_latency.latency_us.saturating_record(latency_us);
     Ok(())

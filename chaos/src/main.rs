@@ -163,10 +163,10 @@ async fn execute(command: ChaosCommand) -> Result<ExitCode> {
     match command {
         ChaosCommand::Run { seed, report, options } => {
             let site = TestPaths::find_binary()?;
-            let judgement =
+            let check_report =
                 Box::pin(run::run(&site, &options, seed, &report, |line| println!("{line}"))).await?;
-            println!("\n{judgement}\nreport: {}", report.join("report.html").display());
-            Ok(judgement.conclusion().exit_code())
+            println!("\n{check_report}\nreport: {}", report.join("report.html").display());
+            Ok(check_report.conclusion().exit_code())
         }
         ChaosCommand::Prove { seeds, parallel, report, options } => {
             let has_passed =

@@ -181,7 +181,7 @@ impl Proxy {
         loop {
             tokio::select! {
                 biased;
-                is_open = forward.open() => if is_open { break } else { return },
+                is_open = forward.wait_until_open() => if is_open { break } else { return },
                 read = from_peer.read_buf(&mut first_bytes), if first_bytes.len() < BUFFER_BYTES => {
                     if matches!(read, Ok(0) | Err(_)) {
                         return;
@@ -214,7 +214,7 @@ struct Direction {
 
 impl Direction {
     /// Waits until bytes may pass. Returns false if the network is gone.
-    async fn open(&mut self) -> bool {
+    async fn wait_until_open(&mut self) -> bool {
         let Some((dialler, node)) = self.dialled else { return true };
         let link = if self.is_reply { (node, dialler) } else { (dialler, node) };
         let is_open =
@@ -224,6 +224,7 @@ impl Direction {
 
     /// Copies bytes until the sender closes the connection. That, too, arrives only over a working link.
     async fn pump(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+        // Each chunk has its delivery time, or `None` if it is not delayed.
         let (sender, mut chunks) = mpsc::channel::<(Option<Instant>, Vec<u8>)>(CHUNKS_MAX);
         let rules = self.rules.clone();
         let is_between_nodes = self.dialled.is_some();
@@ -237,6 +238,7 @@ impl Direction {
                 }
             }
             drop(sender);
+            // Only `writing` ends the `select!`, so that the queued chunks are still delivered.
             std::future::pending::<()>().await;
         };
         let writing = async move {
@@ -244,11 +246,11 @@ impl Direction {
                 if let Some(due) = due {
                     tokio::time::sleep_until(due).await;
                 }
-                if !self.open().await || to.write_all(&bytes).await.is_err() {
+                if !self.wait_until_open().await || to.write_all(&bytes).await.is_err() {
                     return;
                 }
             }
-            self.open().await;
+            self.wait_until_open().await;
         };
         tokio::select! {
             biased;

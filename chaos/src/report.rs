@@ -32,8 +32,8 @@ impl ChaosReport {
 
     /// Whether there was at least one check, and all have passed.
     pub fn passed(&self) -> bool {
-        let mut claims = self.findings.iter().filter_map(|finding| finding.has_passed).peekable();
-        claims.peek().is_some() && claims.all(|has_passed| has_passed)
+        let mut results = self.findings.iter().filter_map(|finding| finding.has_passed).peekable();
+        results.peek().is_some() && results.all(|has_passed| has_passed)
     }
 
     /// The description of each check, with its result.
@@ -65,30 +65,30 @@ impl ChaosReport {
 
     /// Adds the number of sent and failed requests, and every retry with its cause. `allowed` returns whether
     /// a client has to expect that retry.
-    pub fn traffic(&mut self, ledger: &LoadStats, names: &[String], allowed: impl Fn(&MissKind) -> bool) {
-        let failures = ledger.failures();
-        self.check("requests sent", ledger.sent.to_string(), ledger.sent > 0);
+    pub fn traffic(&mut self, stats: &LoadStats, names: &[String], allowed: impl Fn(&MissKind) -> bool) {
+        let failures = stats.failures();
+        self.check("requests sent", stats.sent.to_string(), stats.sent > 0);
         self.check("requests failed", failures.to_string(), failures == 0);
         self.check(
             "requests answered",
-            ledger.answered.to_string(),
-            ledger.answered + failures == ledger.sent && ledger.answered > 0,
+            stats.answered.to_string(),
+            stats.answered + failures == stats.sent && stats.answered > 0,
         );
-        for (kind, misses) in &ledger.failed {
-            self.check(format!("failed in {}", reported(kind, names)), example(misses), false);
+        for (kind, misses) in &stats.failed {
+            self.check(format!("failed in {}", describe_miss(kind, names)), example(misses), false);
         }
-        if ledger.retried.is_empty() {
+        if stats.retried.is_empty() {
             self.info("retries", "none");
         }
-        for (kind, misses) in &ledger.retried {
+        for (kind, misses) in &stats.retried {
             let has_passed = allowed(kind);
             let value = if has_passed { misses.count.to_string() } else { example(misses) };
-            self.check(format!("retried in {}", reported(kind, names)), value, has_passed);
+            self.check(format!("retried in {}", describe_miss(kind, names)), value, has_passed);
         }
     }
 }
 
-fn reported(kind: &MissKind, names: &[String]) -> String {
+fn describe_miss(kind: &MissKind, names: &[String]) -> String {
     let node = names.get(kind.node).map_or("a node", String::as_str);
     format!("{}: {}, {node}", kind.phase, kind.cause)
 }

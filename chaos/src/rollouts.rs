@@ -92,9 +92,9 @@ pub async fn history(admin: &Admin, name: &str) -> Result<Vec<ObservedEvent>> {
     let rollout_records = records.into_iter().filter(|record| record.kind.starts_with("Rollout"));
     let mut events = Vec::new();
     for record in rollout_records {
-        let parse_event = parse_event(record)?;
-        if parse_event.fields.name == name {
-            events.push(parse_event);
+        let event = parse_event(record)?;
+        if event.fields.name == name {
+            events.push(event);
         }
     }
     Ok(events)
@@ -118,9 +118,9 @@ pub async fn wait_for_events(
     let admin = cluster.admin()?;
     wait::until(&format!("{kind} of {name}"), limit, || async {
         let events = history(&admin, name).await?;
-        let count = events.iter().filter(|parse_event| parse_event.kind == kind).count();
+        let count = events.iter().filter(|event| event.kind == kind).count();
         if count < at_least {
-            let last = events.last().map_or("nothing", |parse_event| parse_event.kind.as_str());
+            let last = events.last().map_or("nothing", |event| event.kind.as_str());
             bail!("{count} of {at_least} times; the last thing that happened is {last}");
         }
         Ok(events)
@@ -139,10 +139,10 @@ pub async fn wait_until_finished(
 
 /// Checks that every stage began once, in order, and that the rollout finished once.
 pub fn each_step_once(events: &[ObservedEvent]) -> Result<()> {
-    let stages: Vec<u32> = events.iter().filter_map(|parse_event| parse_event.fields.stage).collect();
+    let stages: Vec<u32> = events.iter().filter_map(|event| event.fields.stage).collect();
     let expected: Vec<u32> = (1..=stages.len() as u32).collect();
     ensure!(stages == expected, "the stages entered are {stages:?}");
-    let ends = events.iter().filter(|parse_event| parse_event.kind == "RolloutFinished").count();
+    let ends = events.iter().filter(|event| event.kind == "RolloutFinished").count();
     ensure!(ends == 1, "it ended {ends} times");
     Ok(())
 }

@@ -47,6 +47,7 @@ impl RunHistory {
 
     fn add_line(&mut self, line: &str) -> serde_json::Result<()> {
         let line: Value = serde_json::from_str(line)?;
+        // Route operations have "read" or an object (a write) in `call`. Other events have their type there.
         if line["call"] == "read" || line["call"].is_object() {
             self.operations.push(serde_json::from_value(line)?);
         } else {
@@ -86,6 +87,7 @@ impl RunHistory {
         self.run.as_ref().is_some_and(|run| run.has_schedule)
     }
 
+    /// Converts the id that the cluster gave to a node to its index in the run.
     pub fn node_of(&self, node_id: u64) -> Option<usize> {
         self.views.iter().find(|view| view.node_id == node_id).map(|view| view.node)
     }

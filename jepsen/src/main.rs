@@ -90,7 +90,7 @@ fn main() -> Result<ExitCode> {
         JepsenCommand::Check { history: path, html } => {
             let history =
                 RunHistory::read(open(&path)?).with_context(|| format!("read {}", path.display()))?;
-            judge(&history, html.as_deref())
+            check_and_report(&history, html.as_deref())
         }
     }
 }
@@ -120,6 +120,7 @@ async fn run(args: RunArgs) -> Result<ExitCode> {
         tokio::time::sleep(args.duration).await;
         anyhow::Ok(())
     });
+    // `None` if the user interrupts the run.
     let outcome = tokio::select! {
         outcome = traffic => Some(outcome),
         () = interruption.wait() => None,
@@ -139,7 +140,7 @@ async fn run(args: RunArgs) -> Result<ExitCode> {
         eprintln!("the cluster was not cleaned up ({error:#}): {}", workload.manual_clean_up());
     }
     let is_interrupted = outcome.transpose()?.is_none();
-    let verdict = judge(&recorder.finish()?, args.html.as_deref())?;
+    let verdict = check_and_report(&recorder.finish()?, args.html.as_deref())?;
     Ok(match (is_interrupted, cleaned) {
         (true, _) => ExitCode::from(INTERRUPTED),
         (false, Ok(())) => verdict,
@@ -168,12 +169,12 @@ fn open(path: &Path) -> Result<BufReader<File>> {
     Ok(BufReader::new(File::open(path).with_context(|| format!("read {}", path.display()))?))
 }
 
-fn judge(history: &RunHistory, html: Option<&Path>) -> Result<ExitCode> {
-    let judgement = checks::judge(history);
-    println!("{judgement}");
+fn check_and_report(history: &RunHistory, html: Option<&Path>) -> Result<ExitCode> {
+    let check_report = checks::judge(history);
+    println!("{check_report}");
     if let Some(path) = html {
-        let page = page::render(history, &judgement);
+        let page = page::render(history, &check_report);
         std::fs::write(path, page).with_context(|| format!("write {}", path.display()))?;
     }
-    Ok(judgement.conclusion().exit_code())
+    Ok(check_report.conclusion().exit_code())
 }

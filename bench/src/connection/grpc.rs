@@ -8,7 +8,7 @@ use h2::client::SendRequest;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 
-use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, bounded, dial};
+use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, dial, truncate_message};
 use crate::BenchError;
 use crate::payload::PreparedRequest;
 
@@ -16,19 +16,20 @@ use crate::payload::PreparedRequest;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Number of attempts for a request that the server does not begin to process.
-const SENT_MAX: usize = 5;
+const ATTEMPTS_MAX: usize = 5;
+const GRPC_UNKNOWN: i32 = 2;
 
 /// A connection that several clients share. All clones use the same connection.
 #[derive(Clone)]
 pub(crate) struct GrpcConnection {
     address: ServerAddress,
-    sender: Arc<Mutex<Numbered>>,
+    sender: Arc<Mutex<NumberedSender>>,
     dialling: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// A connection with a number that distinguishes it from its predecessors.
 #[derive(Clone)]
-struct Numbered {
+struct NumberedSender {
     number: u64,
     sender: SendRequest<Bytes>,
 }
@@ -36,7 +37,7 @@ struct Numbered {
 impl GrpcConnection {
     /// Opens a connection. Must be called on the runtime that will drive it.
     pub(crate) async fn connect(address: &ServerAddress) -> Result<Self, BenchError> {
-        let numbered = Numbered { number: 0, sender: handshake(address).await? };
+        let numbered = NumberedSender { number: 0, sender: handshake(address).await? };
         Ok(Self {
             address: address.clone(),
             sender: Arc::new(Mutex::new(numbered)),
@@ -45,12 +46,12 @@ impl GrpcConnection {
     }
 
     pub(super) async fn call(&self, request: &PreparedRequest) -> Result<(), CallError> {
-        let mut sent = 1;
+        let mut attempts = 1;
         loop {
-            let Numbered { number, sender } = self.current();
+            let NumberedSender { number, sender } = self.current();
             match exchange(sender, request).await {
                 Ok(()) => return Ok(()),
-                Err(Failure::NotStarted(_)) if sent < SENT_MAX => self.replace(number).await?,
+                Err(Failure::NotStarted(_)) if attempts < ATTEMPTS_MAX => self.replace(number).await?,
                 Err(Failure::Failed(failure)) if failure.code != ErrorCode::Connection => {
                     return Err(failure);
                 }
@@ -61,11 +62,11 @@ impl GrpcConnection {
                     return Err(failure);
                 }
             }
-            sent += 1;
+            attempts += 1;
         }
     }
 
-    fn current(&self) -> Numbered {
+    fn current(&self) -> NumberedSender {
         self.sender.lock().clone()
     }
 
@@ -77,7 +78,7 @@ impl GrpcConnection {
         }
         match handshake(&self.address).await {
             Ok(sender) => {
-                let numbered = Numbered { number: ended + 1, sender };
+                let numbered = NumberedSender { number: ended + 1, sender };
                 *self.sender.lock() = numbered;
                 Ok(())
             }
@@ -112,8 +113,8 @@ async fn exchange(sender: SendRequest<Bytes>, request: &PreparedRequest) -> Resu
     let not_started = |error: h2::Error| Failure::NotStarted(CallError::connection(error));
     let mut sender = sender.ready().await.map_err(not_started)?;
     let (answer, mut body) = sender.send_request(request.head.clone(), false).map_err(not_started)?;
-    body.send_data(request.body.clone(), true).map_err(trouble)?;
-    let answer = answer.await.map_err(trouble)?;
+    body.send_data(request.body.clone(), true).map_err(classify_error)?;
+    let answer = answer.await.map_err(classify_error)?;
     if answer.status() != StatusCode::OK {
         let code = ErrorCode::Http(answer.status().as_u16());
         return Err(Failure::Failed(CallError { code, message: format!("HTTP {}", answer.status()) }));
@@ -123,33 +124,42 @@ async fn exchange(sender: SendRequest<Bytes>, request: &PreparedRequest) -> Resu
     }
     let mut body = answer.into_body();
     while let Some(data) = body.data().await {
-        let data = data.map_err(trouble)?;
-        body.flow_control().release_capacity(data.len()).map_err(trouble)?;
+        let data = data.map_err(classify_error)?;
+        body.flow_control().release_capacity(data.len()).map_err(classify_error)?;
     }
-    let trailers = body.trailers().await.map_err(trouble)?.unwrap_or_default();
-    let missing =
-        || CallError { code: ErrorCode::Grpc(2), message: "the response has no grpc-status".into() };
+    let trailers = body.trailers().await.map_err(classify_error)?.unwrap_or_default();
+    let missing = || CallError {
+        code: ErrorCode::Grpc(GRPC_UNKNOWN),
+        message: "the response has no grpc-status".into(),
+    };
     status_in(&trailers).unwrap_or_else(|| Err(missing())).map_err(Failure::Failed)
 }
 
-fn trouble(error: h2::Error) -> Failure {
+fn classify_error(error: h2::Error) -> Failure {
     if error.is_reset() {
-        return Failure::Failed(CallError { code: ErrorCode::Reset, message: bounded(error.to_string()) });
+        return Failure::Failed(CallError {
+            code: ErrorCode::Reset,
+            message: truncate_message(error.to_string()),
+        });
     }
     // Only streams after the last one that a GOAWAY frame names end with its error. The server has not
     // processed them, and will not.
-    let not_looked_at = error.is_go_away() && error.is_remote();
+    let is_unprocessed = error.is_go_away() && error.is_remote();
     let failure = CallError::connection(error);
-    if not_looked_at { Failure::NotStarted(failure) } else { Failure::Failed(failure) }
+    if is_unprocessed { Failure::NotStarted(failure) } else { Failure::Failed(failure) }
 }
 
+/// The outcome that `grpc-status` reports, or `None` without that header.
 fn status_in(headers: &HeaderMap) -> Option<Result<(), CallError>> {
     let status = headers.get("grpc-status")?;
     if status.as_bytes() == b"0" {
         return Some(Ok(()));
     }
-    let number = status.to_str().ok().and_then(|number| number.parse().ok()).unwrap_or(2);
+    let number = status.to_str().ok().and_then(|number| number.parse().ok()).unwrap_or(GRPC_UNKNOWN);
     // tonic decodes the percent signs.
     let message = tonic::Status::from_header_map(headers).map(|status| status.message().to_owned());
-    Some(Err(CallError { code: ErrorCode::Grpc(number), message: bounded(message.unwrap_or_default()) }))
+    Some(Err(CallError {
+        code: ErrorCode::Grpc(number),
+        message: truncate_message(message.unwrap_or_default()),
+    }))
 }

@@ -80,7 +80,7 @@ pub(crate) struct CallError {
 
 impl CallError {
     pub(crate) fn connection(error: impl fmt::Display) -> Self {
-        Self { code: ErrorCode::Connection, message: bounded(error.to_string()) }
+        Self { code: ErrorCode::Connection, message: truncate_message(error.to_string()) }
     }
 }
 
@@ -126,7 +126,7 @@ impl Connection {
                 if let Self::Rest(connection) = self {
                     // The connection is dropped, since the late response would be taken for that of the next
                     // request.
-                    connection.give_up();
+                    connection.disconnect();
                 }
                 Err(CallError { code: ErrorCode::Timeout, message: format!("no answer within {timeout:?}") })
             }
@@ -162,7 +162,7 @@ fn out_of_files(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| [Errno::MFILE, Errno::NFILE].contains(&errno))
 }
 
-fn bounded(mut message: String) -> String {
+fn truncate_message(mut message: String) -> String {
     if message.len() > MESSAGE_BYTES_MAX {
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
     }
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_long_message_is_cut_between_characters() {
-        assert_eq!(bounded("ü".repeat(300)).len(), 512);
-        assert_eq!(bounded(format!("x{}", "ü".repeat(300))).len(), 511);
+        assert_eq!(truncate_message("ü".repeat(300)).len(), 512);
+        assert_eq!(truncate_message(format!("x{}", "ü".repeat(300))).len(), 511);
     }
 }

@@ -5,7 +5,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 
-use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, bounded, dial};
+use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, dial, truncate_message};
 use crate::BenchError;
 use crate::payload::PreparedRequest;
 
@@ -25,7 +25,7 @@ impl RestConnection {
     }
 
     /// Drops the connection, so that the next request opens a new one.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn disconnect(&mut self) {
         self.sender = None;
     }
 
@@ -35,17 +35,17 @@ impl RestConnection {
             None => tokio::time::sleep(RECONNECT_PAUSE).await,
             Some(sender) => match exchange(sender, request).await {
                 Err(Failure::NotStarted(_)) => {}
-                known => return self.keep(known),
+                result => return self.keep_connection(result),
             },
         }
         let sender = handshake(&self.address).await.map_err(CallError::connection)?;
         // If the server closes a new connection too, this is a failure, not just the end of an idle
         // connection.
         let outcome = exchange(sender, request).await;
-        self.keep(outcome)
+        self.keep_connection(outcome)
     }
 
-    fn keep(&mut self, exchanged: Result<Exchanged, Failure>) -> Result<(), CallError> {
+    fn keep_connection(&mut self, exchanged: Result<Exchanged, Failure>) -> Result<(), CallError> {
         let (sender, outcome) = exchanged.map_err(|trouble| match trouble {
             Failure::NotStarted(failure) | Failure::Failed(failure) => failure,
         })?;
@@ -66,6 +66,7 @@ async fn handshake(address: &ServerAddress) -> Result<Sender, BenchError> {
     Ok(sender)
 }
 
+/// The connection, which can be used again, and the outcome of the request.
 type Exchanged = (Sender, Result<(), CallError>);
 
 /// After an error, the connection cannot be used any more.
@@ -86,6 +87,6 @@ async fn exchange(mut sender: Sender, request: &PreparedRequest) -> Result<Excha
         return Ok((sender, Ok(())));
     }
     let text = body.collect().await.map_err(failed)?.to_bytes();
-    let message = bounded(String::from_utf8_lossy(&text).into_owned());
+    let message = truncate_message(String::from_utf8_lossy(&text).into_owned());
     Ok((sender, Err(CallError { code: ErrorCode::Http(status.as_u16()), message })))
 }

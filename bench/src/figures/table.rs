@@ -19,9 +19,9 @@ const MEASUREMENT_HEADINGS: [&str; 8] = [
 /// Both tables, aligned.
 pub fn text(figures: &Figures) -> String {
     let mut text = String::new();
-    align(&mut text, &ROW_HEADINGS, figures.rows.iter().map(row_cells));
+    write_aligned_table(&mut text, &ROW_HEADINGS, figures.rows.iter().map(row_cells));
     text.push('\n');
-    align(&mut text, &MEASUREMENT_HEADINGS, figures.measurements.iter().map(measurement_cells));
+    write_aligned_table(&mut text, &MEASUREMENT_HEADINGS, figures.measurements.iter().map(measurement_cells));
     text.push('\n');
     for failure in &figures.failures {
         let _ = writeln!(text, "{} could not be measured: {}", failure.scenario, failure.reason);
@@ -34,9 +34,13 @@ pub fn text(figures: &Figures) -> String {
 pub fn markdown(figures: &Figures) -> String {
     let mut text = String::new();
     let _ = writeln!(text, "{}\n", conditions(figures));
-    pipes(&mut text, &ROW_HEADINGS, figures.rows.iter().map(row_cells));
+    write_markdown_table(&mut text, &ROW_HEADINGS, figures.rows.iter().map(row_cells));
     text.push('\n');
-    pipes(&mut text, &MEASUREMENT_HEADINGS, figures.measurements.iter().map(measurement_cells));
+    write_markdown_table(
+        &mut text,
+        &MEASUREMENT_HEADINGS,
+        figures.measurements.iter().map(measurement_cells),
+    );
     for failure in &figures.failures {
         let _ = writeln!(text, "\n`{}` could not be measured: {}", failure.scenario, failure.reason);
     }
@@ -78,23 +82,23 @@ fn row_cells(row: &Figure) -> Vec<String> {
 }
 
 fn measurement_cells(measurement: &LoadSeries) -> Vec<String> {
-    let of = |figure: fn(&super::RoundFigures) -> f64| {
+    let no_decimals = |figure: fn(&super::RoundFigures) -> f64| {
         let median = median(&measurement.rounds.iter().map(figure).collect::<Vec<_>>());
         if median == 0.0 { "-".to_owned() } else { format!("{median:.0}") }
     };
-    let one_digit = |figure: fn(&super::RoundFigures) -> f64| {
+    let one_decimal = |figure: fn(&super::RoundFigures) -> f64| {
         let median = median(&measurement.rounds.iter().map(figure).collect::<Vec<_>>());
         if median == 0.0 { "-".to_owned() } else { format!("{median:.1}") }
     };
     vec![
         measurement.scenario.clone(),
         measurement.contestant.clone(),
-        of(|sample| sample.rate),
-        of(|sample| sample.p50_us),
-        of(|sample| sample.p99_us),
+        no_decimals(|sample| sample.rate),
+        no_decimals(|sample| sample.p50_us),
+        no_decimals(|sample| sample.p99_us),
         measurement.rounds.iter().map(|sample| sample.failed).sum::<u64>().to_string(),
-        one_digit(|sample| sample.server_cpu_us),
-        one_digit(|sample| sample.generator_cpu_us),
+        one_decimal(|sample| sample.server_cpu_us),
+        one_decimal(|sample| sample.generator_cpu_us),
     ]
 }
 
@@ -108,7 +112,7 @@ fn number(figure: f64) -> String {
     }
 }
 
-fn align(text: &mut String, headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
+fn write_aligned_table(text: &mut String, headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
     let mut lines = vec![headings.iter().map(|heading| (*heading).to_owned()).collect::<Vec<_>>()];
     lines.extend(rows);
     let widths: Vec<usize> = (0..headings.len())
@@ -124,7 +128,7 @@ fn align(text: &mut String, headings: &[&str], rows: impl Iterator<Item = Vec<St
     }
 }
 
-fn pipes(text: &mut String, headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
+fn write_markdown_table(text: &mut String, headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
     let _ = writeln!(text, "| {} |", headings.join(" | "));
     let _ = writeln!(text, "|{}", "---|".repeat(headings.len()));
     for row in rows {

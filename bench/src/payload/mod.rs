@@ -63,7 +63,7 @@ impl Payload {
     /// Adds headers and TLS settings for `server` to the requests. Fails if the host is invalid.
     pub fn with_access(mut self, access: &ServerAccess, server: &str) -> Result<Self, BenchError> {
         for request in &mut self.requests {
-            access.put_on(&mut request.head, server)?;
+            access.apply_to(&mut request.head, server)?;
         }
         self.tls = access.tls().cloned();
         Ok(self)

@@ -35,13 +35,13 @@ async fn client(model: &ServedModel) -> Result<GrpcInferenceServiceClient<Channe
     Ok(GrpcInferenceServiceClient::new(channel.map_err(|error| model.unreachable(innermost(&error)))?))
 }
 
-fn question<T>(model: &ServedModel, message: T) -> Request<T> {
+fn with_headers<T>(model: &ServedModel, message: T) -> Request<T> {
     let mut request = Request::new(message);
     *request.metadata_mut() = MetadataMap::from_headers(model.access.metadata());
     request
 }
 
-fn refusal(model: &ServedModel, status: &Status) -> BenchError {
+fn to_bench_error(model: &ServedModel, status: &Status) -> BenchError {
     // A broken connection leads to a status with a source. A status from the server never has one.
     if std::error::Error::source(status).is_some() {
         return model.unreachable(innermost(status));
@@ -71,11 +71,11 @@ pub(super) async fn signature(model: &ServedModel) -> Result<ModelInputs, BenchE
     let name = model.model.clone();
     let version = model.version.clone();
     let request = ModelMetadataRequest { name: name.clone(), version: version.clone() };
-    let metadata = client.model_metadata(question(model, request)).await;
-    let metadata = metadata.map_err(|status| refusal(model, &status))?;
+    let metadata = client.model_metadata(with_headers(model, request)).await;
+    let metadata = metadata.map_err(|status| to_bench_error(model, &status))?;
     let request = ModelReadyRequest { name: name.clone(), version: version.clone() };
-    let ready = client.model_ready(question(model, request)).await;
-    if !ready.map_err(|status| refusal(model, &status))?.into_inner().ready {
+    let ready = client.model_ready(with_headers(model, request)).await;
+    if !ready.map_err(|status| to_bench_error(model, &status))?.into_inner().ready {
         return Err(model.not_ready());
     }
     let inputs = metadata.into_inner().inputs.into_iter().map(|input| InputSpec {
@@ -89,13 +89,15 @@ pub(super) async fn signature(model: &ServedModel) -> Result<ModelInputs, BenchE
 pub(super) async fn statistics(model: &ServedModel) -> Result<Statistics, BenchError> {
     let mut client = client(model).await?;
     let request = ModelStatisticsRequest { name: model.model.clone(), version: model.version.clone() };
-    let answer =
-        client.model_statistics(question(model, request)).await.map_err(|status| refusal(model, &status))?;
+    let answer = client
+        .model_statistics(with_headers(model, request))
+        .await
+        .map_err(|status| to_bench_error(model, &status))?;
     let mut sum = Statistics::default();
-    for of_version in answer.into_inner().model_stats {
-        sum.executions += of_version.execution_count;
-        sum.inferences += of_version.inference_count;
-        let times = of_version.inference_stats.unwrap_or_default();
+    for version_stats in answer.into_inner().model_stats {
+        sum.executions += version_stats.execution_count;
+        sum.inferences += version_stats.inference_count;
+        let times = version_stats.inference_stats.unwrap_or_default();
         sum.success = add(sum.success, times.success);
         sum.queue = add(sum.queue, times.queue);
         sum.input = add(sum.input, times.compute_input);

@@ -14,7 +14,7 @@ use crate::connection::ServerAddress;
 use crate::load::LoadProtocol;
 
 /// Time limit of each of these requests.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InputSpec {
@@ -151,7 +151,7 @@ impl ServedModel {
                 LoadProtocol::Rest | LoadProtocol::RestBinary => rest::signature(self).await,
             }
         };
-        self.in_time(work).await
+        self.with_timeout(work).await
     }
 
     /// Returns the model's statistics, or `None` if the server does not offer them.
@@ -162,12 +162,15 @@ impl ServedModel {
                 LoadProtocol::Rest | LoadProtocol::RestBinary => rest::statistics(self).await,
             }
         };
-        self.in_time(work).await.ok()
+        self.with_timeout(work).await.ok()
     }
 
-    async fn in_time<T>(&self, work: impl Future<Output = Result<T, BenchError>>) -> Result<T, BenchError> {
-        tokio::time::timeout(QUESTION_TIMEOUT, work).await.unwrap_or_else(|_| {
-            Err(self.unreachable(format!("no answer within {} s", QUESTION_TIMEOUT.as_secs())))
+    async fn with_timeout<T>(
+        &self,
+        work: impl Future<Output = Result<T, BenchError>>,
+    ) -> Result<T, BenchError> {
+        tokio::time::timeout(QUERY_TIMEOUT, work).await.unwrap_or_else(|_| {
+            Err(self.unreachable(format!("no answer within {} s", QUERY_TIMEOUT.as_secs())))
         })
     }
 

@@ -90,10 +90,10 @@ pub(super) async fn statistics(model: &ServedModel) -> Result<Statistics, BenchE
     }
     let parsed: StatisticsBody = parse(model, &body)?;
     let mut sum = Statistics::default();
-    for of_version in parsed.model_stats {
-        sum.executions += of_version.execution_count;
-        sum.inferences += of_version.inference_count;
-        let times = of_version.inference_stats;
+    for version_stats in parsed.model_stats {
+        sum.executions += version_stats.execution_count;
+        sum.inferences += version_stats.inference_count;
+        let times = version_stats.inference_stats;
         sum.success = add(sum.success, &times.success);
         sum.queue = add(sum.queue, &times.queue);
         sum.input = add(sum.input, &times.compute_input);
@@ -112,7 +112,7 @@ async fn get(model: &ServedModel, suffix: &str) -> Result<(StatusCode, Bytes), B
     let mut head = http::Request::get(path).header("host", &model.server).body(()).map_err(|error| {
         BenchError::Usage(format!("'{}' is not a valid model name: {error}", model.model))
     })?;
-    model.access.put_on(&mut head, &model.server)?;
+    model.access.apply_to(&mut head, &model.server)?;
     let request = head.map(|()| Empty::<Bytes>::new());
     let stream = dial(&model.address()).await?;
     let not_http = |error: hyper::Error| BenchError::Protocol {

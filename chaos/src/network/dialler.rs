@@ -37,10 +37,10 @@ impl Directory {
             let inode = TABLES.iter().find_map(|path| {
                 let table = std::fs::read_to_string(path).ok()?.replace(MAPPED_PREFIX, "");
                 // A socket that its process has closed is listed with the inode 0.
-                inode_of(&table, source, dialled).filter(|inode| *inode != 0)
+                socket_inode(&table, source, dialled).filter(|inode| *inode != 0)
             });
             let Some(inode) = inode else { continue };
-            if let Some(node) = self.owner_of(inode) {
+            if let Some(node) = self.owning_node(inode) {
                 return Dialler::Node(node);
             }
             sightings += 1;
@@ -53,7 +53,7 @@ impl Directory {
     }
 
     /// The node that owns a socket, either itself or through a child process.
-    fn owner_of(&self, inode: u64) -> Option<usize> {
+    fn owning_node(&self, inode: u64) -> Option<usize> {
         let wanted = format!("socket:[{inode}]");
         let owns = |pid: u32| {
             std::fs::read_dir(format!("/proc/{pid}/fd"))
@@ -72,9 +72,9 @@ fn is_link_to(path: &std::path::Path, wanted: &str) -> bool {
 
 // Format of a line: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode …`. A port may
 // be in several lines, for connections to other remotes or closed connections.
-fn inode_of(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
-    let local = as_in_table(local)?;
-    let remote = as_in_table(remote)?;
+fn socket_inode(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
+    let local = format_proc_address(local)?;
+    let remote = format_proc_address(remote)?;
     table.lines().find_map(|line| {
         let mut columns = line.split_whitespace();
         let found = columns.nth(1)? == local && columns.next()? == remote;
@@ -82,7 +82,7 @@ fn inode_of(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
     })
 }
 
-fn as_in_table(address: SocketAddr) -> Option<String> {
+fn format_proc_address(address: SocketAddr) -> Option<String> {
     let IpAddr::V4(ip) = address.ip() else { return None };
     Some(format!("{:08X}:{:04X}", u32::from_le_bytes(ip.octets()), address.port()))
 }
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn the_inode_is_found_by_both_addresses() {
         let inode =
-            |local: &str, remote: &str| inode_of(TABLE, local.parse().unwrap(), remote.parse().unwrap());
+            |local: &str, remote: &str| socket_inode(TABLE, local.parse().unwrap(), remote.parse().unwrap());
         assert_eq!(inode("127.0.0.11:50000", "127.0.0.1:8003"), Some(41002));
         assert_eq!(inode("127.0.0.11:50000", "127.0.0.1:8005"), None);
         assert_eq!(inode("127.0.0.1:50000", "127.0.0.1:8003"), None);

@@ -69,7 +69,7 @@ impl Roles {
 }
 
 /// Describes the fault for the history, without its number and times. There are at least three members.
-pub(super) fn fault_of(step: &FaultStep, roles: &Roles) -> FaultEvent {
+pub(super) fn fault_event(step: &FaultStep, roles: &Roles) -> FaultEvent {
     let order = roles.order(step);
     let mut fault = FaultEvent {
         kind: step.kind.to_string(),
@@ -226,7 +226,7 @@ mod tests {
             clock_jump_s: 0,
         };
         let members = (0..5).collect();
-        fault_of(
+        fault_event(
             &step,
             &Roles { members, leader: Some(2), holder: Some(4), next_node: 5, ..Roles::default() },
         )

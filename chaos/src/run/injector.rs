@@ -12,7 +12,7 @@ use starling_jepsen::recorder::RunRecorder;
 use starling_jepsen::workload::Workload;
 use tokio::time::{Instant, sleep};
 
-use super::effects::{DEFAULT_VOTERS_MAX, Roles, fault_of};
+use super::effects::{DEFAULT_VOTERS_MAX, Roles, fault_event};
 use super::schedule::{FaultAction, FaultStep};
 use super::testbed::Testbed;
 use crate::admin::Admin;
@@ -31,6 +31,7 @@ pub(super) struct Injector<'a> {
     testbed: &'a mut Testbed,
     workload: &'a mut Workload,
     recorder: &'a RunRecorder,
+    /// Indexes of the cluster's current nodes.
     members: Vec<usize>,
     non_voting: Vec<usize>,
 }
@@ -62,7 +63,7 @@ impl<'a> Injector<'a> {
             self.wait(self.recorder.now_ns() + VOTES_LIMIT_NS, |history| self.are_votes_in_place(history))
                 .await;
             let fault =
-                FaultEvent { number, started_ns: self.recorder.now_ns(), ..fault_of(step, &self.roles()) };
+                FaultEvent { number, started_ns: self.recorder.now_ns(), ..fault_event(step, &self.roles()) };
             on_event(&fault);
             match self.inject_and_repair(step, fault).await {
                 Ok(true) => {}
@@ -265,7 +266,11 @@ impl<'a> Injector<'a> {
 
     fn roles(&self) -> Roles {
         self.recorder.read(|history| {
-            let mut newest = history.predictions.iter().rev().filter(|one| one.role == ModelRole::OneReplica);
+            let mut newest = history
+                .predictions
+                .iter()
+                .rev()
+                .filter(|prediction| prediction.role == ModelRole::OneReplica);
             let served = newest.find_map(|prediction| prediction.served.as_ref());
             Roles {
                 members: self.members.clone(),

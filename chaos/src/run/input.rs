@@ -15,7 +15,7 @@ struct Input {
     data: Value,
 }
 
-pub(super) fn request_of(sample: &str) -> Result<ModelInferRequest> {
+pub(super) fn request_from_sample(sample: &str) -> Result<ModelInferRequest> {
     let mut sample: Value =
         serde_json::from_str(sample).context("`starling model golden` did not print JSON")?;
     let inputs = sample.pointer_mut("/request/inputs").map(Value::take).unwrap_or_default();
@@ -64,7 +64,7 @@ mod tests {
 
     fn raw(datatype: &str, data: &Value) -> Result<Vec<u8>> {
         let input = json!({ "name": "x", "datatype": datatype, "shape": [1, 2], "data": data });
-        let request = request_of(&json!({ "request": { "inputs": [input] } }).to_string())?;
+        let request = request_from_sample(&json!({ "request": { "inputs": [input] } }).to_string())?;
         Ok(request.raw_input_contents[0].to_vec())
     }
 

@@ -135,9 +135,9 @@ pub async fn run(
     // After this, every node knows the models.
     workload.verify().await;
     let request = match &options.input {
-        Some(file) => {
-            input::request_of(&testbed.sample(&workload.model_name(ModelRole::Everywhere), file).await?)?
-        }
+        Some(file) => input::request_from_sample(
+            &testbed.sample(&workload.model_name(ModelRole::Everywhere), file).await?,
+        )?,
         None => TestModel::built_in_request(),
     };
     workload.start(request);
@@ -160,10 +160,10 @@ pub async fn run(
     );
     let history = recorder.finish()?;
     drop(testbed);
-    let judgement = checks::judge(&history);
-    std::fs::write(report.join("report.html"), page::render(&history, &judgement))?;
-    std::fs::write(report.join("verdicts.txt"), format!("{judgement}\n"))?;
-    Ok(judgement)
+    let check_report = checks::judge(&history);
+    std::fs::write(report.join("report.html"), page::render(&history, &check_report))?;
+    std::fs::write(report.join("verdicts.txt"), format!("{check_report}\n"))?;
+    Ok(check_report)
 }
 
 /// The kinds of faults to choose from. One that is impossible is refused by name.

@@ -33,8 +33,10 @@ pub async fn prove(
     let run_seed = |seed: u64| async move {
         let folder = reports.join(format!("seed-{seed}"));
         let (has_passed, text) = match Box::pin(run(paths, options, seed, &folder, |_| ())).await {
-            Ok(judgement) if judgement.conclusion() == Conclusion::Passed => (true, "passed".to_owned()),
-            Ok(judgement) => (false, format!("see {}\n{judgement}", folder.display())),
+            Ok(check_report) if check_report.conclusion() == Conclusion::Passed => {
+                (true, "passed".to_owned())
+            }
+            Ok(check_report) => (false, format!("see {}\n{check_report}", folder.display())),
             Err(error) => (false, format!("could not be run: {error:#}")),
         };
         let text = format!("seed {seed}: {}", text.replace('\n', "\n    "));

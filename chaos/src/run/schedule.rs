@@ -16,7 +16,7 @@ const STARTED_NODES_MAX: usize = 90;
 /// Duration of a long fault. It exceeds the time that the checks give the cluster to notice a fault and to accept
 /// writes again.
 const LONG_FAULT_S: std::ops::RangeInclusive<u64> = 22..=25;
-const BRIEF_S: std::ops::RangeInclusive<u64> = 2..=5;
+const BRIEF_FAULT_S: std::ops::RangeInclusive<u64> = 2..=5;
 /// Time that is planned for causing a fault and for healing after it. The next fault waits if it takes longer.
 const RECOVERY_S: u64 = 6;
 const CLOCK_JUMPS_S: [i64; 4] = [-6 * 3_600, -90, 90, 6 * 3_600];
@@ -189,22 +189,25 @@ pub(super) struct Schedule {
 }
 
 /// The size of the cluster at a point of the schedule.
-struct Size {
+struct ClusterSize {
     /// Without the nodes that scaling out has added.
     nodes: usize,
     /// While the cluster is scaled out: whether the added nodes are non-voting.
     scaled_out: Option<bool>,
+    /// Number of nodes started so far, including removed ones.
     started: usize,
 }
 
 impl Schedule {
+    /// Takes fault kinds from a shuffled deck until the planned duration is filled. If a kind needs a membership
+    /// change first, that change is scheduled, and the kind goes back on top of the deck.
     pub(super) fn draw(plan: ScheduleSpec) -> Self {
         let mut random = StdRng::seed_from_u64(plan.seed);
-        let mut size = Size { nodes: plan.nodes, scaled_out: None, started: plan.nodes };
+        let mut size = ClusterSize { nodes: plan.nodes, scaled_out: None, started: plan.nodes };
         let mut deck = VecDeque::new();
         let mut steps = Vec::new();
         let mut at_s = 2;
-        while at_s + BRIEF_S.start() + RECOVERY_S <= plan.duration_s || steps.is_empty() {
+        while at_s + BRIEF_FAULT_S.start() + RECOVERY_S <= plan.duration_s || steps.is_empty() {
             if deck.is_empty() {
                 deck = shuffled(&plan, &size, steps.is_empty(), &mut random);
             }
@@ -221,7 +224,7 @@ impl Schedule {
             let is_brief = !steps.is_empty() && random.random_bool(0.4);
             let action = action(kind, is_brief, &plan, &mut size, &mut random);
             let wanted_s =
-                random.random_range(if duration(action, is_brief) { LONG_FAULT_S } else { BRIEF_S });
+                random.random_range(if is_long(action, is_brief) { LONG_FAULT_S } else { BRIEF_FAULT_S });
             let duration_s = wanted_s.min(plan.duration_s.saturating_sub(at_s).max(1));
             let has_jump = kind == FaultKind::Clock
                 || (plan.faults.contains(&FaultKind::Clock) && random.random_bool(0.15));
@@ -243,8 +246,14 @@ impl Schedule {
 }
 
 /// Every kind comes once before any comes again.
-fn shuffled(plan: &ScheduleSpec, size: &Size, is_first: bool, random: &mut StdRng) -> VecDeque<FaultKind> {
+fn shuffled(
+    plan: &ScheduleSpec,
+    size: &ClusterSize,
+    is_first: bool,
+    random: &mut StdRng,
+) -> VecDeque<FaultKind> {
     let mut kinds = plan.faults.clone();
+    // A deck can start this many nodes: a join and a scale-out, and each again as a prerequisite.
     if size.started + 2 * (SCALE_STEP + 1) > STARTED_NODES_MAX {
         kinds.retain(|kind| {
             !matches!(kind, FaultKind::Join | FaultKind::Leave | FaultKind::ScaleOut | FaultKind::ScaleIn)
@@ -258,7 +267,7 @@ fn shuffled(plan: &ScheduleSpec, size: &Size, is_first: bool, random: &mut StdRn
 }
 
 /// The change that must come first, so that the cluster stays near its size and has at least three nodes.
-fn prerequisite(kind: FaultKind, plan: &ScheduleSpec, size: &Size) -> Option<FaultKind> {
+fn prerequisite(kind: FaultKind, plan: &ScheduleSpec, size: &ClusterSize) -> Option<FaultKind> {
     match kind {
         FaultKind::Join if size.nodes > plan.nodes => Some(FaultKind::Leave),
         FaultKind::Leave if size.nodes <= (plan.nodes - 1).max(3) => Some(FaultKind::Join),
@@ -268,11 +277,12 @@ fn prerequisite(kind: FaultKind, plan: &ScheduleSpec, size: &Size) -> Option<Fau
     }
 }
 
+/// Chooses the parameters of a fault, and updates `size` if it changes the membership.
 fn action(
     kind: FaultKind,
     is_brief: bool,
     plan: &ScheduleSpec,
-    size: &mut Size,
+    size: &mut ClusterSize,
     random: &mut StdRng,
 ) -> FaultAction {
     let spread =
@@ -320,7 +330,7 @@ fn action(
 }
 
 /// Whether the fault gets a long duration (`LONG_FAULT_S`) instead of a brief one.
-fn duration(action: FaultAction, is_brief: bool) -> bool {
+fn is_long(action: FaultAction, is_brief: bool) -> bool {
     match action {
         FaultAction::Join | FaultAction::Leave | FaultAction::ScaleOut { .. } | FaultAction::Clock => false,
         FaultAction::ScaleIn { non_voting, .. } => !non_voting,

@@ -30,7 +30,7 @@ impl SharedFiles {
 pub(super) struct Testbed {
     // This field comes first, so that the nodes end before their files are removed.
     pub(super) cluster: TestCluster,
-    equipment: SharedFiles,
+    shared_files: SharedFiles,
     /// Set if the cluster has a secret. The workload then uses TLS and a token.
     credentials: Option<ClientCredentials>,
     logs: PathBuf,
@@ -40,7 +40,7 @@ impl Testbed {
     /// Returns once all nodes are ready. The nodes have the product's default timings unless `args` sets others.
     pub(super) async fn start(
         paths: &TestPaths,
-        equipment: SharedFiles,
+        shared_files: SharedFiles,
         (nodes, tls): (usize, bool),
         args: &[String],
         logs: PathBuf,
@@ -48,14 +48,14 @@ impl Testbed {
         let mut config = ClusterConfig::default_timings().with_partitions();
         config = config.env("STARLING_DATA_PLANE_THREADS", "1");
         config.args.extend_from_slice(args);
-        let folder = equipment.folder.path().to_owned();
-        let secret = equipment.folder.path().join("secret");
+        let folder = shared_files.folder.path().to_owned();
+        let secret = shared_files.folder.path().join("secret");
         if tls {
             output(starling(paths).args(["secret", "new"]).arg(&secret)).await?;
             config = config.arg("--secret-file", secret.display());
         }
         let mut testbed =
-            Self { cluster: TestCluster::empty(paths, config)?, equipment, credentials: None, logs };
+            Self { cluster: TestCluster::empty(paths, config)?, shared_files, credentials: None, logs };
         testbed.spawn(&[]).await?;
         testbed.cluster.node(0).ready(START_LIMIT).await?;
         for _ in 1..nodes {
@@ -91,7 +91,7 @@ impl Testbed {
     }
 
     pub(super) fn preload(&self) -> Option<&Preload> {
-        self.equipment.preload.as_ref().ok()
+        self.shared_files.preload.as_ref().ok()
     }
 
     pub(super) fn client(&self, node: usize) -> Result<NodeClient> {
@@ -107,7 +107,7 @@ impl Testbed {
     /// Asks a node for one prediction with the user's input file. Returns what `starling model golden` prints.
     pub(super) async fn sample(&self, model: &str, input: &Path) -> Result<String> {
         let mut command = starling(self.cluster.site());
-        command.env("XDG_CONFIG_HOME", self.equipment.folder.path());
+        command.env("XDG_CONFIG_HOME", self.shared_files.folder.path());
         command.arg("--server").arg(self.address(0, false)?.to_string());
         output(command.args(["model", "golden", model, "--input"]).arg(input)).await
     }

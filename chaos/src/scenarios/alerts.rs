@@ -23,7 +23,7 @@ const RESOLVES_WITHIN: Duration = Duration::from_secs(150);
 /// Time for several evaluations by a new leader, in which no second notification may come.
 const OBSERVATION_TIME: Duration = Duration::from_secs(15);
 
-const DECLARED: &str = "
+const MANIFEST_TEMPLATE: &str = "
 apiVersion: starling/v1
 kind: Contact
 metadata: { name: oncall }
@@ -47,16 +47,18 @@ spec:
 pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let mut report = ChaosReport::default();
     let (oncall, oncall_port) = WebhookReceiver::start(None).await?;
-    let (manager_receiver, people_port) = WebhookReceiver::start(None).await?;
-    let manager = TestAlertmanager::start(paths, people_port).await?;
+    let (manager_receiver, manager_receiver_port) = WebhookReceiver::start(None).await?;
+    let manager = TestAlertmanager::start(paths, manager_receiver_port).await?;
     let mut cluster = TestCluster::start(paths, ClusterConfig::patient(), 3).await?;
     // The model answers black images, and fails for all others.
     cluster.serve_digits("v1", &paths.digits("broken")).await?;
     let manifest = cluster.folder().join("alerts.yaml");
-    let declared = DECLARED.replace("ONCALL", &oncall_port.to_string()).replace("MANAGER", &manager.url);
+    let declared =
+        MANIFEST_TEMPLATE.replace("ONCALL", &oncall_port.to_string()).replace("MANAGER", &manager.url);
     std::fs::write(&manifest, declared)?;
     wait::until("resources to be taken", SETTLE_LIMIT, || async {
-        ensure!(cluster.status_of(0).await?.feature_level >= 8, "the feature level is still rising");
+        let level = cluster.status_of(0).await?.feature_level;
+        ensure!(level >= super::RESOURCES_FEATURE_LEVEL, "the feature level is still rising");
         Ok(())
     })
     .await?;
@@ -71,7 +73,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     );
 
     let failing_load = Load::start(&cluster.targets(), digits::read(&paths.models)?, LIGHT_LOAD, "ill");
-    state(&mut cluster, "pending", FIRES_WITHIN).await?;
+    wait_for_alert_state(&mut cluster, "pending", FIRES_WITHIN).await?;
     let started = Instant::now();
     let first = kill_the_leader(&mut cluster).await?;
     wait::until("the notification that the alert fires", FIRES_WITHIN, || async {
@@ -102,7 +104,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     })
     .await?;
     healthy_load.stop().await?;
-    state(&mut cluster, "ok", SETTLE_LIMIT).await?;
+    wait_for_alert_state(&mut cluster, "ok", SETTLE_LIMIT).await?;
 
     let string_field = |body: &Value, field: &str| body[field].as_str().unwrap_or_default().to_owned();
     for body in oncall.received() {
@@ -145,7 +147,7 @@ async fn restart_and_settle(cluster: &mut TestCluster, index: usize) -> Result<(
 }
 
 /// Waits until the status of the alert is `expected`.
-async fn state(cluster: &mut TestCluster, expected: &str, limit: Duration) -> Result<()> {
+async fn wait_for_alert_state(cluster: &mut TestCluster, expected: &str, limit: Duration) -> Result<()> {
     let deadline = Instant::now() + limit;
     loop {
         let body = starling(cluster, &["get", "alert", "errors", "-o", "json"]).await?;

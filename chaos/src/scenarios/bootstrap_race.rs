@@ -8,7 +8,7 @@ use anyhow::Result;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{SETTLE_LIMIT, digests_equal};
+use super::{SETTLE_LIMIT, check_digests_equal};
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
@@ -52,6 +52,6 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     report.info("seed", seed.to_string());
     report.check("cluster ids", format!("{cluster_ids:?}"), cluster_ids.len() == 1);
     report.check("node ids", format!("{node_ids:?}"), node_ids.len() == 3);
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)
 }

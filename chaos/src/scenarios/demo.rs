@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use comfy_table::{CellAlignment, Table, presets::UTF8_FULL_CONDENSED};
 
 use super::{
-    FAILOVER_LIMIT, SETTLE_LIMIT, STOP_LIMIT, digests_equal, milliseconds, only_refused, time_without_leader,
-    wait_for_responses,
+    FAILOVER_LIMIT, SETTLE_LIMIT, STOP_LIMIT, check_digests_equal, milliseconds, only_refused,
+    time_without_leader, wait_for_responses,
 };
 use crate::cause::Cause;
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
@@ -19,7 +19,8 @@ use crate::site::TestPaths;
 use crate::wait;
 
 /// Each request is sent as soon as the previous one is answered.
-const SWEEP: LoadConfig = LoadConfig { workers_per_node: 1, pause: Duration::ZERO, draw: ImageOrder::InTurn };
+const FULL_SPEED: LoadConfig =
+    LoadConfig { workers_per_node: 1, pause: Duration::ZERO, draw: ImageOrder::InTurn };
 /// This pause leaves enough processor time for three nodes, their elections and the clients.
 const STEADY_PAUSE: Duration = Duration::from_millis(2);
 /// Time for which traffic runs after a step, before the next step begins.
@@ -44,7 +45,7 @@ pub async fn run(paths: &TestPaths, options: DemoOptions) -> Result<ChaosReport>
     cluster.serve_digits("v1", &paths.digits_v1()).await?;
     let images = digits::read(&paths.models)?;
     println!("Streaming {} held-back images to all three, again and again", images.len());
-    let load = Load::start(&cluster.targets(), images, SWEEP, "v1 at full speed");
+    let load = Load::start(&cluster.targets(), images, FULL_SPEED, "v1 at full speed");
     tokio::time::sleep(OBSERVATION_TIME + OBSERVATION_TIME / 2).await;
     // Each image is sent at least once, even on a slow machine.
     wait_for_responses(&load, 450).await?;
@@ -67,7 +68,7 @@ pub async fn run(paths: &TestPaths, options: DemoOptions) -> Result<ChaosReport>
         only_refused(kind)
             || (kind.phase == "kill the leader" && kind.node == leader && kind.cause == Cause::Broken)
     });
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     println!("{}", report.table());
     if options.keep {
         keep(cluster, paths);
@@ -109,7 +110,7 @@ async fn drain_and_undrain(
     load.phase("undrain");
     admin.undrain(drained_id).await?;
     cluster.version_ready(MODEL, "v2", 3, SETTLE_LIMIT).await?;
-    let drained_now = wait::until("the node to be back", SETTLE_LIMIT, || async {
+    let undrained = wait::until("the node to be back", SETTLE_LIMIT, || async {
         let nodes = admin.nodes().await?;
         let node =
             nodes.iter().find(|node| node.node_id == drained_id).context("it is no member any more")?;
@@ -117,7 +118,7 @@ async fn drain_and_undrain(
         Ok(node.clone())
     })
     .await?;
-    report.check("a drained node stays a member", drained_now.role.clone(), drained_now.role == "voter");
+    report.check("a drained node stays a member", undrained.role.clone(), undrained.role == "voter");
     cluster.settled(SETTLE_LIMIT).await?;
     cluster.leader(FAILOVER_LIMIT).await
 }
@@ -128,13 +129,13 @@ async fn kill_and_return(
     leader: usize,
     report: &mut ChaosReport,
 ) -> Result<()> {
-    let gone = cluster.node(leader).node_id().context("a leader without an id")?;
+    let leader_id = cluster.node(leader).node_id().context("a leader without an id")?;
     println!("Killing {}, which leads now, with SIGKILL", cluster.names()[leader]);
     load.phase("kill the leader");
     let killed_at = Instant::now();
     cluster.node(leader).kill().await?;
     let others = cluster.running();
-    let leaderless = time_without_leader(cluster, &others, gone, killed_at).await?;
+    let leaderless = time_without_leader(cluster, &others, leader_id, killed_at).await?;
     report.check(
         "time without a leader after the kill",
         milliseconds(leaderless),
@@ -208,8 +209,8 @@ fn per_node(ledger: &LoadStats, names: &[String]) -> String {
     for (phase, lasted) in &ledger.lasted {
         let seconds = lasted.as_secs_f64();
         let served = ledger.served.iter().filter(|((in_phase, _), _)| in_phase == phase);
-        let (count, correct) =
-            served.fold((0, 0), |sum, (_, served)| (sum.0 + served.count, sum.1 + served.correct));
+        let (count, correct) = served
+            .fold((0, 0), |(count, correct), (_, served)| (count + served.count, correct + served.correct));
         let accuracy = correct as f64 / u64::max(count, 1) as f64 * 100.0;
         for (node, name) in names.iter().enumerate() {
             let Some(client_latency) = ledger.client_latency.get(&(phase.clone(), node)) else { continue };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::{SETTLE_LIMIT, digests_equal, milliseconds};
+use super::{SETTLE_LIMIT, check_digests_equal, milliseconds};
 use crate::admin::Admin;
 use crate::cluster::{ClusterConfig, TestCluster};
 use crate::digits::MODEL;
@@ -44,6 +44,6 @@ pub async fn run(paths: &TestPaths, kills: u32) -> Result<ChaosReport> {
             report.info(format!("time to the next acknowledged write, {what}"), milliseconds(time));
         }
     }
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)
 }

@@ -47,7 +47,8 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut done = Vec::new();
     for fault in faults {
         tokio::time::sleep(Duration::from_millis(random.random_range(2_000..6_000))).await;
-        if progress(&mut cluster).await?.0 == "done" {
+        let (state, _) = progress(&mut cluster).await?;
+        if state == "done" {
             break;
         }
         tracing::info!(?fault, "fault");
@@ -133,7 +134,8 @@ impl TestJob {
             format!("apiVersion: starling/v1\nkind: Job\nmetadata: {{ name: lake }}\nspec: {spec}\n"),
         )?;
         wait::until("jobs to be taken", SETTLE_LIMIT, || async {
-            ensure!(cluster.status_of(0).await?.feature_level >= 8, "the feature level is still rising");
+            let level = cluster.status_of(0).await?.feature_level;
+            ensure!(level >= super::RESOURCES_FEATURE_LEVEL, "the feature level is still rising");
             Ok(())
         })
         .await?;
@@ -165,8 +167,9 @@ impl TestJob {
         let missing = all - rows.keys().filter(|id| **id < all).count() as u64;
         report.check("rows that are missing", missing.to_string(), missing == 0);
         report.check("rows that are there twice", twice.to_string(), twice == 0);
-        let leftovers =
-            std::fs::read_dir(to.join("_starling"))?.filter_map(Result::ok).filter(|one| one.path().is_dir());
+        let leftovers = std::fs::read_dir(to.join("_starling"))?
+            .filter_map(Result::ok)
+            .filter(|entry| entry.path().is_dir());
         let leftovers = leftovers.count();
         report.check("folders left behind", leftovers.to_string(), leftovers == 0);
         Ok(())
@@ -190,7 +193,7 @@ fn output_counts(folder: &Path) -> Result<BTreeMap<u64, u64>> {
     let mut rows = BTreeMap::new();
     for entry in std::fs::read_dir(folder)? {
         let path: PathBuf = entry?.path();
-        if path.extension().is_none_or(|ending| ending != "csv") {
+        if path.extension().is_none_or(|extension| extension != "csv") {
             continue;
         }
         for line in std::fs::read_to_string(&path)?.lines().skip(1) {

@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use super::{FAILOVER_LIMIT, SETTLE_LIMIT, digests_equal};
+use super::{FAILOVER_LIMIT, SETTLE_LIMIT, check_digests_equal};
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
 use crate::report::ChaosReport;
@@ -49,6 +49,6 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let v2_ppm = routes.iter().flat_map(|route| &route.weights).find(|weight| weight.version == "v2");
     let v2_ppm = v2_ppm.map_or(0, |weight| weight.weight_ppm);
     report.check("the newcomer knows the last route", format!("v2 {v2_ppm} ppm"), v2_ppm == WRITES);
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use super::{SETTLE_LIMIT, digests_equal};
+use super::{SETTLE_LIMIT, check_digests_equal};
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
 use crate::report::ChaosReport;
@@ -63,6 +63,6 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
             weights == acknowledged,
         );
     }
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)
 }

@@ -12,9 +12,9 @@ pub async fn run(paths: &TestPaths, kind: FaultKind) -> Result<ChaosReport> {
     let folder = tempfile::Builder::new().prefix("starling-report-").tempdir();
     let folder = folder.context("cannot create a temporary folder")?;
     let options = Options::one_fault_at_the_leader(kind);
-    let judgement = Box::pin(run::run(paths, &options, 0, folder.path(), |_| ())).await?;
+    let check_report = Box::pin(run::run(paths, &options, 0, folder.path(), |_| ())).await?;
     let mut report = ChaosReport::default();
-    for verdict in judgement.verdicts() {
+    for verdict in check_report.verdicts() {
         let value = verdict.violations.first().map_or_else(|| verdict.summary.clone(), ToString::to_string);
         report.check(verdict.title, value, verdict.outcome == CheckOutcome::Passed);
     }

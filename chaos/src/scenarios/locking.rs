@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{SETTLE_LIMIT, STOP_LIMIT, digests_equal, only_refused, serving_three, wait_for_responses};
+use super::{SETTLE_LIMIT, STOP_LIMIT, check_digests_equal, only_refused, serving_three, wait_for_responses};
 use crate::cluster::{ClusterConfig, TestCluster};
 use crate::digits::MODEL;
 use crate::load::Load;
@@ -23,7 +23,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     load.phase("another secret");
     change_the_secret(&mut cluster, &load).await?;
     check_foreign_nodes_refused(&mut cluster, &mut report).await?;
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     let ledger = load.stop().await?;
     report.traffic(&ledger, &cluster.names(), only_refused);
     Ok(report)

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
-use super::{SETTLE_LIMIT, STOP_LIMIT, digests_equal};
+use super::{SETTLE_LIMIT, STOP_LIMIT, check_digests_equal};
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
 use crate::report::ChaosReport;
@@ -22,7 +22,7 @@ const REPLACEMENT_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// Replaces all nodes in turn. A new node joins, and once it is ready, the next old one is removed.
+    /// Replaces all nodes in turn: an old node is stopped, and then a new one joins.
     ReplaceAll,
     /// Restores a node from an older snapshot of its disk.
     OlderDisk,
@@ -46,7 +46,7 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut faults = [Fault::ReplaceAll, Fault::OlderDisk, Fault::Copied, Fault::OtherAddress];
     faults.shuffle(&mut random);
     for fault in faults {
-        let healed = strike(&mut cluster, fault, &mut writes, &mut random).await;
+        let healed = inject_and_recover(&mut cluster, fault, &mut writes, &mut random).await;
         let output = healed
             .as_ref()
             .map_or_else(|error| format!("{error:#}"), |()| "the cluster has recovered".into());
@@ -59,7 +59,7 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let lost: Vec<&String> =
         writes.labels.iter().filter(|label| !kept.iter().any(|version| version.label == **label)).collect();
     report.check("acknowledged writes", format!("{}, lost: {lost:?}", writes.labels.len()), lost.is_empty());
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)
 }
 
@@ -80,7 +80,7 @@ impl Writes<'_> {
     }
 }
 
-async fn strike(
+async fn inject_and_recover(
     cluster: &mut TestCluster,
     fault: Fault,
     writes: &mut Writes<'_>,

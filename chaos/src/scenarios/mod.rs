@@ -28,6 +28,8 @@ use crate::report::ChaosReport;
 use crate::site::TestPaths;
 use crate::{digits, wait};
 
+/// Feature level from which a cluster accepts resources such as alerts and jobs.
+const RESOURCES_FEATURE_LEVEL: u32 = 8;
 /// Longest time until there is a new leader.
 pub const FAILOVER_LIMIT: Duration = Duration::from_secs(15);
 /// Longest time until all nodes have the same log.
@@ -61,19 +63,19 @@ pub async fn wait_for_responses(load: &Load, count: u64) -> Result<()> {
     .await
 }
 
-/// Asks the other nodes every few milliseconds until one of them reports a leader other than `gone`. Returns
+/// Asks the other nodes every few milliseconds until one of them reports a leader other than `old_leader_id`. Returns
 /// the time since `gone_at`.
 pub async fn time_without_leader(
     cluster: &TestCluster,
     others: &[usize],
-    gone: u64,
+    old_leader_id: u64,
     gone_at: Instant,
 ) -> Result<Duration> {
     let requests = async {
         loop {
             for index in others {
                 let Ok(status) = cluster.status_of(*index).await else { continue };
-                if status.leader_id != 0 && status.leader_id != gone {
+                if status.leader_id != 0 && status.leader_id != old_leader_id {
                     return gone_at.elapsed();
                 }
             }
@@ -82,7 +84,7 @@ pub async fn time_without_leader(
     };
     tokio::time::timeout(FAILOVER_LIMIT, requests)
         .await
-        .with_context(|| format!("no other node leads {FAILOVER_LIMIT:?} after node {gone} went"))
+        .with_context(|| format!("no other node leads {FAILOVER_LIMIT:?} after node {old_leader_id} went"))
 }
 
 /// Accepts only refused connections, which a stopped node causes. Other errors are expected only when a node
@@ -92,7 +94,7 @@ fn only_refused(kind: &MissKind) -> bool {
 }
 
 /// Compares the state digests of all nodes at the same log index.
-async fn digests_equal(cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
+async fn check_digests_equal(cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
     let nodes = cluster.running().len();
     let verdict = cluster.admin()?.verify().await?;
     let digests: Vec<String> = verdict
@@ -103,10 +105,10 @@ async fn digests_equal(cluster: &mut TestCluster, report: &mut ChaosReport) -> R
             None => format!("{} {}", digest.node_id, digest.error),
         })
         .collect();
-    let is_complete =
+    let have_all_answered =
         verdict.digests.len() == nodes && verdict.digests.iter().all(|digest| !digest.digest.is_empty());
     let value = format!("at {}: {}", verdict.checkpoint_index, digests.join(", "));
-    report.check("state digests equal", value, verdict.equal && is_complete);
+    report.check("state digests equal", value, verdict.equal && have_all_answered);
     Ok(())
 }
 

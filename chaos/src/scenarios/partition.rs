@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tonic::Code;
 
-use super::{FAILOVER_LIMIT, SETTLE_LIMIT, digests_equal, serving_three, wait_for_responses};
+use super::{FAILOVER_LIMIT, SETTLE_LIMIT, check_digests_equal, serving_three, wait_for_responses};
 use crate::admin::Admin;
 use crate::cause::Cause;
 use crate::cluster::ClusterConfig;
@@ -49,17 +49,14 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     .map(|status| report.check("the minority reports it", status.problem, true))?;
 
     let refusal = cluster.admin_of(isolated)?.try_set_route(MODEL, "v2", REFUSAL_LIMIT).await;
-    let refusal = match refusal {
-        Ok(write) => format!("accepted at {}", write.log_index),
+    let (outcome, is_unavailable) = match refusal {
+        Ok(write) => (format!("accepted at {}", write.log_index), false),
         Err(status) if status.code() == Code::Unavailable => {
-            report.check("the minority refuses a write", format!("Unavailable: {}", status.message()), true);
-            String::new()
+            (format!("Unavailable: {}", status.message()), true)
         }
-        Err(status) => format!("{:?}: {}", status.code(), status.message()),
+        Err(status) => (format!("{:?}: {}", status.code(), status.message()), false),
     };
-    if !refusal.is_empty() {
-        report.check("the minority refuses a write", refusal, false);
-    }
+    report.check("the minority refuses a write", outcome, is_unavailable);
 
     let images = digits::read(&paths.models)?;
     let address = cluster.nodes()[isolated].grpc();
@@ -87,6 +84,6 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         ledger.newest_epoch >= write.log_index,
     );
     report.traffic(&ledger, &cluster.names(), |kind| kind.cause == Cause::Refused);
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)
 }

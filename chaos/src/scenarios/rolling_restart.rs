@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use super::{SETTLE_LIMIT, STOP_LIMIT, digests_equal, only_refused, serving_three, wait_for_responses};
+use super::{SETTLE_LIMIT, STOP_LIMIT, check_digests_equal, only_refused, serving_three, wait_for_responses};
 use crate::cluster::ClusterConfig;
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
@@ -26,6 +26,6 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     }
     let ledger = load.stop().await?;
     report.traffic(&ledger, &cluster.names(), only_refused);
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)
 }

@@ -8,7 +8,7 @@ use comfy_table::{Table, presets::UTF8_FULL_CONDENSED};
 use tokio::sync::mpsc;
 
 use super::{
-    FAILOVER_LIMIT, SETTLE_LIMIT, digests_equal, milliseconds, only_refused, time_without_leader,
+    FAILOVER_LIMIT, SETTLE_LIMIT, check_digests_equal, milliseconds, only_refused, time_without_leader,
     wait_for_responses,
 };
 use crate::cause::Cause;
@@ -139,7 +139,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         only_refused(kind)
             || (killed.contains(&(kind.phase.as_str(), kind.node)) && kind.cause == Cause::Broken)
     });
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     println!("{}", table(&outcomes));
     println!("{}", report.table());
     Ok(report)

@@ -23,7 +23,7 @@ use crate::wait;
 
 const PARTITIONS: i32 = 4;
 /// Each block of this many messages has one deletion, and one message without a field that the model needs.
-const ODD_ONE_IN: u64 = 40;
+const BLOCK_MESSAGES: u64 = 40;
 const DEAD_LETTERS: &str = "scores.dead-letters";
 const ANSWERED_WITHIN: Duration = Duration::from_secs(180);
 
@@ -40,10 +40,10 @@ pub async fn run(paths: &TestPaths, seed: u64, faults: usize) -> Result<ChaosRep
     let mut schedule: Vec<Option<JobFault>> = JobFault::ALL.into_iter().map(Some).chain([None]).collect();
     schedule.shuffle(&mut random);
     schedule.truncate(faults);
-    for day in &schedule {
+    for step in &schedule {
         tokio::time::sleep(Duration::from_millis(random.random_range(2_000..8_000))).await;
-        tracing::info!(?day, "fault");
-        match day {
+        tracing::info!(day = ?step, "fault");
+        match step {
             Some(fault) => inject(&mut cluster, *fault, &mut random).await?,
             None => {
                 stream.broker.crash()?;
@@ -53,7 +53,7 @@ pub async fn run(paths: &TestPaths, seed: u64, faults: usize) -> Result<ChaosRep
     }
     let happened: Vec<String> = schedule
         .iter()
-        .map(|day| day.map_or("CrashBroker".to_owned(), |fault| format!("{fault:?}")))
+        .map(|step| step.map_or("CrashBroker".to_owned(), |fault| format!("{fault:?}")))
         .collect();
     report.info("what happened", happened.join(", "));
     stream.finish(&mut report).await?;
@@ -104,7 +104,8 @@ impl TestStream {
             "fraud",
         ];
         wait::until("the stream to be taken", SETTLE_LIMIT, || async {
-            ensure!(cluster.status_of(0).await?.feature_level >= 8, "the feature level is still rising");
+            let level = cluster.status_of(0).await?.feature_level;
+            ensure!(level >= super::RESOURCES_FEATURE_LEVEL, "the feature level is still rising");
             Ok(())
         })
         .await?;
@@ -119,12 +120,12 @@ impl TestStream {
         let writing = self.writing.context("the stream was not started")?;
         let sent = tokio::task::spawn_blocking(|| writing.end()).await??;
         let ended = Instant::now();
-        let numbers_of = |kind: Kind| {
+        let sent_numbers = |kind: Kind| {
             sent.iter().copied().filter(|number| Kind::new(*number) == kind).collect::<Vec<u64>>()
         };
-        let rows = numbers_of(Kind::Row);
-        let deletions = numbers_of(Kind::Deletion);
-        let invalid = numbers_of(Kind::Invalid);
+        let rows = sent_numbers(Kind::Row);
+        let deletions = sent_numbers(Kind::Deletion);
+        let invalid = sent_numbers(Kind::Invalid);
         let enough = rows.len() + deletions.len();
         let dead = invalid.len();
         let (read, dead_letters) = tokio::task::spawn_blocking(move || {
@@ -138,15 +139,14 @@ impl TestStream {
         report.info("all answered after the last", format!("{:.0} s", ended.elapsed().as_secs_f64()));
         let verdict = stream_history::check(&history(&rows, &read)?);
         report.check("starling-jepsen says", verdict.to_string(), verdict.is_exactly_once());
-        let mut keys: [Vec<String>; 2] = [
-            deletions.iter().map(|number| key(*number)).collect(),
-            deleted.into_iter().map(|(key, _)| key).collect(),
-        ];
-        keys.iter_mut().for_each(|keys| keys.sort_unstable());
+        let mut sent_keys: Vec<String> = deletions.iter().map(|number| key(*number)).collect();
+        let mut read_keys: Vec<String> = deleted.into_iter().map(|(key, _)| key).collect();
+        sent_keys.sort_unstable();
+        read_keys.sort_unstable();
         report.check(
             "deletions passed on",
-            format!("{} of {}", keys[1].len(), keys[0].len()),
-            keys[0] == keys[1],
+            format!("{} of {}", read_keys.len(), sent_keys.len()),
+            sent_keys == read_keys,
         );
         let mut dead = dead_letters?.iter().map(|(_, value)| id(value)).collect::<Result<Vec<_>>>()?;
         dead.sort_unstable();
@@ -165,7 +165,7 @@ enum Kind {
 
 impl Kind {
     fn new(number: u64) -> Self {
-        match number % ODD_ONE_IN {
+        match number % BLOCK_MESSAGES {
             7 => Self::Deletion,
             23 => Self::Invalid,
             _ => Self::Row,

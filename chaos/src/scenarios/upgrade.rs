@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use super::locking::lock;
-use super::{SETTLE_LIMIT, STOP_LIMIT, digests_equal, only_refused, serving_three, wait_for_responses};
+use super::{SETTLE_LIMIT, STOP_LIMIT, check_digests_equal, only_refused, serving_three, wait_for_responses};
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
 use crate::report::ChaosReport;
@@ -32,7 +32,7 @@ pub async fn run(paths: &TestPaths, older: &Path) -> Result<ChaosReport> {
         cluster.version_ready(MODEL, &label, 3, SETTLE_LIMIT).await?;
         cluster.admin()?.set_route(MODEL, &[("v2", 900_000), (&label, 100_000)]).await?;
         wait_for_responses(&load, 50).await?;
-        digests_equal(&mut cluster, &mut report).await?;
+        check_digests_equal(&mut cluster, &mut report).await?;
         if index == 0 {
             // Only the first node has the new build, and it has not led since its restart.
             for (successor, build) in [(0, "new"), (1, "old")] {
@@ -40,7 +40,7 @@ pub async fn run(paths: &TestPaths, older: &Path) -> Result<ChaosReport> {
                 add_and_remove_voters(&mut cluster).await?;
                 let kept = cluster.leader(SETTLE_LIMIT).await? == successor;
                 report.check(format!("the {build} build changes the voters"), "3, 5, 3".to_owned(), kept);
-                digests_equal(&mut cluster, &mut report).await?;
+                check_digests_equal(&mut cluster, &mut report).await?;
             }
         }
     }
@@ -58,7 +58,7 @@ pub async fn run(paths: &TestPaths, older: &Path) -> Result<ChaosReport> {
     );
     load.phase("locking");
     lock(&mut cluster, &load).await?;
-    digests_equal(&mut cluster, &mut report).await?;
+    check_digests_equal(&mut cluster, &mut report).await?;
     let ledger = load.stop().await?;
     report.traffic(&ledger, &cluster.names(), only_refused);
     Ok(report)

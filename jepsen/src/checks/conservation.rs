@@ -1,5 +1,6 @@
-//! Check (g): gates, routes and alerts count the requests and errors that clients saw. They never count more than was
-//! sent, and lose only the last seconds of a node that could not report them.
+//! Check (g): gates, routes and alerts count the requests and errors that clients saw. They never count more than
+//! was sent, and lose only the last seconds of a node that could not report them. A gate is a metric threshold of a
+//! rollout.
 
 use super::healing::healed_ns;
 use super::{CheckResult, Violation};
@@ -13,7 +14,8 @@ const TITLE: &str = "(g) Gates and alerts count what clients saw";
 const LOSS_NS: u64 = 2 * SECOND_NS;
 
 pub(super) fn check(history: &RunHistory) -> CheckResult {
-    let losses: Vec<(Vec<usize>, u64, u64)> = history
+    // For each fault: the nodes that may lose counts, and the start and end of that period in nanoseconds.
+    let loss_windows: Vec<(Vec<usize>, u64, u64)> = history
         .faults
         .iter()
         .map(|fault| {
@@ -24,7 +26,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         })
         .collect();
     let may_be_lost = |request: &CountedRequest| {
-        losses.iter().any(|(nodes, from, until)| {
+        loss_windows.iter().any(|(nodes, from, until)| {
             nodes.contains(&request.node) && request.returned_ns >= *from && request.called_ns <= *until
         })
     };
@@ -48,10 +50,10 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
             ("requests", Some(*requests), min_count, sent().count() as u64),
             ("errors", *errors, min_errors, max_errors),
         ];
-        for (name, counted, min_count, most) in bounds {
+        for (name, counted, min_count, max_count) in bounds {
             match counted {
-                Some(counted) if counted > most => {
-                    invalid(format!("has {counted} {name}, and there were at most {most}"))
+                Some(counted) if counted > max_count => {
+                    invalid(format!("has {counted} {name}, and there were at most {max_count}"))
                 }
                 Some(counted) if *is_final && counted < min_count => {
                     invalid(format!("has {counted} {name}, and at least {min_count} must count"));
@@ -62,7 +64,14 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     }
     let final_readings = history.counts.iter().filter(|reading| reading.is_final && reading.error.is_empty());
     let final_readings: Vec<String> = final_readings
-        .map(|one| format!("the {} has {} with {}", one.source, one.requests, one.errors.unwrap_or_default()))
+        .map(|reading| {
+            format!(
+                "the {} has {} with {}",
+                reading.source,
+                reading.requests,
+                reading.errors.unwrap_or_default()
+            )
+        })
         .collect();
     let summary = format!(
         "of {} requests, {min_count} with {min_errors} errors must count; {}",

@@ -77,12 +77,17 @@ pub(crate) fn good() -> RunHistory {
     history
 }
 
-pub(super) fn operation(node: usize, times: (u64, u64), call: Call, answer: CallResult) -> Operation {
+pub(super) fn operation(
+    node: usize,
+    (called_ns, returned_ns): (u64, u64),
+    call: Call,
+    answer: CallResult,
+) -> Operation {
     Operation {
         client: node,
         model: "m".to_owned(),
-        called_ns: times.0,
-        returned_ns: (answer != CallResult::Unknown).then_some(times.1),
+        called_ns,
+        returned_ns: (answer != CallResult::Unknown).then_some(returned_ns),
         call,
         answer,
         node: Some(node),

@@ -16,8 +16,10 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         at_ns: *called_ns,
         what: format!("the state digests differ: {digests:?}"),
     });
-    let incidents =
-        history.incidents.iter().map(|one| Violation { at_ns: one.at_ns, what: one.what.clone() });
+    let incidents = history
+        .incidents
+        .iter()
+        .map(|incident| Violation { at_ns: incident.at_ns, what: incident.what.clone() });
     let mut violations: Vec<Violation> = diverged.chain(incidents).collect();
     if !history.has_schedule() {
         let digests = match history.verifications.last() {
@@ -33,6 +35,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         let deadline_ns = ended_ns.saturating_add(HEAL_BOUND_NS);
         match healed_ns(history, fault).filter(|healed_ns| *healed_ns <= deadline_ns) {
             Some(healed_ns) => times_ns.push(healed_ns.saturating_sub(ended_ns)),
+            // The run ended before the deadline, so the cluster might still have healed.
             None if history.ended_ns.is_none_or(|run_ended_ns| run_ended_ns < deadline_ns) => {}
             None => {
                 let bound = seconds(HEAL_BOUND_NS);
@@ -62,8 +65,10 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
 pub fn healed_ns(history: &RunHistory, fault: &FaultEvent) -> Option<u64> {
     let ended_ns = fault.ended_ns?;
     let members = fault.members_afterwards();
-    let mut verifications = history.verifications.iter().filter(|one| one.called_ns >= ended_ns);
-    let verified = verifications.find(|one| one.all_agree() && one.digests.len() == members.len())?;
+    let mut verifications =
+        history.verifications.iter().filter(|verification| verification.called_ns >= ended_ns);
+    let verified = verifications
+        .find(|verification| verification.all_agree() && verification.digests.len() == members.len())?;
     Some(verified.returned_ns.max(clean_ns(history, &members, ended_ns)?))
 }
 

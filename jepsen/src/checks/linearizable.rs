@@ -34,8 +34,8 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         })
         .collect();
     let count = |answer| history.operations.iter().filter(|operation| operation.answer == answer).count();
-    let is_judged = history.operations.len() > by_model.len();
-    let result = match (violations.is_empty(), is_judged) {
+    let is_evaluated = history.operations.len() > by_model.len();
+    let result = match (violations.is_empty(), is_evaluated) {
         (false, _) => "NOT linearizable",
         (true, true) => "linearizable",
         (true, false) => "nothing to judge",
@@ -49,7 +49,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         count(CallResult::Refused),
         count(CallResult::OtherEpoch),
     );
-    CheckResult::new(TITLE, is_judged, summary, violations)
+    CheckResult::new(TITLE, is_evaluated, summary, violations)
 }
 
 /// A state of the route whose epoch some result names.
@@ -81,6 +81,7 @@ fn check_route(operations: &[&Operation]) -> Result<(), Violation> {
     check_unchanged(&states, operations, &unanswered)
 }
 
+/// Collects the states that the results show, ordered by epoch.
 fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Violation> {
     let first = operations.iter().min_by_key(|operation| operation.called_ns);
     let Some(CallResult::Value { epoch: initial_epoch, .. }) = first.map(|first| first.answer) else {
@@ -89,6 +90,7 @@ fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Vio
     let mut states: BTreeMap<u64, State<'a>> = BTreeMap::new();
     for &operation in operations {
         let at_ns = operation.called_ns;
+        // The (epoch, value) that the operation observed, and the one that it wrote.
         let (found, written) = match (operation.call, operation.answer, operation.found_epoch) {
             (Call::Read, CallResult::Value { epoch, value }, _) => (Some((epoch, Some(value))), None),
             (Call::Write { value }, CallResult::Written { epoch }, _) => (None, Some((epoch, value))),
@@ -108,11 +110,11 @@ fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Vio
             }
         };
         if let Some((epoch, value)) = found {
-            let state = note(&mut states, epoch, value, operation)?;
+            let state = record_state(&mut states, epoch, value, operation)?;
             state.lasted_until_ns = state.lasted_until_ns.max(at_ns);
         }
         if let Some((epoch, value)) = written {
-            let state = note(&mut states, epoch, Some(value), operation)?;
+            let state = record_state(&mut states, epoch, Some(value), operation)?;
             if state.write.replace(operation).is_some() || epoch == initial_epoch {
                 return violation(at_ns, format!("epoch {epoch} was written twice"));
             }
@@ -123,6 +125,7 @@ fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Vio
         let what = format!("the route went back from epoch {initial_epoch} to {}", oldest.epoch);
         return violation(oldest.latest_ns, what);
     }
+    // A state began no later than its successor, so upper bounds propagate backwards.
     for index in (1..states.len()).rev() {
         let latest_ns = states[index].latest_ns;
         let observed_epoch = states[index].observed_epoch;
@@ -136,7 +139,7 @@ fn sorted_states<'a>(operations: &[&'a Operation]) -> Result<Vec<State<'a>>, Vio
 }
 
 /// Records that the result of an operation shows a state.
-fn note<'a, 'b>(
+fn record_state<'a, 'b>(
     states: &'b mut BTreeMap<u64, State<'a>>,
     epoch: u64,
     value: Option<u32>,
@@ -309,6 +312,7 @@ fn written_value(operation: &Operation) -> Option<u32> {
     }
 }
 
+/// An unanswered call returns after every real time, but before `u64::MAX`, which means "never".
 fn returned_ns(operation: &Operation) -> u64 {
     operation.returned_ns.unwrap_or(u64::MAX - 1)
 }

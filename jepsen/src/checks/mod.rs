@@ -63,9 +63,9 @@ pub struct CheckResult {
 
 impl CheckResult {
     /// A violation fails the check, even if the check was not complete enough to pass.
-    fn new(title: &'static str, is_judged: bool, summary: String, mut violations: Vec<Violation>) -> Self {
+    fn new(title: &'static str, is_evaluated: bool, summary: String, mut violations: Vec<Violation>) -> Self {
         violations.sort_by_key(|violation| violation.at_ns);
-        let outcome = match (violations.is_empty(), is_judged) {
+        let outcome = match (violations.is_empty(), is_evaluated) {
             (false, _) => CheckOutcome::Failed,
             (true, true) => CheckOutcome::Passed,
             (true, false) => CheckOutcome::NotJudged,
@@ -186,8 +186,8 @@ mod tests {
 
     #[test]
     fn a_good_history_passes_every_check() {
-        let judgement = judge(&good());
-        assert_eq!(judgement.conclusion(), Conclusion::Passed, "{judgement}");
+        let check_report = judge(&good());
+        assert_eq!(check_report.conclusion(), Conclusion::Passed, "{check_report}");
     }
 
     #[test]

@@ -29,20 +29,20 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     }
     let exemptions: Vec<Exemption<'_>> =
         history.faults.iter().map(|fault| Exemption::new(history, fault)).collect();
-    let mut judged = 0;
+    let mut evaluated = 0;
     for prediction in &history.predictions {
         if exemptions.iter().any(|exemption| exemption.covers(prediction)) {
             continue;
         }
-        judged += 1;
+        evaluated += 1;
         if prediction.served.is_none() {
             let PredictionEvent { node, model, error, .. } = prediction;
             let what = format!("a prediction of '{model}' failed on {}: {error}", node_name(*node));
             violations.push(Violation { at_ns: prediction.called_ns, what });
         }
     }
-    let summary = format!("{judged} of {total} predictions had to succeed; {failed} failed in all");
-    CheckResult::new(TITLE, judged > 0, summary, violations)
+    let summary = format!("{evaluated} of {total} predictions had to succeed; {failed} failed in all");
+    CheckResult::new(TITLE, evaluated > 0, summary, violations)
 }
 
 fn wrong_version(history: &RunHistory, prediction: &PredictionEvent) -> Option<Violation> {

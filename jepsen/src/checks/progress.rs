@@ -22,7 +22,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     if !history.has_schedule() {
         return CheckResult::new(TITLE, false, UNKNOWN_FAULTS.to_owned(), Vec::new());
     }
-    let mut judged = 0;
+    let mut evaluated = 0;
     let mut violations = Vec::new();
     for fault in &history.faults {
         let Some((from_ns, until_ns)) = fault.span_ns() else { continue };
@@ -31,30 +31,30 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
             continue;
         }
         let has_deployed = has_deployed(history, fault);
-        judged += usize::from(has_deployed || lasted_ns >= DEPLOY_BOUND_NS);
+        evaluated += usize::from(has_deployed || lasted_ns >= DEPLOY_BOUND_NS);
         let stalled = (!has_deployed && lasted_ns >= DEPLOY_BOUND_NS).then(|| {
             let last = history.deploys.iter().rfind(|deploy| deploy.started_ns < until_ns);
             let last =
                 last.map(|deploy| format!(" (the last one was {})", deploy.version)).unwrap_or_default();
             (from_ns, format!("no deploy finished in {:.0} s{last}", seconds(lasted_ns)))
         });
-        let found = [
+        let problems = [
             stalled_writes(history, fault, from_ns, until_ns),
             stalled,
-            elections(history, fault, from_ns, until_ns),
+            excess_elections(history, fault, from_ns, until_ns),
         ];
         violations.extend(
-            found
+            problems
                 .into_iter()
                 .flatten()
                 .map(|(at_ns, what)| Violation { at_ns, what: format!("{}: {what}", fault.description) }),
         );
     }
     let summary = format!(
-        "{judged} of {} faults left a connected majority and lasted long enough to judge",
+        "{evaluated} of {} faults left a connected majority and lasted long enough to judge",
         history.faults.len()
     );
-    CheckResult::new(TITLE, judged > 0, summary, violations)
+    CheckResult::new(TITLE, evaluated > 0, summary, violations)
 }
 
 /// Whether the cluster must keep working during this fault.
@@ -100,6 +100,7 @@ fn has_connected_majority(
     {
         return true;
     }
+    // Tries every subset of the working voters, as a bit mask.
     (0_u32..1 << working.len()).any(|subset| {
         let group = || (0..working.len()).filter(move |bit| subset & (1 << bit) != 0).map(|bit| working[bit]);
         is_majority(group().count())
@@ -134,7 +135,13 @@ fn stalled_writes(
     })
 }
 
-fn elections(history: &RunHistory, fault: &FaultEvent, from_ns: u64, until_ns: u64) -> Option<(u64, String)> {
+/// Returns the time and description of a violation if a network delay caused too many elections.
+fn excess_elections(
+    history: &RunHistory,
+    fault: &FaultEvent,
+    from_ns: u64,
+    until_ns: u64,
+) -> Option<(u64, String)> {
     let term_at = |at_ns| history.views_at(&fault.members, at_ns).iter().map(|view| view.term).max();
     let terms = term_at(until_ns)?.saturating_sub(term_at(from_ns)?);
     (fault.round_trip_ms > 0 && terms > TERMS_UNDER_DELAY_MAX)

@@ -20,19 +20,23 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     let mut violations = Vec::new();
     for fault in history.faults.iter().filter(|fault| fault.must_be_reported()) {
         let Some((from_ns, until_ns)) = fault.span_ns() else { continue };
-        let during =
-            history.statuses.iter().filter(|one| one.called_ns >= from_ns && one.returned_ns <= until_ns);
+        let during = history
+            .statuses
+            .iter()
+            .filter(|status| status.called_ns >= from_ns && status.returned_ns <= until_ns);
         let during: Vec<&StatusEvent> = during.collect();
         let answers_before = answers;
         for &node in fault.members.iter().filter(|node| fault.is_running(**node)) {
             let calls = || during.iter().filter(|status| status.node == node);
-            let late = || calls().filter(|status| status.called_ns - from_ns >= NOTICE_BOUND_NS);
-            answers += late().filter(|status| status.error.is_empty()).count();
+            let late_calls = || calls().filter(|status| status.called_ns - from_ns >= NOTICE_BOUND_NS);
+            answers += late_calls().filter(|status| status.error.is_empty()).count();
             let mut report = |status: &StatusEvent, what: String| {
                 let what = format!("{}: {} {what}", fault.description, node_name(node));
                 violations.push(Violation { at_ns: status.called_ns, what });
             };
-            if let Some(clean) = late().find(|status| status.is_clean()) {
+            // After the time to notice the fault, a node must neither report a clean status nor fail its last two
+            // calls.
+            if let Some(clean) = late_calls().find(|status| status.is_clean()) {
                 let elapsed_s = seconds(clean.called_ns - from_ns);
                 report(clean, format!("reported no problem after {elapsed_s:.0} s"));
             } else if let Some(last) = calls().next_back()

@@ -10,8 +10,8 @@ use crate::duration::seconds;
 use crate::fault::FaultEvent;
 use crate::history::RunHistory;
 
-pub fn render(history: &RunHistory, judgement: &CheckReport) -> String {
-    let colour = match judgement.conclusion() {
+pub fn render(history: &RunHistory, check_report: &CheckReport) -> String {
+    let colour = match check_report.conclusion() {
         Conclusion::Passed => "good",
         Conclusion::PassedInPart | Conclusion::Inconclusive => "warn",
         Conclusion::Failed => "bad",
@@ -31,12 +31,12 @@ pub fn render(history: &RunHistory, judgement: &CheckReport) -> String {
             }
             body {
                 h1 { (title) }
-                p class={ "outcome " (colour) } { (judgement.headline()) }
+                p class={ "outcome " (colour) } { (check_report.headline()) }
                 @if let Some(run) = &history.run { p.muted { (run.description) } }
                 h2 { "Verdicts" }
-                table { @for verdict in judgement.verdicts() { (verdict_row(verdict)) } }
+                table { @for verdict in check_report.verdicts() { (verdict_row(verdict)) } }
                 h2 { "Timeline" }
-                (timeline::render(history, judgement))
+                (timeline::render(history, check_report))
                 @if !history.faults.is_empty() {
                     h2 { "Faults" }
                     table {

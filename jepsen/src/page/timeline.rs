@@ -39,16 +39,17 @@ struct Timeline<'a> {
     bucket_ns: u64,
 }
 
-pub(super) fn render(history: &RunHistory, judgement: &CheckReport) -> Markup {
+pub(super) fn render(history: &RunHistory, check_report: &CheckReport) -> Markup {
     let calls = history.operations.iter().map(|operation| operation.called_ns);
     let calls = calls.chain(history.predictions.iter().map(|prediction| prediction.returned_ns));
     let end_ns = calls.max().unwrap_or(0).max(SECOND_NS);
     let bucket_ns = end_ns.div_ceil(BUCKETS_MAX * SECOND_NS).max(2) * SECOND_NS;
     let timeline = Timeline { history, end_ns, bucket_ns };
 
+    // Each row is (label, height, content).
     let mut rows = vec![
         ("Faults".to_owned(), ROW_HEIGHT, timeline.faults()),
-        ("Violations".to_owned(), ROW_HEIGHT, timeline.violations(judgement)),
+        ("Violations".to_owned(), ROW_HEIGHT, timeline.violations(check_report)),
         ("Deploys".to_owned(), ROW_HEIGHT, timeline.deploys()),
     ];
     let nodes: BTreeSet<usize> = history.views.iter().map(|view| view.node).collect();
@@ -83,14 +84,21 @@ impl Timeline<'_> {
     }
 
     /// A rectangle from one time to another, with a tooltip.
-    fn bar(&self, class: &str, span_ns: (u64, u64), (y, height): (f64, f64), tip: &str) -> Markup {
-        let x = self.x(span_ns.0);
-        let width = (self.x(span_ns.1) - self.x(span_ns.0)).max(2.0);
+    fn bar(
+        &self,
+        class: &str,
+        (from_ns, until_ns): (u64, u64),
+        (y, height): (f64, f64),
+        tip: &str,
+    ) -> Markup {
+        let x = self.x(from_ns);
+        let width = (self.x(until_ns) - self.x(from_ns)).max(2.0);
         html! { rect class=(class) x=(x) y=(y) width=(width) height=(height) { title { (tip) } } }
     }
 
     /// The time axis, and a shaded column for each fault.
     fn background(&self, height: f64) -> Markup {
+        // A multiple of 10 seconds that divides the axis into at most 15 steps.
         let step_s = self.end_ns.div_ceil(SECOND_NS * 150) * 10;
         html! {
             @for second in (0..=self.end_ns / SECOND_NS).step_by(step_s as usize) {
@@ -114,17 +122,17 @@ impl Timeline<'_> {
                 @if let Some(healed_ns) = healed_ns(self.history, fault) {
                     (self.bar("good light", (ended_ns, healed_ns), (2.0, 17.0), "healing"))
                 }
-                @let capacity = faults.get(index + 1).map_or(WIDTH, |next| self.x(next.started_ns)) - self.x(fault.started_ns);
-                @if capacity > fault.kind.len() as f64 * CHARACTER_WIDTH {
+                @let label_width = faults.get(index + 1).map_or(WIDTH, |next| self.x(next.started_ns)) - self.x(fault.started_ns);
+                @if label_width > fault.kind.len() as f64 * CHARACTER_WIDTH {
                     text.strong x=(self.x(fault.started_ns) + 3.0) y="14" pointer-events="none" { (fault.kind) }
                 }
             }
         }
     }
 
-    fn violations(&self, judgement: &CheckReport) -> Markup {
+    fn violations(&self, check_report: &CheckReport) -> Markup {
         html! {
-            @for verdict in judgement.verdicts() {
+            @for verdict in check_report.verdicts() {
                 @for violation in verdict.violations.iter().take(MARKS_MAX) {
                     (self.bar("bad", (violation.at_ns, violation.at_ns), (2.0, 17.0), &violation.what))
                 }
@@ -157,7 +165,7 @@ impl Timeline<'_> {
             (false, false) => "muted",
         };
         let runs: Vec<&[&StatusEvent]> =
-            statuses.chunk_by(|one, other| colour(one) == colour(other)).collect();
+            statuses.chunk_by(|left, right| colour(left) == colour(right)).collect();
         html! {
             @for (index, view) in views.iter().enumerate() {
                 @let span_ns = (view.at_ns, views.get(index + 1).map_or(gone_ns, |next| next.at_ns));
@@ -203,24 +211,25 @@ impl Timeline<'_> {
 
     fn traffic(&self) -> [(&'static str, [Series; 2]); 3] {
         let RunHistory { predictions, operations, .. } = self.history;
-        let predicted = |is_served| predictions.iter().filter(move |one| one.served.is_some() == is_served);
+        let predicted =
+            |is_served| predictions.iter().filter(move |prediction| prediction.served.is_some() == is_served);
         let writes = || operations.iter().filter(|operation| operation.call != Call::Read);
         let decided = writes().filter(|write| write.is_decided_write());
         let failed =
             writes().filter(|write| matches!(write.answer, CallResult::Unknown | CallResult::Refused));
         let milliseconds = |from_ns: u64, until_ns: u64| seconds(until_ns.saturating_sub(from_ns)) * 1e3;
-        let mut latencies = self.buckets(
-            predicted(true).map(|one| (one.called_ns, milliseconds(one.called_ns, one.returned_ns))),
-        );
+        let mut latencies = self.buckets(predicted(true).map(|prediction| {
+            (prediction.called_ns, milliseconds(prediction.called_ns, prediction.returned_ns))
+        }));
         latencies.iter_mut().for_each(|bucket| bucket.sort_by(f64::total_cmp));
         let median = latencies.iter().map(|bucket| bucket.get(bucket.len() / 2).copied()).collect();
         let slowest = latencies.iter().map(|bucket| bucket.last().copied()).collect();
         let throughput = [
-            self.rate("predictions", "blue", predicted(true).map(|one| one.returned_ns)),
+            self.rate("predictions", "blue", predicted(true).map(|prediction| prediction.returned_ns)),
             self.rate("writes", "good", decided.filter_map(|write| write.returned_ns)),
         ];
         let errors = [
-            self.rate("predictions", "bad", predicted(false).map(|one| one.called_ns)),
+            self.rate("predictions", "bad", predicted(false).map(|prediction| prediction.called_ns)),
             self.rate("writes", "warn", failed.map(|write| write.called_ns)),
         ];
         let latency = [

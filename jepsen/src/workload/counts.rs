@@ -1,5 +1,5 @@
 //! A model that fails a share of its requests, under a canary that never advances. Its clients record what they saw,
-//! and what the stage, the route and an alert have counted.
+//! and what the canary's stage, the route and an alert have counted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,6 +52,7 @@ pub(super) async fn send_request(shared: Arc<Shared>, node: Arc<TargetNode>) {
     };
     while node.is_active() {
         let is_failing = rand::random_bool(FAILING_SHARE);
+        // The model fails for every category except 0 and 1.
         let category = if is_failing { 2_i64 } else { 0 };
         let request = ModelInferRequest {
             model_name: model_name(&shared),
@@ -99,10 +100,14 @@ pub(super) async fn watch(shared: Arc<Shared>) {
 /// Records the counts after the clients have stopped, once they have been stable for a while.
 pub(super) async fn read_at_end(shared: &Shared) {
     let settle = async {
-        let mut last = (Instant::now(), None);
-        while last.0.elapsed() < REPORTED_WITHIN {
+        let mut changed_at = Instant::now();
+        let mut last_counted = None;
+        while changed_at.elapsed() < REPORTED_WITHIN {
             let counted = Some(read(shared, "route", false).await?);
-            last = if counted == last.1 { last } else { (Instant::now(), counted) };
+            if counted != last_counted {
+                changed_at = Instant::now();
+                last_counted = counted;
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -158,7 +163,10 @@ async fn read(shared: &Shared, source: &str, is_idle: bool) -> Result<(u64, Opti
             return Ok((requests, is_idle.then_some(least)));
         }
     };
-    Ok((counts.iter().map(|counts| counts.0).sum(), Some(counts.iter().map(|counts| counts.1).sum())))
+    Ok((
+        counts.iter().map(|&(requests, _)| requests).sum(),
+        Some(counts.iter().map(|&(_, errors)| errors).sum()),
+    ))
 }
 
 /// Returns the requests that an alert on the error ratio counts, and whether it would fire.

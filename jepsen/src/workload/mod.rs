@@ -72,6 +72,7 @@ impl Shared {
 /// Dropping the value ends all clients at once.
 pub struct Workload {
     shared: Arc<Shared>,
+    /// The routes that clients read and write for the linearizability check.
     registers: Vec<Arc<Register>>,
     one_replica_digest: String,
     /// The inputs of all predictions, and the queue of those that get a reward. Set by `start`.
@@ -79,6 +80,7 @@ pub struct Workload {
     /// Clients whose last call must be in the history, because it may have changed a route or a count.
     writers: JoinSet<()>,
     writers_started: usize,
+    /// Clients that can be cancelled at any time.
     others: JoinSet<()>,
 }
 
@@ -95,7 +97,8 @@ impl Workload {
             })
         }))
         .await;
-        let errors: Vec<String> = answers.iter().filter_map(|one| one.as_ref().err()).map(describe).collect();
+        let errors: Vec<String> =
+            answers.iter().filter_map(|answer| answer.as_ref().err()).map(describe).collect();
         if errors.len() == answers.len() {
             bail!(
                 "no server answers ({}); check the addresses, and whether `starling status` works with your login",

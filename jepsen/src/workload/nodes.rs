@@ -36,6 +36,11 @@ impl TargetNode {
         self.is_retired.store(true, Ordering::Relaxed);
     }
 
+    /// Makes this node the last choice of `TargetNodes::best`.
+    pub(super) fn record_failure(&self) {
+        self.last_write_ns.store(0, Ordering::Relaxed);
+    }
+
     pub(super) fn record_write(&self, at_ns: u64) {
         self.last_write_ns.store(at_ns, Ordering::Relaxed);
     }
@@ -95,7 +100,7 @@ impl TargetNodes {
                 Err(status) if is_temporary(&status) => *self.last_error.lock() = describe(&status),
                 answer => return answer,
             }
-            node.record_write(0);
+            node.record_failure();
             attempt_limit = (attempt_limit + limit / 2).min(limit * LIMIT_FACTOR_MAX);
             tokio::time::sleep(RETRY_PAUSE).await;
         }

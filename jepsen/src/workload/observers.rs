@@ -46,6 +46,7 @@ pub(super) async fn watch_view(shared: Arc<Shared>, node: Arc<TargetNode>) {
             AdminClient::new(service).cluster_status(ClusterStatusRequest::default()).await
         };
         if let Ok(status) = node.client.call(CALL_LIMIT, query).await {
+            // `at_ns` is filled in later, so that it does not affect the comparison.
             let view = LeaderView {
                 node: node.index,
                 at_ns: 0,
@@ -75,11 +76,12 @@ pub(super) async fn verify(shared: &Shared) {
         AdminClient::new(service).cluster_verify(ClusterVerifyRequest::default()).await
     };
     let (digests, error) = match node.client.call(STATUS_LIMIT, query).await {
-        Ok(answer) => {
-            (answer.digests.into_iter().map(|one| (one.node_id, one.digest)).collect(), String::new())
-        }
+        Ok(answer) => (
+            answer.digests.into_iter().map(|member| (member.node_id, member.digest)).collect(),
+            String::new(),
+        ),
         Err(status) => {
-            node.record_write(0);
+            node.record_failure();
             (Vec::new(), describe(&status))
         }
     };

@@ -48,7 +48,7 @@ impl Register {
             called_ns,
             returned_ns: Some(shared.recorder.now_ns()),
             call: Call::Read,
-            answer: register.value_of(&register.initial),
+            answer: register.read_result(&register.initial),
             node: None,
             found_epoch: None,
         });
@@ -64,7 +64,7 @@ impl Register {
         1 + (count * VALUE_STEP % u64::from(TOTAL_PPM - 1)) as u32
     }
 
-    fn value_of(&self, route: &Route) -> CallResult {
+    fn read_result(&self, route: &Route) -> CallResult {
         let first = route.weights.iter().find(|weighted| weighted.version == self.versions[0]);
         CallResult::Value { epoch: route.epoch, value: first.map_or(0, |weighted| weighted.weight_ppm) }
     }
@@ -73,7 +73,7 @@ impl Register {
         let request = models::list_request(&self.model);
         let list = |service| async move { AdminClient::new(service).list_routes(request).await };
         match node.client.call(CALL_LIMIT, list).await {
-            Ok(listed) => listed.routes.first().map_or(CallResult::Unknown, |route| self.value_of(route)),
+            Ok(listed) => listed.routes.first().map_or(CallResult::Unknown, |route| self.read_result(route)),
             Err(status) => failure(&status).0,
         }
     }
@@ -98,7 +98,8 @@ impl Register {
     }
 }
 
-/// Distinguishes a lost race from a call that had no effect, and from one that may have had one.
+/// Distinguishes a lost race from a call that had no effect, and from one that may have had one. For a lost race,
+/// also returns the epoch that the route had.
 fn failure(status: &Status) -> (CallResult, Option<u64>) {
     match status.code() {
         // A write to a fenced route is also aborted if another one replaces it. That message names no epoch.
@@ -131,19 +132,20 @@ pub(super) async fn run(
 ) {
     let seed = shared.settings.seed.wrapping_mul(1_000_003).wrapping_add(client as u64);
     let mut random = StdRng::seed_from_u64(seed);
+    // The last epoch that this client has seen for each register.
     let mut epochs: Vec<u64> = registers.iter().map(|register| register.initial.epoch).collect();
     let round_ns = (shared.settings.round_interval.as_nanos() as u64).max(1);
     while !registers.is_empty() {
         tokio::time::sleep(Duration::from_nanos(round_ns - shared.recorder.now_ns() % round_ns)).await;
         let chosen = random.random_range(0..registers.len());
         let register = &registers[chosen];
-        let write_at = random.random_range(0..2);
+        let write_position = random.random_range(0..2);
         let is_conditional = random.random_bool(0.7);
         for position in 0..2 {
             if !node.is_active() {
                 return;
             }
-            let call = match (position == write_at, is_conditional) {
+            let call = match (position == write_position, is_conditional) {
                 (false, _) => Call::Read,
                 (true, true) => Call::WriteAt { epoch: epochs[chosen], value: register.next_value() },
                 (true, false) => Call::Write { value: register.next_value() },

@@ -1,5 +1,5 @@
-//! Measures the contestants in turn. Each of them runs in every round, so that a temporarily slower machine
-//! affects all of them.
+//! Measures the contestants in turn. Each of them runs in every round, so that a temporarily slower machine affects
+//! all of them. A contestant is a server under a given load, such as Starling or an echo server with 16 clients.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 
 use super::machine;
 use super::models::ModelPaths;
-use super::raw::{NO_REPORTS, RawReport};
+use super::raw::{DISABLE_TELEMETRY, RawReport};
 
 /// Number of different requests. With a single one, a cache could distort the result.
 const REQUESTS: u64 = 8;
@@ -86,6 +86,7 @@ pub struct Bench {
     folder: TempDir,
 }
 
+/// A contestant: a server, and the load to send to it.
 pub struct BenchEntry {
     /// Name of the contestant and its load in the table.
     pub name: String,
@@ -98,6 +99,7 @@ pub struct BenchEntry {
     pub load: LoadSpec,
 }
 
+/// One measurement of one contestant.
 pub struct RoundSample {
     /// Summary.
     pub sample: RoundFigures,
@@ -165,7 +167,7 @@ impl Bench {
 
     /// Measures an entry for which no request should fail. Failures are reported at once, and added to the
     /// table.
-    pub fn expectant_turn(&self, entry: &BenchEntry) -> Result<RoundSample> {
+    pub fn measure_expecting_success(&self, entry: &BenchEntry) -> Result<RoundSample> {
         let turn = self.turn(entry)?;
         for (code, failures) in &turn.outcome.errors {
             let count = failures.count;
@@ -186,15 +188,15 @@ impl Bench {
         self.alternate_with(scenario, entries, |_, _| Ok(()))
     }
 
-    /// Does the same, and calls `look(entry, outcome)` for each outcome.
+    /// Does the same, and calls `on_outcome(entry, outcome)` for each outcome.
     pub fn alternate_with<const N: usize>(
         &self,
         scenario: &str,
         entries: &[BenchEntry; N],
-        look: impl FnMut(usize, &BenchResult) -> Result<()>,
+        on_outcome: impl FnMut(usize, &BenchResult) -> Result<()>,
     ) -> Result<[LoadSeries; N]> {
         let mut measurements = entries.each_ref().map(|entry| LoadSeries::new(scenario, &entry.name));
-        self.take_turns(entries, &mut measurements, look)?;
+        self.take_turns(entries, &mut measurements, on_outcome)?;
         Ok(measurements)
     }
 
@@ -232,13 +234,13 @@ impl Bench {
         &self,
         entries: &[BenchEntry],
         measurements: &mut [LoadSeries],
-        mut look: impl FnMut(usize, &BenchResult) -> Result<()>,
+        mut on_outcome: impl FnMut(usize, &BenchResult) -> Result<()>,
     ) -> Result<()> {
         for round in 1..=self.pace.rounds {
             eprintln!("  round {round} of {}", self.pace.rounds);
             for (index, (entry, measurement)) in entries.iter().zip(&mut *measurements).enumerate() {
-                let turn = self.expectant_turn(entry)?;
-                look(index, &turn.outcome)?;
+                let turn = self.measure_expecting_success(entry)?;
+                on_outcome(index, &turn.outcome)?;
                 measurement.rounds.push(turn.sample);
             }
         }
@@ -251,7 +253,7 @@ impl Bench {
         command.arg("raw").arg("--model").arg(model);
         command.args(["--threads", &threads.to_string(), "--batch", &batch.to_string()]);
         command.args(["--seconds", &duration.as_secs_f64().to_string()]);
-        command.envs([NO_REPORTS]);
+        command.envs([DISABLE_TELEMETRY]);
         if let Some(library) = &self.site.onnxruntime {
             command.env("ORT_DYLIB_PATH", library);
         }
@@ -264,23 +266,25 @@ impl Bench {
 
     /// Returns the batch size with which all cores together process the most rows per second.
     pub fn best_batch(&self, model: &Path) -> Result<usize> {
-        /// A single batch size may be slower by chance.
+        /// The search ends after this many slower sizes in a row, since one may be slower by chance.
         const SLOWER_IN_A_ROW: usize = 2;
         const BATCH_MAX: usize = 4_096;
         let probe = self.pace.duration / 4;
-        let mut best = (0.0, 1);
+        let mut best_rate = 0.0;
+        let mut best_batch = 1;
         let mut slower = 0;
         let mut batch = 1;
         while slower < SLOWER_IN_A_ROW && batch <= BATCH_MAX {
             let rows_per_second = self.raw(model, self.cores(), batch, probe)?.rows_per_second;
             slower += 1;
-            if rows_per_second > best.0 {
-                best = (rows_per_second, batch);
+            if rows_per_second > best_rate {
+                best_rate = rows_per_second;
+                best_batch = batch;
                 slower = 0;
             }
             batch *= 2;
         }
-        Ok(best.1)
+        Ok(best_batch)
     }
 
     /// Number of cores that this process, and so every contestant, may use.

@@ -26,7 +26,7 @@ use super::contest::{Bench, BenchEntry};
 
 const READY_LIMIT: Duration = Duration::from_secs(120);
 /// Label of a model's first version.
-pub const FIRST: &str = "v1";
+pub const FIRST_VERSION: &str = "v1";
 
 /// A cluster of Starling nodes.
 pub struct Starling<'a> {
@@ -58,13 +58,14 @@ impl<'a> Starling<'a> {
     }
 
     /// Starts a cluster with additional environment variables for each node.
-    pub fn start_in(bench: &'a Bench, nodes: usize, environment: &[(&str, &str)]) -> Result<Self> {
+    pub fn start_with_env(bench: &'a Bench, nodes: usize, environment: &[(&str, &str)]) -> Result<Self> {
         let with = |config: ClusterConfig, (name, value): &(&str, &str)| config.env(name, *value);
         let config = environment.iter().fold(ClusterConfig::fast_elections(), with);
         let cluster = bench.runtime.block_on(TestCluster::start(&bench.site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
     }
 
+    /// Creates an access token with this role, and returns its secret.
     pub fn token(&mut self, name: &str, role: &str) -> Result<String> {
         let words = ["token", "create", name, "--role", role];
         let output = self.bench.runtime.block_on(rollouts::starling(&mut self.cluster, &words))?;
@@ -84,7 +85,7 @@ impl<'a> Starling<'a> {
         self.cluster.node(node).pid()
     }
 
-    /// Pushes a version, and waits until `nodes` nodes have it ready.
+    /// Pushes a version, and waits until `loaded_on` nodes have it ready.
     pub fn push(
         &mut self,
         model: &str,
@@ -104,7 +105,7 @@ impl<'a> Starling<'a> {
     /// Pushes the first version of a model to every node.
     pub fn serve(&mut self, model: &str, file: &Path, settings: VersionSettings) -> Result<()> {
         let nodes = self.nodes;
-        self.push(model, FIRST, file, settings, nodes)
+        self.push(model, FIRST_VERSION, file, settings, nodes)
     }
 
     pub fn metrics_address(&mut self, node: usize) -> std::net::SocketAddr {
@@ -137,12 +138,12 @@ impl<'a> Starling<'a> {
         model: &str,
         clients: usize,
     ) -> Result<BenchEntry> {
-        let request = self.served(node, LoadProtocol::Grpc, model);
-        let signature = self.bench.signature(&request)?;
+        let grpc_model = self.served(node, LoadProtocol::Grpc, model);
+        let signature = self.bench.signature(&grpc_model)?;
         let served = self.served(node, protocol, model);
         let payload = self.bench.payload(protocol, &served.server, &signature)?;
         Ok(BenchEntry {
-            name: format!("starling, {model} over {}, {}", protocol.name(), counted(clients)),
+            name: format!("starling, {model} over {}, {}", protocol.name(), format_clients(clients)),
             served,
             pid: Some(self.pid(node)),
             payload,
@@ -151,22 +152,27 @@ impl<'a> Starling<'a> {
     }
 
     /// Answer of a model to a random row.
-    pub fn answer_of(&mut self, model: &str) -> Result<ModelInferResponse> {
+    pub fn sample_response(&mut self, model: &str) -> Result<ModelInferResponse> {
         let served = self.served(0, LoadProtocol::Grpc, model);
         let signature = self.bench.signature(&served)?;
         self.bench.runtime.block_on(query_once(&served.server, &signature))
     }
 
     /// Starts an echo server that returns the recorded response of this model.
-    pub fn echo_of(&mut self, model: &str) -> Result<BaselineServer> {
-        self.echo_with(model, "echo", &[])
+    pub fn start_echo(&mut self, model: &str) -> Result<BaselineServer> {
+        self.start_echo_with(model, "echo", &[])
     }
 
     /// Starts an echo server with additional flags.
-    pub fn echo_with(&mut self, model: &str, name: &'static str, flags: &[&OsStr]) -> Result<BaselineServer> {
+    pub fn start_echo_with(
+        &mut self,
+        model: &str,
+        name: &'static str,
+        flags: &[&OsStr],
+    ) -> Result<BaselineServer> {
         let served = self.served(0, LoadProtocol::Grpc, model);
         let signature = self.bench.signature(&served)?;
-        let mut answer = self.answer_of(model)?;
+        let mut answer = self.sample_response(model)?;
         // The additional parameters are part of Starling's cost, so the echo server leaves them out.
         answer.parameters.clear();
         let file = self.bench.file(&format!("answer-of-{model}"));
@@ -250,7 +256,7 @@ impl BaselineServer {
     /// Load of this number of clients.
     pub fn entry(&self, bench: &Bench, clients: usize) -> BenchEntry {
         BenchEntry {
-            name: format!("{} of {}, {}", self.name, self.model, counted(clients)),
+            name: format!("{} of {}, {}", self.name, self.model, format_clients(clients)),
             served: ServedModel {
                 server: self.server.clone(),
                 protocol: LoadProtocol::Grpc,
@@ -265,11 +271,11 @@ impl BaselineServer {
     }
 }
 
-fn counted(clients: usize) -> String {
+fn format_clients(clients: usize) -> String {
     if clients == 1 { "1 client".to_owned() } else { format!("{clients} clients") }
 }
 
-pub fn by_default() -> VersionSettings {
+pub fn default_settings() -> VersionSettings {
     VersionSettings::default()
 }
 

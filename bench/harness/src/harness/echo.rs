@@ -41,11 +41,11 @@ pub struct EchoArgs {
 }
 
 /// Accepts TLS connections. A slow handshake does not delay other connections.
-fn under_tls(
+fn accept_tls(
     listener: TcpListener,
     certificate: &Path,
     key: &Path,
-) -> anyhow::Result<ReceiverStream<std::io::Result<Private>>> {
+) -> anyhow::Result<ReceiverStream<std::io::Result<TlsConnection>>> {
     let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<Vec<_>, _>>()?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
@@ -62,7 +62,7 @@ fn under_tls(
                 if stream.set_nodelay(true).is_ok()
                     && let Ok(stream) = acceptor.accept(stream).await
                 {
-                    drop(sender.send(Ok(Private(stream))).await);
+                    drop(sender.send(Ok(TlsConnection(stream))).await);
                 }
             });
         }
@@ -70,15 +70,16 @@ fn under_tls(
     Ok(ReceiverStream::new(incoming))
 }
 
-struct Private(TlsStream<TcpStream>);
+/// Wraps a TLS stream to implement tonic's `Connected` for it.
+struct TlsConnection(TlsStream<TcpStream>);
 
-impl Connected for Private {
+impl Connected for TlsConnection {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Private {
+impl AsyncRead for TlsConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Task<'_>,
@@ -88,7 +89,7 @@ impl AsyncRead for Private {
     }
 }
 
-impl AsyncWrite for Private {
+impl AsyncWrite for TlsConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Task<'_>,
@@ -121,7 +122,7 @@ pub fn serve(args: &EchoArgs) -> anyhow::Result<()> {
         match args.tls_cert.as_deref().zip(args.tls_key.as_deref()) {
             None => server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))).await?,
             Some((certificate, key)) => {
-                server.serve_with_incoming(under_tls(listener, certificate, key)?).await?;
+                server.serve_with_incoming(accept_tls(listener, certificate, key)?).await?;
             }
         }
         Ok(())

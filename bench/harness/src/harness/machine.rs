@@ -9,9 +9,9 @@ use starling_bench::figures::Machine;
 /// Reads the description of this machine. Works on Linux only.
 pub fn read() -> Result<Machine> {
     let cpuinfo = read_file("/proc/cpuinfo")?;
-    let processor = value_of(&cpuinfo, "model name").unwrap_or("an unnamed processor").to_owned();
+    let processor = field_value(&cpuinfo, "model name").unwrap_or("an unnamed processor").to_owned();
     let meminfo = read_file("/proc/meminfo")?;
-    let memory_kib: f64 = value_of(&meminfo, "MemTotal").and_then(first_number).unwrap_or(0.0);
+    let memory_kib: f64 = field_value(&meminfo, "MemTotal").and_then(first_number).unwrap_or(0.0);
     let load = read_file("/proc/loadavg")?;
     Ok(Machine {
         processor,
@@ -42,34 +42,35 @@ pub fn on_cores<T>(cores: &[usize], work: impl FnOnce() -> Result<T>) -> Result<
 /// Resident memory of a process in bytes.
 pub fn resident_bytes(pid: u32) -> Result<u64> {
     let status = read_file(&format!("/proc/{pid}/status"))?;
-    let kib = value_of(&status, "VmRSS").and_then(first_number).context("no VmRSS in its status")?;
+    let kib = field_value(&status, "VmRSS").and_then(first_number).context("no VmRSS in its status")?;
     Ok(kib as u64 * 1024)
 }
 
 /// Processor time that a process has used, in steps of 10 ms.
 pub fn processor_time(pid: u32) -> Result<Duration> {
     let stat = read_file(&format!("/proc/{pid}/stat"))?;
-    ticks_of(&stat)
+    cpu_ticks(&stat)
         .map(|ticks| Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
         .with_context(|| format!("/proc/{pid}/stat has an unexpected format"))
 }
 
 /// Sum of user and system time. The name in parentheses may contain any characters.
-fn ticks_of(stat: &str) -> Option<u64> {
-    const USER: usize = 11;
+fn cpu_ticks(stat: &str) -> Option<u64> {
+    const UTIME_INDEX: usize = 11;
     let (_, fields) = stat.rsplit_once(')')?;
-    let mut times = fields.split_whitespace().skip(USER);
+    let mut times = fields.split_whitespace().skip(UTIME_INDEX);
     let user: u64 = times.next()?.parse().ok()?;
     let system: u64 = times.next()?.parse().ok()?;
     Some(user + system)
 }
 
-fn value_of<'a>(text: &'a str, key: &str) -> Option<&'a str> {
-    let of_key = |line: &'a str| {
+/// Finds the value in the first line of the form `key: value`.
+fn field_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    let matching_value = |line: &'a str| {
         let (name, value) = line.split_once(':')?;
         (name.trim() == key).then(|| value.trim())
     };
-    text.lines().find_map(of_key)
+    text.lines().find_map(matching_value)
 }
 
 fn first_number(text: &str) -> Option<f64> {
@@ -87,7 +88,7 @@ mod tests {
     #[test]
     fn a_name_with_spaces_and_parentheses_hides_nothing() {
         let stat = "42 (a) name (b) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 4 0 1000 1 1";
-        assert_eq!(ticks_of(stat), Some(300));
+        assert_eq!(cpu_ticks(stat), Some(300));
     }
 
     #[test]
@@ -101,6 +102,6 @@ mod tests {
     #[test]
     fn values_are_found_by_their_whole_key() {
         let status = "VmRSSomething:\t1 kB\nVmRSS:\t   2048 kB\n";
-        assert_eq!(value_of(status, "VmRSS").and_then(first_number), Some(2_048.0));
+        assert_eq!(field_value(status, "VmRSS").and_then(first_number), Some(2_048.0));
     }
 }

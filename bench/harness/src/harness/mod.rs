@@ -92,15 +92,15 @@ pub fn run(args: &HarnessArgs) -> Result<()> {
     let wanted = match &args.against {
         _ if !args.only.is_empty() => args.only.clone(),
         Some(_) => vec![Scenario::Against],
-        None => Scenario::all_of_ours(),
+        None => Scenario::self_contained(),
     };
     for scenario in &wanted {
         eprintln!("{scenario}: {}", scenario.about());
         match scenario.run(&bench) {
-            Ok(found) => {
-                figures.rows.extend(found.rows);
-                figures.rows.extend(failures_row(*scenario, &found.measurements));
-                figures.measurements.extend(found.measurements);
+            Ok(result) => {
+                figures.rows.extend(result.rows);
+                figures.rows.extend(failures_row(*scenario, &result.measurements));
+                figures.measurements.extend(result.measurements);
             }
             Err(error) => {
                 eprintln!("{scenario}: {error:#}");

@@ -141,8 +141,8 @@ impl Chain {
             node: self.nodes,
             name: name.to_owned(),
             initializer: self.weights,
-            input: vec![rows_of(INPUT, columns_in)],
-            output: vec![rows_of(&output, columns_out)],
+            input: vec![matrix_info(INPUT, columns_in)],
+            output: vec![matrix_info(&output, columns_out)],
         };
         let model = ModelProto {
             ir_version: IR_VERSION,
@@ -154,7 +154,8 @@ impl Chain {
     }
 }
 
-fn rows_of(name: &str, columns: usize) -> ValueInfoProto {
+/// Declares a float tensor with any number of rows.
+fn matrix_info(name: &str, columns: usize) -> ValueInfoProto {
     let any = DimensionProto { dim_value: None, dim_param: Some("rows".to_owned()) };
     let fixed = DimensionProto { dim_value: Some(columns as i64), dim_param: None };
     let shape = Some(ShapeProto { dim: vec![any, fixed] });

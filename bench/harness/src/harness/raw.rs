@@ -1,4 +1,4 @@
-//! Calls sessions in a loop on several threads, which measures the cost of the model alone.
+//! Calls ONNX Runtime sessions in a loop on several threads, which measures the cost of the model alone.
 
 use std::path::{Path, PathBuf};
 use std::sync::Barrier;
@@ -41,11 +41,11 @@ pub struct RawReport {
 }
 
 /// Environment variable for every process that loads ONNX Runtime. It disables telemetry.
-pub const NO_REPORTS: (&str, &str) = ("ORT_DISABLE_TELEMETRY", "1");
+pub const DISABLE_TELEMETRY: (&str, &str) = ("ORT_DISABLE_TELEMETRY", "1");
 
 /// Loads the ONNX Runtime that ORT_DYLIB_PATH names.
 fn environment() -> anyhow::Result<Environment> {
-    let (switch, value) = NO_REPORTS;
+    let (switch, value) = DISABLE_TELEMETRY;
     ensure!(
         std::env::var_os(switch).is_some(),
         "set {switch}={value}: ONNX Runtime sends telemetry otherwise"
@@ -57,28 +57,28 @@ fn environment() -> anyhow::Result<Environment> {
         .map_err(|error| anyhow!("{error}"))
 }
 
-/// Prints the report as JSON. Needs ORT_DYLIB_PATH and [`NO_REPORTS`].
+/// Prints the report as JSON. Needs ORT_DYLIB_PATH and [`DISABLE_TELEMETRY`].
 pub fn run(args: &RawArgs) -> anyhow::Result<()> {
     let environment = environment()?;
     let duration = Duration::from_secs_f64(args.seconds);
-    let together = Barrier::new(args.threads);
+    let start_barrier = Barrier::new(args.threads);
     let runs_per_second = std::thread::scope(|scope| -> anyhow::Result<Vec<f64>> {
-        let one = || {
+        let measure_thread = || {
             let session = SessionLoop::new(&environment, &args.model, args.batch);
             // Each thread arrives here even after an error, since the others would wait for ever.
-            together.wait();
+            start_barrier.wait();
             session.and_then(|session| session.measure(duration)).map_err(|error| anyhow!("{error}"))
         };
-        let threads: Vec<_> = (0..args.threads).map(|_| scope.spawn(one)).collect();
+        let threads: Vec<_> = (0..args.threads).map(|_| scope.spawn(measure_thread)).collect();
         let join = |thread: std::thread::ScopedJoinHandle<'_, anyhow::Result<f64>>| {
             thread.join().unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
         };
         threads.into_iter().map(join).collect()
     })?;
-    let runs_of_all: f64 = runs_per_second.iter().sum();
+    let total_runs_per_second: f64 = runs_per_second.iter().sum();
     let report = RawReport {
-        rows_per_second: runs_of_all * args.batch as f64,
-        run_us: 1e6 * args.threads as f64 / runs_of_all,
+        rows_per_second: total_runs_per_second * args.batch as f64,
+        run_us: 1e6 * args.threads as f64 / total_runs_per_second,
     };
     println!("{}", serde_json::to_string(&report)?);
     Ok(())

@@ -32,8 +32,8 @@ pub struct Triton {
 }
 
 impl Triton {
-    /// Starts a server with these models, each given by its name and file. When this returns, the models are
-    /// ready. Each of them must have one FP32 input and one FP32 output.
+    /// Starts a server, and returns once its models are ready. Each model is given as (inputs, output name, output
+    /// columns, ONNX file), and must have one FP32 input and one FP32 output.
     pub fn start(bench: &Bench, models: &[(&ModelInputs, &str, i64, &Path)]) -> Result<Self> {
         let packages = std::env::var_os(FOLDER_VARIABLE)
             .map(PathBuf::from)
@@ -80,6 +80,7 @@ impl Triton {
             }));
         if let Err(error) = ready {
             let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+            // Matches both "Error" and "error".
             let complaints: Vec<&str> = log.lines().filter(|line| line.contains("rror")).take(3).collect();
             bail!("{error:#}; {}", complaints.join("; "));
         }
@@ -115,6 +116,7 @@ impl Drop for Triton {
     }
 }
 
+/// Installs the stub, the program in which Triton runs Python models, for this machine's Python version.
 fn install_stub(server_folder: &Path) -> Result<()> {
     let output = Command::new("python3").args(["-c", PYTHON_VERSION]).output().context("python3")?;
     let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();

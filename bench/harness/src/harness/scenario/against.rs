@@ -7,7 +7,7 @@ use starling_bench::load::LoadProtocol;
 
 use super::{Bench, ScenarioResult};
 use crate::harness::contest::BenchEntry;
-use crate::harness::contestants::{FIRST, Starling, by_default};
+use crate::harness::contestants::{FIRST_VERSION, Starling, default_settings};
 
 const NAME: &str = "against";
 const NODES: usize = 2;
@@ -31,11 +31,11 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     Ok(ScenarioResult { rows: rows.collect(), measurements })
 }
 
-/// Measurements of all cases for one build.
+/// Deploys the models on one build, and returns a benchmark entry for each of `CASES`.
 fn entries(bench: &Bench, starling: &mut Starling<'_>, build: &str) -> Result<Vec<BenchEntry>> {
-    starling.serve("tiny", &bench.models.tiny, by_default())?;
-    starling.serve("mlp", &bench.models.mlp, by_default())?;
-    starling.push(FORWARDED, FIRST, &bench.models.tiny, by_default(), NODES)?;
+    starling.serve("tiny", &bench.models.tiny, default_settings())?;
+    starling.serve("mlp", &bench.models.mlp, default_settings())?;
+    starling.push(FORWARDED, FIRST_VERSION, &bench.models.tiny, default_settings(), NODES)?;
     let holder = starling.place_on_one(FORWARDED)?;
     let endpoint = |model: &str| if model == FORWARDED { (holder + 1) % NODES } else { 0 };
     let entry = |(model, clients): (&str, usize)| {

@@ -6,11 +6,11 @@ use starling_bench::figures::{Figure, Goal, ratios};
 use starling_bench::load::LoadProtocol;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{FIRST, Starling, by_default};
+use crate::harness::contestants::{FIRST_VERSION, Starling, default_settings};
 
 const NAME: &str = "bandit";
 const CLIENTS: usize = 16;
-const ARMS: [&str; 4] = [FIRST, "v2", "v3", "v4"];
+const ARMS: [&str; 4] = [FIRST_VERSION, "v2", "v3", "v4"];
 /// The bandit gets no rewards, so its weights do not change.
 const MANIFEST: &str = "\
 apiVersion: starling/v1
@@ -33,9 +33,9 @@ spec:
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve("plain", &bench.models.tiny, by_default())?;
+    starling.serve("plain", &bench.models.tiny, default_settings())?;
     for arm in ARMS {
-        starling.push("arms", arm, &bench.models.tiny, by_default(), 1)?;
+        starling.push("arms", arm, &bench.models.tiny, default_settings(), 1)?;
     }
     let manifest = bench.file("bandit.yaml");
     std::fs::write(&manifest, MANIFEST)?;

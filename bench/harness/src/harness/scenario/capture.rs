@@ -8,7 +8,7 @@ use starling_bench::figures::{Figure, Goal, ratios};
 use starling_bench::load::LoadProtocol;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const NAME: &str = "capture";
 const CLIENTS: usize = 16;
@@ -18,12 +18,12 @@ kind: Capture
 metadata: { name: recorded }
 spec: {}
 ";
-const MISSING: &str = "starling_unrecorded_predictions_total{";
+const UNRECORDED_METRIC: &str = "starling_unrecorded_predictions_total{";
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve("plain", &bench.models.mlp, by_default())?;
-    starling.serve("recorded", &bench.models.mlp, by_default())?;
+    starling.serve("plain", &bench.models.mlp, default_settings())?;
+    starling.serve("recorded", &bench.models.mlp, default_settings())?;
     let manifest = bench.file("capture.yaml");
     std::fs::write(&manifest, MANIFEST)?;
     starling.apply(&manifest)?;
@@ -44,14 +44,14 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
             NAME,
             "of them, missing in the inference log",
             Goal::AtMost(0.0),
-            vec![missing(&starling.metrics(0)?)?],
+            vec![unrecorded_predictions(&starling.metrics(0)?)?],
         ),
     ];
     Ok(ScenarioResult { rows, measurements: measurements.into() })
 }
 
-fn missing(metrics: &str) -> Result<f64> {
-    let lines = metrics.lines().filter(|line| line.starts_with(MISSING));
+fn unrecorded_predictions(metrics: &str) -> Result<f64> {
+    let lines = metrics.lines().filter(|line| line.starts_with(UNRECORDED_METRIC));
     lines.map(|line| Ok(line.rsplit(' ').next().context("a line without a value")?.parse::<f64>()?)).sum()
 }
 

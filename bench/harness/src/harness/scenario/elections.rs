@@ -6,7 +6,7 @@ use starling_bench::generator;
 use starling_bench::load::{LoadProtocol, LoadSpec};
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const NAME: &str = "elections";
 const MODEL: &str = "tiny";
@@ -15,7 +15,7 @@ const CLIENTS_PER_NODE: usize = 64;
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, NODES)?;
-    starling.serve(MODEL, &bench.models.tiny, by_default())?;
+    starling.serve(MODEL, &bench.models.tiny, default_settings())?;
     let before = starling.term()?;
     let load = LoadSpec::closed(CLIENTS_PER_NODE, bench.pace.warm_up, bench.pace.saturation);
     let mut all_running = Vec::new();

@@ -1,4 +1,5 @@
-//! Measures how much feedback a node accepts in batches. Each batch is written to disk before it is answered.
+//! Measures how much feedback a node accepts in batches. Each batch is written to disk before it is answered. A
+//! decision is the id of a prediction, to which a reward refers.
 
 use std::time::Instant;
 
@@ -16,7 +17,7 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use tonic::transport::Channel;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{FIRST, Starling, by_default};
+use crate::harness::contestants::{FIRST_VERSION, Starling, default_settings};
 
 const NAME: &str = "feedback";
 const ITEMS_PER_REQUEST: usize = 1_000;
@@ -44,8 +45,8 @@ spec:
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
-    for arm in [FIRST, "v2"] {
-        starling.push("rewarded", arm, &bench.models.tiny, by_default(), 1)?;
+    for arm in [FIRST_VERSION, "v2"] {
+        starling.push("rewarded", arm, &bench.models.tiny, default_settings(), 1)?;
     }
     let manifest = bench.file("feedback.yaml");
     std::fs::write(&manifest, MANIFEST)?;
@@ -61,7 +62,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut per_second = Vec::new();
     for round in 1..=bench.pace.rounds {
         eprintln!("  round {round} of {}", bench.pace.rounds);
-        let decisions = bench.runtime.block_on(decide(&predictions, &request))?;
+        let decisions = bench.runtime.block_on(collect_decisions(&predictions, &request))?;
         let started = Instant::now();
         bench.runtime.block_on(reward(&feedback, decisions))?;
         per_second.push(DECISIONS_PER_ROUND as f64 / started.elapsed().as_secs_f64());
@@ -76,7 +77,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
 }
 
 /// Requests as many predictions as a round rewards, and returns their decisions.
-async fn decide(
+async fn collect_decisions(
     client: &GrpcInferenceServiceClient<Channel>,
     request: &ModelInferRequest,
 ) -> Result<Vec<String>> {
@@ -112,8 +113,8 @@ async fn reward(client: &FeedbackClient<Channel>, decisions: Vec<String>) -> Res
     let mut answers = futures::stream::iter(sent).buffer_unordered(REQUESTS_AT_ONCE);
     while let Some(answer) = answers.next().await {
         let results = answer?.into_inner().results;
-        let other = results.iter().find(|result| result.verdict() != FeedbackVerdict::Recorded);
-        ensure!(other.is_none(), "a reward was not credited: {:?}", other.context("there is one")?);
+        let rejected = results.iter().find(|result| result.verdict() != FeedbackVerdict::Recorded);
+        ensure!(rejected.is_none(), "a reward was not credited: {:?}", rejected.context("there is one")?);
     }
     Ok(())
 }

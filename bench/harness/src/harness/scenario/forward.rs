@@ -5,7 +5,7 @@ use starling_bench::figures::{Figure, Goal};
 use starling_bench::load::LoadProtocol;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{FIRST, Starling, by_default};
+use crate::harness::contestants::{FIRST_VERSION, Starling, default_settings};
 
 const NAME: &str = "forward";
 const MODEL: &str = "tiny";
@@ -13,10 +13,10 @@ const NODES: usize = 2;
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, NODES)?;
-    starling.push(MODEL, FIRST, &bench.models.tiny, by_default(), NODES)?;
+    starling.push(MODEL, FIRST_VERSION, &bench.models.tiny, default_settings(), NODES)?;
     let holder = starling.place_on_one(MODEL)?;
     let other = (0..NODES).find(|node| *node != holder).context("there is no other node")?;
-    let echo = starling.echo_of(MODEL)?;
+    let echo = starling.start_echo(MODEL)?;
     let mut direct = starling.entry(holder, LoadProtocol::Grpc, MODEL, 1)?;
     direct.name = "starling, tiny at the node that has it, 1 client".to_owned();
     let mut forwarded = starling.entry(other, LoadProtocol::Grpc, MODEL, 1)?;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use starling_bench::figures::{Figure, Goal};
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 use crate::harness::machine;
 
 const NAME: &str = "memory";
@@ -20,17 +20,22 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
     let empty = steady_resident_bytes(starling.pid(0))?;
     let models = [("tiny", &bench.models.tiny), ("mlp", &bench.models.mlp), ("trees", &bench.models.trees)];
-    let mut files = 0;
+    let mut file_bytes = 0;
     for (model, file) in models {
-        starling.serve(model, file, by_default())?;
-        files += std::fs::metadata(file)?.len();
+        starling.serve(model, file, default_settings())?;
+        file_bytes += std::fs::metadata(file)?.len();
     }
     let with_models = steady_resident_bytes(starling.pid(0))?;
     let mib = |bytes: u64| vec![bytes as f64 / MIB];
     // A model takes at least the size of its file, so the result is too large rather than too small.
-    let extra = with_models.saturating_sub(files);
+    let overhead_bytes = with_models.saturating_sub(file_bytes);
     let rows = vec![
-        Figure::new(NAME, "idle, three models, besides their files, MiB", Goal::AtMost(120.0), mib(extra)),
+        Figure::new(
+            NAME,
+            "idle, three models, besides their files, MiB",
+            Goal::AtMost(120.0),
+            mib(overhead_bytes),
+        ),
         Figure::new(NAME, "idle, three models, all of it, MiB", Goal::Nothing, mib(with_models)),
         Figure::new(NAME, "idle, no model, MiB", Goal::Nothing, mib(empty)),
     ];

@@ -1,5 +1,7 @@
-//! Measures a model that gains from batches, with and without batching, and with local and dedicated
-//! instances. The results are compared with the limits of transport and sessions.
+//! Measures a model that gains from batches, with and without batching, and with local and dedicated instances. The
+//! results are compared with the limits of transport and sessions. The bound is the rate that a server would reach
+//! if its only costs were gRPC (measured with an echo server) and the model (measured with a bare ONNX Runtime
+//! session).
 
 use anyhow::Result;
 use starling_bench::figures::{Figure, Goal, bounds, ratios};
@@ -7,18 +9,18 @@ use starling_bench::load::LoadProtocol;
 use starling_proto::admin::InstanceMode;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default, mode, unbatched};
+use crate::harness::contestants::{Starling, default_settings, mode, unbatched};
 
 const NAME: &str = "mlp";
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let file = &bench.models.mlp;
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve("mlp", file, by_default())?;
+    starling.serve("mlp", file, default_settings())?;
     starling.serve("mlp-unbatched", file, unbatched())?;
     starling.serve("mlp-local", file, mode(InstanceMode::Local))?;
     starling.serve("mlp-dedicated", file, mode(InstanceMode::Dedicated))?;
-    let echo = starling.echo_of("mlp")?;
+    let echo = starling.start_echo("mlp")?;
     let batch = bench.best_batch(file)?;
     let mut ours = |model, clients| starling.entry(0, LoadProtocol::Grpc, model, clients);
     let entries = [

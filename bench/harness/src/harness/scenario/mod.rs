@@ -55,7 +55,7 @@ pub enum Scenario {
 
 impl Scenario {
     /// All scenarios that need nothing but this checkout.
-    pub fn all_of_ours() -> Vec<Self> {
+    pub fn self_contained() -> Vec<Self> {
         let all = Self::value_variants().iter().copied();
         all.filter(|scenario| !matches!(scenario, Self::Rival | Self::Against)).collect()
     }

@@ -7,7 +7,7 @@ use starling_bench::load::{LoadProtocol, LoadSpec};
 
 use super::{Bench, ScenarioResult};
 use crate::harness::contest::RoundSample;
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 use crate::harness::machine;
 use crate::harness::models::SLOW_LAYERS;
 
@@ -22,14 +22,14 @@ const TURNS_PER_COUNT: usize = 3;
 const COMPUTE_MIN_US: f64 = 2_200.0;
 const LAYERS_MAX: usize = 4_096;
 /// Factor for the duration of a measurement, since queues and estimates need time to settle.
-const LONGER: u32 = 2;
+const DURATION_FACTOR: u32 = 2;
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
-    let one_row = make_slow_enough(bench)?;
+    let row_us = make_slow_enough(bench)?;
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve(MODEL, &bench.models.slow, by_default())?;
+    starling.serve(MODEL, &bench.models.slow, default_settings())?;
     let mut result = measure(NAME, bench, &mut starling)?;
-    result.rows.push(Figure::new(NAME, "one row of the slow model, µs", Goal::Nothing, vec![one_row]));
+    result.rows.push(Figure::new(NAME, "one row of the slow model, µs", Goal::Nothing, vec![row_us]));
     Ok(result)
 }
 
@@ -38,10 +38,10 @@ pub(super) fn run_separate(bench: &Bench) -> Result<ScenarioResult> {
     make_slow_enough(bench)?;
     let cores = machine::cores()?;
     ensure!(cores.len() > 1, "the node and the generator need a core each");
-    let (of_generator, of_node) = cores.split_at(1);
-    let mut starling = machine::on_cores(of_node, || Starling::start(bench, 1))?;
-    starling.serve(MODEL, &bench.models.slow, by_default())?;
-    machine::on_cores(of_generator, || measure("overload-apart", bench, &mut starling))
+    let (generator_cores, node_cores) = cores.split_at(1);
+    let mut starling = machine::on_cores(node_cores, || Starling::start(bench, 1))?;
+    starling.serve(MODEL, &bench.models.slow, default_settings())?;
+    machine::on_cores(generator_cores, || measure("overload-apart", bench, &mut starling))
 }
 
 fn measure(scenario: &str, bench: &Bench, starling: &mut Starling<'_>) -> Result<ScenarioResult> {
@@ -57,8 +57,8 @@ fn measure(scenario: &str, bench: &Bench, starling: &mut Starling<'_>) -> Result
         // The median keeps one slow round from setting the rate of the next ones.
         let peak_rate = median(&peak.rates());
         for (share, measurement) in [(0.9, &mut near), (2.0, &mut twice)] {
-            let warm_up = bench.pace.warm_up * LONGER;
-            let duration = bench.pace.duration * LONGER;
+            let warm_up = bench.pace.warm_up * DURATION_FACTOR;
+            let duration = bench.pace.duration * DURATION_FACTOR;
             entry.load = LoadSpec::open(share * peak_rate, warm_up, duration);
             measurement.rounds.push(answered(bench.turn(&entry)?)?);
         }
@@ -88,12 +88,13 @@ fn make_slow_enough(bench: &Bench) -> Result<f64> {
 /// Returns the number of clients with the most responses per second, by the median of several measurements.
 /// Numbers with which requests are refused do not count, because those clients ask again at once.
 fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Result<usize> {
+    // The rates for each number of clients, or `None` once a request has failed with that number.
     let mut rates = CLIENTS_TRIED.map(|clients| (clients, Some(Vec::new())));
     for _ in 0..TURNS_PER_COUNT {
         for (clients, rates) in &mut rates {
-            let Some(of_turns) = rates else { continue };
+            let Some(measured_rates) = rates else { continue };
             let turn = bench.turn(&starling.entry(0, LoadProtocol::Grpc, MODEL, *clients)?)?;
-            of_turns.push(turn.sample.rate);
+            measured_rates.push(turn.sample.rate);
             if !turn.outcome.errors.is_empty() {
                 *rates = None;
             }

@@ -5,7 +5,7 @@ use starling_bench::figures::{Figure, Goal, ratios};
 use starling_bench::load::LoadProtocol;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const NAME: &str = "rest";
 const MODEL: &str = "tiny";
@@ -13,7 +13,7 @@ const CLIENTS: usize = 16;
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve(MODEL, &bench.models.tiny, by_default())?;
+    starling.serve(MODEL, &bench.models.tiny, default_settings())?;
     let entries = [
         starling.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?,
         starling.entry(0, LoadProtocol::RestBinary, MODEL, CLIENTS)?,

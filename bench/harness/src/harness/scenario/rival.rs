@@ -7,7 +7,7 @@ use starling_bench::load::LoadProtocol;
 
 use super::{Bench, ScenarioResult};
 use crate::harness::contest::BenchEntry;
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 use crate::harness::triton::Triton;
 
 const NAME: &str = "rival";
@@ -20,9 +20,9 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let files = [&bench.models.tiny, &bench.models.mlp];
     let mut described = Vec::new();
     for ((model, _), file) in GOALS.iter().zip(files) {
-        starling.serve(model, file, by_default())?;
+        starling.serve(model, file, default_settings())?;
         let signature = bench.signature(&starling.served(0, LoadProtocol::Grpc, model))?;
-        let answer = starling.answer_of(model)?;
+        let answer = starling.sample_response(model)?;
         let output = answer.outputs.first().context("an answer without outputs")?;
         let columns = *output.shape.last().context("an output without axes")?;
         described.push((signature, output.name.clone(), columns, file));

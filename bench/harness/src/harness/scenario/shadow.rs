@@ -11,7 +11,7 @@ use starling_proto::admin::{
 };
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const CLIENTS_AT_PEAK: usize = 16;
 /// Share of the peak load.
@@ -38,12 +38,12 @@ pub(super) fn run_sleep(bench: &Bench) -> Result<ScenarioResult> {
 pub(super) fn run_same(bench: &Bench) -> Result<ScenarioResult> {
     let name = "shadow-same";
     let figure = "p99 at a quarter of the peak, tiny with a shadow of the same model / without";
-    let mut found = run_with(bench, name, &bench.models.tiny, by_default(), (figure, 1.3))?;
+    let mut result = run_with(bench, name, &bench.models.tiny, default_settings(), (figure, 1.3))?;
     let figure = "p99 at a quarter of the peak, mlp with a shadow of the same model / without";
-    let of_mlp = run_with(bench, name, &bench.models.mlp, by_default(), (figure, 1.3))?;
-    found.rows.extend(of_mlp.rows);
-    found.measurements.extend(of_mlp.measurements);
-    Ok(found)
+    let mlp_result = run_with(bench, name, &bench.models.mlp, default_settings(), (figure, 1.3))?;
+    result.rows.extend(mlp_result.rows);
+    result.measurements.extend(mlp_result.measurements);
+    Ok(result)
 }
 
 /// Measures two models with the same file in turn. One of them has a shadow.
@@ -55,20 +55,20 @@ fn run_with(
     (figure, at_most): (&str, f64),
 ) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve("plain", file, by_default())?;
-    starling.serve("shadowed", file, by_default())?;
+    starling.serve("plain", file, default_settings())?;
+    starling.serve("shadowed", file, default_settings())?;
     starling.push("shadowed", SHADOW, file, shadow, 1)?;
     let admin = starling.admin()?;
-    bench.runtime.block_on(admin.set_shadows("shadowed", vec![for_everything()]))?;
+    bench.runtime.block_on(admin.set_shadows("shadowed", vec![shadow_for_all_requests()]))?;
     let peak = starling.entry(0, LoadProtocol::Grpc, "plain", CLIENTS_AT_PEAK)?;
-    let rate = bench.expectant_turn(&peak)?.sample.rate * QUARTER;
+    let rate = bench.measure_expecting_success(&peak)?.sample.rate * QUARTER;
     let mut entries = [
         starling.entry(0, LoadProtocol::Grpc, "plain", 1)?,
         starling.entry(0, LoadProtocol::Grpc, "shadowed", 1)?,
     ];
-    for (entry, whose) in entries.iter_mut().zip(["without a shadow", "with a shadow"]) {
+    for (entry, label) in entries.iter_mut().zip(["without a shadow", "with a shadow"]) {
         entry.load = LoadSpec::open(rate, bench.pace.warm_up, bench.pace.duration);
-        entry.name = format!("{rate:.0} requests per second, {whose}");
+        entry.name = format!("{rate:.0} requests per second, {label}");
     }
     let measurements = bench.alternate(name, &entries)?;
     let [plain, shadowed] = &measurements;
@@ -84,7 +84,7 @@ fn run_with(
     Ok(ScenarioResult { rows, measurements: measurements.into() })
 }
 
-fn for_everything() -> RouteShadow {
+fn shadow_for_all_requests() -> RouteShadow {
     let exact = wire::Agreement { kind: Some(agreement::Kind::Exact(wire::ExactAgreement {})) };
     RouteShadow {
         version: SHADOW.to_owned(),

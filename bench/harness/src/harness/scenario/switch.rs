@@ -9,7 +9,7 @@ use starling_bench::generator;
 use starling_bench::load::{EndCondition, LoadProtocol, LoadSpec};
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const NAME: &str = "switch";
 const MODEL: &str = "mlp";
@@ -57,9 +57,9 @@ struct Rounds {
 
 fn one_round(bench: &Bench, rounds: &mut Rounds) -> Result<()> {
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve(MODEL, &bench.models.mlp, by_default())?;
+    starling.serve(MODEL, &bench.models.mlp, default_settings())?;
     let entry = starling.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS_AT_PEAK)?;
-    let peak = bench.expectant_turn(&entry)?.sample.rate;
+    let peak = bench.measure_expecting_success(&entry)?.sample.rate;
     let warm_up = bench.pace.warm_up * 2;
     let load = LoadSpec {
         ending: EndCondition::After(LONGEST),
@@ -70,7 +70,7 @@ fn one_round(bench: &Bench, rounds: &mut Rounds) -> Result<()> {
     std::thread::sleep(warm_up + bench.pace.around_switch);
     let pushed_at = running.elapsed().saturating_sub(warm_up);
     let begin = Instant::now();
-    starling.push(MODEL, "v2", &bench.models.mlp_2, by_default(), 1)?;
+    starling.push(MODEL, "v2", &bench.models.mlp_2, default_settings(), 1)?;
     let admin = starling.admin()?;
     bench.runtime.block_on(admin.set_route(MODEL, &[("v2", TOTAL_PPM)]))?;
     rounds.took_seconds.push(begin.elapsed().as_secs_f64());

@@ -6,7 +6,7 @@ use starling_bench::load::LoadProtocol;
 use starling_chaos::receiver::WebhookReceiver;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const NAME: &str = "telemetry";
 const MODEL: &str = "tiny";
@@ -25,9 +25,9 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         ("OTEL_TRACES_SAMPLER_ARG", "0.01"),
     ];
     let mut silent = Starling::start(bench, 1)?;
-    let mut exporting = Starling::start_in(bench, 1, &variables)?;
-    silent.serve(MODEL, &bench.models.tiny, by_default())?;
-    exporting.serve(MODEL, &bench.models.tiny, by_default())?;
+    let mut exporting = Starling::start_with_env(bench, 1, &variables)?;
+    silent.serve(MODEL, &bench.models.tiny, default_settings())?;
+    exporting.serve(MODEL, &bench.models.tiny, default_settings())?;
     let entries = [
         silent.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?,
         exporting.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?,

@@ -7,27 +7,28 @@ use starling_bench::load::LoadProtocol;
 use starling_bench::server::ServerTimes;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const NAME: &str = "tiny";
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve(NAME, &bench.models.tiny, by_default())?;
-    let echo = starling.echo_of(NAME)?;
+    starling.serve(NAME, &bench.models.tiny, default_settings())?;
+    let echo = starling.start_echo(NAME)?;
     let mut ours = |clients| starling.entry(0, LoadProtocol::Grpc, NAME, clients);
     let entries =
         [echo.entry(bench, 1), ours(1)?, echo.entry(bench, 16), ours(16)?, echo.entry(bench, 64), ours(64)?];
-    let mut of_one_client: Vec<ServerTimes> = Vec::new();
+    let mut single_client_times: Vec<ServerTimes> = Vec::new();
     let measurements = bench.alternate_with(NAME, &entries, |entry, outcome| {
+        // Entry 1 is Starling with one client.
         if entry == 1 {
-            of_one_client.extend(outcome.server);
+            single_client_times.extend(outcome.server);
         }
         Ok(())
     })?;
     let [echo_1, ours_1, echo_16, ours_16, echo_64, ours_64] = &measurements;
     let row = |figure: &str, goal, rounds| Figure::new(NAME, figure, goal, rounds);
-    let times = |figure: fn(&ServerTimes) -> f64| of_one_client.iter().map(figure).collect::<Vec<_>>();
+    let times = |figure: fn(&ServerTimes) -> f64| single_client_times.iter().map(figure).collect::<Vec<_>>();
     let rows = vec![
         row("16 clients: rate / echo's", Goal::AtLeast(0.90), ratios(&ours_16.rates(), &echo_16.rates())),
         row("64 clients: rate / echo's", Goal::AtLeast(0.90), ratios(&ours_64.rates(), &echo_64.rates())),

@@ -9,7 +9,7 @@ use starling_bench::tls::ClientTls;
 
 use super::{Bench, ScenarioResult};
 use crate::harness::contest::BenchEntry;
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const NAME: &str = "tls";
 const MODEL: &str = "tiny";
@@ -18,19 +18,19 @@ const CLIENTS: usize = 16;
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let certificate = bench.file("tls.crt");
     let key = bench.file("tls.key");
-    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
-    std::fs::write(&certificate, made.cert.pem())?;
-    std::fs::write(&key, made.signing_key.serialize_pem())?;
-    let pair = ["--tls-cert".as_ref(), certificate.as_os_str(), "--tls-key".as_ref(), key.as_os_str()];
-    let mut starling = Starling::start_with(bench, 1, &pair)?;
-    starling.serve(MODEL, &bench.models.tiny, by_default())?;
-    let echo = starling.echo_with(MODEL, "echo under TLS", &pair)?;
+    let self_signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
+    std::fs::write(&certificate, self_signed.cert.pem())?;
+    std::fs::write(&key, self_signed.signing_key.serialize_pem())?;
+    let tls_flags = ["--tls-cert".as_ref(), certificate.as_os_str(), "--tls-key".as_ref(), key.as_os_str()];
+    let mut starling = Starling::start_with(bench, 1, &tls_flags)?;
+    starling.serve(MODEL, &bench.models.tiny, default_settings())?;
+    let echo = starling.start_echo_with(MODEL, "echo under TLS", &tls_flags)?;
     let pem = std::fs::read(&certificate)?;
     let tls = || ClientTls::new(LoadProtocol::Grpc, Some((&certificate, &pem)));
     let mut entries = [echo.entry(bench, CLIENTS), starling.entry(0, LoadProtocol::Grpc, MODEL, CLIENTS)?];
-    reach(&mut entries[0], ServerAccess::new(&[], Some(tls()?))?)?;
+    set_access(&mut entries[0], ServerAccess::new(&[], Some(tls()?))?)?;
     let token = format!("authorization=Bearer {}", starling.token("bench", "predictor")?);
-    reach(&mut entries[1], ServerAccess::new(&[token], Some(tls()?))?)?;
+    set_access(&mut entries[1], ServerAccess::new(&[token], Some(tls()?))?)?;
     let measurements = bench.alternate(NAME, &entries)?;
     let [echo, ours] = &measurements;
     let figure = "16 clients with a token: rate / that of an echo under the same TLS";
@@ -38,7 +38,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     Ok(ScenarioResult { rows, measurements: measurements.into() })
 }
 
-fn reach(entry: &mut BenchEntry, access: ServerAccess) -> Result<()> {
+fn set_access(entry: &mut BenchEntry, access: ServerAccess) -> Result<()> {
     entry.payload = Payload::clone(&entry.payload).with_access(&access, &entry.served.server)?.into();
     entry.served.access = access;
     Ok(())

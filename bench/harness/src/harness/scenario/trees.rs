@@ -1,11 +1,13 @@
-//! Measures gradient boosting on 30 columns, and compares it with the limits of transport and sessions.
+//! Measures gradient boosting on 30 columns, and compares it with the limits of transport and sessions. The bound
+//! is the rate that a server would reach if its only costs were gRPC (measured with an echo server) and the model
+//! (measured with a bare ONNX Runtime session).
 
 use anyhow::Result;
 use starling_bench::figures::{Figure, Goal, bounds, ratios};
 use starling_bench::load::LoadProtocol;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default};
+use crate::harness::contestants::{Starling, default_settings};
 
 const NAME: &str = "trees";
 const CLIENTS: usize = 16;
@@ -13,8 +15,8 @@ const CLIENTS: usize = 16;
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let file = &bench.models.trees;
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve(NAME, file, by_default())?;
-    let echo = starling.echo_of(NAME)?;
+    starling.serve(NAME, file, default_settings())?;
+    let echo = starling.start_echo(NAME)?;
     let entries = [echo.entry(bench, CLIENTS), starling.entry(0, LoadProtocol::Grpc, NAME, CLIENTS)?];
     let (measurements, sessions) =
         bench.alternate_with_sessions(NAME, &entries, file, bench.best_batch(file)?)?;

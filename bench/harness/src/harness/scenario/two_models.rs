@@ -10,7 +10,7 @@ use starling_bench::load::{LoadProtocol, LoadSpec};
 use starling_proto::admin::InstanceMode;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{Starling, by_default, mode};
+use crate::harness::contestants::{Starling, default_settings, mode};
 
 const NAME: &str = "two-models";
 const TINY_RATE: f64 = 1_000.0;
@@ -18,7 +18,7 @@ const SATURATING_CLIENTS: usize = 16;
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, 1)?;
-    starling.serve("tiny", &bench.models.tiny, by_default())?;
+    starling.serve("tiny", &bench.models.tiny, default_settings())?;
     starling.serve("mlp", &bench.models.mlp, mode(InstanceMode::Dedicated))?;
     let mut tiny = starling.entry(0, LoadProtocol::Grpc, "tiny", 1)?;
     tiny.load = LoadSpec::open(TINY_RATE, bench.pace.warm_up, bench.pace.duration);
@@ -30,9 +30,9 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut concurrent = LoadSeries::new(NAME, "tiny at 1,000 per second, mlp saturated");
     for round in 1..=bench.pace.rounds {
         eprintln!("  round {round} of {}", bench.pace.rounds);
-        alone.rounds.push(bench.expectant_turn(&tiny)?.sample);
+        alone.rounds.push(bench.measure_expecting_success(&tiny)?.sample);
         let others = generator::start(&saturating.served.server, &saturating.payload, &endless)?;
-        let turn = bench.expectant_turn(&tiny);
+        let turn = bench.measure_expecting_success(&tiny);
         others.stop();
         others.finish()?;
         let mut sample = turn?.sample;

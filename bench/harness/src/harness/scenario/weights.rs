@@ -1,4 +1,5 @@
-//! Measures the time from the commit of new weights until all nodes of a cluster use them.
+//! Measures the time from the commit of new weights until all nodes of a cluster use them. An epoch is a revision
+//! of the route.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use tonic::transport::Channel;
 
 use super::{Bench, ScenarioResult};
-use crate::harness::contestants::{FIRST, Starling, by_default};
+use crate::harness::contestants::{FIRST_VERSION, Starling, default_settings};
 
 const NAME: &str = "weights";
 const NODES: usize = 3;
@@ -21,8 +22,8 @@ const VISIBLE_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let mut starling = Starling::start(bench, NODES)?;
-    starling.serve("tiny", &bench.models.tiny, by_default())?;
-    starling.push("tiny", "v2", &bench.models.tiny, by_default(), NODES)?;
+    starling.serve("tiny", &bench.models.tiny, default_settings())?;
+    starling.push("tiny", "v2", &bench.models.tiny, default_settings(), NODES)?;
     let admin = starling.admin()?;
     let served = starling.served(0, LoadProtocol::Grpc, "tiny");
     let signature = bench.signature(&served)?;
@@ -38,12 +39,12 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         eprintln!("  round {round} of {}", bench.pace.rounds);
         let mut took_ms = Vec::with_capacity(CHANGES_PER_ROUND);
         for change in 0..CHANGES_PER_ROUND {
-            let of_first = 100_000 + 8_000 * change as u32;
-            let weights = [(FIRST, of_first), ("v2", 1_000_000 - of_first)];
+            let first_ppm = 100_000 + 8_000 * change as u32;
+            let weights = [(FIRST_VERSION, first_ppm), ("v2", 1_000_000 - first_ppm)];
             let took = bench.runtime.block_on(async {
                 let epoch = admin.set_route("tiny", &weights).await?.log_index;
                 let committed = Instant::now();
-                let seen = nodes.iter().map(|node| routes_by(node.clone(), &request, epoch));
+                let seen = nodes.iter().map(|node| wait_for_epoch(node.clone(), &request, epoch));
                 futures::future::try_join_all(seen).await?;
                 anyhow::Ok(committed.elapsed())
             })?;
@@ -66,7 +67,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
 }
 
 /// Sends requests to a node until it answers by this epoch or a later one.
-async fn routes_by(
+async fn wait_for_epoch(
     mut node: GrpcInferenceServiceClient<Channel>,
     request: &ModelInferRequest,
     epoch: u64,
