@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_domain::NodeId;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
-use starling_proto::peer::{Piece, PiecesRequest};
+use starling_proto::peer::{Piece as HistoryBucket, PiecesRequest as BucketsRequest};
 
 use super::{NodeReports, REPORT_BYTES_MAX};
 
@@ -33,9 +33,9 @@ impl NodeReports {
     pub async fn fetch_history(
         &self,
         nodes: Vec<NodeId>,
-        request: PiecesRequest,
+        request: BucketsRequest,
         timeout: Duration,
-    ) -> (Vec<Vec<Piece>>, Vec<NodeId>) {
+    ) -> (Vec<Vec<HistoryBucket>>, Vec<NodeId>) {
         let request = &request;
         let calls = nodes.into_iter().map(|node_id| async move {
             let answer = tokio::time::timeout(timeout, self.buckets_of(node_id, request)).await;
@@ -55,7 +55,11 @@ impl NodeReports {
         (received, missing)
     }
 
-    async fn buckets_of(&self, node_id: NodeId, request: &PiecesRequest) -> Result<Vec<Piece>, String> {
+    async fn buckets_of(
+        &self,
+        node_id: NodeId,
+        request: &BucketsRequest,
+    ) -> Result<Vec<HistoryBucket>, String> {
         if node_id == self.consensus.node_id() {
             return Ok(self.traffic.history.answer(request));
         }

@@ -1,5 +1,5 @@
 //! This node's counts and metrics of the last three days, for plots. Time buckets are one minute long, and are merged
-//! into ten minutes once they are old. They are aligned across nodes, and survive restarts. Pure. A `Piece` is one time
+//! into ten minutes once they are old. They are aligned across nodes, and survive restarts. Pure. A `HistoryBucket` is one time
 //! bucket.
 //!
 //! Alerts use [`super::windows`] instead, which use a monotonic clock.
@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use starling_proto::peer::node_report::Machine;
 use starling_proto::peer::piece::{Stream, Version};
-use starling_proto::peer::{NodeReport, Piece, PiecesFile, PiecesRequest};
+use starling_proto::peer::{NodeReport, Piece as HistoryBucket, PiecesFile, PiecesRequest as BucketsRequest};
 
 use self::merging::{busiest, downsample, merged};
 use super::windows::ByVersion;
@@ -31,9 +31,9 @@ const POINTS_MAX: u64 = 720;
 #[derive(Debug, Default)]
 pub(crate) struct TrafficHistory {
     /// Keyed by start time.
-    minutes: BTreeMap<u64, Piece>,
+    minutes: BTreeMap<u64, HistoryBucket>,
     /// Ten-minute buckets, keyed by start time.
-    tens: BTreeMap<u64, Piece>,
+    tens: BTreeMap<u64, HistoryBucket>,
     open: OpenMinute,
 }
 
@@ -124,9 +124,9 @@ impl TrafficHistory {
         let requests = received_requests.values().map(|recent| recent.requests).sum();
         let (versions, is_cut) = busiest(received_requests);
         let seen_ms = starling_timing::as_millis(observed_time);
-        let latest = Piece { start_s, seen_ms, requests, versions, is_cut, machine, streams };
+        let latest = HistoryBucket { start_s, seen_ms, requests, versions, is_cut, machine, streams };
         let known = self.minutes.remove(&start_s);
-        let buckets: Vec<&Piece> = known.iter().chain([&latest]).collect();
+        let buckets: Vec<&HistoryBucket> = known.iter().chain([&latest]).collect();
         self.minutes.insert(start_s, merged(start_s, &buckets));
     }
 
@@ -145,7 +145,7 @@ impl TrafficHistory {
     }
 
     /// The time buckets that a node has requested, with times converted to its clock.
-    fn answer(&self, now_s: u64, request: &PiecesRequest) -> Vec<Piece> {
+    fn answer(&self, now_s: u64, request: &BucketsRequest) -> Vec<HistoryBucket> {
         let (bucket_s, buckets) = if request.step_s.is_multiple_of(TEN_MINUTES_S) {
             (TEN_MINUTES_S, &self.tens)
         } else {
@@ -154,24 +154,24 @@ impl TrafficHistory {
         let ahead_s = ahead(now_s, request.now_s, bucket_s);
         let from_s = request.from_s.saturating_add_signed(ahead_s);
         let until_s = request.until_s.saturating_add_signed(ahead_s).max(from_s);
-        let by_their_clock = |bucket: Piece| {
+        let by_their_clock = |bucket: HistoryBucket| {
             let start_s = bucket.start_s.saturating_add_signed(ahead_s.saturating_neg());
-            Piece { start_s, ..bucket }
+            HistoryBucket { start_s, ..bucket }
         };
         let wanted = buckets.range(from_s..until_s).filter_map(|(_, bucket)| requested_part(bucket, request));
-        let wanted: Vec<Piece> = wanted.map(by_their_clock).collect();
+        let wanted: Vec<HistoryBucket> = wanted.map(by_their_clock).collect();
         downsample(wanted.iter(), request.step_s.max(bucket_s))
     }
 
     fn to_file(&self) -> PiecesFile {
-        let all = |buckets: &BTreeMap<u64, Piece>| buckets.values().cloned().collect();
+        let all = |buckets: &BTreeMap<u64, HistoryBucket>| buckets.values().cloned().collect();
         PiecesFile { minutes: all(&self.minutes), tens: all(&self.tens) }
     }
 
     fn from_file(file: PiecesFile) -> Self {
-        let all = |buckets: Vec<Piece>, bucket_s: u64| {
+        let all = |buckets: Vec<HistoryBucket>, bucket_s: u64| {
             let buckets = buckets.into_iter().map(|bucket| (round_down(bucket.start_s, bucket_s), bucket));
-            buckets.collect::<BTreeMap<u64, Piece>>()
+            buckets.collect::<BTreeMap<u64, HistoryBucket>>()
         };
         let PiecesFile { minutes, tens } = file;
         Self { minutes: all(minutes, MINUTE_S), tens: all(tens, TEN_MINUTES_S), open: OpenMinute::default() }
@@ -191,9 +191,9 @@ fn ahead(ours_s: u64, theirs_s: u64, bucket_s: u64) -> i64 {
 }
 
 /// The requested part of a time bucket. `None` if the model was not among the busiest, and so was not recorded.
-fn requested_part(bucket: &Piece, request: &PiecesRequest) -> Option<Piece> {
-    let Piece { start_s, seen_ms, requests, is_cut, .. } = *bucket;
-    let known = Piece { start_s, seen_ms, requests, is_cut, ..Piece::default() };
+fn requested_part(bucket: &HistoryBucket, request: &BucketsRequest) -> Option<HistoryBucket> {
+    let HistoryBucket { start_s, seen_ms, requests, is_cut, .. } = *bucket;
+    let known = HistoryBucket { start_s, seen_ms, requests, is_cut, ..HistoryBucket::default() };
     if request.rates {
         let wanted = bucket.versions.iter().filter(|version| request.model_ids.contains(&version.model_id));
         let only_requests = |&Version { model_id, ordinal, requests, .. }: &Version| Version {
@@ -204,18 +204,18 @@ fn requested_part(bucket: &Piece, request: &PiecesRequest) -> Option<Piece> {
         };
         let versions = wanted.map(only_requests).collect();
         let streams = bucket.streams.clone();
-        return Some(Piece { versions, streams, ..known });
+        return Some(HistoryBucket { versions, streams, ..known });
     }
     if request.model_id > 0 {
         let model_versions = bucket.versions.iter().filter(|version| version.model_id == request.model_id);
         let versions: Vec<_> = model_versions.cloned().collect();
-        return (!is_cut || !versions.is_empty()).then_some(Piece { versions, ..known });
+        return (!is_cut || !versions.is_empty()).then_some(HistoryBucket { versions, ..known });
     }
     if request.job_uid > 0 {
         let streams = bucket.streams.iter().filter(|stream| stream.uid == request.job_uid).copied().collect();
-        return Some(Piece { streams, ..known });
+        return Some(HistoryBucket { streams, ..known });
     }
-    Some(Piece { machine: bucket.machine, ..known })
+    Some(HistoryBucket { machine: bucket.machine, ..known })
 }
 
 #[cfg(test)]

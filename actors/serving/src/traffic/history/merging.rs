@@ -1,10 +1,10 @@
-//! Merges the time buckets (`Piece`) of one node's traffic history. Pure.
+//! Merges the time buckets (`HistoryBucket`) of one node's traffic history. Pure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use starling_domain::Ordinal;
-use starling_proto::peer::Piece;
+use starling_proto::peer::Piece as HistoryBucket;
 use starling_proto::peer::node_report::Machine;
 use starling_proto::peer::piece::{Stream, Version};
 
@@ -16,8 +16,11 @@ use crate::traffic::windows::{ByVersion, WindowCounts};
 pub(super) const VERSIONS_MAX: usize = 256;
 
 /// Merges time buckets into one for each step, which begins at a multiple of its length.
-pub(super) fn downsample<'a>(buckets: impl Iterator<Item = &'a Piece>, step_s: u64) -> Vec<Piece> {
-    let mut by_step: BTreeMap<u64, Vec<&Piece>> = BTreeMap::new();
+pub(super) fn downsample<'a>(
+    buckets: impl Iterator<Item = &'a HistoryBucket>,
+    step_s: u64,
+) -> Vec<HistoryBucket> {
+    let mut by_step: BTreeMap<u64, Vec<&HistoryBucket>> = BTreeMap::new();
     for bucket in buckets {
         by_step.entry(bucket.start_s - bucket.start_s % step_s).or_default().push(bucket);
     }
@@ -25,17 +28,18 @@ pub(super) fn downsample<'a>(buckets: impl Iterator<Item = &'a Piece>, step_s: u
 }
 
 /// Sums the request counts, and averages the metrics of machines and streams.
-pub(super) fn merged(start_s: u64, buckets: &[&Piece]) -> Piece {
+pub(super) fn merged(start_s: u64, buckets: &[&HistoryBucket]) -> HistoryBucket {
     if let [bucket] = buckets {
-        return Piece { start_s, ..(*bucket).clone() };
+        return HistoryBucket { start_s, ..(*bucket).clone() };
     }
     let mut counts = ByVersion::new();
     for (version, recent) in buckets.iter().flat_map(|bucket| &bucket.versions).map(counted) {
         counts.entry(version).or_default().merge(&recent);
     }
     let (versions, is_cut) = busiest(counts);
-    let sum = |of: fn(&Piece) -> u64| buckets.iter().map(|bucket| of(bucket)).fold(0, u64::saturating_add);
-    Piece {
+    let sum =
+        |of: fn(&HistoryBucket) -> u64| buckets.iter().map(|bucket| of(bucket)).fold(0, u64::saturating_add);
+    HistoryBucket {
         start_s,
         seen_ms: sum(|bucket| bucket.seen_ms),
         requests: sum(|bucket| bucket.requests),
@@ -80,7 +84,7 @@ pub fn counted(version: &Version) -> (VersionId, WindowCounts) {
     (id, recent)
 }
 
-fn mean_machine(buckets: &[&Piece]) -> Option<Machine> {
+fn mean_machine(buckets: &[&HistoryBucket]) -> Option<Machine> {
     let machines: Vec<Machine> = buckets.iter().filter_map(|bucket| bucket.machine).collect();
     let mean = |of: fn(&Machine) -> Option<f64>| {
         let known: Vec<f64> = machines.iter().filter_map(of).collect();
@@ -98,7 +102,7 @@ fn mean_machine(buckets: &[&Piece]) -> Option<Machine> {
 }
 
 /// A stream may have been on this node for a part of the time only.
-fn mean_streams(buckets: &[&Piece]) -> Vec<Stream> {
+fn mean_streams(buckets: &[&HistoryBucket]) -> Vec<Stream> {
     let mut streams: BTreeMap<u64, Stream> = BTreeMap::new();
     let share = 1.0 / buckets.len().max(1) as f64;
     for Stream { uid, per_second, lag } in buckets.iter().flat_map(|bucket| &bucket.streams) {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use starling_proto::peer::{NodeReport, Piece, PiecesFile, PiecesRequest};
+use starling_proto::peer::{NodeReport, Piece as HistoryBucket, PiecesFile, PiecesRequest as BucketsRequest};
 use starling_raft::{atomic_file, frames};
 
 use super::TrafficHistory;
@@ -38,7 +38,7 @@ impl TrafficStore {
         self.history.lock().record(report);
     }
 
-    pub(crate) fn answer(&self, request: &PiecesRequest) -> Vec<Piece> {
+    pub(crate) fn answer(&self, request: &BucketsRequest) -> Vec<HistoryBucket> {
         self.history.lock().answer(now_s(), request)
     }
 
@@ -85,7 +85,7 @@ mod tests {
 
     fn requests(history: &TrafficStore) -> u64 {
         let now_s = now_s();
-        let request = PiecesRequest { now_s, until_s: now_s + 60, step_s: 60, ..PiecesRequest::default() };
+        let request = BucketsRequest { now_s, until_s: now_s + 60, step_s: 60, ..BucketsRequest::default() };
         history.answer(&request).iter().map(|bucket| bucket.requests).sum()
     }
 

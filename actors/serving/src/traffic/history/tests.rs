@@ -29,16 +29,16 @@ fn after(seconds: u64) -> TrafficHistory {
 }
 
 fn query(history: &TrafficHistory, now_s: u64, span_s: u64, step_s: u64) -> Vec<(u64, u64, u64)> {
-    let request = PiecesRequest {
+    let request = BucketsRequest {
         now_s,
         from_s: now_s.saturating_sub(span_s),
         until_s: now_s,
         step_s,
         model_id: 7,
-        ..PiecesRequest::default()
+        ..BucketsRequest::default()
     };
     let buckets = history.answer(now_s, &request);
-    let in_short = |bucket: &Piece| {
+    let in_short = |bucket: &HistoryBucket| {
         let requests = bucket.versions.iter().map(|version| version.requests).sum::<u64>();
         (bucket.start_s - STARTED_S, bucket.seen_ms, requests)
     };
@@ -93,12 +93,12 @@ fn a_clock_that_is_an_hour_off_moves_nothing() {
     }
     let history = after(HOUR_S + 10);
     let theirs_s = STARTED_S + 10 * HOUR_S;
-    let request = PiecesRequest {
+    let request = BucketsRequest {
         now_s: theirs_s,
         from_s: theirs_s - 60,
         until_s: theirs_s,
         step_s: 60,
-        ..PiecesRequest::default()
+        ..BucketsRequest::default()
     };
     let buckets = history.answer(STARTED_S + HOUR_S, &request);
     assert_eq!(buckets.iter().map(|bucket| bucket.start_s).collect::<Vec<_>>(), [theirs_s - 60]);
@@ -120,7 +120,7 @@ fn the_busiest_versions_are_kept_and_of_the_others_nothing_is_said() {
     history.add(STARTED_S, MARK, &came);
     history.close();
     let query = |model_id| {
-        let request = PiecesRequest {
+        let request = BucketsRequest {
             now_s: STARTED_S,
             until_s: STARTED_S + 60,
             step_s: 60,
@@ -138,13 +138,13 @@ fn rates_are_those_of_the_wanted_models_and_come_without_latencies() {
     let mut history = TrafficHistory::default();
     history.add(STARTED_S, MARK, &ByVersion::from([requests(7, 3), requests(8, 5), requests(9, 1)]));
     history.close();
-    let request = PiecesRequest {
+    let request = BucketsRequest {
         now_s: STARTED_S,
         until_s: STARTED_S + 60,
         step_s: 60,
         rates: true,
         model_ids: vec![9, 7],
-        ..PiecesRequest::default()
+        ..BucketsRequest::default()
     };
     let buckets = history.answer(STARTED_S, &request);
     let versions = buckets[0].versions.iter();
@@ -179,7 +179,10 @@ fn quantiles_of_merged_pieces_are_those_of_all_answers() {
         let mut recent = WindowCounts { requests: millis.len() as u64, ..WindowCounts::default() };
         millis.iter().for_each(|millis| recent.latency.record(Duration::from_millis(*millis)));
         let version = VersionId { model_id: 7, ordinal: Ordinal::new(1) };
-        Piece { versions: busiest(ByVersion::from([(version, recent)])).0, ..Piece::default() }
+        HistoryBucket {
+            versions: busiest(ByVersion::from([(version, recent)])).0,
+            ..HistoryBucket::default()
+        }
     };
     for (left, right, p50, p99) in
         [(vec![10; 99], vec![500; 2], 10.0, 500.0), (vec![10; 10], vec![20; 90], 20.0, 20.0)]

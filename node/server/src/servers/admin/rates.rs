@@ -1,4 +1,4 @@
-//! Computes time series of requests or messages per second for models, nodes and streams. Does no I/O. A `Piece` holds
+//! Computes time series of requests or messages per second for models, nodes and streams. Does no I/O. A `HistoryBucket` holds
 //! one node's counts for one time bucket.
 
 use starling_control::alerts::{Signal, Unit};
@@ -6,7 +6,7 @@ use starling_control::jobs::Job;
 use starling_control::resources::Kind;
 use starling_domain::{NodeId, ResourceKey, State};
 use starling_proto::admin::series_response::Line;
-use starling_proto::peer::Piece;
+use starling_proto::peer::Piece as HistoryBucket;
 use starling_serving::traffic::history::PlotSteps;
 use tonic::Status;
 
@@ -65,7 +65,7 @@ fn job(name: &str, state: &State) -> Option<SeriesId> {
 /// Sums the counts of all nodes for an object.
 pub(super) fn rate(
     steps: &PlotSteps,
-    nodes: &[(NodeId, Vec<Piece>)],
+    nodes: &[(NodeId, Vec<HistoryBucket>)],
     object_name: String,
     id: SeriesId,
 ) -> Line {
@@ -83,7 +83,7 @@ pub(super) fn rate(
 }
 
 /// The object's rate in one bucket; `None` if the node has no count for the object.
-fn from_bucket(bucket: &Piece, node_id: NodeId, id: SeriesId) -> Option<f64> {
+fn from_bucket(bucket: &HistoryBucket, node_id: NodeId, id: SeriesId) -> Option<f64> {
     match id {
         SeriesId::Node(wanted) => (wanted == node_id).then(|| per_second(bucket.requests, bucket)),
         SeriesId::Stream(uid) => {
@@ -109,16 +109,16 @@ mod tests {
 
     #[test]
     fn each_thing_has_the_sum_of_what_the_nodes_counted() {
-        let bucket = |start_s, requests| Piece {
+        let bucket = |start_s, requests| HistoryBucket {
             start_s,
             seen_ms: 60_000,
             requests: 600,
             versions: vec![Version { model_id: 7, requests, ..Version::default() }],
             streams: vec![Stream { uid: 9, per_second: 4.0, lag: 0.0 }],
-            ..Piece::default()
+            ..HistoryBucket::default()
         };
-        let idle = Piece { start_s: 720, seen_ms: 60_000, ..Piece::default() };
-        let cut = Piece { is_cut: true, ..idle.clone() };
+        let idle = HistoryBucket { start_s: 720, seen_ms: 60_000, ..HistoryBucket::default() };
+        let cut = HistoryBucket { is_cut: true, ..idle.clone() };
         let nodes =
             [(NodeId::new(1), vec![bucket(600, 60), idle]), (NodeId::new(2), vec![bucket(600, 120), cut])];
         let formatted = |id| {
@@ -143,7 +143,7 @@ mod tests {
         };
         assert!(
             find_objects(&["model/eta", "node/7", "node/x", "job/a b"])
-                .is_ok_and(|find_objects| find_objects.is_empty())
+                .is_ok_and(|objects| objects.is_empty())
         );
         for invalid in [&["eta"][..], &["alert/errors"], &["model/eta"; 101]] {
             assert!(find_objects(invalid).is_err(), "{invalid:?}");

@@ -1,6 +1,6 @@
 //! Recent time series of a model, a node or a stream, for plots. Each node keeps its own counts, and the node
 //! that receives the request sums them.
-//! A `Piece` holds one node's counts for one time bucket. A `Signal` is a metric that alerts can watch.
+//! A `HistoryBucket` holds one node's counts for one time bucket. A `Signal` is a metric that alerts can watch.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use starling_domain::{NodeId, Ordinal, Rejection, ResourceKey};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::series_response::Line;
 use starling_proto::admin::{SeriesRequest, SeriesResponse};
-use starling_proto::peer::{Piece, PiecesRequest};
+use starling_proto::peer::{Piece as HistoryBucket, PiecesRequest as BucketsRequest};
 use starling_serving::traffic::history::PlotSteps;
 use starling_serving::traffic::history::merging::counted;
 use starling_serving::traffic::windows::WindowCounts;
@@ -67,12 +67,12 @@ pub(super) async fn series(
         or_else(request.span_s, DEFAULT_SPAN_S),
         or_else(request.points.into(), DEFAULT_POINTS),
     );
-    let wanted = PiecesRequest {
+    let wanted = BucketsRequest {
         now_s,
         from_s: steps.start_s,
         until_s: steps.end_s(),
         step_s: steps.step_s,
-        ..PiecesRequest::default()
+        ..BucketsRequest::default()
     };
     let reports = running.inference.reports();
     let timeout = PEERS_TIMEOUT.min(timeout / 2);
@@ -84,10 +84,10 @@ pub(super) async fn series(
             let model_id =
                 |(_, id): &(String, SeriesId)| if let SeriesId::Model(id) = id { Some(*id) } else { None };
             let model_ids = objects.iter().filter_map(model_id).collect();
-            let wanted = PiecesRequest { rates: true, model_ids, ..wanted };
+            let wanted = BucketsRequest { rates: true, model_ids, ..wanted };
             let (nodes, missing) = reports.fetch_history(members.clone(), wanted, timeout).await;
             let reachable = members.into_iter().filter(|node_id| !missing.contains(node_id));
-            let nodes: Vec<(NodeId, Vec<Piece>)> = reachable.zip(nodes).collect();
+            let nodes: Vec<(NodeId, Vec<HistoryBucket>)> = reachable.zip(nodes).collect();
             (
                 objects
                     .into_iter()
@@ -102,7 +102,7 @@ pub(super) async fn series(
                 return Err(nothing_named());
             }
             let model = selected.first().ok_or_else(nothing_named)?;
-            let wanted = PiecesRequest { model_id: model.id, ..wanted };
+            let wanted = BucketsRequest { model_id: model.id, ..wanted };
             let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
             let label = |ordinal: Ordinal| Some(model.versions.get(&ordinal)?.label.to_string());
             (for_model(&steps, &nodes, label), missing)
@@ -121,7 +121,7 @@ pub(super) async fn series(
                 name: name.parse().map_err(invalid)?,
             };
             let job_uid = resources::find(&state, &key)?.uid.get();
-            let wanted = PiecesRequest { job_uid, ..wanted };
+            let wanted = BucketsRequest { job_uid, ..wanted };
             let (nodes, missing) = reports.fetch_history(members, wanted, timeout).await;
             (for_stream(&steps, &nodes), missing)
         }
@@ -136,7 +136,7 @@ pub(super) async fn series(
 }
 
 impl StepCounts {
-    fn add(&mut self, bucket: &Piece, recent: &WindowCounts) {
+    fn add(&mut self, bucket: &HistoryBucket, recent: &WindowCounts) {
         self.per_second += per_second(recent.requests, bucket);
         self.recent.merge(recent);
     }
@@ -153,14 +153,14 @@ impl StepCounts {
     }
 }
 
-pub(super) fn per_second(requests: u64, bucket: &Piece) -> f64 {
+pub(super) fn per_second(requests: u64, bucket: &HistoryBucket) -> f64 {
     requests as f64 * 1e3 / bucket.seen_ms.max(1_000) as f64
 }
 
 /// Lines for all versions together, then for each of the busiest. Deleted ones have no label.
 fn for_model(
     steps: &PlotSteps,
-    nodes: &[Vec<Piece>],
+    nodes: &[Vec<HistoryBucket>],
     label: impl Fn(Ordinal) -> Option<String>,
 ) -> Vec<Line> {
     let mut overall: Vec<Option<StepCounts>> = vec![None; steps.count];
@@ -198,11 +198,11 @@ fn for_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a StepCo
 }
 
 /// GPU series exist only for nodes with GPUs.
-fn for_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
-    let mut buckets: Vec<Option<&Piece>> = vec![None; steps.count];
+fn for_node(steps: &PlotSteps, nodes: &[Vec<HistoryBucket>]) -> Vec<Line> {
+    let mut buckets: Vec<Option<&HistoryBucket>> = vec![None; steps.count];
     indexed_buckets(steps, nodes).for_each(|(index, bucket)| buckets[index] = Some(bucket));
     let to_line = |signal: Signal| {
-        let value = |bucket: &Option<&Piece>| {
+        let value = |bucket: &Option<&HistoryBucket>| {
             let machine = (*bucket)?.machine?;
             match signal {
                 Signal::Cpu => machine.cpu,
@@ -221,7 +221,7 @@ fn for_node(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
     lines
 }
 
-fn for_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
+fn for_stream(steps: &PlotSteps, nodes: &[Vec<HistoryBucket>]) -> Vec<Line> {
     let mut sums: Vec<Option<(f64, f64)>> = vec![None; steps.count];
     for (index, bucket) in indexed_buckets(steps, nodes) {
         for stream in &bucket.streams {
@@ -239,8 +239,8 @@ fn for_stream(steps: &PlotSteps, nodes: &[Vec<Piece>]) -> Vec<Line> {
 /// All time buckets with the index of their step.
 fn indexed_buckets<'a>(
     steps: &PlotSteps,
-    nodes: &'a [Vec<Piece>],
-) -> impl Iterator<Item = (usize, &'a Piece)> {
+    nodes: &'a [Vec<HistoryBucket>],
+) -> impl Iterator<Item = (usize, &'a HistoryBucket)> {
     nodes.iter().flatten().filter_map(move |bucket| Some((steps.index_of(bucket.start_s)?, bucket)))
 }
 
@@ -262,7 +262,7 @@ mod tests {
 
     const STEPS: PlotSteps = PlotSteps { start_s: 600, step_s: 60, count: 3 };
 
-    fn bucket(start_s: u64, seen_ms: u64, versions: &[(u64, u64, u64)]) -> Piece {
+    fn bucket(start_s: u64, seen_ms: u64, versions: &[(u64, u64, u64)]) -> HistoryBucket {
         let version = |(ordinal, answered, errors): &(u64, u64, u64)| Version {
             model_id: 7,
             ordinal: *ordinal,
@@ -272,7 +272,7 @@ mod tests {
             ..Version::default()
         };
         let versions = versions.iter().map(version).collect();
-        Piece { start_s, seen_ms, requests: 120, versions, ..Piece::default() }
+        HistoryBucket { start_s, seen_ms, requests: 120, versions, ..HistoryBucket::default() }
     }
 
     /// Name, version and values of each line that has any; `-` where a value is absent.
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn a_node_has_no_line_of_gpus_that_it_does_not_have() {
         let machine = Some(Machine { cpu: Some(0.5), memory: Some(0.25), ..Machine::default() });
-        let nodes = [vec![Piece { machine, ..bucket(660, 60_000, &[]) }]];
+        let nodes = [vec![HistoryBucket { machine, ..bucket(660, 60_000, &[]) }]];
         let lines = for_node(&STEPS, &nodes);
         let signals: Vec<&str> = lines.iter().map(|line| line.signal.as_str()).collect();
         assert_eq!(signals, ["cpu", "memory", "diskFree", "requestRate"]);
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn a_stream_is_the_sum_of_its_parts() {
-        let part = |start_s, per_second, lag| Piece {
+        let part = |start_s, per_second, lag| HistoryBucket {
             streams: vec![Stream { uid: 9, per_second, lag }],
             ..bucket(start_s, 60_000, &[])
         };
