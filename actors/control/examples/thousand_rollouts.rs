@@ -1,5 +1,6 @@
-//! Measures one round of the leader over a thousand rollouts: canaries, A/B tests and bandits in equal parts,
-//! with the counts of three nodes and as many sums of rewards as each may well have.
+//! Measures how long the leader takes to evaluate a thousand rollouts once. They are canaries, A/B tests and bandits in
+//! equal parts. All have request counts from three nodes, and the A/B tests and bandits also have a realistic amount
+//! of reward data.
 //!
 //! `cargo run --release -p starling-control --example thousand_rollouts`
 
@@ -29,54 +30,58 @@ use uuid::Uuid;
 
 const ROLLOUTS: usize = 1_000;
 const NODES: u64 = 3;
-const REQUESTS: u64 = 2_000;
-const SECOND: u64 = 1_000_000;
+const REQUESTS_PER_VERSION: u64 = 2_000;
+const MICROS_PER_SECOND: u64 = 1_000_000;
 
-struct Log {
+/// Applies commands directly to the replicated state, as if Raft had committed them.
+struct FakeRaftLog {
     state: State,
     index: u64,
 }
 
 fn main() -> Result<()> {
-    let mut log = Log { state: State::default(), index: 0 };
-    let node = found(&mut log)?;
+    let mut log = FakeRaftLog { state: State::default(), index: 0 };
+    let node = found_cluster(&mut log)?;
     for number in 0..ROLLOUTS {
-        start(&mut log, number)?;
+        start_rollout(&mut log, number)?;
     }
     let rollouts: Vec<Arc<Rollout>> = log.state.rollouts.active().cloned().collect();
-    reward(&mut log, node, &rollouts)?;
-    let cluster = counted(&log.state, &rollouts);
+    record_rewards(&mut log, node, &rollouts)?;
+    let cluster = simulated_traffic(&log.state, &rollouts);
 
     let mut rounds = Rounds::default();
     for pass in 1..=3 {
         let started = Instant::now();
-        let counts = cluster.counts_of(|_| true);
+        let every_model = |_: u64| true;
+        let counts = cluster.counts_of(every_model);
         let traffic = Traffic { requests: counts.requests, ..Traffic::default() };
-        let merged = started.elapsed();
+        let merge_time = started.elapsed();
         let due: Vec<Arc<Rollout>> = log.state.rollouts.active().cloned().collect();
-        let view = RoundInput {
+        let input = RoundInput {
             quality: &std::collections::BTreeMap::new(),
             failing_lookups: &std::collections::BTreeMap::new(),
             state: &log.state,
             traffic: &traffic,
-            now: LogTime::from_micros(400 * SECOND),
+            now: LogTime::from_micros(400 * MICROS_PER_SECOND),
+            // The cluster is healthy: every node has reported, and every version is loaded.
             unreported: &[],
             gone: &|_, _| Default::default(),
             absent: &|_| Default::default(),
         };
-        let looked = rounds.evaluate(&view, &due, Instant::now());
-        let commands = looked.iter().filter(|looked| looked.plan.command.is_some()).count();
-        ensure!(looked.len() == ROLLOUTS, "{} were looked at", looked.len());
+        let evaluated = rounds.evaluate(&input, &due, Instant::now());
+        let commands = evaluated.iter().filter(|rollout| rollout.plan.command.is_some()).count();
+        ensure!(evaluated.len() == ROLLOUTS, "{} were looked at", evaluated.len());
         println!(
-            "pass {pass}: {} rollouts in {:?} ({merged:?} to add up what the nodes counted), {commands} commands",
-            looked.len(),
+            "pass {pass}: {} rollouts in {:?} ({merge_time:?} to add up what the nodes counted), {commands} commands",
+            evaluated.len(),
             started.elapsed()
         );
     }
     Ok(())
 }
 
-impl Log {
+impl FakeRaftLog {
+    /// Returns the id of the node or the ordinal of the version that the command has created, if any.
     fn apply(&mut self, command: Command) -> Result<Option<u64>> {
         self.index += 1;
         let context = EntryContext {
@@ -91,7 +96,8 @@ impl Log {
     }
 }
 
-fn found(log: &mut Log) -> Result<NodeId> {
+/// Creates a cluster with one member, and returns the member's id.
+fn found_cluster(log: &mut FakeRaftLog) -> Result<NodeId> {
     let cluster_id = ClusterId::new(Uuid::from_u128(1));
     log.apply(Command::Cluster(ClusterCommand::Found { cluster_id }))?;
     let level = FeatureLevel::new(5);
@@ -106,7 +112,8 @@ fn found(log: &mut Log) -> Result<NodeId> {
     Ok(NodeId::new(joined.context("a member has an id")?))
 }
 
-fn start(log: &mut Log, number: usize) -> Result<()> {
+/// Registers a model with four ready versions, and starts a rollout of it.
+fn start_rollout(log: &mut FakeRaftLog, number: usize) -> Result<()> {
     let model = format!("model-{number}");
     for _ in 0..4 {
         let created = log.apply(Command::Model(ModelCommand::RegisterVersion {
@@ -188,11 +195,12 @@ fn spec(model: &str, number: usize) -> Result<RolloutSpec<VersionRef>> {
     })
 }
 
-/// Records rewards for tests in 256 clusters and for bandits in 32 slices.
-fn reward(log: &mut Log, node: NodeId, rollouts: &[Arc<Rollout>]) -> Result<()> {
-    let one = 1_i128 << 24;
-    let learning = rollouts.iter().filter(|rollout| !rollout.spec.arms().is_empty());
-    for (sequence, rollout) in (1..).zip(learning) {
+/// Records rewards for every arm. An A/B test sums them in 256 statistical clusters, which are hash buckets of users.
+/// A bandit sums them by slice of time, and gets 32 slices here.
+fn record_rewards(log: &mut FakeRaftLog, node: NodeId, rollouts: &[Arc<Rollout>]) -> Result<()> {
+    let fixed_point_one = 1_i128 << 24;
+    let with_arms = rollouts.iter().filter(|rollout| !rollout.spec.arms().is_empty());
+    for (sequence, rollout) in (1..).zip(with_arms) {
         let clusters = if rollout.is_clustered() { 256 } else { 1 };
         let slices = if rollout.is_clustered() { 1 } else { 32 };
         let mut sums = Vec::new();
@@ -209,22 +217,22 @@ fn reward(log: &mut Log, node: NodeId, rollouts: &[Arc<Rollout>]) -> Result<()> 
                     metric: PRIMARY,
                     totals: RewardTotals {
                         count: 12,
-                        sum: successes * one,
-                        sum_of_squares: successes * one * one,
+                        sum: successes * fixed_point_one,
+                        sum_of_squares: successes * fixed_point_one * fixed_point_one,
                     },
                 });
             }
         }
         let delta = FeedbackDelta { node, sequence, sums, credits: Vec::new() };
-        // The log time is as late as the slices need.
-        log.state.cluster.log_time = LogTime::from_micros(400 * SECOND);
+        // Advance the cluster's clock, so that none of the time slices is in the future.
+        log.state.cluster.log_time = LogTime::from_micros(400 * MICROS_PER_SECOND);
         log.apply(Command::Rollout(RolloutCommand::RecordFeedback(delta)))?;
     }
     Ok(())
 }
 
-/// Returns counts of every node, with latencies over two orders of magnitude.
-fn counted(state: &State, rollouts: &[Arc<Rollout>]) -> ClusterTraffic {
+/// Returns the request counts that the leader would have after one report from each node.
+fn simulated_traffic(state: &State, rollouts: &[Arc<Rollout>]) -> ClusterTraffic {
     let mut cluster = ClusterTraffic::default();
     for node_id in 1..=NODES {
         let recorder = TrafficRecorder::default();
@@ -233,7 +241,8 @@ fn counted(state: &State, rollouts: &[Arc<Rollout>]) -> ClusterTraffic {
             let Some(epoch) = rollout.epochs.last().map(|known| known.epoch.get()) else { continue };
             for ordinal in rollout.versions() {
                 let key = CellKey { version: VersionId { model_id: model.id, ordinal }, epoch };
-                for request in 0..REQUESTS / NODES {
+                for request in 0..REQUESTS_PER_VERSION / NODES {
+                    // Multiplying by a prime scatters the latencies between 0.2 and about 20 ms.
                     let micros = 200 + (request * 7_919) % 20_000;
                     recorder.record(key, RequestOutcome::Answered(Duration::from_micros(micros)));
                 }

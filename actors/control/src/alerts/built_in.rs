@@ -1,6 +1,9 @@
-//! Conditions that are checked without any declared alert. `starling status` shows them at once, and no contact is
-//! notified. A finding is a problem that `starling status` lists. A signal is a metric that alerts can watch. A fact is
-//! a signal that is either true or false.
+//! Collects the findings, which are the problems that `starling status` lists. They come from the alerts that users
+//! have declared, and from built-in conditions, which are always checked, appear at once and notify nobody.
+//!
+//! A signal is a metric that alerts can watch, and a fact is a signal that is either true or false. A subject is the
+//! measured object, such as a model. A reading is the value of a signal for one subject. An episode is the stored state
+//! of an alert for one subject. A `Problem` pairs a finding with its subject.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -24,8 +27,8 @@ use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Unit};
 const SUBJECTS_MAX: usize = 1_000;
 
 /// Returns the conditions in the order in which they are shown.
-fn built_in() -> Vec<AlertCondition> {
-    let whens = [
+fn built_in_conditions() -> Vec<AlertCondition> {
+    let explicit = [
         json!({ "signal": "nodeDown" }),
         json!({ "signal": "diskFree", "below": "5%" }),
         json!({ "signal": "memory", "above": "97%" }),
@@ -35,26 +38,27 @@ fn built_in() -> Vec<AlertCondition> {
         json!({ "signal": "turnedAwayRatio", "atLeast": "0.1%" }),
         json!({ "signal": "nonFiniteRatio", "atLeast": "0.1%" }),
     ];
-    // Every fact is a problem while it is true.
+    // Every fact is a problem while it is true. `nodeDown` is skipped because it is already first in the list.
     let is_fact = |signal: &Signal| signal.unit() == Unit::Fact && *signal != Signal::NodeDown;
     let facts = Signal::ALL.into_iter().filter(is_fact).map(|signal| json!({ "signal": signal.name() }));
     let read = |when: Value| serde_json::from_value::<When>(when).ok()?.read().ok();
-    whens.into_iter().chain(facts).filter_map(read).collect()
+    explicit.into_iter().chain(facts).filter_map(read).collect()
 }
 
 /// Returns the declared alerts that are pending or firing, then the built-in conditions that hold. The caller
 /// must remove those whose subject its user may not see.
 pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     let mut findings = declared_findings(context);
-    for condition in built_in() {
+    for condition in built_in_conditions() {
         let readings = ConditionReadings::read_from(&condition, context);
-        let first = findings.len();
+        let condition_start = findings.len();
         for index in readings.indexes(&condition) {
             let (holds, _) = readings.verdict(&condition, index);
             if holds == Some(true) {
                 let signal = condition.signal;
                 let reading = &readings.first.all[index];
-                // Scripts read this field, so it keeps the former name. Users see the current one.
+                // Scripts match on this name, so a renamed signal keeps its former name here. The description,
+                // which is for people, uses the current name.
                 let name = signal.former_name().unwrap_or_else(|| signal.name());
                 let command = command_for(signal, &reading.subject);
                 let mut problem = Problem::new(
@@ -64,17 +68,18 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
                     command,
                 );
                 problem.finding.since_unix_us = reading.since.and_then(unix_micros);
-                add_numbers(&mut problem.finding, &condition, reading.value);
+                set_value_and_limit(&mut problem.finding, &condition, reading.value);
                 findings.push(problem.with_severity(severity(context.state, signal, reading.name())));
             }
         }
         if condition.signal == Signal::TurnedAwayRatio {
-            add_scaling_advice(&mut findings[first..], context);
+            add_scaling_advice(&mut findings[condition_start..], context);
         }
         if condition.signal == Signal::ContactFailing {
             findings.extend(unreachable::findings(context.state));
         }
     }
+    // Each kind of resource may define checks of its own.
     for (name, probe) in context.kinds.iter().flat_map(|kind| kind.findings) {
         for Reading { subject, about, reason, since, .. } in probe(&context.cluster()) {
             let mut problem = Problem::new(name, subject, reason, format!("starling describe {about}"));
@@ -82,6 +87,7 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
             findings.push(problem);
         }
     }
+    // The remaining checks are not based on signals.
     findings.extend(memory::findings(context));
     findings.extend(of_versions::findings(context.state, &Vec::from_iter(context.live_reports())));
     findings.extend(context.live_reports().flat_map(of_nodes::findings));
@@ -89,7 +95,7 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     findings
 }
 
-/// Adds to the findings about rejected requests how many more nodes or replicas their models need.
+/// Appends advice to each finding about rejected requests: how many more nodes or replicas the model needs.
 fn add_scaling_advice(rejections: &mut [Problem], context: &EvaluationContext<'_>) {
     if rejections.is_empty() {
         return;
@@ -127,7 +133,7 @@ fn unix_micros(time: Timestamp) -> Option<u64> {
     u64::try_from(time.as_microsecond()).ok()
 }
 
-fn add_numbers(finding: &mut Finding, condition: &AlertCondition, value: Option<f64>) {
+fn set_value_and_limit(finding: &mut Finding, condition: &AlertCondition, value: Option<f64>) {
     let unit = condition.signal.unit();
     finding.value = if unit == Unit::Fact { None } else { value };
     finding.limit = condition.limit();
@@ -161,10 +167,11 @@ fn declared_findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
         let fires = episodes.iter().any(|(_, episode)| !is_pending(episode));
         // The firing subjects if there are any, and otherwise the pending ones.
         let visible: Vec<&(String, Episode)> =
-            episodes.iter().filter(|(_, episode)| is_pending(episode) != fires).collect();
+            episodes.iter().filter(|(_, episode)| !fires || !is_pending(episode)).collect();
         let (first_subject, first) = visible.first()?;
         let about: Vec<&str> = visible.iter().map(|(about, _)| about.as_str()).collect();
         let state_name = if fires { "firing" } else { "pending" };
+        // Describe the first subject, with current values if possible, and otherwise with the stored text.
         let current = CurrentValues::new(alert, context);
         let description = current
             .as_ref()
@@ -194,7 +201,7 @@ fn declared_findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
             ..finding
         };
         if let Some(current) = current {
-            add_numbers(&mut finding, &current.condition, current.value(first_subject));
+            set_value_and_limit(&mut finding, &current.condition, current.value(first_subject));
         }
         Some(Problem { subject, finding })
     };
@@ -205,7 +212,8 @@ fn declared_findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
 pub(super) fn signal_values(context: &mut EvaluationContext<'_>) -> Vec<(Signal, String, f64)> {
     let mut signal_values = Vec::new();
     for signal in Signal::ALL {
-        let readings = context.readings(signal, signal.per()[0], signal.default_window());
+        let default_subject_kind = signal.per()[0];
+        let readings = context.readings(signal, default_subject_kind, signal.default_window());
         let known = readings
             .all
             .iter()
@@ -223,7 +231,7 @@ mod tests {
 
     #[test]
     fn each_has_its_line_and_the_command_that_shows_more() {
-        assert_eq!(built_in().len(), 20);
+        assert_eq!(built_in_conditions().len(), 20);
         let mut cluster = TestState::default();
         cluster.register("digits");
         let here = cluster.join().get();

@@ -15,17 +15,17 @@ use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
 use crate::signals::{Per, Signal, Unit, describe_window};
 
-/// Shortest time for which a lower limit on a request signal must hold. A short pause in the requests fires
-/// nothing.
-const LOW_FOR_MIN: Duration = Duration::from_mins(1);
-/// Default time for which an alert must stay clear before it resolves, so that a flickering signal is
-/// reported once.
-const CLEAR_FOR: Duration = Duration::from_mins(1);
+/// A `below` or `atMost` condition on a request metric must be met for at least this long, so that a short pause in
+/// the traffic does not fire the alert.
+const LOW_BOUND_HELD_FOR_MIN: Duration = Duration::from_mins(1);
+/// Default time for which the value must be back to normal ("clear") before the alert resolves. The delay keeps a
+/// flapping signal from firing the alert again and again.
+const DEFAULT_CLEAR_FOR: Duration = Duration::from_mins(1);
 /// Upper limit of the `for` field: the time for which a condition must be met before the alert fires.
 const HELD_FOR_MAX: Duration = Duration::from_hours(30 * 24);
-/// Limits of `over` for the signals of model quality.
+/// The allowed lengths of the measurement window (the `over` field) for signals of model quality.
 const QUALITY_WINDOWS: RangeInclusive<Duration> = Duration::from_mins(1)..=Duration::from_hours(365 * 24);
-const DAYS_30: Duration = Duration::from_hours(30 * 24);
+const DEFAULT_SLO_WINDOW: Duration = Duration::from_hours(30 * 24);
 
 /// When the alert fires: `signal` or `customMetric` with a threshold, or `slo`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -151,13 +151,15 @@ pub struct AlertCondition {
     pub signal: Signal,
     /// Set for [`Signal::CustomMetric`].
     pub custom_metric: Option<CustomMetricName>,
+    /// The kind of subject. The condition is evaluated separately for each subject of this kind.
     pub per: Per,
     /// Pattern for the names of the subjects, such as `digits-*`; `None` for all.
     pub only: Option<String>,
     pub(super) test: ConditionTest,
     pub(super) min_requests: u64,
     pub(super) held_for: Duration,
-    /// Limit at which the alert is clear; `None` if it is clear as soon as the test does not hold.
+    /// A separate bound that the value must meet to count as back to normal. Without one, the value only has to stop
+    /// meeting `test`.
     pub(super) clear: Option<Bound>,
     pub(super) clear_for: Duration,
     pub(super) no_data: NoData,
@@ -212,7 +214,7 @@ impl Bound {
         }
     }
 
-    /// Whether low values meet the bound. Requests that were not reported could then change the result.
+    /// Whether low values meet the bound. Such a bound may be met only because a node has not reported its requests.
     pub(super) fn is_low(self) -> bool {
         matches!(self, Self::Below(_) | Self::AtMost(_))
     }
@@ -230,6 +232,7 @@ impl Bound {
 impl When {
     /// Checks the fields and fills in the defaults.
     pub fn read(&self) -> Result<AlertCondition, FieldError> {
+        // `path` is relative to `spec.when`. It is empty if the error is not about a single field.
         let invalid = |path: &str, problem: String| FieldError::new(format!("spec.when{path}"), problem);
         let limits =
             [&self.above, &self.at_least, &self.below, &self.at_most, &self.clear.above, &self.clear.below];
@@ -239,6 +242,7 @@ impl When {
         let custom_metric = self.custom_metric.as_deref().map(str::parse::<CustomMetricName>).transpose();
         let custom_metric = custom_metric.map_err(|error| invalid(".customMetric", error.to_string()))?;
         let signal = self.signal.or_else(|| custom_metric.map(|_| Signal::CustomMetric));
+        // Rejects `signal: customMetric` without a metric name, and a metric name together with another signal.
         if (signal == Some(Signal::CustomMetric)) != custom_metric.is_some() {
             return Err(invalid(
                 "",
@@ -250,17 +254,18 @@ impl When {
             (None, Some(slo)) => (slo.signal, slo.read()?),
             _ => return Err(invalid("", "needs either signal or slo".to_owned())),
         };
+        // The first kind of subject that the signal supports is its default.
         let allowed = signal.per();
         let per = self.per.unwrap_or(allowed[0]);
         if !allowed.contains(&per) {
             let allowed: Vec<&str> = allowed.iter().map(|per| per.name()).collect();
             return Err(invalid(".per", format!("of {} is {}", signal.name(), allowed.join(", "))));
         }
-        let has_count = signal.is_request_metric()
+        let has_sample_count = signal.is_request_metric()
             || signal.is_quality_metric()
             || signal.is_drift()
             || signal == Signal::NonFiniteRatio;
-        if !has_count && self.min_requests > 0 {
+        if !has_sample_count && self.min_requests > 0 {
             return Err(invalid(".minRequests", format!("does not apply to {}", signal.name())));
         }
         let clear = match (&self.clear.above, &self.clear.below) {
@@ -271,10 +276,10 @@ impl When {
                 return Err(invalid(".clear", "has two thresholds; set only one".to_owned()));
             }
         };
-        let mut held_for = self.held_for.0;
+        let ManifestDuration(mut held_for) = self.held_for;
         if let ConditionTest::Bound { bound, .. } = &test {
             if signal.is_request_metric() && bound.is_low() {
-                held_for = held_for.max(LOW_FOR_MIN);
+                held_for = held_for.max(LOW_BOUND_HELD_FOR_MIN);
             }
             if clear.is_some_and(|clear| clear.is_low() == bound.is_low()) {
                 return Err(invalid(".clear", "must be on the other side of the threshold".to_owned()));
@@ -292,7 +297,7 @@ impl When {
             min_requests: self.min_requests,
             held_for,
             clear,
-            clear_for: self.clear.held_for.map_or(CLEAR_FOR, |held| held.0),
+            clear_for: self.clear.held_for.map_or(DEFAULT_CLEAR_FOR, |held| held.0),
             no_data: self.no_data,
         })
     }
@@ -351,10 +356,11 @@ impl When {
     }
 }
 
+/// Parses the threshold in the field `name`, and checks that it is in the range of the signal.
 fn amount(signal: Signal, name: &str, text: &Amount) -> Result<f64, FieldError> {
     let invalid = |problem: String| FieldError::new(format!("spec.when.{name}"), problem);
     let amount = signal.unit().read(&text.0).map_err(invalid)?;
-    let range = match signal {
+    let violated_range = match signal {
         _ if signal.is_fraction() && !(0.0..=1.0).contains(&amount) => "from 0 to 1, which is 100%",
         Signal::PredictionDrift if amount < 1.0 => "a factor of 1 or more, such as 1.3",
         Signal::R2 if amount > 1.0 => "at most 1",
@@ -363,7 +369,7 @@ fn amount(signal: Signal, name: &str, text: &Amount) -> Result<f64, FieldError> 
         }
         _ => return Ok(amount),
     };
-    Err(invalid(format!("is '{}', but {} is {range}", text.0, signal.name())))
+    Err(invalid(format!("is '{}', but {} is {violated_range}", text.0, signal.name())))
 }
 
 impl Slo {
@@ -387,7 +393,7 @@ impl Slo {
                 format!("is {} and must be between 50% and 100%", self.objective),
             ));
         }
-        let window = self.window.map_or(DAYS_30, |window| window.0);
+        let window = self.window.map_or(DEFAULT_SLO_WINDOW, |window| window.0);
         let day = Duration::from_hours(24);
         let longest = Duration::from_hours(365 * 24);
         if !(day..=longest).contains(&window) {
@@ -396,6 +402,7 @@ impl Slo {
         let hours = |hours: u64| Duration::from_hours(hours);
         let minutes_5 = Duration::from_mins(5);
         let minutes_30 = Duration::from_mins(30);
+        // Each tuple has the share of the error budget that may be spent, the long window and the short window.
         let rates = match self.burn {
             Burn::Fast => vec![(0.02, hours(1), minutes_5), (0.05, hours(6), minutes_30)],
             Burn::Slow => vec![(0.1, hours(72), hours(6))],
@@ -416,7 +423,7 @@ impl AlertCondition {
         self.custom_metric.as_ref().map_or_else(|| self.signal.name(), CustomMetricName::as_str)
     }
 
-    /// The limit as a number, if the signal is one. If there are several, returns the first.
+    /// The threshold of the condition, or of the first burn rate of an SLO. Returns `None` for a fact.
     pub fn limit(&self) -> Option<f64> {
         match &self.test {
             ConditionTest::Bound { .. } if self.signal.unit() == Unit::Fact => None,

@@ -33,24 +33,26 @@ use starling_serving::placement::readiness::ReadinessBoard;
 /// Longest time that a new leader waits for the reports of all live nodes before it evaluates alerts.
 const REPORTS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Reports of a node are used for at least this long.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 /// Number of reports that a node may miss before its last one is ignored.
 const REPORTS_MISSED_MAX: u32 = 5;
 /// Interval of reminders. An Alertmanager ends an alert that is not repeated within five minutes.
-const REPEAT_EVERY: Duration = Duration::from_mins(1);
+const REMINDER_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of reminders that are sent concurrently.
-const REPEATED_AT_ONCE: usize = 8;
+const CONCURRENT_REMINDERS: usize = 8;
 
 /// Runs on every node, and evaluates alerts only while the node leads.
 pub struct AlertController {
-    parts: Arc<Parts>,
+    evaluator: Arc<AlertEvaluator>,
     dispatcher: Arc<NotificationDispatcher>,
 }
 
-struct Parts {
+/// The part of the controller that is shared with the blocking task in which alerts are evaluated.
+struct AlertEvaluator {
     kinds: &'static [KindInfo],
     consensus: Consensus,
     peers: Peers,
+    /// Which model versions are loaded on which nodes.
     board: Arc<ReadinessBoard>,
     reports: Arc<NodeReports>,
     report_timeout: Duration,
@@ -69,38 +71,38 @@ impl AlertController {
         dispatcher: Arc<NotificationDispatcher>,
         registry: &prometheus::Registry,
     ) -> Result<Self, prometheus::Error> {
-        let parts = Parts {
+        let evaluator = AlertEvaluator {
             kinds,
             consensus: cluster.consensus.clone(),
             peers: cluster.peers.clone(),
             board: Arc::clone(inference.board()),
             reports: Arc::clone(inference.reports()),
-            report_timeout: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(REPORT_TIMEOUT),
+            report_timeout: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(REPORT_TIMEOUT_MIN),
             policies: Mutex::default(),
             leadership_start: Mutex::default(),
             metrics: AlertMetrics::register(registry)?,
         };
-        Ok(Self { parts: Arc::new(parts), dispatcher })
+        Ok(Self { evaluator: Arc::new(evaluator), dispatcher })
     }
 
     /// While this node leads, resends firing alerts to contacts that would otherwise consider them resolved.
     pub async fn repeat(self: Arc<Self>) {
-        let consensus = &self.parts.consensus;
+        let consensus = &self.evaluator.consensus;
         loop {
-            tokio::time::sleep(REPEAT_EVERY).await;
+            tokio::time::sleep(REMINDER_INTERVAL).await;
             if !consensus.status().is_leader {
                 continue;
             }
             let now = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
             let reminders =
-                self.parts.firing_reminders(&consensus.applied().state, WallTime::from_unix_micros(now));
+                self.evaluator.firing_reminders(&consensus.applied().state, WallTime::from_unix_micros(now));
             let dispatcher = &self.dispatcher;
-            let reminded = reminders.into_iter().map(|(name, message)| async move {
+            let deliveries = reminders.into_iter().map(|(name, message)| async move {
                 if let Err(error) = dispatcher.remind(&name, &message).await {
                     tracing::warn!(contact = name, %error, "the reminder of firing alerts was not delivered");
                 }
             });
-            futures::stream::iter(reminded).buffer_unordered(REPEATED_AT_ONCE).collect::<()>().await;
+            futures::stream::iter(deliveries).buffer_unordered(CONCURRENT_REMINDERS).collect::<()>().await;
         }
     }
 }
@@ -109,10 +111,10 @@ impl Controller for AlertController {
     const INTERVAL: Duration = Duration::from_secs(2);
 
     async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
-        let parts = Arc::clone(&self.parts);
+        let evaluator = Arc::clone(&self.evaluator);
         let state = Arc::clone(state);
-        // Evaluating ten thousand alerts takes a while, and Raft must not wait.
-        tokio::task::spawn_blocking(move || parts.evaluate_alerts(&state)).await.unwrap_or_else(|panic| {
+        // Evaluating ten thousand alerts takes a while, and must not block the async threads that also run Raft.
+        tokio::task::spawn_blocking(move || evaluator.evaluate_alerts(&state)).await.unwrap_or_else(|panic| {
             tracing::error!(%panic, "alerts could not be evaluated; trying again");
             Vec::new()
         })
@@ -122,17 +124,19 @@ impl Controller for AlertController {
 /// New episodes get separate commands, so that updates of existing episodes are written even if the replicated state
 /// has no capacity for new ones.
 fn set_episodes(details: Vec<DetailUpdate>) -> Vec<ResourceCommand> {
+    // `after` is the log index at which the episode was last written. It is zero for a new episode.
     let (new, known): (Vec<_>, Vec<_>) =
         details.into_iter().partition(|update| update.after == LogIndex::default());
     set_details(&known).chain(set_details(&new)).collect()
 }
 
-impl Parts {
+impl AlertEvaluator {
     /// Evaluates all alerts once, and returns the changes for the Raft log.
     fn evaluate_alerts(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
         let health = self.peers.health().borrow().clone();
         let live = health.in_contact();
         let parsed_alerts = self.parsed_alerts(state);
+        // Collect the reports of the nodes, with request counts for every time window that an alert uses.
         self.reports
             .traffic
             .want_windows(parsed_alerts.iter().flat_map(|parsed| parsed.policy.condition.windows()));
@@ -145,24 +149,29 @@ impl Parts {
             return Vec::new();
         }
         let view = self.board.view();
+        // An absence is a model version that should be loaded on a node, but is not.
         let absences = absences(state, &health.healthy, &view);
         let mut context =
             EvaluationContext::new(self.kinds, state, &live, &reports, &absences).with_health(&health);
         let now = EvaluationTime { log_time: self.consensus.log_time_now(), wall: Timestamp::now() };
         let details = evaluate(&parsed_alerts, &silences(state), &mut context, now);
         let contacts = unreachable::contacts(state);
-        // An alert whose first episode is about to be written must not become `ok` for one round.
+        // The status of an alert is derived from its stored episodes (`resource.details`). If the first episode is only
+        // about to be written, the status would wrongly be `ok`, so it is left for the next evaluation.
         let changing: BTreeSet<LogIndex> = details.iter().map(|update| update.uid).collect();
-        let is_settled = |parsed: &&ParsedAlert| {
+        let can_update_status = |parsed: &&ParsedAlert| {
             !parsed.resource.details.is_empty() || !changing.contains(&parsed.resource.uid)
         };
         let statuses = parsed_alerts
             .iter()
-            .filter(is_settled)
+            .filter(can_update_status)
             .filter_map(|parsed| status::update(parsed, &mut context, &contacts, (now.wall, is_new_leader)));
+        // An alert that is being deleted can be removed once all its episodes have ended.
         let ended = all_of::<Alert>(state).filter(|alert| alert.is_terminating && alert.details.is_empty());
         let mut commands = set_episodes(details);
         commands.extend(set_statuses(&Vec::from_iter(statuses)).chain(ended.map(|alert| finalize(alert))));
+        // Publish the result for `/metrics`. Its values are computed only when they are scraped, by a closure that
+        // must own its inputs, so the borrows of those inputs end here.
         drop(context);
         drop(absences);
         let state = Arc::clone(state);
@@ -218,8 +227,12 @@ impl Parts {
         let term = self.consensus.status().term;
         let mut leadership_start = self.leadership_start.lock();
         let since = match *leadership_start {
-            Some((known, since)) if known == term => since,
-            _ => leadership_start.insert((term, Instant::now())).1,
+            Some((stored_term, since)) if stored_term == term => since,
+            _ => {
+                let now = Instant::now();
+                *leadership_start = Some((term, now));
+                now
+            }
         };
         since.elapsed()
     }

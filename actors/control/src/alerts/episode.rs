@@ -1,5 +1,9 @@
 //! The state machine of alerts. An episode is the stored state of an alert for one subject, until the alert resolves.
 //! This module keeps no state of its own, so a new leader continues where the previous one stopped.
+//!
+//! "The log" is the Raft log, and "the log's time" is the monotonic clock of its entries. Each change of an episode is
+//! written there as a [`Detail`], which holds the episode's JSON with the index and time of the entry. A contact is a
+//! notification channel.
 
 use std::time::Duration;
 
@@ -66,6 +70,7 @@ pub(super) struct AlertTiming {
     pub held_for: Duration,
     /// How long the alert must be clear before it resolves.
     pub clear_for: Duration,
+    /// The interval between reminders while the alert fires.
     pub repeat: Duration,
 }
 
@@ -73,6 +78,8 @@ pub(super) struct AlertTiming {
 pub(super) struct Evaluation {
     /// Whether the condition is met; `None` if that is unknown.
     pub holds: Option<bool>,
+    /// Whether the value is back to normal. This is not the opposite of `holds`, because an alert may have a separate
+    /// threshold for resolving.
     pub is_clear: bool,
     pub is_silenced: bool,
 }
@@ -82,6 +89,7 @@ pub(super) enum Transition {
     Stay,
     /// Deletes the episode, which never fired.
     Forget,
+    /// Enters the state, and sends the message if there is one.
     Become(AlertState, Option<AlertNotice>),
 }
 
@@ -91,7 +99,8 @@ impl Episode {
         serde_json::from_str(&detail.text).ok()
     }
 
-    /// The log entry that first notified the contacts. Alerts that were reported together share it.
+    /// Returns the index of the log entry that first notified the contacts. Alerts that were reported together share
+    /// it. `index` is the entry from which `self` was read.
     pub fn notified_at(&self, index: LogIndex) -> Option<u64> {
         self.told.or_else(|| (self.notice == Some(AlertNotice::Fires)).then_some(index.get()))
     }
@@ -103,45 +112,48 @@ impl Episode {
 }
 
 /// Returns the next transition of an episode. `before` holds its state, the time since it reached that state, and the
-/// time since the contacts were last notified.
+/// time since the contacts were last notified, if they ever were. `before` is `None` if there is no episode yet.
 pub(super) fn next(
     before: Option<(AlertState, Duration, Option<Duration>)>,
     evaluation: Evaluation,
-    times: AlertTiming,
+    timing: AlertTiming,
 ) -> Transition {
     let since_notified = before.and_then(|(.., since_notified)| since_notified);
     // The message to send if the alert fires now.
     let firing_notice = match since_notified {
         _ if evaluation.is_silenced => None,
         None => Some(AlertNotice::Fires),
-        Some(passed) => (passed >= times.repeat).then_some(AlertNotice::StillFires),
+        Some(elapsed) => (elapsed >= timing.repeat).then_some(AlertNotice::StillFires),
     };
+    // Contacts are notified of the resolution only if they were notified that the alert fired.
     let resolve = Transition::Become(AlertState::Over, since_notified.map(|_| AlertNotice::IsOver));
     match before {
         None | Some((AlertState::Over, ..)) => match evaluation.holds {
-            Some(true) if times.held_for.is_zero() => Transition::Become(AlertState::Firing, firing_notice),
+            Some(true) if timing.held_for.is_zero() => Transition::Become(AlertState::Firing, firing_notice),
             Some(true) => Transition::Become(AlertState::Pending, None),
             _ => Transition::Stay,
         },
-        Some((AlertState::Pending, passed, _)) => match evaluation.holds {
-            Some(true) if passed >= times.held_for => Transition::Become(AlertState::Firing, firing_notice),
+        Some((AlertState::Pending, time_in_state, _)) => match evaluation.holds {
+            Some(true) if time_in_state >= timing.held_for => Transition::Become(AlertState::Firing, firing_notice),
             Some(false) => Transition::Forget,
             _ => Transition::Stay,
         },
         Some((AlertState::Firing | AlertState::Clearing, ..))
-            if evaluation.is_clear && times.clear_for.is_zero() =>
+            if evaluation.is_clear && timing.clear_for.is_zero() =>
         {
             resolve
         }
         Some((AlertState::Firing, ..)) if evaluation.is_clear => {
             Transition::Become(AlertState::Clearing, None)
         }
+        // A reminder is due, or a silence that held back the first message has ended.
         Some((AlertState::Firing, ..)) if firing_notice.is_some() => {
             Transition::Become(AlertState::Firing, firing_notice)
         }
         Some((AlertState::Firing, ..)) => Transition::Stay,
-        Some((AlertState::Clearing, passed, _)) => match (evaluation.is_clear, evaluation.holds) {
-            (true, _) if passed >= times.clear_for => resolve,
+        Some((AlertState::Clearing, time_in_state, _)) => match (evaluation.is_clear, evaluation.holds) {
+            (true, _) if time_in_state >= timing.clear_for => resolve,
+            // There is data, and it shows that the value is no longer normal.
             (false, Some(_)) => Transition::Become(AlertState::Firing, firing_notice),
             _ => Transition::Stay,
         },
@@ -168,8 +180,8 @@ mod tests {
         let unknown = Evaluation { holds: None, is_clear: false, is_silenced: false };
         let silenced = |look: Evaluation| Evaluation { is_silenced: true, ..look };
         let after = |stage, seconds, notified_at: bool| {
-            let passed = Duration::from_secs(seconds);
-            Some((stage, passed, notified_at.then_some(passed)))
+            let time_in_state = Duration::from_secs(seconds);
+            Some((stage, time_in_state, notified_at.then_some(time_in_state)))
         };
         for (before, look, expected) in [
             (None, yes, Become(Pending, None)),

@@ -1,6 +1,9 @@
 //! Evaluates all alerts and returns the changed episodes for the Raft log. Does no I/O. An episode is the stored state
 //! of an alert for one subject, such as a model. A reading is the current value of a metric for one subject, and
 //! `about` is the subject's name, such as `model digits`.
+//!
+//! Episodes are stored as the `details` of the alert's resource. A contact is a notification channel. A fact is a
+//! metric that is either true or false. An alert is clear when its value is back to normal.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -37,7 +40,7 @@ pub(super) struct ParsedAlert {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EvaluationTime {
-    /// The log's clock, which never jumps.
+    /// The clock of the Raft log, which never jumps.
     pub log_time: LogTime,
     /// The wall clock, for times that users see and for silences.
     pub wall: Timestamp,
@@ -45,20 +48,20 @@ pub(super) struct EvaluationTime {
 
 /// Returns the changed episodes of all alerts.
 pub(super) fn evaluate(
-    watched: &[ParsedAlert],
+    alerts: &[ParsedAlert],
     silences: &[Silence],
     context: &mut EvaluationContext<'_>,
     now: EvaluationTime,
 ) -> Vec<DetailUpdate> {
     let mut updates = Vec::new();
-    for alert in watched {
+    for alert in alerts {
         if alert.resource.is_terminating {
             updates.extend(alert.resource.details.iter().map(|(about, detail)| alert.end(about, detail)));
         } else {
             alert.evaluate_alert(silences, context, now, &mut updates);
         }
     }
-    notify_resolution_once(watched, &mut updates);
+    notify_resolution_once(alerts, &mut updates);
     updates.into_iter().filter_map(|update| update.detail_update()).collect()
 }
 
@@ -141,28 +144,32 @@ impl ParsedAlert {
         if stored.is_some() && episode.is_none() {
             return None;
         }
+        // Work out what the contacts know already. `notified_at` is the log index of the first notification, and
+        // `notified_last` is the time of the latest one.
         let notified_at = stored.zip(episode.as_ref()).and_then(|(detail, episode)| {
-            // The alert was handed over to other contacts, which have not been notified yet.
+            // `Firing` with the notice `IsOver` marks a change of contacts: the old ones have got their last message,
+            // and the new ones have not been notified yet.
             let is_handed_over =
                 episode.state == AlertState::Firing && episode.notice == Some(AlertNotice::IsOver);
             if is_handed_over { None } else { episode.notified_at(detail.index) }
         });
-        let passed = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
+        let elapsed_since = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
         let notified_last =
             stored.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
         let notified_last = if notified_at.is_some() { notified_last } else { None };
         let before = stored.zip(episode.as_ref()).map(|(detail, episode)| {
-            (episode.state, passed(detail.at.as_micros()), notified_last.map(passed))
+            (episode.state, elapsed_since(detail.at.as_micros()), notified_last.map(elapsed_since))
         });
         let times = AlertTiming {
             held_for: condition.held_for,
             clear_for: condition.clear_for,
             repeat: alert.repeats_after(),
         };
-        let fires = episode.as_ref().filter(|episode| {
+        // Detect contacts that were added to the alert while it was firing.
+        let still_firing = episode.as_ref().filter(|episode| {
             episode.state == AlertState::Firing && evaluation.holds == Some(true) && !evaluation.is_silenced
         });
-        let is_new = |name: &String| fires.is_some_and(|episode| !episode.notify.contains(name));
+        let is_new = |name: &String| still_firing.is_some_and(|episode| !episode.notify.contains(name));
         let has_new_contacts = notified_at.is_some() && alert.notify.iter().any(is_new);
         let (state, notice, is_last) = match next(before, evaluation, times) {
             // The old contacts are notified that the alert is resolved. The next round notifies the new ones
@@ -176,7 +183,7 @@ impl ParsedAlert {
         // Contacts that were notified of the start are also notified of the end, even if the alert now names
         // others.
         let (severity, notify, runbook) = match episode {
-            Some(was) if notified_at.is_some() => (was.severity, was.notify, was.runbook),
+            Some(previous) if notified_at.is_some() => (previous.severity, previous.notify, previous.runbook),
             _ => (alert.severity, alert.notify.clone(), alert.runbook.clone()),
         };
         let reason = match (state, notice) {
@@ -186,6 +193,7 @@ impl ParsedAlert {
             }
             _ => reason(),
         };
+        // If this update sends a message, the time of its own log entry is the time of the latest notification.
         let notified_last = if notice.is_none() { notified_last } else { None };
         let episode = Episode {
             state,
@@ -235,13 +243,13 @@ pub(super) fn seconds(at: Timestamp) -> String {
 }
 
 /// If several alerts were reported together, only the last one to end sends a message.
-fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [EpisodeUpdate<'_>]) {
+fn notify_resolution_once(alerts: &[ParsedAlert], updates: &mut [EpisodeUpdate<'_>]) {
     if !updates.iter().any(|update| update.episode.notice == Some(AlertNotice::IsOver)) {
         return;
     }
     // The number of open episodes, by the log entry of their first notification and its contacts.
     let mut open: HashMap<(u64, Vec<String>), i64> = HashMap::new();
-    for (detail, episode) in watched
+    for (detail, episode) in alerts
         .iter()
         .flat_map(|alert| alert.resource.details.values())
         .filter_map(|detail| Some((detail, Episode::read(detail)?)))
@@ -251,6 +259,7 @@ fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [EpisodeUpdate<
         }
     }
     let key = |episode: &Episode| Some((episode.told?, episode.notify.clone()));
+    // Subtract the episodes that end now.
     for ended in
         updates.iter().filter(|update| update.is_last || update.episode.notice == Some(AlertNotice::IsOver))
     {
@@ -258,6 +267,7 @@ fn notify_resolution_once(watched: &[ParsedAlert], updates: &mut [EpisodeUpdate<
             *left -= 1;
         }
     }
+    // Suppress the message while another episode of the same group is still open.
     for ended in updates.iter_mut().filter(|update| update.episode.notice == Some(AlertNotice::IsOver)) {
         if key(&ended.episode).is_some_and(|key| open.get(&key).is_some_and(|left| *left > 0)) {
             ended.episode.notice = None;
@@ -281,11 +291,12 @@ impl AlertCondition {
     /// Whether the condition may apply to a version or segment of this model.
     pub fn covers_model(&self, model: &str) -> bool {
         let Some(only) = &self.only else { return true };
-        let first = only.split(' ').next().unwrap_or_default();
+        // `only` is a pattern of the form `MODEL [VERSION [SEGMENT]]`, such as `digits v2 country=DE`.
+        let model_pattern = only.split(' ').next().unwrap_or_default();
         // A `*` may stand for the rest of the model's name and for more, as in `*country=DE`.
-        match first.split_once('*') {
+        match model_pattern.split_once('*') {
             Some((start, _)) if only.contains([' ', '=']) => model.starts_with(start),
-            _ => super::matches_pattern(first, model),
+            _ => super::matches_pattern(model_pattern, model),
         }
     }
 }
@@ -309,8 +320,8 @@ impl ConditionReadings {
     pub(super) fn indexes(&self, condition: &AlertCondition) -> Vec<usize> {
         let all = &self.first.all;
         match &condition.only {
-            // The binary search keeps ten thousand alerts fast if each of them names one of a thousand
-            // models.
+            // The pattern names exactly one subject, so a binary search finds it. A scan would be slow with thousands
+            // of alerts and models.
             Some(only) if !only.contains('*') && !matches!(condition.per, Per::Version | Per::Segment) => {
                 let kind = all.first().map(|reading| reading.subject.kind()).unwrap_or_default();
                 let about = format!("{kind} {only}");
@@ -323,15 +334,17 @@ impl ConditionReadings {
 
     /// Whether the condition holds (`None` if that is unknown), and whether the alert is clear.
     pub(super) fn verdict(&self, condition: &AlertCondition, index: usize) -> (Option<bool>, bool) {
-        let (holds, is_clear) = self.verdict_on_known_rows(condition, index);
+        let (holds, is_clear) = self.verdict_on_available_data(condition, index);
         if self.first.all[index].is_incomplete {
+            // Incomplete data may fire an alert, but cannot show that the problem is gone.
             (holds.filter(|holds| *holds), false)
         } else {
             (holds, is_clear)
         }
     }
 
-    fn verdict_on_known_rows(&self, condition: &AlertCondition, index: usize) -> (Option<bool>, bool) {
+    /// Returns `(holds, is_clear)` like [`Self::verdict`], without asking whether the reading lacks some of its data.
+    fn verdict_on_available_data(&self, condition: &AlertCondition, index: usize) -> (Option<bool>, bool) {
         let ConditionTest::Bound { bound, .. } = &condition.test else {
             return self.burn_verdict(condition, index);
         };
@@ -345,6 +358,7 @@ impl ConditionReadings {
             (None, NoData::Fire) => return (Some(true), false),
             (None, NoData::Clear) => return (Some(false), true),
         };
+        // The value may be low only because a node has not reported its requests.
         let is_low = bound.is_low() && condition.signal.is_request_metric();
         if is_low && !self.first.is_complete {
             return (None, false);
@@ -356,6 +370,7 @@ impl ConditionReadings {
         (Some(bound.holds_throughout(interval)), is_clear)
     }
 
+    /// Returns `(holds, is_clear)` for a condition on the burn rate of an error budget.
     fn burn_verdict(&self, condition: &AlertCondition, index: usize) -> (Option<bool>, bool) {
         let ConditionTest::Burn { rates } = &condition.test else { return (None, false) };
         let mut is_known = false;
@@ -387,9 +402,9 @@ impl ConditionReadings {
             }
             ConditionTest::Bound { over, bound } => {
                 let limit = bound.describe(signal.unit());
-                let least = condition.min_requests;
-                let few = if reading.value.is_some() && reading.requests < least {
-                    format!("; fewer than minRequests: {least}")
+                let min_requests = condition.min_requests;
+                let too_few_note = if reading.value.is_some() && reading.requests < min_requests {
+                    format!("; fewer than minRequests: {min_requests}")
                 } else {
                     String::new()
                 };
@@ -400,7 +415,7 @@ impl ConditionReadings {
                         String::new()
                     };
                 format!(
-                    "{}{window} (threshold: {limit}{few})",
+                    "{}{window} (threshold: {limit}{too_few_note})",
                     reading.describe_as(signal, condition.metric_name())
                 )
             }

@@ -53,11 +53,11 @@ use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::Per;
 pub use crate::signals::{ObjectRef, Signal, Unit};
 
-/// Older nodes know neither `quality` nor its signals.
+/// The feature level that introduced the `quality` settings of models, and the signals that measure model quality.
 pub(crate) const QUALITY_SINCE: FeatureLevel = FeatureLevel::new(14);
 const CONTACTS_MAX: usize = 10;
 const RUNBOOK_CHARACTERS_MAX: usize = 1_000;
-const REPEAT: Duration = Duration::from_hours(4);
+const DEFAULT_REPEAT: Duration = Duration::from_hours(4);
 const REPEAT_MIN: Duration = Duration::from_mins(1);
 
 /// A condition to watch, and the contacts that are notified when it is met.
@@ -83,22 +83,28 @@ pub struct Alert {
 impl Alert {
     /// Time after which the contacts are reminded that the alert still fires.
     fn repeats_after(&self) -> Duration {
-        self.repeat.map_or(REPEAT, |repeat| repeat.0)
+        self.repeat.map_or(DEFAULT_REPEAT, |repeat| repeat.0)
     }
 }
 
-/// Returns the model that the `only` field of an alert or a silence names. A wildcard pattern names no model, unless it
-/// contains a segment value such as `country=DE`.
+/// Returns the model named by the `only` field, which limits an alert or a silence to certain subjects.
+///
+/// The field has an optional kind and then a name: `digits`, `model digits` and `version digits v2` all give `digits`.
+/// Another kind (`node 3`) or a wildcard (`digits-*`) gives `None`. If the field contains a segment value such as
+/// `country=DE`, the first word of the name is always taken as the model.
 fn model_in(only: &str) -> Option<&str> {
     let after_kind = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
     let name = after_kind.unwrap_or(only).split(' ').next()?;
-    let others = [Per::Node, Per::Rollout, Per::Contact, Per::Job, Per::Token, Per::Automation, Per::Lookup];
+    let other_kinds = [Per::Node, Per::Rollout, Per::Contact, Per::Job, Per::Token, Per::Automation, Per::Lookup];
     let names_other_kind =
-        after_kind.is_none() && only.contains(' ') && others.iter().any(|per| per.name() == name);
-    (only.contains('=') || !(names_other_kind || name.contains('*'))).then_some(name)
+        after_kind.is_none() && only.contains(' ') && other_kinds.iter().any(|per| per.name() == name);
+    let names_segment = only.contains('=');
+    let names_one_model = !names_other_kind && !name.contains('*');
+    (names_segment || names_one_model).then_some(name)
 }
 
-/// Whether the episodes of this alert are described by numbers alone.
+/// Whether the descriptions of this alert's episodes contain only measured values and thresholds. Those of
+/// true-or-false signals (`Unit::Fact`), model quality and prediction drift may also contain free text.
 pub fn has_only_figures(document: &str) -> bool {
     condition_of(document).is_ok_and(|it| {
         it.signal.unit() != Unit::Fact
@@ -132,6 +138,7 @@ impl Kind for Alert {
         Ok(())
     }
 
+    /// The object on which permissions are checked: the model to which the alert is limited, if there is one.
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
         let condition = spec.and_then(|alert| alert.when.read().ok());
         let model_condition =
@@ -143,6 +150,7 @@ impl Kind for Alert {
         self.when.read().map(|condition| condition.describe()).unwrap_or_default()
     }
 
+    /// The feature level that introduced the alert's signal. Nodes below that level cannot read the alert.
     fn needs(&self) -> FeatureLevel {
         match self.when.read().map(|condition| condition.signal) {
             Ok(
@@ -180,12 +188,13 @@ pub fn test(
     condition: &AlertCondition,
     context: &mut readings::EvaluationContext<'_>,
 ) -> Vec<(String, String, Option<bool>)> {
-    let seen = evaluator::ConditionReadings::read_from(condition, context);
-    let evaluate_subject = |offset: usize| {
-        let about = seen.first.all[offset].about.to_string();
-        (about, seen.describe(condition, offset), seen.verdict(condition, offset).0)
+    let condition_readings = evaluator::ConditionReadings::read_from(condition, context);
+    let evaluate_subject = |index: usize| {
+        let subject = condition_readings.first.all[index].about.to_string();
+        let (holds, _) = condition_readings.verdict(condition, index);
+        (subject, condition_readings.describe(condition, index), holds)
     };
-    seen.indexes(condition).into_iter().map(evaluate_subject).collect()
+    condition_readings.indexes(condition).into_iter().map(evaluate_subject).collect()
 }
 
 /// Returns the names of the alerts that fire for a version, or for a segment of it.
@@ -210,7 +219,8 @@ pub(crate) fn firing(alert: &Resource) -> impl Iterator<Item = (&str, Timestamp)
 }
 
 /// Like [`matches_pattern`], but a pattern that matches a model also matches its versions, and one that
-/// matches a version also matches its segments.
+/// matches a version also matches its segments. For the name `digits v2 country=DE`, the pattern is therefore also
+/// tried on `digits` and on `digits v2`.
 fn is_about(pattern: &str, name: &str) -> bool {
     matches_pattern(pattern, name)
         || name.match_indices(' ').take(2).any(|(end, _)| matches_pattern(pattern, &name[..end]))

@@ -1,6 +1,9 @@
-//! Builds the messages about alerts. Changes in one log entry share a message if they go to the same contacts and were
-//! first reported together. Pure. A contact is a notification channel. An episode is the stored state of an alert for
-//! one subject, such as a model.
+//! Builds the messages about alerts, but does not send them.
+//!
+//! A contact is a notification channel. An episode is the stored state of an alert for one subject, such as a model.
+//! It is stored as a `Detail` of the alert. Episodes that change in the same Raft log entry share a message if they
+//! have the same contacts and were first reported together. A thread is an id that links that first message with the
+//! later ones, such as the resolution.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +24,10 @@ use crate::signals::ObjectRef;
 /// Number of reasons that one message spells out.
 const REASONS_MAX: usize = 10;
 
+/// The state of one alert for one subject.
 struct SubjectAlert<'a> {
     alert: String,
+    /// The subject, such as `model digits`.
     about: &'a str,
     episode: Episode,
 }
@@ -49,15 +54,15 @@ pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
         let group = (notice, notified_at, episode.notify.clone());
         groups.entry(group).or_default().push(SubjectAlert { alert: key.name.to_string(), about, episode });
     }
-    let to_all = |((notice, notified_at, notify), alerts): (GroupKey, Vec<SubjectAlert<'_>>)| {
+    let message_per_contact = |((notice, notified_at, notify), alerts): (GroupKey, Vec<SubjectAlert<'_>>)| {
         let message = message(notice, notified_at, &notify, &alerts, record.log_index, record.wall_time);
         notify.into_iter().map(move |name| (format!("{CONTACT}{name}"), message.clone())).collect::<Vec<_>>()
     };
-    groups.into_iter().flat_map(to_all).collect()
+    groups.into_iter().flat_map(message_per_contact).collect()
 }
 
 /// Returns the contacts that one entry of an alert's history notified, and the thread of their message.
-/// `json` is the detail that the entry has set. Returns `None` if nobody was notified.
+/// `json` is the episode that was written at the log index `entry`. Returns `None` if nobody was notified.
 pub fn notified(json: &str, entry: u64) -> Option<(Vec<String>, String)> {
     let episode: Episode = serde_json::from_str(json).ok()?;
     episode.notice?;
@@ -96,20 +101,18 @@ pub fn reminders(context: &mut EvaluationContext<'_>, at: WallTime) -> BTreeMap<
             }
         }
     }
-    let message = |(name, alerts): (String, Vec<_>)| {
-        let message = message(
-            AlertNotice::StillFires,
-            0,
-            std::slice::from_ref(&name),
-            &alerts,
-            LogIndex::default(),
-            at,
-        );
+    let reminder = |(name, alerts): (String, Vec<_>)| {
+        // These reminders belong to no log entry, so both of their log indexes are zero.
+        let (notified_at, index) = (0, LogIndex::default());
+        let contacts = std::slice::from_ref(&name);
+        let message = message(AlertNotice::StillFires, notified_at, contacts, &alerts, index, at);
         (name, message)
     };
-    by_contact.into_iter().map(message).collect()
+    by_contact.into_iter().map(reminder).collect()
 }
 
+/// Builds one message about `alerts` for the contacts in `notify`. `index` is the log entry that causes this message,
+/// and `notified_at` is the entry that caused the first message of the thread.
 fn message(
     notice: AlertNotice,
     notified_at: u64,
@@ -132,6 +135,7 @@ fn message(
         .take(REASONS_MAX)
         .map(|entry| format!("{}: {}", entry.about, entry.episode.why))
         .collect();
+    // A single reason needs no subject in front of it, because the title names the subject.
     if let [only] = alerts {
         reasons = vec![only.episode.why.clone()];
     }
@@ -144,9 +148,17 @@ fn message(
     let mut labels =
         BTreeMap::from([("alert", short_list(&names)), ("severity", severity.name().to_owned())]);
     if let [about] = about[..] {
-        labels.extend(subject(about));
+        labels.extend(subject_labels(about));
     }
-    let describe = |SubjectAlert { alert, about, episode }: &SubjectAlert<'_>| json!({ "alert": alert, "about": about, "why": episode.why, "severity": episode.severity, "since": episode.since });
+    let describe = |SubjectAlert { alert, about, episode }: &SubjectAlert<'_>| {
+        json!({
+            "alert": alert,
+            "about": about,
+            "why": episode.why,
+            "severity": episode.severity,
+            "since": episode.since,
+        })
+    };
     let all: Vec<_> = alerts.iter().map(describe).collect();
     let details = json!({
         "text": format!("{title}\n{reason}"),
@@ -161,7 +173,7 @@ fn message(
     let to_alert = |SubjectAlert { alert, about, episode }: &SubjectAlert<'_>| MessageAlert {
         name: alert.clone(),
         severity: episode.severity,
-        labels: subject(about),
+        labels: subject_labels(about),
         title: format!("Alert {alert}: {about}"),
         reason: episode.why.clone(),
         command: command(alert),
@@ -184,8 +196,9 @@ fn message(
     }
 }
 
-/// Returns the labels of a subject: `model: digits` for `model digits`, and also the label of a version.
-fn subject(about: &str) -> BTreeMap<&'static str, String> {
+/// Returns the message labels that identify a subject, such as `model: digits` for `model digits`. A version also gets
+/// a `version` label, and a segment gets `version` and `segment` labels.
+fn subject_labels(about: &str) -> BTreeMap<&'static str, String> {
     const LABELED_KINDS: [&str; 7] = ["node", "model", "rollout", "contact", "job", "lookup", "token"];
     match about.parse() {
         Ok(ObjectRef::Version { model, label }) => {

@@ -1,4 +1,4 @@
-//! Current values of the signals for each subject, such as a node or a model. Pure.
+//! Computes the current values of the signals for each subject, such as a node or a model. Does no I/O.
 //! A signal is a metric that alerts can watch. A fact is a signal that is either true or false. A reading is the value
 //! of one signal for one subject.
 
@@ -21,7 +21,7 @@ use starling_raft::health::{ClusterHealth, NodeProblem};
 use starling_serving::placement::absence::Absence;
 use starling_serving::traffic::windows::WindowCounts;
 
-/// The nodes that should have a version and do not, by version.
+/// For each version of a model, the nodes on which it should be loaded but is not.
 pub type VersionAbsences = BTreeMap<Ordinal, Vec<Absence>>;
 
 /// The data for one round of readings, with a cache of the readings made so far.
@@ -40,12 +40,13 @@ pub struct EvaluationContext<'a> {
     pub(super) is_wanted: &'a dyn Fn(&ObjectRef) -> bool,
     only_model: Option<&'a Model>,
     readings_cache: HashMap<(Signal, Option<CustomMetricName>, Per, Duration), Rc<Readings>>,
+    /// Caches the request counts by kind of subject and window. All request signals are derived from them.
     counted: HashMap<(Per, Duration), Rc<Counted>>,
 }
 
 #[derive(Debug, Default)]
 pub struct Readings {
-    /// The readings, sorted by `about`. For facts, only those that are true.
+    /// The readings, sorted by the text of their subjects (`about`). A fact has a reading only where it is true.
     pub all: Vec<Reading>,
     /// False if a node has not reported its counts.
     pub is_complete: bool,
@@ -89,24 +90,27 @@ impl<'a> EvaluationContext<'a> {
             .or_else(|| (!self.live.contains(&node)).then_some(NodeProblem::Down))
     }
 
-    /// Leaves out all other subjects.
+    /// Limits the readings to the subjects that `is_wanted` accepts.
     #[must_use]
     pub fn only(self, is_wanted: &'a dyn Fn(&ObjectRef) -> bool) -> Self {
         Self { is_wanted, ..self }
     }
 
-    /// Saves the work for other models. [`Self::only`] must leave out all subjects that are not of this model.
+    /// Skips the computation for all other models. This is only an optimization: the caller must still filter out the
+    /// subjects that do not belong to this model, with [`Self::only`].
     #[must_use]
     pub fn for_model(self, only_model: Option<&'a Model>) -> Self {
         Self { only_model, ..self }
     }
 
-    /// `over` is the window for signals that are counted from requests or labels.
+    /// Returns the readings of a built-in signal for the subjects of the kind `per`. `over` is the time window for
+    /// signals that are computed from requests or labels.
     pub fn readings(&mut self, signal: Signal, per: Per, over: Duration) -> Rc<Readings> {
         self.readings_of(signal, None, per, over)
     }
 
-    /// Without its name, a custom metric has no readings. So it never reaches `/metrics`, which every token may read.
+    /// Like [`Self::readings`], but can also read the custom metric named `custom`. Without a name,
+    /// `Signal::CustomMetric` has no readings. That keeps custom metrics out of `/metrics`, which every token may read.
     pub(super) fn readings_of(
         &mut self,
         signal: Signal,
@@ -121,7 +125,7 @@ impl<'a> EvaluationContext<'a> {
             return Rc::clone(cached);
         }
         let mut readings = if signal.is_request_metric() {
-            self.for_requests(signal, per, over)
+            self.request_readings(signal, per, over)
         } else if signal.is_quality_metric() {
             let name = custom.as_ref().map_or_else(|| signal.name(), CustomMetricName::as_str);
             quality::readings(&self.cluster(), name, per, over)
@@ -135,7 +139,7 @@ impl<'a> EvaluationContext<'a> {
         readings
     }
 
-    fn for_requests(&mut self, signal: Signal, per: Per, over: Duration) -> Readings {
+    fn request_readings(&mut self, signal: Signal, per: Per, over: Duration) -> Readings {
         let counted = match self.counted.get(&(per, over)) {
             Some(counted) => Rc::clone(counted),
             None => {
@@ -144,7 +148,7 @@ impl<'a> EvaluationContext<'a> {
                 counted
             }
         };
-        let reading = |(empty, recent, rate): &(Reading, WindowCounts, f64)| {
+        let reading = |(blank_reading, recent, requests_per_second): &(Reading, WindowCounts, f64)| {
             let completed = recent.answered.saturating_add(recent.errors);
             let ratio = |part: u64, total: u64| (total > 0).then(|| part as f64 / total as f64);
             let quantile = |quantile| recent.latency.quantile_micros(quantile).map(|micros| micros / 1e6);
@@ -163,11 +167,12 @@ impl<'a> EvaluationContext<'a> {
                 Signal::QueueTime => {
                     (ratio(recent.queue_micros, recent.queued).map(|micros| micros / 1e6), recent.queued)
                 }
-                _ => (counted.is_known.then_some(*rate), recent.requests),
+                // The remaining request signal is the request rate.
+                _ => (counted.is_known.then_some(*requests_per_second), recent.requests),
             };
             let reason = counted.missing.clone();
             let is_incomplete = !counted.missing.is_empty();
-            Reading { value, requests, reason, is_incomplete, ..empty.clone() }
+            Reading { value, requests, reason, is_incomplete, ..blank_reading.clone() }
         };
         let all = counted.by_subject.iter().map(reading).collect();
         Readings { all, is_complete: counted.is_complete }
@@ -187,16 +192,16 @@ impl<'a> EvaluationContext<'a> {
         }
     }
 
-    fn for_machines(&self, signal: Signal) -> Vec<Reading> {
+    fn machine_readings(&self, signal: Signal) -> Vec<Reading> {
         let machines: BTreeMap<u64, _> =
             self.live_reports().filter_map(|report| Some((report.node_id, report.machine?))).collect();
-        let mut clocks: Vec<i64> = machines.values().map(|machine| machine.clock_ahead_us).collect();
-        clocks.sort_unstable();
-        // The median is right even if one of many clocks is wrong.
-        let clock = clocks.get(clocks.len() / 2).copied().unwrap_or_default();
+        let mut clock_offsets: Vec<i64> = machines.values().map(|machine| machine.clock_ahead_us).collect();
+        clock_offsets.sort_unstable();
+        // Skew is measured against the median, so that one wrong clock does not make all others look wrong.
+        let median_offset = clock_offsets.get(clock_offsets.len() / 2).copied().unwrap_or_default();
         let reading = |node_id: NodeId| {
             let value = machines.get(&node_id.get()).and_then(|machine| match signal {
-                Signal::ClockSkew => Some(machine.clock_ahead_us.abs_diff(clock) as f64 / 1e6),
+                Signal::ClockSkew => Some(machine.clock_ahead_us.abs_diff(median_offset) as f64 / 1e6),
                 _ => signal.for_machine(machine),
             });
             Reading::amount(ObjectRef::Node(node_id), value)
@@ -222,7 +227,7 @@ impl<'a> EvaluationContext<'a> {
                 certificates::certificate_seconds_left(self.state, self.live_reports())
             }
             Signal::CertificateFailing => certificates::failing_certificates(self.live_reports()),
-            _ if signal.per() == [Per::Node] => self.for_machines(signal),
+            _ if signal.per() == [Per::Node] => self.machine_readings(signal),
             _ => Vec::new(),
         }
     }
@@ -257,6 +262,7 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: VersionAbs
     for (ordinal, absences) in absences {
         let Some(version) = model.versions.get(&ordinal) else { continue };
         let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        // The reason is empty while the version is still loading.
         let has_failed = |absence: &Absence| live.contains(&absence.node_id) && !absence.reason.is_empty();
         for Absence { node_id, reason } in absences.into_iter().filter(has_failed) {
             by_reason.entry(reason).or_default().push(node_id.to_string());
@@ -282,6 +288,7 @@ fn nodes_wanted<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Reading {
 }
 
 fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
+    // Running rollouts that the reports list as waiting for a user's decision.
     let running = approvals::reported(state, reports);
     let reported = state.rollouts.active().filter_map(|rollout| {
         let reason = match &rollout.phase {
@@ -294,7 +301,7 @@ fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
     reported.collect()
 }
 
-/// Returns text such as ` over 5m`, or nothing if the signal is not counted from requests.
+/// Returns text such as ` over 5m`, or an empty string if the signal is not measured over a window.
 pub(super) fn window_suffix(signal: Signal, over: Duration) -> String {
     let has_window = signal.is_request_metric() || signal.is_quality_metric();
     if has_window { format!(" over {}", describe_window(over)) } else { String::new() }

@@ -1,5 +1,9 @@
 //! Runs all automations on the leader. Pushes take long, so each automation runs its current step in its own
 //! task. The result of a step is written to the Raft log, and determines the next step.
+//!
+//! An automation reacts to an event, such as a new model in a registry (its source), by pushing and rolling out the
+//! model or by calling another service. A run is one execution of it, and is open until it ends. Runs are stored as
+//! details, which are named JSON records of the automation's resource.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,9 +35,9 @@ use crate::resources::controller::{Controller, propose, set_details, set_statuse
 use crate::resources::document::spec_of;
 
 /// Number of automations that take a step at once.
-const AT_ONCE_MAX: usize = 16;
+const CONCURRENT_STEPS_MAX: usize = 16;
 /// Number of attempts to record the result of a step, and the pause between them.
-const WRITES_MAX: u32 = 60;
+const WRITE_ATTEMPTS_MAX: u32 = 60;
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs on every node, and decides only while the node leads.
@@ -49,6 +53,7 @@ struct Worker {
     sources: SourceSteps,
     deploy: Arc<dyn Deploy>,
     webhooks: Webhooks,
+    /// Wakes the controller when a step has finished.
     changed: Notify,
     stop: CancellationToken,
 }
@@ -78,10 +83,10 @@ impl AutomationController {
         automation: &Arc<Resource>,
         download_limit: Duration,
     ) -> Result<String, String> {
-        let newer = || "a newer binary has written this automation; update this node".to_owned();
-        let current = AutomationState::new(automation).ok_or_else(newer)?;
+        let unreadable = || "a newer binary has written this automation; update this node".to_owned();
+        let current = AutomationState::new(automation).ok_or_else(unreadable)?;
         let sources = &self.worker.sources;
-        let (state, now) = self.worker.now();
+        let (state, now) = self.worker.state_and_time();
         let mut caveats = blocking_reason(&current, &state)
             .map(|blocking_reason| format!("; but {blocking_reason}"))
             .unwrap_or_default();
@@ -94,9 +99,10 @@ impl AutomationController {
         let description = format!("{} is {version}", current.automation.format_source());
         let mut run = AutomationRun { version, fingerprint, ..AutomationRun::default() };
         if let Some(push) = &current.automation.action.push {
+            let dry_run = true;
             match tokio::time::timeout(
                 download_limit,
-                Box::pin(sources.push(&current, &resolved, &state, true)),
+                Box::pin(sources.push(&current, &resolved, &state, dry_run)),
             )
             .await
             {
@@ -122,7 +128,7 @@ impl AutomationController {
         self.worker.sources.retain(all);
         for current in all {
             let uid = current.resource.uid;
-            if steps.len() >= AT_ONCE_MAX {
+            if steps.len() >= CONCURRENT_STEPS_MAX {
                 return;
             }
             if steps.contains_key(&uid) || pause_of(&current.resource).is_some() {
@@ -130,6 +136,7 @@ impl AutomationController {
             }
             let step = match current.open() {
                 Some(run) => match step(current, run, state, now) {
+                    // Neither needs a task. `reconcile` ends runs itself.
                     RunStep::Wait(_) | RunStep::End(_) => continue,
                     step => step,
                 },
@@ -157,39 +164,45 @@ impl AutomationController {
 }
 
 impl Worker {
-    fn now(&self) -> (Arc<State>, StepTime) {
+    fn state_and_time(&self) -> (Arc<State>, StepTime) {
         let applied = self.consensus.applied();
         let log_micros = self.consensus.log_time_now().as_micros();
         (applied.state, StepTime { wall: Timestamp::now(), log_micros, index: applied.index })
+    }
+
+    fn step_time(&self) -> StepTime {
+        let (_, time) = self.state_and_time();
+        time
     }
 
     /// Runs one step and records its result.
     async fn run_step(&self, automation: &Arc<Resource>, step: RunStep) {
         let Some(current) = AutomationState::new(automation) else { return };
         let changed: Vec<DetailUpdate> = match (current.open(), step) {
+            // No run is open, so this step is a poll of the source, which may begin one.
             (None, _) => match self.sources.resolve_stable(&current).await {
                 Ok(resolved) => {
                     let changed = [
                         polling::on_recovery(&current),
-                        polling::on_resolved(&current, &resolved, self.now().1),
+                        polling::on_resolved(&current, &resolved, self.step_time()),
                     ];
                     changed.into_iter().flatten().collect()
                 }
                 Err(error) => {
                     self.sources.back_off(&current, error.retry_after.unwrap_or_default());
-                    polling::on_failure(&current, &error.reason, self.now().1).into_iter().collect()
+                    polling::on_failure(&current, &error.reason, self.step_time()).into_iter().collect()
                 }
             },
             (Some(run), step) => match Box::pin(self.advance_run(&current, run, step)).await {
                 Ok(changed) => changed.into_iter().collect(),
-                Err(error) => vec![record_failure(&current, run, &error, self.now().1)],
+                Err(error) => vec![record_failure(&current, run, &error, self.step_time())],
             },
         };
         self.write(changed).await;
     }
 
-    /// Takes the next step of a run. Returns the change of the run, if the state does not show the result by
-    /// itself.
+    /// Takes the next step of a run, and returns the update of the stored run if one is needed. Starting a rollout
+    /// needs none, because the rollout itself appears in the replicated state.
     async fn advance_run(
         &self,
         current: &AutomationState,
@@ -199,13 +212,13 @@ impl Worker {
         match step {
             RunStep::Resolve => {
                 let resolved = self.sources.resolve_stable(current).await?;
-                Ok(polling::on_resolved(current, &resolved, self.now().1))
+                Ok(polling::on_resolved(current, &resolved, self.step_time()))
             }
             RunStep::Push => self.push(current, run).await,
             RunStep::Start(name) => self.start(current, run, &name).await.map(|()| None),
             RunStep::Call => {
                 let reply = call::call(&self.webhooks, current, run).await?;
-                Ok(Some(end_run(current, run, RunOutcome::done(reply), self.now().1)))
+                Ok(Some(end_run(current, run, RunOutcome::done(reply), self.step_time())))
             }
             RunStep::Wait(_) | RunStep::End(_) => Ok(None),
         }
@@ -219,17 +232,18 @@ impl Worker {
     ) -> Result<Option<DetailUpdate>, StepError> {
         let resolved = self.sources.resolve_stable(current).await?;
         if resolved.fingerprint != run.run.fingerprint {
-            return Ok(polling::on_resolved(current, &resolved, self.now().1));
+            return Ok(polling::on_resolved(current, &resolved, self.step_time()));
         }
         let state = self.consensus.applied().state;
-        let PushOutcome { label, ordinal } = self.sources.push(current, &resolved, &state, false).await?;
+        let dry_run = false;
+        let PushOutcome { label, ordinal } = self.sources.push(current, &resolved, &state, dry_run).await?;
         let pushed = current.automation.action.push.as_ref().zip(ordinal);
         let pushed =
             pushed.map(|(push, ordinal)| PushedVersion { model: push.model.clone(), ordinal: ordinal.get() });
-        Ok(pushed.map(|pushed| polling::on_pushed(current, run, &label, pushed, self.now().1)))
+        Ok(pushed.map(|pushed| polling::on_pushed(current, run, &label, pushed, self.step_time())))
     }
 
-    /// Starts the rollout of the run's version. It notifies the contacts of the automation too.
+    /// Starts the rollout of the run's version. The automation's notification channels are added to the rollout's.
     async fn start(
         &self,
         current: &AutomationState,
@@ -256,20 +270,22 @@ impl Worker {
                 plan.webhooks.push(contact);
             }
         }
-        // An older rollout with this name was about another version, or the run would not have come this far.
-        let replaces =
+        // `run.run.after` is the log index at which the run began. A rollout with this name that has not changed since
+        // then may be replaced. Had it been for the same version, the run would have ended before this step, unless a
+        // user had requested a repeat (`again`).
+        let replaces_old_rollout =
             state.rollouts.get(name.as_str()).is_some_and(|old| old.revision.get() <= run.run.after);
-        self.deploy.start(current.name(), name, &plan, run.run.again || replaces).await
+        self.deploy.start(current.name(), name, &plan, run.run.again || replaces_old_rollout).await
     }
 
-    /// Retries until the Raft log accepts the write. Otherwise a call could be repeated because it was not
-    /// recorded.
+    /// Writes the result of a step to the Raft log, with retries. If the result were lost, the step would run again
+    /// and might call a webhook twice.
     async fn write(&self, details: Vec<DetailUpdate>) {
         if details.is_empty() {
             return;
         }
         let command = ResourceCommand::SetDetails { details };
-        for _ in 0..WRITES_MAX {
+        for _ in 0..WRITE_ATTEMPTS_MAX {
             if propose(&self.consensus, command.clone()).await.is_some() {
                 return;
             }
@@ -283,7 +299,7 @@ impl Controller for AutomationController {
 
     async fn reconcile(&self, _state: &Arc<State>) -> Vec<ResourceCommand> {
         // The state is read again, so that it matches the log index in `now`.
-        let (state, now) = self.worker.now();
+        let (state, now) = self.worker.state_and_time();
         let all: Vec<AutomationState> =
             all_of::<Automation>(&state).filter_map(AutomationState::new).collect();
         self.start_due_steps(&all, &state, now);
@@ -291,10 +307,12 @@ impl Controller for AutomationController {
         let mut statuses = Vec::new();
         for current in &all {
             statuses.extend(status(current, &state, now));
+            // Housekeeping: prune the run history, and upgrade the last run if an earlier release has written it.
             details.extend(delete_old_runs(current).chain(adopt_last_run(current)));
             if pause_of(&current.resource).is_some() {
                 continue;
             }
+            // Begin a run if the triggering alert has fired, or if the automation was edited after a failed run.
             details
                 .extend(begin_for_alert(current, &state, now).or_else(|| begin_for_correction(current, now)));
             if let Some(run) = current.open()

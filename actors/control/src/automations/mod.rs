@@ -1,5 +1,6 @@
-//! `kind: Automation`: the steps from training to traffic that a user would otherwise take. A new model in a registry
-//! is pushed and rolled out; an alert or a webhook starts a workflow.
+//! `kind: Automation` automates the steps between training a model and serving it. For example, it pushes and rolls out
+//! each new model in a registry, or starts a GitHub workflow when an alert fires. A run is one execution of an
+//! automation. A source is a location from which models are fetched. A contact is a notification channel.
 //!
 //! ```text
 //! registry, alert, webhook, person ──► run ──► push ──► rollout
@@ -50,11 +51,12 @@ const CONTACTS_MAX: usize = 8;
 const SECRETS_MAX: usize = 20;
 const SOURCE_CHARACTERS_MAX: usize = 500;
 /// Default of the `when.every` field: the polling interval, and the shortest time between two runs.
-const EVERY: Duration = Duration::from_mins(1);
+const DEFAULT_EVERY: Duration = Duration::from_mins(1);
 const EVERY_MIN: Duration = Duration::from_secs(1);
 /// GitHub's limit on the number of workflow inputs.
 const INPUTS_MAX: usize = 25;
-/// The feature level of filters for webhooks, of further variables, and of the addresses that MLflow and the Hub write.
+/// The feature level that introduced webhook filters, more variable names in `secrets`, and source addresses in the
+/// native syntax of MLflow (`models:/...`) and Hugging Face (`hf://...`).
 const FILTERS_SINCE: FeatureLevel = FeatureLevel::new(13);
 
 /// Pushes and rolls out a model, or calls another service, when an event occurs.
@@ -181,17 +183,18 @@ pub struct Workflow {
 impl Automation {
     /// The source of versions, as `starling model push --from` takes it.
     pub fn source(&self) -> Option<String> {
-        let pushed = || self.action.push.as_ref()?.from.clone();
-        self.when.source().or_else(pushed)
+        let push_source = || self.action.push.as_ref()?.from.clone();
+        self.when.source().or_else(push_source)
     }
 
-    /// The source for messages. Earlier releases accepted signed addresses.
+    /// Returns the source for use in messages. Secrets are removed, because an automation that an earlier release has
+    /// stored may contain a signed URL.
     fn format_source(&self) -> String {
         without_secrets(&self.source().unwrap_or_default())
     }
 
     fn every(&self) -> Duration {
-        self.when.every.map_or(EVERY, |every| every.0)
+        self.when.every.map_or(DEFAULT_EVERY, |every| every.0)
     }
 }
 
@@ -272,8 +275,8 @@ impl Workflow {
     fn check(&self) -> Result<(), FieldError> {
         github::check_repository(&self.repository)
             .map_err(|problem| invalid("do.github.repository", problem))?;
-        let is_file = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
-        if self.workflow.is_empty() || !self.workflow.chars().all(is_file) {
+        let is_file_name_character = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
+        if self.workflow.is_empty() || !self.workflow.chars().all(is_file_name_character) {
             return Err(invalid("do.github.workflow", "must be the name of a file such as train.yml"));
         }
         if self.inputs.len() > INPUTS_MAX {
@@ -311,6 +314,7 @@ impl Kind for Automation {
         Ok(())
     }
 
+    /// Permissions are checked on the model that the automation pushes, if there is one.
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
         Subject::Models(Vec::from_iter(
             spec.and_then(|automation| automation.action.push).map(|push| push.model),
@@ -321,6 +325,7 @@ impl Kind for Automation {
         format!("{}: {}", self.when.describe(), self.action.describe())
     }
 
+    /// The lowest feature level at which nodes understand everything that this automation uses.
     fn needs(&self) -> FeatureLevel {
         let source = self.source().unwrap_or_default();
         let has_new_form =
@@ -341,7 +346,8 @@ fn check_name(field: &str, name: &str) -> Result<(), FieldError> {
     name.map(drop).map_err(|error| invalid(field, error.to_string()))
 }
 
-/// Refuses credentials too, because everybody can read the document.
+/// Checks the syntax and length of a source address. It must not contain credentials, because everybody can read the
+/// automation's manifest.
 fn check_source(field: &str, source: &str) -> Result<(), FieldError> {
     if !source.starts_with("hf:") && has_credentials(source) {
         return Err(invalid(field, "has credentials in it, and everybody can read this document"));

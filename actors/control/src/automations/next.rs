@@ -1,5 +1,9 @@
 //! Decides when an automation starts a run, and what the run's next step is, from the replicated state alone. A run is
 //! one execution of the automation. A contact is a notification channel.
+//!
+//! A `RunRecord` holds the id of a run, and its stored fields in `run`. Two of those fields recur here: `after` is the
+//! Raft log index at which the run began, and `again` is set if a user started the run, which allows it to repeat a
+//! rollout that has already ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +34,10 @@ use crate::sources::identity::fingerprint;
 
 /// Number of tries for all steps of one run together.
 const TRIES_MAX: u32 = 5;
-/// Number of ended runs that the log keeps for each automation.
+/// Number of ended runs that the replicated state keeps for each automation.
 const RUNS_KEPT: usize = 10;
 const REASON_CHARACTERS_MAX: usize = 600;
-/// The longest pause that a server can request. The quotas of GitHub are renewed every hour.
+/// Upper limit for a server's `Retry-After` delay. An hour is enough for GitHub's rate limits to reset.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 /// The parts of a document that decide what a run does. A change of `every` or `notify` starts no run.
 const SPEC_PARTS: [&str; 4] = ["/spec/when/mlflow", "/spec/when/source", "/spec/do", "/spec/secrets"];
@@ -145,7 +149,11 @@ pub(super) fn begin_for_correction(current: &AutomationState, now: StepTime) -> 
         ..AutomationRun::default()
     };
     let is_corrected = last.state == RunState::Failed && current.has_changed_since(last);
-    is_corrected.then(|| begin_run(&current.resource, &current.runs, run, now.wall).1)
+    if !is_corrected {
+        return None;
+    }
+    let (_, update) = begin_run(&current.resource, &current.runs, run, now.wall);
+    Some(update)
 }
 
 /// Begins a run if the alert of the automation fires again. Alerts about its own rollouts do not count, because
@@ -160,10 +168,12 @@ pub(super) fn begin_for_alert(
         return None;
     }
     let key = ResourceKey { kind: Alert::NAME.parse().ok()?, name: name.parse().ok()? };
+    // The automation's rollouts are named `AUTOMATION-LABEL`, with the first part shortened if the name is too long.
     let own = [current.name().to_owned(), short_name(current.name())].map(|name| format!("rollout {name}-"));
     let is_own = |about: &str| own.iter().any(|prefix| about.starts_with(prefix));
     let firing = alerts::firing(state.resources.get(&key)?).filter(|(about, _)| !is_own(about));
     let (about, since) = firing.max_by_key(|(_, since)| *since)?;
+    // A run that an alert has started stores in `alert` the time since which the alert's condition was met.
     let last_handled = current.runs.iter().filter_map(|run| run.run.alert.parse::<Timestamp>().ok()).max();
     if last_handled.is_some_and(|last_handled| since <= last_handled) {
         return None;
@@ -177,7 +187,7 @@ pub(super) fn begin_for_alert(
 
 /// Returns the next step of an active run.
 pub(super) fn step(current: &AutomationState, run: &RunRecord, state: &State, now: StepTime) -> RunStep {
-    if let Some(cause) = pause(current, run, now) {
+    if let Some(cause) = reason_to_wait(current, run, now) {
         return RunStep::Wait(cause);
     }
     let Some(push) = &current.automation.action.push else { return RunStep::Call };
@@ -190,32 +200,34 @@ pub(super) fn step(current: &AutomationState, run: &RunRecord, state: &State, no
     };
     let model = state.models.get(&push.model);
     let version = model.and_then(|model| model.version(&VersionRef::Label(label.clone())));
-    // The label alone proves nothing, except in a run that an earlier release has begun.
+    // A version with the right label may have other content, so the run must have pushed or compared this very
+    // version. Runs of earlier releases have no fingerprint and did not record that, so their label is trusted.
     let is_verified = |version: &&Arc<Version>| {
         let pushed = PushedVersion { model: push.model.clone(), ordinal: version.ordinal.get() };
         run.run.fingerprint.is_empty() || run.run.pushed == Some(pushed)
     };
     let Some(version) = version.filter(is_verified) else { return RunStep::Push };
-    let named = format!("{label} of {}", push.model);
+    let version_name = format!("{label} of {}", push.model);
     match &version.phase {
-        Phase::Registered => RunStep::Wait(format!("{named} is being loaded")),
+        Phase::Registered => RunStep::Wait(format!("{version_name} is being loaded")),
         Phase::Failed(reason) => {
-            RunStep::End(RunOutcome::failed(format!("{named} cannot be loaded: {reason}")))
+            RunStep::End(RunOutcome::failed(format!("{version_name} cannot be loaded: {reason}")))
         }
         Phase::Ready | Phase::Retired if current.automation.action.rollout.is_none() => {
-            RunStep::End(RunOutcome::done(format!("{named} is ready")))
+            RunStep::End(RunOutcome::done(format!("{version_name} is ready")))
         }
         Phase::Ready | Phase::Retired => roll_out(current, run, push, version, state),
     }
 }
 
 /// Returns the reason why a run has to wait before its next step.
-fn pause(current: &AutomationState, run: &RunRecord, now: StepTime) -> Option<String> {
-    let passed = now.log_micros.saturating_sub(run.changed_at);
+fn reason_to_wait(current: &AutomationState, run: &RunRecord, now: StepTime) -> Option<String> {
+    let elapsed_micros = now.log_micros.saturating_sub(run.changed_at);
     let requested = Duration::from_secs(run.run.retry_after_seconds.into());
-    if u128::from(passed) < retry_delay(run.run.tries).max(requested).as_micros() {
+    if u128::from(elapsed_micros) < retry_delay(run.run.tries).max(requested).as_micros() {
         return Some(format!("it will be tried again: {}", run.run.reason));
     }
+    // Runs must be `every` apart, unless a user has started this one or the automation was edited since the last one.
     let every = current.automation.every();
     let last = last_start(current, run, every)?;
     let is_corrected =
@@ -224,7 +236,8 @@ fn pause(current: &AutomationState, run: &RunRecord, now: StepTime) -> Option<St
     is_early.then(|| format!("the last run began less than {} ago", ManifestDuration(every)))
 }
 
-/// Returns the time at which the run before this one could take its first step. A run that had to wait began earlier.
+/// Returns the effective start of the previous run: the time at which it was allowed to take its first step. That is
+/// later than its stored start if it had to wait for its own predecessor, so all earlier runs are replayed in order.
 fn last_start(current: &AutomationState, run: &RunRecord, every: Duration) -> Option<Timestamp> {
     // The effective start and the end of the previous run.
     let mut last: Option<(Timestamp, Timestamp)> = None;
@@ -239,7 +252,7 @@ fn last_start(current: &AutomationState, run: &RunRecord, every: Duration) -> Op
             Some((_, end)) => started.max(end),
             None => started,
         };
-        // If `every` was shorter then, the run did not wait so long.
+        // The computed start may lie after the run's end if `every` has been increased since, so it is capped.
         last = Some((start.min(ended), ended));
     }
     last.map(|(start, _)| start)
@@ -259,28 +272,32 @@ fn roll_out(
     };
     let same_name = state.rollouts.get(name.as_str());
     // The name may have been used for another model, or for a version that was deleted since.
-    let known = same_name.filter(|rollout| {
+    let same_version = same_name.filter(|rollout| {
         rollout.spec.model.as_str() == push.model && rollout.spec.candidate() == Some(&version.ordinal)
     });
     let is_own = |rollout: &&Arc<Rollout>| rollout.started_at.get() > run.run.after || !rollout.is_over();
-    let own = known.filter(is_own);
-    // The state forgets old rollouts.
+    let own = same_version.filter(is_own);
+    // Old rollouts are pruned from the state, so earlier runs are also searched for a rollout of this version.
     let has_rolled_it_out = |before: &RunRecord| {
         let is_same_model = before.run.pushed.as_ref().is_none_or(|pushed| pushed.model == push.model);
-        let is_same_content = ["", run.run.fingerprint.as_str()].contains(&before.run.fingerprint.as_str());
+        let is_same_content =
+            before.run.fingerprint.is_empty() || before.run.fingerprint == run.run.fingerprint;
         before.run.rollout == name.as_str()
             && (before.run.pushed == run.run.pushed || is_same_model && is_same_content)
     };
+    // The rollout that currently controls the model's traffic, if any.
     let owner = push.model.parse::<ModelName>().ok().and_then(|model| state.rollouts.owner_of(&model));
     let blocking_rollout = owner.or_else(|| same_name.filter(|other| !other.is_over()));
+    // There is an objection if this version, or one with the same file, was rolled back before.
     let has_lost_traffic =
         state.models.get(&push.model).is_some_and(|model| model.objection(version).is_some());
     let situation = ReleaseState {
         has_own_rollout: own.is_some(),
         is_live: has_all_traffic(state, &push.model, version.ordinal),
-        was_refused: known.is_some() || has_lost_traffic || current.before(run).any(has_rolled_it_out),
-        // A rollout that was aborted while the run waited is not what the user wanted to start again.
-        again: run.run.again && known.is_none_or(|rollout| rollout.revision.get() <= run.run.after),
+        was_refused: same_version.is_some() || has_lost_traffic || current.before(run).any(has_rolled_it_out),
+        // The user's request to repeat covers only a rollout that had ended before the run began. It does not cover
+        // one that was aborted while the run was waiting.
+        again: run.run.again && same_version.is_none_or(|rollout| rollout.revision.get() <= run.run.after),
         blocking_rollout: blocking_rollout.map(|other| other.name.as_str()),
     };
     match (next_step(situation), own) {
@@ -289,7 +306,7 @@ fn roll_out(
             "{} answers all requests of {}",
             version.label, push.model
         ))),
-        (ReleaseStep::Refuse, _) if known.is_none() && has_lost_traffic => {
+        (ReleaseStep::Refuse, _) if same_version.is_none() && has_lost_traffic => {
             RunStep::End(RunOutcome::failed(format!(
                 "{} has lost its traffic before, and is not rolled out by itself; `starling automation run {}` starts it",
                 version.label,
@@ -341,7 +358,7 @@ pub(super) fn end_run(
     let reason = shortened(&reason, REASON_CHARACTERS_MAX);
     let was_notified = current.before(run).next().is_some_and(|before| before.run.is_notified);
     let notification = match stage {
-        RunState::Failed if !is_reported && !is_known(current, run, &reason) => Some(RunNotification::Fails),
+        RunState::Failed if !is_reported && !is_failure_already_reported(current, run, &reason) => Some(RunNotification::Fails),
         RunState::Done if was_notified => Some(RunNotification::Works),
         _ => None,
     };
@@ -350,7 +367,7 @@ pub(super) fn end_run(
     let notify = if notification.is_some() { current.automation.notify.clone() } else { Vec::new() };
     let ended = format_time(now.wall);
     let spec = current.spec.clone();
-    let run_now = AutomationRun {
+    let ended_run = AutomationRun {
         state: stage,
         reason,
         ended,
@@ -361,12 +378,13 @@ pub(super) fn end_run(
         spec,
         ..run.run.clone()
     };
-    update_run(&current.resource, run, &run_now)
+    update_run(&current.resource, run, &ended_run)
 }
 
-/// Whether contacts know of this failure: the same version has failed in the same way before, or nothing has worked
-/// since. Thus an alias that moves back and forth is reported once.
-fn is_known(current: &AutomationState, run: &RunRecord, reason: &str) -> bool {
+/// Whether an earlier run had the same failure. For a run with a version, that means the same version and reason, so a
+/// registry alias that keeps returning to a broken version is reported once. For a run without a version, it means
+/// another failed run without a version, with no successful run in between.
+fn is_failure_already_reported(current: &AutomationState, run: &RunRecord, reason: &str) -> bool {
     let version = &run.run.version;
     let mut has_worked = false;
     current.before(run).any(|before| {
@@ -397,11 +415,11 @@ pub(super) fn record_failure(
     )
 }
 
-/// Removes old runs from the log.
+/// Returns the updates that delete all ended runs but the latest `RUNS_KEPT`.
 pub(super) fn delete_old_runs(current: &AutomationState) -> impl Iterator<Item = DetailUpdate> {
-    let over: Vec<&RunRecord> = current.runs.iter().filter(|run| run.is_over()).collect();
-    let old = over.len().saturating_sub(RUNS_KEPT);
-    over.into_iter().take(old).filter_map(move |run| {
+    let ended_runs: Vec<&RunRecord> = current.runs.iter().filter(|run| run.is_over()).collect();
+    let excess = ended_runs.len().saturating_sub(RUNS_KEPT);
+    ended_runs.into_iter().take(excess).filter_map(move |run| {
         let (about, detail) = current.resource.details.get_key_value(run_name(&run.id).as_str())?;
         Some(delete_detail(&current.resource, about, detail))
     })
@@ -415,9 +433,9 @@ pub(super) fn forecast(
     now: StepTime,
 ) -> String {
     let run = AutomationRun { again: true, after: now.index.get(), ..run };
-    // The run has not begun, so its id comes after all others.
-    let known = RunRecord { id: "~".to_owned(), run, index: LogIndex::default(), changed_at: 0 };
-    let then = |label: &str| match &current.automation.action.rollout {
+    // This hypothetical run must count as the newest one, and `~` sorts after every real id.
+    let record = RunRecord { id: "~".to_owned(), run, index: LogIndex::default(), changed_at: 0 };
+    let rollout_suffix = |label: &str| match &current.automation.action.rollout {
         Some(rollout) => {
             format!(
                 ", and start rollout {} by template {}",
@@ -428,8 +446,8 @@ pub(super) fn forecast(
         None => String::new(),
     };
     let model = current.automation.action.push.as_ref().map(|push| push.model.as_str()).unwrap_or_default();
-    match step(current, &known, state, now) {
-        RunStep::Push => format!("would push {} of {model}{}", known.run.version, then(&known.run.version)),
+    match step(current, &record, state, now) {
+        RunStep::Push => format!("would push {} of {model}{}", record.run.version, rollout_suffix(&record.run.version)),
         RunStep::Start(name) => format!("would start rollout {name}"),
         RunStep::Wait(reason) => format!("would wait: {reason}"),
         RunStep::End(outcome) => format!("would change nothing: {}", outcome.reason),

@@ -1,6 +1,7 @@
 //! Handles the result of polling an automation's model source: starts a run for a new model, or notifies the contacts
 //! (notification channels) if the source keeps failing. A detail is a named JSON record that the Raft log stores with a
-//! resource.
+//! resource. A run is one execution of the automation, and is open until it ends. A fingerprint identifies the content
+//! of the source's model.
 
 use serde::{Deserialize, Serialize};
 use starling_domain::Resource;
@@ -13,7 +14,7 @@ use crate::jobs::run::{format_time, set_detail};
 use crate::sources::ResolvedSource;
 
 /// Name of the detail that records why a source cannot be polled.
-const SOURCE: &str = "source";
+const FAILURE_DETAIL: &str = "source";
 /// Number of failures in a row after which contacts are notified.
 const FAILURES_BEFORE_NOTIFYING: u32 = 3;
 const REASON_CHARACTERS_MAX: usize = 600;
@@ -40,12 +41,12 @@ pub(super) struct PollFailure {
 
 impl PollFailure {
     pub fn new(automation: &Resource) -> Option<Self> {
-        serde_json::from_str(&automation.details.get(SOURCE)?.text).ok()
+        serde_json::from_str(&automation.details.get(FAILURE_DETAIL)?.text).ok()
     }
 }
 
-/// Begins a run if the source has a new model, or if the automation was changed. An open run continues with this
-/// model, or ends if it is not new.
+/// Handles a successful poll, which has found the model `resolved`. If no run is open, one begins if the model is new
+/// or the automation was edited. An open run continues with this model, unless the previous run has already handled it.
 pub(super) fn on_resolved(
     current: &AutomationState,
     resolved: &ResolvedSource,
@@ -58,7 +59,8 @@ pub(super) fn on_resolved(
         match current.runs.last() {
             Some(last) if current.has_changed_since(&last.run) => cause = CHANGED.to_owned(),
             Some(last) if last.run.fingerprint == fingerprint => return None,
-            // An earlier release has handled this model, and an upgrade must not start anything.
+            // An earlier release of Starling, which stored no fingerprints, has handled this model. Add the fingerprint
+            // to that run, so that upgrading Starling does not start a new one.
             Some(last) if last.run.fingerprint.is_empty() && last.run.version == version => {
                 let run = AutomationRun {
                     fingerprint,
@@ -75,7 +77,8 @@ pub(super) fn on_resolved(
         let (_, update) = begin_run(&current.resource, &current.runs, run, now.wall);
         return Some(update);
     };
-    let last = repeatable(current, open)
+    // If the open run has no version yet and finds the same model as the previous run, it has nothing to do.
+    let last = previous_run_with_reusable_outcome(current, open)
         .filter(|last| open.run.version.is_empty() && last.fingerprint == fingerprint);
     if let Some(last) = last {
         let run = AutomationRun {
@@ -84,8 +87,9 @@ pub(super) fn on_resolved(
             pushed: last.pushed.clone(),
             ..open.run.clone()
         };
-        return Some(end_like(current, &RunRecord { run, ..open.clone() }, last, now));
+        return Some(end_with_same_outcome(current, &RunRecord { run, ..open.clone() }, last, now));
     }
+    // Otherwise the open run takes this model. Anything that it has pushed for another model no longer counts.
     let is_new = open.run.fingerprint != fingerprint;
     is_new.then(|| {
         update_run(
@@ -106,10 +110,10 @@ pub(super) fn on_pushed(
     now: StepTime,
 ) -> DetailUpdate {
     let is_same = |last: &&AutomationRun| {
-        last.version == label && last.pushed.as_ref().is_none_or(|known| *known == pushed)
+        last.version == label && last.pushed.as_ref().is_none_or(|stored| *stored == pushed)
     };
-    let last = repeatable(current, open).filter(is_same);
-    // The pause that a server has requested is over.
+    let last = previous_run_with_reusable_outcome(current, open).filter(is_same);
+    // The push has succeeded, so a `Retry-After` delay from an earlier attempt no longer applies.
     let run = AutomationRun {
         version: label.to_owned(),
         pushed: Some(pushed),
@@ -117,21 +121,21 @@ pub(super) fn on_pushed(
         ..open.run.clone()
     };
     match last {
-        Some(last) => end_like(current, &RunRecord { run, ..open.clone() }, last, now),
+        Some(last) => end_with_same_outcome(current, &RunRecord { run, ..open.clone() }, last, now),
         None => update_run(&current.resource, open, &run),
     }
 }
 
-/// Returns the run before this one, if its result would still apply to the same model. A failed push is tried
-/// again.
-fn repeatable<'a>(current: &'a AutomationState, open: &'a RunRecord) -> Option<&'a AutomationRun> {
+/// Returns the previous run if its outcome can be reused when the open run finds the same model. It cannot if that run
+/// failed before its rollout, if a user has started the open run (`again`), or if the automation was edited since.
+fn previous_run_with_reusable_outcome<'a>(current: &'a AutomationState, open: &'a RunRecord) -> Option<&'a AutomationRun> {
     let last = &current.before(open).next()?.run;
     let is_settled = last.state == RunState::Done || !last.rollout.is_empty();
     (is_settled && !open.run.again && !current.has_changed_since(last)).then_some(last)
 }
 
 /// Ends the open run with the same outcome as the previous run, `last`.
-fn end_like(
+fn end_with_same_outcome(
     current: &AutomationState,
     open: &RunRecord,
     last: &AutomationRun,
@@ -149,24 +153,25 @@ fn end_like(
     )
 }
 
-/// Records a failed poll. After the contacts were notified, only a new reason is written to the log.
+/// Records a failed poll. After the contacts were notified, only a new reason is written to the Raft log.
 pub(super) fn on_failure(current: &AutomationState, reason: &str, now: StepTime) -> Option<DetailUpdate> {
-    let known = PollFailure::new(&current.resource).unwrap_or_default();
+    let stored = PollFailure::new(&current.resource).unwrap_or_default();
     let reason = shortened(reason, REASON_CHARACTERS_MAX);
-    if known.failures >= FAILURES_BEFORE_NOTIFYING {
-        if reason == known.reason {
+    if stored.failures >= FAILURES_BEFORE_NOTIFYING {
+        if reason == stored.reason {
             return None;
         }
-        let detail = current.resource.details.get(SOURCE)?;
+        let detail = current.resource.details.get(FAILURE_DETAIL)?;
         let is_old = now.log_micros.saturating_sub(detail.at.as_micros()) > REASON_AGE_MAX_MICROS;
-        let is_outdated = is_old || detail.index < current.resource.revision;
-        return is_outdated.then(|| update_failure(current, &PollFailure { reason, notice: None, ..known }));
+        let was_automation_edited = detail.index < current.resource.revision;
+        let is_outdated = is_old || was_automation_edited;
+        return is_outdated.then(|| update_failure(current, &PollFailure { reason, notice: None, ..stored }));
     }
-    let failures = known.failures + 1;
+    let failures = stored.failures + 1;
     let notifies = failures == FAILURES_BEFORE_NOTIFYING;
     let failure = PollFailure {
         state: "failing".to_owned(),
-        since: if known.since.is_empty() { format_time(now.wall) } else { known.since },
+        since: if stored.since.is_empty() { format_time(now.wall) } else { stored.since },
         reason,
         failures,
         notice: notifies.then_some(RunNotification::Fails),
@@ -177,13 +182,14 @@ pub(super) fn on_failure(current: &AutomationState, reason: &str, now: StepTime)
 
 /// Records that a source can be polled again.
 pub(super) fn on_recovery(current: &AutomationState) -> Option<DetailUpdate> {
-    let known = PollFailure::new(&current.resource)?;
-    let notice = (known.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);
-    let failure = PollFailure { state: "ok".to_owned(), reason: String::new(), notice, ..known };
+    let stored = PollFailure::new(&current.resource)?;
+    let notice = (stored.failures >= FAILURES_BEFORE_NOTIFYING).then_some(RunNotification::Works);
+    let failure = PollFailure { state: "ok".to_owned(), reason: String::new(), notice, ..stored };
+    // `is_last` deletes the detail. Its final text stays in the history, and triggers the notification.
     Some(DetailUpdate { is_last: true, ..update_failure(current, &failure) })
 }
 
 fn update_failure(current: &AutomationState, failure: &PollFailure) -> DetailUpdate {
-    let after = current.resource.details.get(SOURCE).map(|detail| detail.index).unwrap_or_default();
-    set_detail(&current.resource, SOURCE.to_owned(), after, failure)
+    let after = current.resource.details.get(FAILURE_DETAIL).map(|detail| detail.index).unwrap_or_default();
+    set_detail(&current.resource, FAILURE_DETAIL.to_owned(), after, failure)
 }

@@ -1,5 +1,9 @@
 //! The stored format of automation runs. Each run is a detail of its automation. A detail is a named JSON record that
-//! the Raft log stores with a resource.
+//! the Raft log ("the log" below) stores with a resource.
+//!
+//! A run is one execution of an automation. It typically fetches a model from a source such as a registry, pushes it as
+//! a version, and rolls that version out. A fingerprint is a hash by which a change of the model or of the automation
+//! is detected. A contact is a notification channel.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -145,7 +149,7 @@ pub fn pause_of(automation: &Resource) -> Option<AutomationPause> {
     serde_json::from_str(&automation.details.get(PAUSED)?.text).ok()
 }
 
-/// Begins a run after the others. Returns its id too.
+/// Returns the id of a new run, which sorts after the ids of all `runs`, and the update that stores the run.
 pub fn begin_run(
     automation: &Resource,
     runs: &[RunRecord],
@@ -154,13 +158,14 @@ pub fn begin_run(
 ) -> (String, DetailUpdate) {
     let id = id_after(runs.last().map(|last| last.id.as_str()), at);
     let run = AutomationRun { started: format_time(at), ..run };
+    // An update names the log index at which the detail was last written. Zero means that it must not exist yet.
     let update = set_detail(automation, run_name(&id), LogIndex::default(), &run);
     (id, update)
 }
 
 /// Changes a run, unless somebody else has changed it since it was read.
-pub(super) fn update_run(automation: &Resource, known: &RunRecord, run: &AutomationRun) -> DetailUpdate {
-    set_detail(automation, run_name(&known.id), known.index, run)
+pub(super) fn update_run(automation: &Resource, stored: &RunRecord, run: &AutomationRun) -> DetailUpdate {
+    set_detail(automation, run_name(&stored.id), stored.index, run)
 }
 
 fn is_zero(number: &u32) -> bool {

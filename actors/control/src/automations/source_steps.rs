@@ -1,4 +1,5 @@
-//! The steps of an automation that reach its source: polls, downloads and pushes.
+//! The steps of an automation that access its source, which is the registry or bucket that holds its model: polling
+//! the source, downloading the model, and pushing it to the cluster as a version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,9 +14,10 @@ use super::{Deploy, NewVersion, PushOutcome, StepError, secrets};
 use crate::resources::SecretError;
 use crate::sources::{ModelSource, Poller, ResolvedSource, SourceConfig, SourceVariables};
 
-/// A model of several files must stay the same for one polling interval, within these limits.
-const QUIET_MIN: Duration = Duration::from_secs(10);
-const QUIET_MAX: Duration = Duration::from_mins(1);
+/// Limits of the quiet period: the time for which a model's files must stay unchanged before their upload counts as
+/// complete. Within these limits, the period equals the polling interval.
+const QUIET_PERIOD_MIN: Duration = Duration::from_secs(10);
+const QUIET_PERIOD_MAX: Duration = Duration::from_mins(1);
 
 pub(super) struct SourceSteps {
     artifacts: ArtifactStore,
@@ -36,7 +38,7 @@ impl SourceSteps {
         Self { artifacts, deploy, polls: Mutex::default() }
     }
 
-    /// Forgets the documents that were changed or deleted.
+    /// Drops the polling state of automations that were edited or deleted.
     pub(super) fn retain(&self, all: &[AutomationState]) {
         let revisions: BTreeSet<LogIndex> =
             all.iter().map(|automation| automation.resource.revision).collect();
@@ -50,6 +52,7 @@ impl SourceSteps {
         let next_poll = &mut polls.entry(current.resource.revision).or_default().next_poll;
         let is_due = next_poll.is_none_or(|next| next <= now);
         if is_due {
+            // The cap keeps a huge interval from overflowing the `Instant`.
             *next_poll = Some(now + current.automation.every().min(Duration::from_hours(24 * 365)));
         }
         is_due
@@ -78,22 +81,25 @@ impl SourceSteps {
         if !Poller::is_needed_for(&first) {
             return Ok(first);
         }
-        let known = current
+        // The model that the latest run has seen was stable already, so the poller does not wait for it again.
+        let last_fingerprint = current
             .runs
             .iter()
             .rev()
-            .map(|known| known.run.fingerprint.as_str())
-            .find(|known| !known.is_empty());
-        let stability = (known.unwrap_or_default(), current.automation.every().clamp(QUIET_MIN, QUIET_MAX));
+            .map(|record| record.run.fingerprint.as_str())
+            .find(|fingerprint| !fingerprint.is_empty());
+        let quiet_period = current.automation.every().clamp(QUIET_PERIOD_MIN, QUIET_PERIOD_MAX);
+        let stability = (last_fingerprint.unwrap_or_default(), quiet_period);
         let folder = self.scratch_folder().await?;
         let revision = current.resource.revision;
+        // The poller is cloned and stored back, so that the lock is not held while waiting.
         let mut poller = self.polls.lock().entry(revision).or_default().poller.clone();
         let stable = Box::pin(poller.stable(&source, first, &config, folder.path(), stability)).await;
         self.polls.lock().entry(revision).or_default().poller = poller;
         Ok(stable?)
     }
 
-    /// Downloads the model and pushes it, unless the live version was made from it.
+    /// Downloads the model and pushes it, unless the version with the most traffic was already made from it.
     pub(super) async fn push(
         &self,
         current: &AutomationState,
@@ -123,32 +129,34 @@ impl SourceSteps {
         let code = push.code;
         let version = NewVersion { model: &model, files, scratch, source: resolved, code, dry_run };
         self.deploy.push(current.name(), version).await.map_err(|error| {
-            // The temporary files are gone when somebody reads the reason.
+            // Name the source instead of the temporary path, which is deleted before anybody reads the error.
             StepError { reason: error.reason.replace(&*files.to_string_lossy(), &resolved.source), ..error }
         })
     }
 
     async fn scratch_folder(&self) -> Result<ScratchFolder, StepError> {
         let artifacts = self.artifacts.clone();
-        let folder = tokio::task::spawn_blocking(move || artifacts.scratch_folder(0)).await;
+        let required_bytes = 0;
+        let folder = tokio::task::spawn_blocking(move || artifacts.scratch_folder(required_bytes)).await;
         let folder = folder.map_err(std::io::Error::other).flatten();
         folder.map_err(|error| {
             StepError::transient(format!("there is no folder for the model's files: {error}"))
         })
     }
 
-    /// Returns the source with the secrets to reach it.
+    /// Returns the source and the configuration, including secrets, with which it is accessed. The first call for each
+    /// revision of the automation also logs any warnings about that configuration.
     async fn source(&self, current: &AutomationState) -> Result<(ModelSource, SourceConfig), StepError> {
         let source = ModelSource::parse(&current.automation.source().unwrap_or_default())?;
         let declared = current.automation.secrets.clone();
-        let read = tokio::task::spawn_blocking(move || {
+        let read_task = tokio::task::spawn_blocking(move || {
             let read = declared.into_iter().map(|(name, secret)| secret.read().map(|secret| (name, secret)));
             read.collect::<Result<SourceVariables, SecretError>>()
         });
-        // A secret may be given to the node later.
-        let read = read.await.map_err(StepError::permanent)?.map_err(StepError::transient)?;
+        // An unreadable secret is a transient error, because the node may be given the secret later.
+        let variables = read_task.await.map_err(StepError::permanent)?.map_err(StepError::transient)?;
         let config =
-            SourceConfig::new(secrets::merge(read, SourceConfig::environment()), self.deploy.buckets());
+            SourceConfig::new(secrets::merge(variables, SourceConfig::environment()), self.deploy.buckets());
         let has_warned = std::mem::replace(
             &mut self.polls.lock().entry(current.resource.revision).or_default().has_warned,
             true,

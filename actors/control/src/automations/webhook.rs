@@ -15,21 +15,21 @@ use crate::http::HeaderMap;
 use crate::jobs::run::set_detail;
 use crate::sources::identity::fingerprint;
 
-/// Header with the names of the automations that have led to a call, the first one first. An automation that calls
-/// itself is noticed by it.
+/// The header that lists, in order, the chain of automations whose webhooks have led to this call. It is used to detect
+/// an automation that triggers itself.
 pub const PATH: &str = "starling-automations";
 pub const GITHUB_EVENT: &str = "x-github-event";
 const GITHUB_SIGNATURE: &str = "x-hub-signature-256";
 const MLFLOW_SIGNATURE: &str = "x-mlflow-signature";
 const MLFLOW_TIMESTAMP: &str = "x-mlflow-timestamp";
 const MLFLOW_DELIVERY: &str = "x-mlflow-delivery-id";
-/// Headers with an id that a repeated delivery keeps: of GitHub, MLflow and Standard Webhooks.
+/// The headers in which GitHub, MLflow and Standard Webhooks send the delivery id, which stays the same on a retry.
 const DELIVERY_HEADERS: [&str; 3] = ["x-github-delivery", MLFLOW_DELIVERY, "webhook-id"];
 /// A signature of MLflow is valid for this long, so that a recorded call cannot be replayed later.
 const SIGNATURE_AGE_MAX_SECONDS: u64 = 300;
-/// Events that GitHub sends for each phase of some work, whatever its result.
-const WORK_EVENTS: [&str; 4] = ["workflow_run", "workflow_job", "check_suite", "check_run"];
-/// The name of the detail with the latest deliveries. Its dot hides it from users.
+/// Events that GitHub sends for each phase of a workflow or check, whether or not it succeeds.
+const CI_EVENTS: [&str; 4] = ["workflow_run", "workflow_job", "check_suite", "check_run"];
+/// The name of the detail with the latest deliveries. A detail whose name starts with a dot is hidden from users.
 const DELIVERIES: &str = ".deliveries";
 /// Number of delivery ids that are remembered. Their hashes must fit into one detail.
 const DELIVERIES_MAX: usize = 100;
@@ -44,6 +44,7 @@ pub fn has_signature(headers: &HeaderMap) -> bool {
 
 /// Returns `github` or `mlflow` if that service has signed this body with the secret.
 pub fn signer(secret: &str, headers: &HeaderMap, body: &[u8], now: Timestamp) -> Option<&'static str> {
+    // The signature covers `prefix` followed by the body. GitHub uses no prefix, and MLflow uses `ID.TIMESTAMP.`.
     let is_valid = |prefix: &str, signature: Vec<u8>| {
         let mac = Hmac::<Sha256>::new_from_slice(secret.as_bytes());
         mac.is_ok_and(|mac| mac.chain_update(prefix).chain_update(body).verify_slice(&signature).is_ok())
@@ -72,11 +73,11 @@ impl WebhookCall {
     pub fn read(headers: &HeaderMap, body: &[u8]) -> Self {
         let event = text(headers, GITHUB_EVENT).unwrap_or_default().to_owned();
         // GitHub sends a form unless its webhook is set to JSON.
-        let in_form = || {
+        let payload_from_form = || {
             let (_, json) = url::form_urlencoded::parse(body).find(|(name, _)| name == "payload")?;
             serde_json::from_str(&json).ok()
         };
-        let payload = serde_json::from_slice(body).ok().or_else(in_form).unwrap_or_default();
+        let payload = serde_json::from_slice(body).ok().or_else(payload_from_form).unwrap_or_default();
         let delivery =
             DELIVERY_HEADERS.iter().find_map(|name| text(headers, name).filter(|id| !id.is_empty()));
         Self { event, payload, delivery: delivery.map(|id| fingerprint([id])) }
@@ -92,20 +93,23 @@ impl WebhookCall {
         if is_repeated { Some("this delivery was received before") } else { self.mismatch(trigger) }
     }
 
+    /// Returns the reason why a GitHub event is filtered out, or `None` if the call may start a run.
     fn mismatch(&self, trigger: Option<&WebhookTrigger>) -> Option<&'static str> {
         let event = self.event.as_str();
         let action = self.payload["action"].as_str().unwrap_or_default();
-        let work = &self.payload[event];
-        if WORK_EVENTS.contains(&event) && (action != "completed" || work["conclusion"] != "success") {
+        // GitHub describes the workflow or check in a field that is named after the event.
+        let ci_run = &self.payload[event];
+        if CI_EVENTS.contains(&event) && (action != "completed" || ci_run["conclusion"] != "success") {
             return Some("only a workflow or check that has completed successfully starts a run");
         }
+        // The filters apply only to calls from GitHub.
         if event.is_empty() {
             return None;
         }
         let trigger = trigger?;
-        let workflow = work["workflow_name"].as_str().or_else(|| work["name"].as_str());
-        let pushed = || self.payload["ref"].as_str()?.strip_prefix("refs/heads/");
-        let branch = work["head_branch"].as_str().or_else(|| work["check_suite"]["head_branch"].as_str());
+        let workflow = ci_run["workflow_name"].as_str().or_else(|| ci_run["name"].as_str());
+        let pushed_branch = || self.payload["ref"].as_str()?.strip_prefix("refs/heads/");
+        let branch = ci_run["head_branch"].as_str().or_else(|| ci_run["check_suite"]["head_branch"].as_str());
         let allows = |names: &[String], name: Option<&str>| {
             names.is_empty() || names.iter().any(|one| Some(one.as_str()) == name)
         };
@@ -113,7 +117,7 @@ impl WebhookCall {
             Some("the event is not in `when.webhook.events`")
         } else if !allows(&trigger.workflows, workflow) {
             Some("the workflow is not in `when.webhook.workflows`")
-        } else if !allows(&trigger.branches, branch.or_else(pushed)) {
+        } else if !allows(&trigger.branches, branch.or_else(pushed_branch)) {
             Some("the branch is not in `when.webhook.branches`")
         } else {
             None

@@ -14,9 +14,9 @@ use super::last_delivery::{self, LastDelivery};
 use crate::resources::all_of;
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
-/// Number of working contacts whose last message the log keeps. The log holds at most 20,000 details, and
-/// alerts need that capacity.
-const KEPT_MAX: usize = 1_000;
+/// Maximum number of working contacts for which the result of the last message is stored. Each result is a detail. The
+/// replicated state holds at most 20,000 details, and most of that capacity must be left for alerts.
+const STORED_RESULTS_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -54,7 +54,8 @@ pub enum ContactState {
     Failing,
 }
 
-/// Facts about contacts that are not in the log, by the revision of the contact.
+/// What the leader knows about contacts beyond the replicated state. The maps are keyed by a contact's revision, which
+/// is the index of the Raft log entry that last changed its document.
 #[derive(Debug, Clone, Default)]
 pub struct ContactFacts {
     /// The reasons why the leader cannot read a secret.
@@ -88,6 +89,7 @@ pub fn problem(contact: &Resource) -> Option<String> {
 /// Returns the reason why the leader cannot notify the contact, according to the contact's status.
 pub fn unreachable_reason(contact: &Resource) -> Option<String> {
     let problem = problem(contact)?;
+    // If `missing_on` is set, the problem concerns only another node, and the leader can still send messages.
     ContactStatus::new(contact)?.missing_on.is_none().then_some(problem)
 }
 
@@ -99,20 +101,25 @@ pub(super) fn changes<'a>(
     contacts.filter_map(|contact| update_for(contact, facts)).collect()
 }
 
+/// Returns the contact's new status, or `None` if the stored one stays. A secret that the leader cannot read takes
+/// precedence over a failed delivery, which takes precedence over a secret that another node cannot read.
 fn update_for(contact: &Resource, facts: &ContactFacts) -> Option<StatusUpdate> {
     let known = ContactStatus::new(contact);
     let last = LastDelivery::from_contact(contact);
+    // Whether the last message arrived, or `None` if no stored result says anything about the contact as it is now.
     let verdict = last.as_ref().and_then(|(last, _)| last.verdict(contact));
     let missing_on = known.as_ref().and_then(|known| known.missing_on);
     let (state, reason, missing_on) = match (facts.unreadable.get(&contact.revision), verdict) {
         (Some(reason), _) => (ContactState::SecretMissing, Some(reason.clone()), None),
         (None, Some(Err(reason))) => (ContactState::Failing, Some(reason.to_owned()), None),
-        // An older binary has noted the failure. It writes only the status, which therefore stays.
+        // Nodes of the previous release record a failure only in the status, without a delivery result. That status
+        // is kept until a new result contradicts it.
         (None, None) if known.as_ref().is_some_and(|known| known.state == ContactState::Failing) => {
             return None;
         }
         (None, _) => match facts.unreadable_elsewhere.get(&contact.revision) {
             Some((node, reason)) => (ContactState::SecretMissing, Some(reason.clone()), Some(*node)),
+            // The node that lacked the secret has not reported yet, so it may still lack it.
             None if missing_on.is_some_and(|node| facts.unreported_nodes.contains(&node)) => return None,
             None => (ContactState::Ready, None, None),
         },
@@ -127,31 +134,32 @@ fn update_for(contact: &Resource, facts: &ContactFacts) -> Option<StatusUpdate> 
     Some(StatusUpdate { key, uid, revision, status })
 }
 
-/// Returns the last messages that the log need not keep: those beyond [`KEPT_MAX`], and failures of contacts
-/// whose secret is gone, because the next secret may work.
+/// Returns the updates that delete obsolete delivery results. Results of working contacts are deleted beyond
+/// [`STORED_RESULTS_MAX`]. A failure is deleted when the contact's secret is gone, because a new secret may work.
 pub(super) fn obsolete_deliveries<'a>(
     contacts: impl Iterator<Item = &'a Arc<Resource>>,
     facts: &ContactFacts,
 ) -> Vec<DetailUpdate> {
-    let mut kept = 0;
+    let mut stored_results = 0;
     let is_failing = |contact: &Resource| {
         ContactStatus::new(contact).is_some_and(|status| status.state == ContactState::Failing)
     };
-    let forget = |contact: &Arc<Resource>| {
+    let deletion_for = |contact: &Arc<Resource>| {
         let (last, detail) = LastDelivery::from_contact(contact)?;
         let has_failed = last.verdict(contact).is_some_and(|verdict| verdict.is_err());
         let is_kept = if has_failed {
             !facts.unreadable.contains_key(&contact.revision)
         } else if is_failing(contact) {
-            // The message is kept until the status no longer says that the contact fails.
+            // The status still says `Failing`, and this result may be needed to correct it.
             true
         } else {
-            kept += 1;
-            kept <= KEPT_MAX
+            stored_results += 1;
+            stored_results <= STORED_RESULTS_MAX
         };
-        (!is_kept).then(|| last_delivery::update(contact, Arc::clone(&detail.text), true))
+        let is_deletion = true;
+        (!is_kept).then(|| last_delivery::update(contact, Arc::clone(&detail.text), is_deletion))
     };
-    contacts.filter_map(forget).collect()
+    contacts.filter_map(deletion_for).collect()
 }
 
 #[cfg(test)]
@@ -320,7 +328,7 @@ mod tests {
 
         let mut recipient = contact(Some(("ready", "")));
         record_delivery(&mut recipient, &example(super::super::message::SubjectState::Problem), Ok(()), 9);
-        let many: Vec<_> = (0..KEPT_MAX + 5).map(|_| Arc::new(recipient.clone())).collect();
+        let many: Vec<_> = (0..STORED_RESULTS_MAX + 5).map(|_| Arc::new(recipient.clone())).collect();
         assert_eq!(obsolete_deliveries(many.iter(), &now()).len(), 5);
     }
 }

@@ -11,7 +11,7 @@ use thiserror::Error;
 use super::message::shortened;
 use crate::resources::SecretError;
 
-/// Longest list of mailboxes and their refusals, in characters.
+/// Maximum length, in characters, of the text that lists the rejected recipients of an email.
 const MISSED_CHARACTERS_MAX: usize = 350;
 
 #[derive(Debug, Error)]
@@ -37,7 +37,7 @@ pub enum DeliveryError {
     #[error("{0}")]
     Unreachable(String),
     /// The server has refused the message.
-    #[error("it answered with {status}{}{message}{}", if message.is_empty() { "" } else { ": " }, redirected(status))]
+    #[error("it answered with {status}{}{message}{}", if message.is_empty() { "" } else { ": " }, redirect_hint(status))]
     Refused {
         status: StatusCode,
         /// Start of the response body.
@@ -67,7 +67,7 @@ pub enum DeliveryError {
     Partly(UndeliveredMail),
 }
 
-/// The mailboxes that one message has not reached, each with the server's refusal.
+/// The mailboxes that one message has not reached, each with the mail server's error message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UndeliveredMail {
     /// Mailboxes that the server may take later.
@@ -77,21 +77,23 @@ pub struct UndeliveredMail {
 }
 
 impl UndeliveredMail {
-    /// Combines the results of earlier tries with `now`, the mailboxes that the latest try did not reach.
-    pub(super) fn and_then(&self, now: Self, has_any_recipient: bool) -> Result<(), DeliveryError> {
-        let is_first = *self == Self::default();
+    /// Returns the overall result of sending an email. `self` has the mailboxes that earlier tries have missed, and
+    /// `latest` has those that the latest try has missed. `has_any_recipient` says whether that try reached anybody.
+    pub(super) fn and_then(&self, latest: Self, has_any_recipient: bool) -> Result<(), DeliveryError> {
+        // Missed mailboxes are only carried over from a try that has reached some others.
+        let was_partly_delivered = *self != Self::default();
         let missed = Self {
             refused_mailboxes: self
                 .refused_mailboxes
                 .clone()
                 .into_iter()
-                .chain(now.refused_mailboxes)
+                .chain(latest.refused_mailboxes)
                 .collect(),
-            deferred_mailboxes: now.deferred_mailboxes,
+            deferred_mailboxes: latest.deferred_mailboxes,
         };
         if missed == Self::default() {
             Ok(())
-        } else if has_any_recipient || !is_first {
+        } else if has_any_recipient || was_partly_delivered {
             Err(DeliveryError::Partly(missed))
         } else {
             Err(DeliveryError::Mail {
@@ -104,16 +106,16 @@ impl UndeliveredMail {
 
 impl fmt::Display for UndeliveredMail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let each = self
+        let descriptions = self
             .refused_mailboxes
             .iter()
             .chain(&self.deferred_mailboxes)
             .map(|(to, refusal)| format!("{to} was not notified: {refusal}"));
-        f.write_str(&shortened(&each.collect::<Vec<_>>().join("; "), MISSED_CHARACTERS_MAX))
+        f.write_str(&shortened(&descriptions.collect::<Vec<_>>().join("; "), MISSED_CHARACTERS_MAX))
     }
 }
 
-fn redirected(status: &StatusCode) -> &'static str {
+fn redirect_hint(status: &StatusCode) -> &'static str {
     if status.is_redirection() {
         "; redirects are not followed, so give the address that it leads to"
     } else {
@@ -137,12 +139,12 @@ impl DeliveryError {
         match self {
             Self::Address(_) | Self::NothingTrusted(_) | Self::Certificate(_) => false,
             Self::TimedOut(_) | Self::Unanswered(_) | Self::Unreachable(_) => true,
-            // Somebody may fix the cause in time.
+            // An operator may declare the contact, update the node or provide the secret before the retries run out.
             Self::Unknown(_) | Self::Newer(_) | Self::Secret(_) => true,
             Self::Mail { is_final, .. } => !is_final,
             Self::Partly(missed) => !missed.deferred_mailboxes.is_empty(),
             Self::Refused { status, retry_after, .. } => {
-                let is_transient = [
+                let transient_statuses = [
                     StatusCode::REQUEST_TIMEOUT,
                     StatusCode::TOO_MANY_REQUESTS,
                     // This answer comes from a proxy, so the message has not reached the server yet.
@@ -150,7 +152,7 @@ impl DeliveryError {
                 ];
                 // GitHub reports a rate limit with 403 and a time to wait.
                 let is_rate_limit = *status == StatusCode::FORBIDDEN && retry_after.is_some();
-                status.is_server_error() || is_transient.contains(status) || is_rate_limit
+                status.is_server_error() || transient_statuses.contains(status) || is_rate_limit
             }
         }
     }
@@ -160,7 +162,7 @@ impl DeliveryError {
         matches!(self, Self::Partly(_))
     }
 
-    /// The reason in one word, for the metric.
+    /// The reason in one word, for use as a Prometheus label.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Address(_) => "address",
@@ -195,7 +197,7 @@ mod tests {
         };
         let first = missed(&["slow"], &["gone"]);
         let second = missed(&["slow"], &[]);
-        for (before, now, has_notified, expected, again) in [
+        for (before, latest, has_notified, expected, again) in [
             (missed(&[], &[]), missed(&[], &[]), true, "", false),
             (
                 missed(&[], &[]),
@@ -221,7 +223,7 @@ mod tests {
                 true,
             ),
         ] {
-            let outcome = before.and_then(now, has_notified);
+            let outcome = before.and_then(latest, has_notified);
             let message = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
             assert_eq!((&*message, outcome.is_err_and(|error| error.is_retryable())), (expected, again));
         }

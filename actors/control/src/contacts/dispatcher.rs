@@ -23,23 +23,23 @@ use crate::resources::controller::{Controller, propose, set_details, set_statuse
 use crate::resources::document::spec_of;
 use crate::resources::{Kind, SecretError, all_of};
 
-/// Time limit for reading secrets or the log. A disk may not answer.
+/// Time limit for reading a secret, whose disk may hang, and for catching up with the Raft log.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of tries to record a result. Another node may record its own in between.
-const WRITES_MAX: usize = 5;
+/// Number of tries to record a result. A try fails if another node has just recorded one for the same contact.
+const WRITE_ATTEMPTS_MAX: usize = 5;
 /// Longest pause between two checks of the secrets, which may appear or disappear.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest pause between two checks.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// A node's report of its missing secrets is used for this long.
-const REPORTED_WITHIN: Duration = Duration::from_secs(30);
+const REPORT_AGE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of contacts with missing secrets in one report.
 const MISSING_MAX: usize = 100;
 
 pub struct NotificationDispatcher {
     consensus: Consensus,
     reports: Arc<NodeReports>,
-    posts: Webhooks,
+    http_client: Webhooks,
     /// URL of this node's REST port, for links to the web UI.
     node_url: String,
     /// Contacts whose secrets this node cannot read, by revision, with the reason.
@@ -48,14 +48,15 @@ pub struct NotificationDispatcher {
 
 impl NotificationDispatcher {
     pub fn new(consensus: Consensus, reports: Arc<NodeReports>, node_url: String) -> Self {
-        let posts = Webhooks::default();
+        let http_client = Webhooks::default();
         let missing: Arc<Mutex<BTreeMap<LogIndex, String>>> = Arc::default();
         let reported = Arc::clone(&missing);
         reports.add_section(move |report| report.missing_secrets = missing_secrets(&reported));
-        Self { consensus, reports, posts, node_url, missing }
+        Self { consensus, reports, http_client, node_url, missing }
     }
 
-    /// The cluster as a contact knows it. Webhooks that a rollout names by their URL have no `contact`.
+    /// Returns what identifies this cluster in messages to `contact`, such as its id and the link to its web UI.
+    /// `contact` is `None` for a webhook that a rollout names directly by its URL.
     pub fn cluster_link(&self, contact: Option<&Resource>) -> ClusterLink {
         ClusterLink::new(self.consensus.cluster_id(), &self.node_url, contact)
     }
@@ -71,7 +72,7 @@ impl NotificationDispatcher {
         let state = self.consensus.applied().state;
         let resource = contact(&state, name).ok_or_else(|| DeliveryError::Unknown(name.to_owned()))?;
         let outcome = match spec_of::<Contact>(resource) {
-            // PagerDuty would open an incident. Nothing is recorded, since the contact was not tried.
+            // A mere notice is not sent to PagerDuty, where it would open an incident. So there is no result to record.
             Some(Contact::PagerDuty(_)) if message.condition == message::SubjectState::Notice => {
                 return Ok(());
             }
@@ -85,15 +86,15 @@ impl NotificationDispatcher {
         outcome
     }
 
-    /// Records the result before it is returned to the caller. So results are recorded in the order of the
-    /// messages, whichever nodes send them.
+    /// Writes the result of a delivery to the Raft log. [`Self::notify`] waits for this before it returns, so results
+    /// are recorded in the order of the messages, whichever nodes send them.
     async fn record_delivery(
         &self,
         recipient: &Resource,
         message: &Message,
         outcome: &Result<(), DeliveryError>,
     ) {
-        for _ in 0..WRITES_MAX {
+        for _ in 0..WRITE_ATTEMPTS_MAX {
             let applied = if self.consensus.status().is_leader {
                 self.consensus.applied()
             } else {
@@ -104,13 +105,16 @@ impl NotificationDispatcher {
                     }
                 }
             };
-            let now = applied.state.resources.get(&recipient.key).filter(|now| now.uid == recipient.uid);
-            let new_status = now.and_then(|now| last_delivery::changed(recipient, now, message, outcome));
-            let Some(update) = new_status else { return };
+            // The contact may have been deleted, or deleted and created again, since the message was sent.
+            let current = applied.state.resources.get(&recipient.key).filter(|it| it.uid == recipient.uid);
+            let result_update =
+                current.and_then(|current| last_delivery::changed(recipient, current, message, outcome));
+            let Some(update) = result_update else { return };
             let written =
                 propose(&self.consensus, ResourceCommand::SetDetails { details: vec![update] }).await;
-            // The log refuses the update if another result was recorded in between.
-            if written != Some(false) {
+            // The update changes nothing if another result was recorded in between. Only that case is retried.
+            let has_conflict = written == Some(false);
+            if !has_conflict {
                 return self.write_follower_status(&recipient.key).await;
             }
         }
@@ -161,7 +165,7 @@ impl NotificationDispatcher {
             Contact::Slack(slack) => {
                 let url = slack.url.clone();
                 let url = spawn_secret_read(move || url.read()).await?;
-                self.posts.post(&url, &[], slack::body(message).to_string()).await
+                self.http_client.post(&url, &[], slack::body(message).to_string()).await
             }
             Contact::Webhook(Webhook { url, secret }) => {
                 let url = url.clone();
@@ -170,6 +174,7 @@ impl NotificationDispatcher {
                     Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?))
                 });
                 let (url, secret) = read.await?;
+                // This is the message's plain JSON, with a card added if the URL belongs to Microsoft Teams.
                 let body = teams::body(message, &url);
                 let headers = signature::headers(
                     &message.id,
@@ -177,7 +182,7 @@ impl NotificationDispatcher {
                     &body,
                     secret.as_deref(),
                 );
-                self.posts.post(&url, &headers, body).await
+                self.http_client.post(&url, &headers, body).await
             }
             Contact::PagerDuty(service) => {
                 let host = service.host();
@@ -185,16 +190,16 @@ impl NotificationDispatcher {
                 let (host, key) = spawn_secret_read(move || Ok((host.read()?, key.read()?))).await?;
                 let url = append_path(&host, "/v2/enqueue");
                 for event in pagerduty::events(message, &key, cluster) {
-                    let result = self.posts.post(&url, &[], event.to_string()).await;
+                    let result = self.http_client.post(&url, &[], event.to_string()).await;
                     result.map_err(|error| error.without(&key))?;
                 }
                 Ok(())
             }
-            Contact::Alertmanager(at) => {
-                let url = at.url.clone();
+            Contact::Alertmanager(server) => {
+                let url = server.url.clone();
                 let url = spawn_secret_read(move || url.read()).await?;
                 let alerts = alertmanager::alerts(message).to_string();
-                self.posts.post(&append_path(&url, "/api/v2/alerts"), &[], alerts).await
+                self.http_client.post(&append_path(&url, "/api/v2/alerts"), &[], alerts).await
             }
             Contact::GitHub(repository) => {
                 let api = github::api(repository.url.as_ref());
@@ -202,7 +207,7 @@ impl NotificationDispatcher {
                 let (api, token) = spawn_secret_read(move || Ok((api.read()?, token.read()?))).await?;
                 let url = append_path(&api, &repository.path());
                 let body = repository.body(message);
-                self.posts.post_following_redirects(&url, &github::headers(&token), body.to_string()).await
+                self.http_client.post_following_redirects(&url, &github::headers(&token), body.to_string()).await
             }
             Contact::Email(email) => {
                 let password = email.password.clone();
@@ -223,23 +228,25 @@ impl NotificationDispatcher {
             if let Ok(missing) = tokio::task::spawn_blocking(move || unreadable(&snapshot)).await {
                 *self.missing.lock() = missing;
             }
-            // Checking ten thousand contacts takes a while.
-            tokio::time::sleep((started.elapsed() * 10).clamp(PAUSE, POLL_INTERVAL)).await;
+            // Checking thousands of contacts is slow, so the pause grows with the time that the check took.
+            tokio::time::sleep((started.elapsed() * 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)).await;
             let changed = applied.wait_for(|applied| !applied.state.resources.is_same(&state.resources));
+            // Check again when a resource changes or the interval is over. A closed channel means shutdown.
             if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, changed).await {
                 return;
             }
         }
     }
 
-    /// Adds what other nodes that may lead next have reported. For each contact, one such node is enough.
-    fn with_others(&self, state: &State, facts: ContactFacts) -> ContactFacts {
-        // Nodes without a vote count too, because they may get the vote of a node that is gone.
+    /// Adds to `facts` the secrets that other nodes cannot read, which matters if one of them becomes the leader. For
+    /// each contact, only the first such node is named.
+    fn with_reports_of_other_nodes(&self, state: &State, facts: ContactFacts) -> ContactFacts {
+        // Non-voting members are included, because they may be promoted to replace a voter that is gone.
         let others = state.members.iter().map(|member| member.node_id);
         let others = others.filter(|node_id| *node_id != self.consensus.node_id());
         let mut unreported_nodes: BTreeSet<u64> = others.map(NodeId::get).collect();
         let mut unreadable_elsewhere = BTreeMap::new();
-        for report in self.reports.latest(REPORTED_WITHIN) {
+        for report in self.reports.latest(REPORT_AGE_MAX) {
             // The report comes from this node, or from one that was removed.
             if !unreported_nodes.remove(&report.node_id) {
                 continue;
@@ -287,10 +294,10 @@ impl Controller for NotificationDispatcher {
         let snapshot = Arc::clone(state);
         let leader = self.consensus.node_id();
         let unreadable = tokio::task::spawn_blocking(move || unreadable(&snapshot)).await.unwrap_or_default();
-        let here = |(revision, reason)| (revision, format!("node {leader}, the leader: {reason}"));
-        let unreadable = unreadable.into_iter().map(here).collect();
+        let attribute_to_leader = |(revision, reason)| (revision, format!("node {leader}, the leader: {reason}"));
+        let unreadable = unreadable.into_iter().map(attribute_to_leader).collect();
         let facts =
-            self.with_others(state, ContactFacts { unreadable, now: now(), ..ContactFacts::default() });
+            self.with_reports_of_other_nodes(state, ContactFacts { unreadable, now: now(), ..ContactFacts::default() });
         let obsolete_deliveries = contact_status::obsolete_deliveries(all_of::<Contact>(state), &facts);
         let obsolete_deliveries = set_details(&obsolete_deliveries);
         set_statuses(&contact_status::changes(all_of::<Contact>(state), &facts))

@@ -83,12 +83,13 @@ impl Email {
             Some((host, port)) => (host, port.parse().ok()?),
             None => (self.server.as_str(), default),
         };
-        let is_host = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-');
-        (!host.is_empty() && host.chars().all(is_host)).then_some((host, port))
+        let is_host_character = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-');
+        (!host.is_empty() && host.chars().all(is_host_character)).then_some((host, port))
     }
 
-    /// `password` is the value that this node has read. `missed` holds the mailboxes that earlier tries have
-    /// not reached. If the server may still accept some of them, only those get the mail.
+    /// Makes one attempt to send `message`. `password` is the resolved value of the secret in `self.password`.
+    /// `missed` holds the recipients that earlier attempts have not reached. If the server has deferred some of them
+    /// with a temporary error, this attempt goes only to those.
     pub(super) async fn send(
         &self,
         message: &Message,
@@ -114,11 +115,13 @@ impl Email {
             let mail = self.mail(message, cluster, to).map_err(|error| invalid(&error))?;
             Ok(mail.formatted())
         };
-        let (now_missed, has_any_recipient) = server.send(&from.email, to, mail).await?;
-        missed.and_then(now_missed, has_any_recipient)
+        let (newly_missed, has_any_recipient) = server.send(&from.email, to, mail).await?;
+        // Merge this attempt with the earlier ones. The result is an error unless every recipient has the mail.
+        missed.and_then(newly_missed, has_any_recipient)
     }
 
-    /// The same message always has the same id. All messages of a cluster about one subject form a thread.
+    /// Builds the email. Its `Message-ID` is the same in every attempt, so that duplicates can be recognized. Its reply
+    /// headers put all messages of this cluster about one topic (`message.about`) into one thread.
     fn mail(
         &self,
         message: &Message,
@@ -127,20 +130,20 @@ impl Email {
     ) -> Result<lettre::Message, Box<dyn std::error::Error>> {
         let from: Mailbox = self.from.parse()?;
         let domain = from.email.domain().to_owned();
-        let id = |of: &str| {
-            let safe = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '.' | '-') { c } else { '_' };
-            format!("<starling.{}@{domain}>", of.chars().map(safe).collect::<String>())
+        let mail_id = |key: &str| {
+            let sanitize = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '.' | '-') { c } else { '_' };
+            format!("<starling.{}@{domain}>", key.chars().map(sanitize).collect::<String>())
         };
-        let thread = id(&format!("{cluster}.{}", message.about));
+        let thread = mail_id(&format!("{cluster}.{}", message.about));
         let mut mail = lettre::Message::builder()
             .from(from)
             .subject(shortened(&message.title.replace(char::is_control, " "), SUBJECT_MAX))
-            .message_id(Some(id(&message.id)))
+            .message_id(Some(mail_id(&message.id)))
             .in_reply_to(thread.clone())
             .references(thread)
             .header(ContentType::TEXT_PLAIN);
-        for to in to {
-            mail = mail.to(to.clone());
+        for recipient in to {
+            mail = mail.to(recipient.clone());
         }
         let labels: String =
             message.labels.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();

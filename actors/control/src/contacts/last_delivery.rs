@@ -1,6 +1,8 @@
-//! The result of the last message to a contact. The log keeps it as a detail of the contact, so that a new result
-//! replaces the one before, whichever node writes it. A contact is a notification channel. A detail is a named JSON
-//! record that the Raft log stores with a resource.
+//! The result of the last message to a contact, which is a notification channel.
+//!
+//! The result is stored as a detail of the contact: a named JSON record that is replicated through the Raft log. Each
+//! result replaces the previous one, whichever node writes it. The contact's status, such as `Ready` or `Failing`, is
+//! stored separately, and is derived from this result.
 
 use std::sync::Arc;
 
@@ -14,7 +16,7 @@ use super::message::{Message, shortened};
 
 /// Name of the detail that holds the result.
 pub const LAST_MESSAGE: &str = "last message";
-/// Maximum length of a reason. It is below the size limit of a status.
+/// Maximum length of a reason. The reason is copied into the contact's status, and must fit its size limit.
 const REASON_CHARACTERS_MAX: usize = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,10 +94,11 @@ impl LastDelivery {
     /// Whether the contact works with its current document; `None` if that is not known.
     pub fn verdict(&self, contact: &Resource) -> Option<Result<(), &str>> {
         // While a cluster is updated, nodes of the previous release write their results only into the status.
-        let is_older = ContactStatus::new(contact)
+        // Such a status has no `last_message`. If its `since` has changed, it was written after this result.
+        let is_superseded_by_status = ContactStatus::new(contact)
             .is_some_and(|status| status.last_message.is_none() && status.since != self.after_status);
         match self.state {
-            _ if is_older || self.revision != contact.revision.get() => None,
+            _ if is_superseded_by_status || self.revision != contact.revision.get() => None,
             DeliveryResult::SecretMissing => None,
             DeliveryResult::Told => Some(Ok(())),
             DeliveryResult::PartlyTold | DeliveryResult::NotTold => Some(Err(&self.reason)),
@@ -103,9 +106,11 @@ impl LastDelivery {
     }
 }
 
-/// Returns the result of a message if it has to be written. Results of messages about a log entry are always
-/// written, because the history shows them. Others are only written if they change what is known of the
-/// contact. `recipient` is the contact as it was when the message was sent, `current` as it is in the current state.
+/// Returns the update that stores the result of a message, or `None` if it need not be stored. If the message reports
+/// a Raft log entry, each new result is stored, because the event history shows it. The result of a test or a reminder
+/// is stored only if it changes the verdict on whether the contact works.
+///
+/// `recipient` is the contact as it was when the message was sent, `current` as it is in the current state.
 pub(super) fn changed(
     recipient: &Resource,
     current: &Resource,
@@ -113,28 +118,32 @@ pub(super) fn changed(
     outcome: &Result<(), DeliveryError>,
 ) -> Option<DetailUpdate> {
     let delivery = LastDelivery::new(recipient, current, message, outcome);
-    let known = LastDelivery::from_contact(current).map(|(known, _)| known);
-    let seems_well = ContactStatus::new(current).is_none_or(|status| status.state != ContactState::Failing);
-    let is_changed = match delivery.verdict(current) {
+    let stored = LastDelivery::from_contact(current).map(|(stored, _)| stored);
+    let is_assumed_working = ContactStatus::new(current).is_none_or(|status| status.state != ContactState::Failing);
+    let has_verdict_changed = match delivery.verdict(current) {
         None => false,
-        Some(verdict) => match known.as_ref().and_then(|known| known.verdict(current)) {
-            Some(known) => known != verdict,
-            None => verdict.is_err() || !seems_well,
+        Some(verdict) => match stored.as_ref().and_then(|stored| stored.verdict(current)) {
+            Some(stored) => stored != verdict,
+            None => verdict.is_err() || !is_assumed_working,
         },
     };
-    let is_same = |known: &LastDelivery| {
-        *known == LastDelivery { after_status: known.after_status.clone(), ..delivery.clone() }
+    // Compares all fields but `after_status`.
+    let is_same = |stored: &LastDelivery| {
+        *stored == LastDelivery { after_status: stored.after_status.clone(), ..delivery.clone() }
     };
-    if !is_changed && (delivery.entry.is_none() || known.as_ref().is_some_and(is_same)) {
+    let is_new_for_history = delivery.entry.is_some() && !stored.as_ref().is_some_and(is_same);
+    if !has_verdict_changed && !is_new_for_history {
         return None;
     }
-    Some(update(current, serde_json::to_string(&delivery).ok()?.into(), false))
+    let is_deletion = false;
+    Some(update(current, serde_json::to_string(&delivery).ok()?.into(), is_deletion))
 }
 
-/// Replaces the result that `contact` has, but no later one. With `is_last`, the result is deleted.
-pub(super) fn update(contact: &Resource, text: Arc<str>, is_last: bool) -> DetailUpdate {
+/// Returns the update that replaces or deletes the stored result. It has no effect if another result was written after
+/// `contact` was read.
+pub(super) fn update(contact: &Resource, text: Arc<str>, is_deletion: bool) -> DetailUpdate {
     let after = contact.details.get(LAST_MESSAGE).map(|detail| detail.index).unwrap_or_default();
     let key = contact.key.clone();
     let uid = contact.uid;
-    DetailUpdate { key, uid, about: LAST_MESSAGE.into(), after, text, is_last }
+    DetailUpdate { key, uid, about: LAST_MESSAGE.into(), after, text, is_last: is_deletion }
 }

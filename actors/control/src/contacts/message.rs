@@ -55,12 +55,12 @@ pub struct MessageAlert {
     pub severity: Severity,
     /// Labels of the subject, such as `model: digits`.
     pub labels: BTreeMap<&'static str, String>,
-    /// One sentence.
+    /// A summary in one sentence.
     pub title: String,
     pub reason: String,
-    /// Command that shows more.
+    /// The `starling` command that shows more about the alert.
     pub command: String,
-    /// Page that says what to do.
+    /// Link to the instructions for handling the alert.
     pub runbook: Option<String>,
 }
 
@@ -68,28 +68,29 @@ pub struct MessageAlert {
 pub struct Message {
     /// Id of the message. It is the same in every try, whichever node sends it.
     pub id: String,
-    /// Index of the log entry that the message is about; `None` for tests and reminders.
+    /// Index of the Raft log entry that the message is about; `None` for tests and reminders.
     pub entry: Option<u64>,
-    /// Thread of the message. All messages about one subject share it.
+    /// A key such as `rollout/digits-v2` that all messages about one subject share. Receivers use it to group them
+    /// into one thread or incident.
     pub about: String,
     pub condition: SubjectState,
     pub severity: Severity,
-    /// One sentence.
+    /// A summary in one sentence.
     pub title: String,
     /// Further details; may be empty.
     pub reason: String,
     /// Labels of the subject, for routing and sorting messages. All messages about one subject have the same
     /// ones.
     pub labels: BTreeMap<&'static str, String>,
-    /// Command that shows more.
+    /// The `starling` command that shows more about the subject.
     pub command: String,
-    /// Page that says what to do.
+    /// Link to the instructions for handling the problem.
     pub runbook: Option<String>,
     pub at: WallTime,
     /// The whole message as JSON, for programs.
     pub details: Value,
-    /// The alerts in the message, if it is about alerts. A contact that was not notified of their beginning
-    /// is not notified of the end.
+    /// The alerts in the message, if it is about alerts. If a contact was never notified that they fired, it is not
+    /// notified of their resolution either.
     pub alerts: Vec<MessageAlert>,
 }
 
@@ -122,6 +123,7 @@ impl Message {
 /// Shortens a text to `max` characters. An ellipsis replaces the rest.
 pub(crate) fn shortened(text: &str, max: usize) -> String {
     match text.char_indices().nth(max.saturating_sub(1)) {
+        // The last allowed character gives way to the ellipsis only if more text follows it.
         Some((end, last)) if end + last.len_utf8() < text.len() => format!("{}…", &text[..end]),
         _ => text.to_owned(),
     }

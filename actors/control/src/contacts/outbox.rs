@@ -1,6 +1,6 @@
-//! Notifications that are still to be sent. Each webhook and contact has its own queue in the order of the
-//! log, so that none waits for another. If a notification fails, it is tried again for a day. If it arrives
-//! and gets no answer, it is tried only twice more.
+//! Notifications that are still to be sent. A receiver is a webhook URL or a contact (a named notification channel).
+//! Each receiver has its own queue, in the order of the events in the Raft log, so that none waits for another.
+//! A failed notification is retried for a day. If it arrives but gets no response, it is retried only twice.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::message::{Message, SubjectState};
 
 /// Maximum number of notifications that wait for one receiver, and for all of them.
-const WAITING_FOR_ONE_MAX: usize = 100;
+const WAITING_PER_RECEIVER_MAX: usize = 100;
 const WAITING_MAX: usize = 1_000;
 /// Time for which a failed notification is tried again. A receiver may be down over night.
 const RETRY_PERIOD: Duration = Duration::from_hours(24);
@@ -81,31 +81,33 @@ pub enum SendOutcome {
 impl Queue {
     /// Number of notifications at the front that may have been received. It is 1 if the first one is being
     /// sent, has arrived without a response, or has reached some mailboxes.
-    fn may_be_received(&self) -> usize {
+    fn possibly_received_count(&self) -> usize {
         usize::from(self.is_under_way || self.unanswered > 0 || self.missed != UndeliveredMail::default())
     }
 
-    /// From this index on, drops alerts that were not delivered yet and whose end is also waiting, because an
-    /// incident that is opened and resolved at once helps nobody. Returns the number of dropped
-    /// notifications.
+    /// Drops the notifications of every alert whose first message and whose resolution are both still queued, because
+    /// an incident that is opened and resolved at once helps nobody. The first `from` notifications are left alone.
+    /// Returns the number of dropped notifications.
     fn drop_resolved_alerts(&mut self, from: usize) -> usize {
-        let ends = |notification: &Notification| {
+        let is_alert_resolution = |notification: &Notification| {
             notification.message.condition == SubjectState::Over && !notification.message.alerts.is_empty()
         };
-        // Reminders do not count as a beginning, because their receivers have received the real one.
+        // All messages about one alert share `about`. A reminder (`StillProblem`) does not count as a first message,
+        // because its receiver already knows of the alert and needs the resolution.
         let started = self.notifications.iter().skip(from).map(|(notification, _)| &notification.message);
         let started: Vec<&String> = started
             .filter(|message| message.condition == SubjectState::Problem)
             .map(|message| &message.about)
             .collect();
-        let resolved = self.notifications.iter().skip(from).filter(|(notification, _)| ends(notification));
+        let resolved = self.notifications.iter().skip(from).filter(|(notification, _)| is_alert_resolution(notification));
         let resolved = resolved.map(|(notification, _)| &notification.message.about);
         let resolved: Vec<String> = resolved.filter(|about| started.contains(about)).cloned().collect();
         let before = self.notifications.len();
         let mut index = 0;
         self.notifications.retain(|(notification, _)| {
+            let is_protected = index < from;
             index += 1;
-            index <= from || !resolved.contains(&notification.message.about)
+            is_protected || !resolved.contains(&notification.message.about)
         });
         before - self.notifications.len()
     }
@@ -117,8 +119,8 @@ impl Outbox {
         let known = self.by_receiver.get(&notification.to);
         let ahead = known.map_or(0, |queue| queue.notifications.len());
         // A resolution is accepted even if the queue is full. Otherwise the alert would seem to fire forever.
-        let is_end = notification.message.condition == SubjectState::Over;
-        if !is_end && (ahead >= WAITING_FOR_ONE_MAX || self.waiting >= WAITING_MAX) {
+        let is_resolution = notification.message.condition == SubjectState::Over;
+        if !is_resolution && (ahead >= WAITING_PER_RECEIVER_MAX || self.waiting >= WAITING_MAX) {
             return false;
         }
         let queue = self.by_receiver.entry(notification.to.clone()).or_insert_with(|| Queue {
@@ -131,7 +133,7 @@ impl Outbox {
         });
         queue.notifications.push_back((Arc::new(notification), now));
         self.waiting += 1;
-        self.waiting -= queue.drop_resolved_alerts(queue.may_be_received());
+        self.waiting -= queue.drop_resolved_alerts(queue.possibly_received_count());
         true
     }
 
@@ -151,7 +153,8 @@ impl Outbox {
         .collect()
     }
 
-    /// Decides what follows from the result of a try.
+    /// Records the result of sending the first notification in the queue of `to`. The notification is either scheduled
+    /// for a retry or removed from the queue.
     pub fn finish_attempt(
         &mut self,
         to: &str,
@@ -173,7 +176,8 @@ impl Outbox {
                     queue.unanswered += 1;
                     queue.wait = queue.wait.max(UNANSWERED_WAIT_MIN);
                 }
-                let obsolete = queue.drop_resolved_alerts(queue.may_be_received());
+                // The alert may have been resolved during the attempt, which makes a retry pointless.
+                let obsolete = queue.drop_resolved_alerts(queue.possibly_received_count());
                 self.waiting -= obsolete;
                 if obsolete > 0 {
                     if queue.notifications.is_empty() {
@@ -181,22 +185,24 @@ impl Outbox {
                     }
                     return SendOutcome::Obsolete;
                 }
-                let is_over = queue.unanswered >= UNANSWERED_TRIES_MAX;
-                if now.saturating_duration_since(added) < RETRY_PERIOD && !is_over {
+                let has_too_many_unanswered = queue.unanswered >= UNANSWERED_TRIES_MAX;
+                if now.saturating_duration_since(added) < RETRY_PERIOD && !has_too_many_unanswered {
                     return SendOutcome::Retried;
                 } else {
                     SendOutcome::GivenUp
                 }
             }
+            // An email has reached some mailboxes, and the server refuses the others permanently.
             Err(error) if error.is_partial() => SendOutcome::Delivered,
             Err(_) => SendOutcome::GivenUp,
         };
+        // The notification is finished, so prepare the queue for the next one.
         // The backoff carries over to the next notification only if the receiver still seems to be down.
-        let is_reached = queue.unanswered >= UNANSWERED_TRIES_MAX
+        let resets_backoff = queue.unanswered >= UNANSWERED_TRIES_MAX
             || !result.as_ref().is_err_and(DeliveryError::is_retryable);
         queue.unanswered = 0;
         queue.missed = UndeliveredMail::default();
-        if is_reached {
+        if resets_backoff {
             queue.backoff.reset();
             queue.wait = Duration::ZERO;
         }
@@ -208,7 +214,7 @@ impl Outbox {
         outcome
     }
 
-    /// Returns the waiting notifications in the order of the log.
+    /// Returns the waiting notifications in the order of their events in the Raft log.
     pub fn unsent(&self) -> Vec<UnsentNotification> {
         let waiting = self.by_receiver.values().flat_map(|queue| &queue.notifications);
         let mut unsent: Vec<UnsentNotification> = waiting.map(|(notification, _)| notification.id).collect();
@@ -251,7 +257,7 @@ mod tests {
     fn an_end_finds_room_where_nothing_else_does() {
         let mut outbox = Outbox::default();
         let now = Instant::now();
-        let waits = (0..WAITING_FOR_ONE_MAX as u64).all(|index| outbox.add(notification(index, SLOW), now));
+        let waits = (0..WAITING_PER_RECEIVER_MAX as u64).all(|index| outbox.add(notification(index, SLOW), now));
         assert!(waits && !outbox.add(notification(1_000, SLOW), now));
         let end = Notification { message: example(SubjectState::Over), ..notification(1_001, SLOW) };
         assert!(outbox.add(end, now));
@@ -427,9 +433,9 @@ mod tests {
         let mut outbox = Outbox::default();
         let now = Instant::now();
         let accepted = (0..200).filter(|index| outbox.add(notification(*index, SLOW), now)).count();
-        assert_eq!(accepted, WAITING_FOR_ONE_MAX);
+        assert_eq!(accepted, WAITING_PER_RECEIVER_MAX);
         let others =
             (0..2_000).filter(|index| outbox.add(notification(*index, &format!("{WELL}{index}")), now));
-        assert_eq!(others.count(), WAITING_MAX - WAITING_FOR_ONE_MAX);
+        assert_eq!(others.count(), WAITING_MAX - WAITING_PER_RECEIVER_MAX);
     }
 }

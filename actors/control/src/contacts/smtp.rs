@@ -32,7 +32,7 @@ pub(super) struct SmtpServer<'a> {
 }
 
 /// A connection on which only the text of the mail is left to send.
-struct Started {
+struct OpenTransaction {
     connection: AsyncSmtpConnection,
     mail: Vec<u8>,
     missed: UndeliveredMail,
@@ -41,8 +41,8 @@ struct Started {
 }
 
 impl SmtpServer<'_> {
-    /// Sends the mail that `mail` writes for the mailboxes that the server can address. Returns the mailboxes
-    /// that were missed, and whether anybody got the mail.
+    /// Sends one mail. The callback `mail` builds its text from the list of recipients, which omits non-ASCII addresses
+    /// if the server does not support them. Returns the recipients that were not reached, and whether anybody was.
     pub async fn send(
         &self,
         from: &Address,
@@ -50,30 +50,31 @@ impl SmtpServer<'_> {
         mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
     ) -> Result<(UndeliveredMail, bool), DeliveryError> {
         let started = tokio::time::timeout(TIMEOUT, self.begin(from, to, mail)).await;
-        let Started { mut connection, mail, missed, has_accepted_recipient } =
+        let OpenTransaction { mut connection, mail, missed, has_accepted_recipient } =
             started.map_err(|_| DeliveryError::TimedOut(TIMEOUT))??;
         if has_accepted_recipient {
-            let taken = tokio::time::timeout(ACCEPT_TIMEOUT, connection.message(&mail)).await;
-            taken.map_err(|_| DeliveryError::Unanswered(ACCEPT_TIMEOUT))?.map_err(|error| refused(&error))?;
+            let reply = tokio::time::timeout(ACCEPT_TIMEOUT, connection.message(&mail)).await;
+            reply.map_err(|_| DeliveryError::Unanswered(ACCEPT_TIMEOUT))?.map_err(|error| delivery_error(&error))?;
         }
         let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.quit()).await;
         Ok((missed, has_accepted_recipient))
     }
 
+    /// Connects, and sends the commands that precede the text of the mail: `MAIL FROM`, `RCPT TO` and `DATA`.
     async fn begin(
         &self,
         from: &Address,
         to: Vec<Mailbox>,
         mail: impl FnOnce(&[Mailbox]) -> Result<Vec<u8>, DeliveryError>,
-    ) -> Result<Started, DeliveryError> {
+    ) -> Result<OpenTransaction, DeliveryError> {
         let mut connection = self.connect(from.domain()).await?;
         let mut missed = UndeliveredMail::default();
-        let speaks = |extension| connection.server_info().supports_feature(extension);
-        let speaks_utf_8 = speaks(Extension::SmtpUtfEight);
-        let speaks_8_bit = speaks(Extension::EightBitMime);
-        let (to, unwritable): (Vec<Mailbox>, Vec<Mailbox>) =
-            to.into_iter().partition(|to| speaks_utf_8 || is_ascii(&to.email));
-        for to in unwritable {
+        let supports = |extension| connection.server_info().supports_feature(extension);
+        let supports_utf_8 = supports(Extension::SmtpUtfEight);
+        let supports_8_bit = supports(Extension::EightBitMime);
+        let (to, unsupported): (Vec<Mailbox>, Vec<Mailbox>) =
+            to.into_iter().partition(|to| supports_utf_8 || is_ascii(&to.email));
+        for to in unsupported {
             let reason = "the server takes no address with such letters (SMTPUTF8)".to_owned();
             missed.refused_mailboxes.insert(to.email.to_string(), reason);
         }
@@ -82,17 +83,18 @@ impl SmtpServer<'_> {
         if to.iter().map(|to| &to.email).chain([from]).any(|address| !is_ascii(address)) {
             parameters.push(MailParameter::SmtpUtfEight);
         }
-        if speaks_8_bit && !mail.is_ascii() {
+        if supports_8_bit && !mail.is_ascii() {
             parameters.push(MailParameter::Body(MailBodyParameter::EightBitMime));
         }
         connection
             .command(Mail::new(Some(from.clone()), parameters))
             .await
-            .map_err(|error| refused(&error))?;
-        let mut reached = 0;
+            .map_err(|error| delivery_error(&error))?;
+        let mut accepted_recipients = 0;
         for Mailbox { email, .. } in to {
             match connection.command(Rcpt::new(email.clone(), Vec::new())).await {
-                Ok(_) => reached += 1,
+                Ok(_) => accepted_recipients += 1,
+                // An SMTP status code means that the server has rejected only this recipient.
                 Err(error) if error.status().is_some() => {
                     let refusals = if error.is_permanent() {
                         &mut missed.refused_mailboxes
@@ -101,13 +103,13 @@ impl SmtpServer<'_> {
                     };
                     refusals.insert(email.to_string(), shortened(&error.to_string(), REASON_MAX));
                 }
-                Err(error) => return Err(refused(&error)),
+                Err(error) => return Err(delivery_error(&error)),
             }
         }
-        if reached > 0 {
-            connection.command(Data).await.map_err(|error| refused(&error))?;
+        if accepted_recipients > 0 {
+            connection.command(Data).await.map_err(|error| delivery_error(&error))?;
         }
-        Ok(Started { connection, mail, missed, has_accepted_recipient: reached > 0 })
+        Ok(OpenTransaction { connection, mail, missed, has_accepted_recipient: accepted_recipients > 0 })
     }
 
     async fn connect(&self, domain: &str) -> Result<AsyncSmtpConnection, DeliveryError> {
@@ -116,16 +118,17 @@ impl SmtpServer<'_> {
             let parameters = TlsParameters::new(self.host.to_owned());
             parameters.map_err(|error| DeliveryError::NothingTrusted(error.to_string()))
         };
-        let from_the_beginning = if self.tls == TlsMode::Implicit { Some(tls()?) } else { None };
+        let implicit_tls = if self.tls == TlsMode::Implicit { Some(tls()?) } else { None };
         let server = (self.host, self.port);
+        let local_ip = None;
         let connecting =
-            AsyncSmtpConnection::connect_tokio1(server, Some(TIMEOUT), &hello_name, from_the_beginning, None);
-        let mut connection = connecting.await.map_err(|error| refused(&error))?;
+            AsyncSmtpConnection::connect_tokio1(server, Some(TIMEOUT), &hello_name, implicit_tls, local_ip);
+        let mut connection = connecting.await.map_err(|error| delivery_error(&error))?;
         if self.tls == TlsMode::StartTls {
-            connection.starttls(tls()?, &hello_name).await.map_err(|error| refused(&error))?;
+            connection.starttls(tls()?, &hello_name).await.map_err(|error| delivery_error(&error))?;
         }
         if let Some(login) = &self.login {
-            connection.auth(&MECHANISMS, login).await.map_err(|error| refused(&error))?;
+            connection.auth(&MECHANISMS, login).await.map_err(|error| delivery_error(&error))?;
         }
         Ok(connection)
     }
@@ -135,18 +138,18 @@ fn is_ascii(address: &Address) -> bool {
     address.user().is_ascii() && address.domain().is_ascii()
 }
 
-fn refused(error: &Error) -> DeliveryError {
+fn delivery_error(error: &Error) -> DeliveryError {
     let is_final = error.is_permanent() || error.is_client();
     DeliveryError::Mail { is_final, reason: shortened(&error.to_string(), REASON_MAX) }
 }
 
-/// Name by which this node greets the server. Strict servers refuse a name without a dot, such as containers
-/// have. The sender's domain is used instead.
+/// Returns the name for the `EHLO` greeting. It is the machine's host name if that is fully qualified. Strict servers
+/// refuse a name without a dot, which is common in containers, so the sender's domain is the fallback.
 fn hello_name(machine: &str, domain: &str) -> ClientId {
     let is_label =
         |label: &str| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    let is_full = |name: &&str| name.contains('.') && name.split('.').all(is_label);
-    let name = [machine, domain].into_iter().find(is_full);
+    let is_fully_qualified = |name: &&str| name.contains('.') && name.split('.').all(is_label);
+    let name = [machine, domain].into_iter().find(is_fully_qualified);
     name.map_or(ClientId::Ipv4(std::net::Ipv4Addr::LOCALHOST), |name| ClientId::Domain(name.to_owned()))
 }
 

@@ -1,8 +1,8 @@
 //! `kind: Factors`: explains predictions with SHAP values. The resource has the name of its model.
 //!
-//! ```text
-//! SQL on the inference log ──► background of each version, on every node ──► serving computes the factors
-//! ```
+//! A factor is the contribution of one input, or of a group of inputs, to a prediction. It is measured against
+//! background data: reference rows that an SQL query selects from the inference log. Every node holds the background
+//! data of each version, and computes the factors when it serves a request.
 
 pub mod frozen;
 pub mod worker_protocol;
@@ -19,8 +19,9 @@ use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::{Monitored, Probe, Signal};
 
 pub const FACTORS_SINCE: FeatureLevel = FeatureLevel::new(10);
-/// Older nodes cannot read a document with `output`, `class` or `direction`.
+/// The feature level that introduced `output`, `class` and `direction`, which select the target of an explanation.
 const TARGET_SINCE: FeatureLevel = FeatureLevel::new(13);
+/// The largest allowed value of [`Factors::top`].
 pub const TOP_MAX: u32 = 100;
 
 /// How the predictions of a model are explained. The resource has the name of its model.
@@ -120,8 +121,8 @@ impl Kind for Factors {
                 let problem = "names no inputs".to_owned();
                 return Err(FieldError::new(format!("spec.groups.{name}"), problem));
             }
-            if let Some(twice) = inputs.iter().find(|input| !grouped.insert(input.as_str())) {
-                let problem = format!("has '{twice}' a second time; an input belongs to one group");
+            if let Some(duplicate) = inputs.iter().find(|input| !grouped.insert(input.as_str())) {
+                let problem = format!("has '{duplicate}' a second time; an input belongs to one group");
                 return Err(FieldError::new(format!("spec.groups.{name}"), problem));
             }
         }
@@ -141,6 +142,7 @@ impl Kind for Factors {
         format!("top {}{sign} SHAP values{output}{class}; background data: {}", self.top, self.background)
     }
 
+    /// The lowest feature level at which nodes can read this resource.
     fn needs(&self) -> FeatureLevel {
         let has_target = self.output.is_some() || self.class.is_some() || self.direction.is_some();
         if has_target { TARGET_SINCE } else { Self::SINCE }

@@ -1,7 +1,9 @@
-//! Determines which decisions this node can have made, and which are too old to be rewarded. Marks hold the number of
-//! decisions at a given log time. A boot is the time from one start of the node to the next. A decision is one routed
-//! prediction request. The horizon is the maximum age of a decision that can be rewarded. A delta is a batch of one
-//! node's rewards for the Raft log.
+//! Determines which decisions this node can have made, and which are too old to be rewarded.
+//!
+//! A decision is one routed prediction request. It is identified by its boot, which is the time from one start of the
+//! node to the next, and by its sequence number within that boot. A mark records how many decisions a boot had made at
+//! a given log time (the clock of the Raft log), so marks tell the approximate age of any decision. The horizon is the
+//! maximum age of a decision that can be rewarded. A delta is a batch of one node's rewards for the Raft log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,9 +48,10 @@ pub struct Boots {
     current: u32,
     horizon: Duration,
     boots: BTreeMap<u32, BootRecord>,
-    /// First boot since which deltas name the credited decisions.
+    /// The first boot whose deltas list the decisions that were rewarded. Earlier releases sent only the sums.
     named_since: u32,
-    /// First boot since which every count of requests has a mark.
+    /// The first boot that wrote a mark to the reward journal each time it counted its requests. Earlier releases did
+    /// not.
     marked_since: u32,
 }
 
@@ -87,16 +90,18 @@ impl Boots {
         }
     }
 
+    /// From now on, treats all decisions of earlier boots as too old to be rewarded.
     pub(super) fn give_up_earlier_boots(&mut self) {
         self.first = self.current;
     }
 
-    /// Decisions up to this one may have been credited without being named in the log.
+    /// Returns the last decision that may have been rewarded without being listed in a delta.
     pub fn last_unnamed(&self) -> DecisionNumber {
         DecisionNumber { boot: self.named_since.saturating_sub(1), sequence: u64::MAX }
     }
 
-    /// Whether the boot of this decision is over, and its marks show which requests it has counted.
+    /// Whether the decision is from an earlier boot that wrote a mark for all requests that it counted. If no mark in
+    /// the reward journal covers such a decision, its request was never counted.
     pub fn has_all_marks_for(&self, decision: DecisionNumber) -> bool {
         (self.marked_since..self.current).contains(&decision.boot)
     }
@@ -104,16 +109,17 @@ impl Boots {
     /// Records that this boot has made `decided` decisions by now. Returns true if the new state should be
     /// written to disk.
     pub fn mark(&mut self, now: LogTime, decided: u64) -> bool {
-        let every = (self.horizon / MARKS_PER_HORIZON).as_micros() as u64;
-        // Right after a start, the applied state may be older than the one before the restart.
+        let mark_interval_micros = (self.horizon / MARKS_PER_HORIZON).as_micros() as u64;
+        // Right after a restart, the node may still be catching up with the Raft log, so that `now` lies in the past.
+        // Marks must never go back in time.
         let now = self.newest_mark().map_or(now, |newest| newest.max(now));
         let boot_record = self.boots.entry(self.current).or_default();
         let is_first = boot_record.started.is_none();
         boot_record.started.get_or_insert(now);
         let has_changed = decided > boot_record.decided;
         boot_record.decided = boot_record.decided.max(decided);
-        let is_due = boot_record.marks.last().is_none_or(|(last, until)| {
-            now.as_micros() >= last.as_micros() + every && boot_record.decided > *until
+        let is_due = boot_record.marks.last().is_none_or(|(last, marked_sequence)| {
+            now.as_micros() >= last.as_micros() + mark_interval_micros && boot_record.decided > *marked_sequence
         });
         if is_due {
             boot_record.marks.push((now, boot_record.decided));
@@ -141,17 +147,17 @@ impl Boots {
             ));
         }
         let boot_record = self.boots.get(&boot);
-        let may_have_decided = match boot_record {
+        let highest_possible_sequence = match boot_record {
             _ if boot == self.current => decided,
             Some(boot_record) if boot_record.has_ended => boot_record.decided,
             Some(boot_record) => boot_record.decided.saturating_add(DECISIONS_AFTER_MARK_MAX),
             None => DECISIONS_AFTER_MARK_MAX,
         };
-        if sequence > may_have_decided {
+        if sequence > highest_possible_sequence {
             return Age::Never(format!("its node has not decided {sequence} times in its start {boot}"));
         }
         if boot_record.is_some_and(|boot_record| {
-            boot_record.too_old(self.oldest(now)).is_some_and(|last| sequence <= last)
+            boot_record.last_decision_by(self.cutoff(now)).is_some_and(|last| sequence <= last)
         }) {
             return Age::Late(too_late(self.horizon));
         }
@@ -161,11 +167,11 @@ impl Boots {
     /// Returns the last decision of each boot that is too old by now, if there is one. Drops everything that
     /// is needed only for earlier decisions.
     pub fn forget(&mut self, now: LogTime) -> Vec<(u32, u64)> {
-        let oldest = self.oldest(now);
+        let cutoff = self.cutoff(now);
         let mut forgotten = Vec::new();
-        // When a boot started, all decisions of earlier boots had been made.
+        // If a boot started before the cutoff, all decisions of earlier boots are too old, so those boots are dropped.
         let started_long_ago =
-            |boot_record: &BootRecord| boot_record.started.is_some_and(|started| started <= oldest);
+            |boot_record: &BootRecord| boot_record.started.is_some_and(|started| started <= cutoff);
         let newest_old = self.boots.iter().rev().find(|(_, boot_record)| started_long_ago(boot_record));
         if let Some(first) = newest_old.map(|(boot, _)| *boot).filter(|boot| *boot > self.first) {
             self.first = first;
@@ -174,9 +180,10 @@ impl Boots {
                 std::mem::replace(&mut self.boots, kept).into_keys().map(|boot| (boot, LAST_SEQUENCE)),
             );
         }
+        // In the remaining boots, only the decisions up to the last mark before the cutoff are too old.
         for (boot, boot_record) in &mut self.boots {
-            let Some(last) = boot_record.too_old(oldest) else { continue };
-            boot_record.marks.retain(|(_, until)| *until >= last);
+            let Some(last) = boot_record.last_decision_by(cutoff) else { continue };
+            boot_record.marks.retain(|(_, marked_sequence)| *marked_sequence >= last);
             forgotten.push((*boot, last));
         }
         forgotten
@@ -186,17 +193,18 @@ impl Boots {
         self.boots.values().filter_map(|boot_record| boot_record.marks.last()).map(|(time, _)| *time).max()
     }
 
-    fn oldest(&self, now: LogTime) -> LogTime {
+    /// Decisions that were made by this time are too old to be rewarded.
+    fn cutoff(&self, now: LogTime) -> LogTime {
         let horizon = starling_timing::as_micros(self.horizon);
         LogTime::from_micros(now.as_micros().saturating_sub(horizon))
     }
 }
 
 impl BootRecord {
-    /// Returns the last decision that is known to have been made by `oldest`.
-    fn too_old(&self, oldest: LogTime) -> Option<u64> {
+    /// Returns the last decision that is known to have been made by `cutoff`.
+    fn last_decision_by(&self, cutoff: LogTime) -> Option<u64> {
         let marks = self.marks.iter().rev();
-        let mut before = marks.skip_while(|(time, _)| *time > oldest);
+        let mut before = marks.skip_while(|(time, _)| *time > cutoff);
         before.next().map(|(_, sequence)| *sequence)
     }
 }

@@ -1,6 +1,7 @@
 //! Implements [`ReplicatedLog`] with the Raft log of this node's cluster.
 //! A delta is a batch of one node's rewards for the Raft log. A view is a snapshot of the replicated state against
-//! which rewards are evaluated.
+//! which rewards are evaluated. A decision is one routed prediction request, and the node that made it handles its
+//! feedback. When that node is removed, a successor takes over, and the removed node is called its predecessor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +25,8 @@ use super::state_ledger::StateLedger;
 
 /// Longest time for which a view is reused. Rewards need a time resolution of one second at most.
 const VIEW_AGE_MAX_US: u64 = 100_000;
-/// Maximum number of events in one page of the history; large events make it shorter. Pages are long because
-/// each one has to search for its beginning.
+/// Maximum number of events that are read from the event history at once. The number is high because every read first
+/// has to search for its starting point. A page has fewer events if they are large.
 const EVENTS_PER_PAGE: usize = 20_000;
 /// Longest wait for deltas that this node is still fetching. The caller then tries again later.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,7 +56,8 @@ impl ReplicatedLog for ConsensusLog {
         match newest.as_ref().filter(is_fresh) {
             Some(view) => view.clone(),
             None => {
-                // Log time continues even if nothing is written, and rewards belong to the present time.
+                // The state has the time of the last log entry, which may be long ago in an idle cluster. Rewards must
+                // be evaluated at the current time.
                 let mut state = State::clone(&applied.state);
                 state.cluster.log_time = now;
                 let ledger = Arc::new(StateLedger::new(Arc::new(state)));
@@ -64,6 +66,7 @@ impl ReplicatedLog for ConsensusLog {
         }
     }
 
+    /// Returns the sequence number of this node's last delta that has been applied.
     fn confirmed(&self) -> u64 {
         self.consensus.applied().state.rollouts.feedback_mark(self.consensus.node_id())
     }
@@ -89,10 +92,13 @@ impl ReplicatedLog for ConsensusLog {
         // A node id is the index of the log entry at which the node joined, plus an offset.
         let Some(joined_at) = node.get().checked_sub(NODE_ID_OFFSET) else { return false };
         let members = &self.consensus.applied().state.members;
-        // Either it joined before a restore, or it is older than all entries in the full list of removed nodes.
-        self.consensus.cluster_id_at(LogIndex::new(joined_at)) != self.consensus.cluster_id()
-            || members.removed().count() == REMOVED_MAX
-                && members.removed().next().is_some_and(|(oldest, _)| node < oldest)
+        // Restoring a backup gives the cluster a new id.
+        let joined_before_restore =
+            self.consensus.cluster_id_at(LogIndex::new(joined_at)) != self.consensus.cluster_id();
+        // The list of removed nodes has a size limit, and drops the oldest nodes when it is full.
+        let may_have_been_dropped = members.removed().count() == REMOVED_MAX
+            && members.removed().next().is_some_and(|(oldest, _)| node < oldest);
+        joined_before_restore || may_have_been_dropped
     }
 
     fn predecessors(&self) -> Vec<Predecessor> {
@@ -102,6 +108,7 @@ impl ReplicatedLog for ConsensusLog {
         predecessors.filter_map(newest).collect()
     }
 
+    /// Returns the nodes whose rewards this node tracks, because it may become their successor.
     fn followed(&self) -> Vec<NodeId> {
         self.consensus.applied().state.followed_by(self.consensus.node_id())
     }
@@ -113,7 +120,8 @@ impl ReplicatedLog for ConsensusLog {
     async fn deltas(&self, from: LogIndex) -> Result<Option<DeltasPage>, String> {
         let page =
             self.events.read(Some(EventClass::Telemetry), from, EVENTS_PER_PAGE, HISTORY_TIMEOUT).await;
-        // Each delta names the one before it, so the caller notices lost ones as it does expired ones.
+        // Gaps in the history need no handling here. Each delta has the index of the previous one, so the caller
+        // notices a missing delta, whether it was lost or has expired.
         let page = page.map_err(|error| error.to_string())?.records;
         let Some(last) = page.last() else { return Ok(None) };
         let next = LogIndex::new(last.log_index.get() + 1);
@@ -134,6 +142,7 @@ impl ReplicatedLog for ConsensusLog {
         let node = self.consensus.node_id();
         let mut delta = delta_of(node, sealed).map_err(DeltaError::Never)?;
         if self.consensus.applied().state.cluster.feature_level < SUCCESSORS_SINCE {
+            // `credits` lists the rewarded decisions for a successor, and older nodes cannot read it.
             delta.credits.clear();
         }
         let command = Command::Rollout(RolloutCommand::RecordFeedback(delta));

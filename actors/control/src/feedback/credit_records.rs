@@ -1,6 +1,14 @@
 //! File formats for the credited decisions of this node and of others. See `records.rs`.
 //! A decision is one routed prediction request, and its home is the node that made it. A decision is credited when its
 //! reward is added to an arm. A delta is a batch of one node's rewards for the Raft log.
+//!
+//! A decision's number consists of its home's boot (the count of that node's starts) and a sequence number within the
+//! boot. A run is a range of consecutive sequence numbers. A mark pairs a decision number with a log time, which is the
+//! clock of the Raft log. A node follows another node by recording its credits, so that it can take over if that node
+//! is removed.
+//!
+//! The `Stored…` types mirror types in memory, where their fields are documented. For example, `StoredCredits` mirrors
+//! [`Credits`], in which `before` and `newest` are the newest decision that may be credited before and after the delta.
 
 use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::credits::{BootCredits, Credits, RangeSet};
@@ -104,8 +112,8 @@ impl From<(DecisionNumber, LogTime)> for StoredMark {
 }
 
 impl From<DecisionNumber> for StoredNumber {
-    fn from(live: DecisionNumber) -> Self {
-        Self { boot: live.boot, sequence: live.sequence }
+    fn from(number: DecisionNumber) -> Self {
+        Self { boot: number.boot, sequence: number.sequence }
     }
 }
 
@@ -118,20 +126,21 @@ pub(super) fn decision_number(stored: Option<StoredNumber>) -> DecisionNumber {
 }
 
 impl From<&Credits> for StoredCredits {
-    fn from(live: &Credits) -> Self {
-        let runs = |runs: &RangeSet| runs.iter().flat_map(|(first, last)| [first, last]).collect();
-        let boots = live.lives.iter().map(|boot_credits| StoredRuns {
+    fn from(credits: &Credits) -> Self {
+        let flatten_runs = |runs: &RangeSet| runs.iter().flat_map(|(first, last)| [first, last]).collect();
+        // `lives` has one entry for each boot and metric.
+        let boots = credits.lives.iter().map(|boot_credits| StoredRuns {
             boot: boot_credits.boot,
             metric: boot_credits.metric.as_ref().map(ToString::to_string),
-            rewarded: runs(&boot_credits.rewarded),
-            retracted: runs(&boot_credits.retracted),
+            rewarded: flatten_runs(&boot_credits.rewarded),
+            retracted: flatten_runs(&boot_credits.retracted),
         });
         Self {
-            home: live.home.get(),
-            before: Some(live.before.into()),
-            newest: Some(live.newest.into()),
+            home: credits.home.get(),
+            before: Some(credits.before.into()),
+            newest: Some(credits.newest.into()),
             boots: boots.collect(),
-            marks: live.times.iter().map(Into::into).collect(),
+            marks: credits.times.iter().map(Into::into).collect(),
         }
     }
 }
@@ -140,8 +149,8 @@ impl From<&StoredCredits> for Credits {
     fn from(stored: &StoredCredits) -> Self {
         let runs = |ends: &[u64]| {
             let mut runs = RangeSet::default();
-            for ends in ends.chunks_exact(2) {
-                runs.push(ends[0], ends[1]);
+            for first_and_last in ends.chunks_exact(2) {
+                runs.push(first_and_last[0], first_and_last[1]);
             }
             runs
         };

@@ -1,6 +1,9 @@
-//! Sums rewards into deltas: the batches in which they are written to the Raft log. Pure.
+//! Sums rewards into deltas: the batches in which they are written to the Raft log. Does no I/O.
 //! A decision is one routed prediction request, and its home is the node that made it. A unit is the entity that an
 //! experiment randomizes, such as a user.
+//!
+//! A delta has two parts. Its cells hold the sums, one for each [`DeltaCell`] key. It also lists the decisions whose
+//! rewards were credited, that is, added to the sums, so that a node that takes over does not credit them again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use super::credited::CreditedDecisions;
 use super::item::Feedback;
 use super::reward_index::RewardKey;
 
-/// Maximum number of cells in one delta. This keeps an entry of the log at about a megabyte.
+/// Maximum number of cells in one delta. This keeps a Raft log entry at about a megabyte.
 pub const CELLS_MAX: usize = SUMS_PER_DELTA_MAX;
 
 /// The key by which rewards are grouped and summed.
@@ -24,11 +27,11 @@ pub struct DeltaCell {
     /// Log entry at which this run of the rollout started.
     pub started_at: LogIndex,
     pub arm: Ordinal,
-    /// The decision's route revision, or an equivalent one.
+    /// The revision of the route under which the decision was made. A bandit may use any revision of the same run.
     pub epoch: Epoch,
-    /// Slice of log time that the reward belongs to.
+    /// The number of the time bucket that the reward belongs to, by the clock of the Raft log.
     pub slice: u32,
-    /// Hash of the unit; 0 if units are not distinguished.
+    /// The statistical cluster: one of 256 hash buckets of units. It is 0 if the rollout does not group by unit.
     pub cluster: u8,
     /// Number of the metric in the rollout's plan.
     pub metric: u8,
@@ -57,37 +60,37 @@ pub struct Delta {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sign {
     Credit,
-    /// The reward was credited and is retracted, or must never count.
+    /// A retraction. It takes back a reward that was credited, or blocks one that has not arrived yet.
     TakeBack,
 }
 
 impl Delta {
     /// Adds or retracts one reward, given in units of 2⁻²⁴.
-    pub fn add(&mut self, cell: DeltaCell, units: i64, sign: Sign) {
+    pub fn add(&mut self, cell: DeltaCell, fixed_point_reward: i64, sign: Sign) {
         let sums = self.cells.entry(cell).or_default();
-        let units = i128::from(units);
+        let fixed_point_reward = i128::from(fixed_point_reward);
         match sign {
             Sign::Credit => {
                 sums.count += 1;
-                sums.sum += units;
-                sums.sum_of_squares += units * units;
+                sums.sum += fixed_point_reward;
+                sums.sum_of_squares += fixed_point_reward * fixed_point_reward;
             }
             Sign::TakeBack => {
                 sums.count -= 1;
-                sums.sum -= units;
-                sums.sum_of_squares -= units * units;
+                sums.sum -= fixed_point_reward;
+                sums.sum_of_squares -= fixed_point_reward * fixed_point_reward;
             }
         }
     }
 
-    /// Names a decision whose reward is in this delta or will never count.
+    /// Lists a decision in this delta as rewarded or as retracted.
     pub fn name(&mut self, key: RewardKey, sign: Sign) {
         let RewardKey { home, decision, metric } = key;
         self.credited_of(home).add(decision, metric, sign);
         self.named += 1;
     }
 
-    /// Records when the decisions of a node were counted.
+    /// Records the approximate time of a group of decisions that `home` has just added to its request counts.
     pub fn mark(&mut self, home: NodeId, mark: CountedUntil) {
         self.credited_of(home).times.push(mark);
     }
@@ -98,7 +101,7 @@ impl Delta {
         self.credited.entry(home).or_default()
     }
 
-    /// Used to set how far each node was credited.
+    /// Gives access to each node's entry, so that its newest credited decision can be set when the delta is closed.
     pub fn credited_mut(&mut self) -> impl Iterator<Item = (NodeId, &mut CreditedDecisions)> {
         self.credited.iter_mut().map(|(home, credited)| (*home, credited))
     }
@@ -139,8 +142,9 @@ impl Delta {
     }
 }
 
-/// Returns the hash of the unit that the feedback names. Without a unit, hashes the bucket that selected the
-/// arm: all requests with the same key have the same bucket, and a request without a key has a random one.
+/// Returns the statistical cluster of the feedback's unit. If the feedback names no unit, the routing bucket that
+/// selected the arm (`decision.arm`) stands in for it: requests with the same routing key share a bucket, and a request
+/// without a key has a random one.
 pub fn cluster_of(feedback: &Feedback) -> u8 {
     let decision = &feedback.decision;
     let hash = match (&feedback.unit, decision.arm) {

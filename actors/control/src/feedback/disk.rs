@@ -1,4 +1,4 @@
-//! The interface of the feedback store to a disk, and its implementation by a folder.
+//! The file operations that the feedback store needs ([`FileStore`]), and their implementation on a local folder.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 /// Suffix of a file that is not complete yet.
 const TEMP_SUFFIX: &str = ".tmp";
 
-/// Named files that only grow or are replaced as a whole. A name may have one `/`. A disk has one owner at a
-/// time. After an error it is unknown what was written.
+/// A set of files that are appended to, truncated or replaced, but never edited in the middle. A file name may include
+/// one subfolder, as in `folder/file`. Only one store may use the files at a time. After an error, it is unknown how
+/// much was written.
 pub trait FileStore: Send {
     /// Names of all files, in order.
     fn list(&self) -> io::Result<Vec<String>>;
@@ -18,7 +19,7 @@ pub trait FileStore: Send {
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
     /// Creates the file if needed. The bytes are durable only after `sync`.
     fn append(&mut self, name: &str, bytes: &[u8]) -> io::Result<()>;
-    /// Makes the appended bytes and the name of the file durable.
+    /// Makes the appended bytes durable, and also the file's directory entry if the file is new.
     fn sync(&mut self, name: &str) -> io::Result<()>;
     /// Shortens a file, durably.
     fn truncate(&mut self, name: &str, bytes: u64) -> io::Result<()>;
@@ -32,7 +33,7 @@ pub trait FileStore: Send {
 #[derive(Debug)]
 pub struct FolderStore {
     folder: PathBuf,
-    /// Files that are being appended to. The flag is true while the file's name is not durable.
+    /// Files that are being appended to. The flag is true for a new file until its folder has been synced.
     open: HashMap<String, (File, bool)>,
     is_durable: bool,
 }
@@ -67,14 +68,14 @@ impl FolderStore {
     }
 
     /// Returns the folder of a file, and creates it if needed.
-    fn parent(&self, name: &str) -> io::Result<PathBuf> {
+    fn ensure_parent(&self, name: &str) -> io::Result<PathBuf> {
         let Some((folder, _)) = name.rsplit_once('/') else { return Ok(self.folder.clone()) };
-        let parent = self.folder.join(folder);
-        if !parent.is_dir() {
-            fs::create_dir(&parent)?;
+        let path = self.folder.join(folder);
+        if !path.is_dir() {
+            fs::create_dir(&path)?;
             self.flush(&File::open(&self.folder)?)?;
         }
-        Ok(parent)
+        Ok(path)
     }
 
     fn flush(&self, file: &File) -> io::Result<()> {
@@ -99,7 +100,7 @@ impl FileStore for FolderStore {
         if let Some((file, _)) = self.open.get_mut(name) {
             return file.write_all(bytes);
         }
-        self.parent(name)?;
+        self.ensure_parent(name)?;
         let path = self.folder.join(name);
         let is_new = !path.exists();
         let mut file = OpenOptions::new().create(true).append(true).open(path)?;
@@ -112,7 +113,7 @@ impl FileStore for FolderStore {
         let Some((file, is_new)) = self.open.get(name) else { return Ok(()) };
         self.flush(file)?;
         if *is_new {
-            self.flush(&File::open(self.parent(name)?)?)?;
+            self.flush(&File::open(self.ensure_parent(name)?)?)?;
         }
         if let Some((_, is_new)) = self.open.get_mut(name) {
             *is_new = false;
@@ -129,13 +130,14 @@ impl FileStore for FolderStore {
 
     fn replace(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.open.remove(name);
-        let parent = self.parent(name)?;
+        let folder = self.ensure_parent(name)?;
         let temp_path = self.folder.join(format!("{name}{TEMP_SUFFIX}"));
         let mut file = File::create(&temp_path)?;
         file.write_all(bytes)?;
         self.flush(&file)?;
         fs::rename(&temp_path, self.folder.join(name))?;
-        self.flush(&File::open(parent)?)
+        // Syncing the folder makes the rename durable.
+        self.flush(&File::open(folder)?)
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
@@ -145,7 +147,8 @@ impl FileStore for FolderStore {
             other => other?,
         }
         if let Some((folder, _)) = name.rsplit_once('/') {
-            // Folders are named after nodes, which come and go. This fails unless the folder is empty.
+            // Remove the subfolder with its last file, so that the folders of removed nodes do not pile up. The call
+            // fails harmlessly if the folder still has files.
             let _ = fs::remove_dir(self.folder.join(folder));
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Tracks which decisions of another node have a reward, so that this node can take over if that node is removed. A
 //! decision is one routed prediction request, and its home is the node that made it. Credits are the Raft log's records
-//! of rewarded decisions; those that had left the event history before tracking began are unknown.
+//! of rewarded decisions, and arrive in batches called deltas. Credits that had expired from the event history before
+//! tracking began are unknown. The horizon is the maximum age of a decision that can be rewarded.
 
 use std::io;
 use std::time::Duration;
@@ -18,10 +19,11 @@ use super::reward_index::{RewardKey, RewardState};
 
 pub(super) struct InheritedAccount {
     pub(super) account: RewardAccount,
+    /// The times by which decisions are known to have been made. They show which ones are older than the horizon.
     ages: Ages,
     /// Decisions up to this one may have been credited without this node knowing.
     unknown_until: DecisionNumber,
-    /// All earlier credits were read.
+    /// Whether the home's past credits have been read from the event history, so that only new ones remain to be read.
     pub(super) is_followed: bool,
     /// Log time at which this node took over the decisions; `None` if it has not.
     pub(super) since: Option<LogTime>,
@@ -54,15 +56,16 @@ impl InheritedAccount {
         }
     }
 
-    /// Records that credits may have been missed. Known credits stay; the next delta tells how far the
-    /// unknown ones go.
+    /// Records that credits may have been missed. The known credits stay. Resetting `newest` makes the next call of
+    /// `note_credited_until` find a gap, and extend `unknown_until` over it.
     pub(super) fn mark_gap(&mut self) {
         self.account.newest = DecisionNumber::NONE;
     }
 
-    /// Takes in the next credits from the log.
+    /// Applies the credits of the next delta. `credits.before` is the newest decision that earlier deltas may have
+    /// credited, and `credits.lives` has the newly credited decisions, grouped by the home's boot and by metric.
     pub(super) fn apply_credits(&mut self, disk: &impl FileStore, credits: &Credits) -> io::Result<()> {
-        self.should_know_until(credits.before);
+        self.note_credited_until(credits.before);
         for boot_credits in &credits.lives {
             self.account.rewarded.set_all(disk, boot_credits)?;
         }
@@ -80,14 +83,14 @@ impl InheritedAccount {
 
     /// Takes over the decisions. `newest` is the last credited decision according to the replicated state.
     pub(super) fn take_over(&mut self, newest: DecisionNumber, since: LogTime) {
-        self.should_know_until(newest);
+        self.note_credited_until(newest);
         self.account.reported = self.account.newest;
         self.since = Some(since);
     }
 
-    /// Decisions up to `newest` may have been credited. If only earlier ones are known, some credits were
-    /// missed.
-    fn should_know_until(&mut self, newest: DecisionNumber) {
+    /// Notes that decisions up to `newest` may have been credited. If that is beyond what this account has seen, it has
+    /// missed credits, so the state of the decisions up to `newest` becomes uncertain.
+    fn note_credited_until(&mut self, newest: DecisionNumber) {
         if newest > self.account.newest {
             self.unknown_until = self.unknown_until.max(newest);
             self.account.newest = newest;
@@ -104,19 +107,20 @@ impl InheritedAccount {
         reward_state: RewardState,
     ) -> Age {
         let home = key.home;
-        if self.is_over(now, horizon) {
+        if self.has_expired(now, horizon) {
             return Age::Late(format!(
                 "node {home}, which decided, left the cluster more than {} ago (config key `feedback_horizon`)",
                 format_age(horizon)
             ));
         }
-        if self.ages.made_by(before(now, horizon)).is_some_and(|last| key.decision <= last) {
+        if self.ages.made_by(cutoff(now, horizon)).is_some_and(|last| key.decision <= last) {
             return Age::Late(too_late(horizon));
         }
-        let is_numbered = key.decision.boot > 0 && key.decision.sequence > 0;
-        if !is_numbered || !self.account.rewarded.has_capacity(key) {
+        let has_valid_number = key.decision.boot > 0 && key.decision.sequence > 0;
+        if !has_valid_number || !self.account.rewarded.has_capacity(key) {
             return Age::Never(format!("node {home} cannot have decided so often"));
         }
+        // No reward is known, but one may be among the missed credits. Accepting this one could count it twice.
         if key.decision <= self.unknown_until && reward_state == RewardState::default() {
             return Age::Late(format!(
                 "node {home}, which decided, has left the cluster, and the history of rewards did not go back \
@@ -133,10 +137,10 @@ impl InheritedAccount {
         now: LogTime,
         horizon: Duration,
     ) -> io::Result<()> {
-        let oldest = before(now, horizon);
+        let oldest = cutoff(now, horizon);
         self.account.times.forget_before(oldest);
         self.ages.forget_before(oldest);
-        if self.is_over(now, horizon) {
+        if self.has_expired(now, horizon) {
             return self.account.rewarded.forget_until(disk, DecisionNumber::ALL);
         }
         match self.ages.made_by(oldest) {
@@ -146,12 +150,13 @@ impl InheritedAccount {
     }
 
     /// Whether the node was removed so long ago that none of its decisions can be rewarded.
-    fn is_over(&self, now: LogTime, horizon: Duration) -> bool {
-        self.since.is_some_and(|since| since < before(now, horizon))
+    fn has_expired(&self, now: LogTime, horizon: Duration) -> bool {
+        self.since.is_some_and(|since| since < cutoff(now, horizon))
     }
 }
 
-fn before(now: LogTime, horizon: Duration) -> LogTime {
+/// Decisions that were made before the returned time are too old to be rewarded.
+fn cutoff(now: LogTime, horizon: Duration) -> LogTime {
     let horizon_micros = starling_timing::as_micros(horizon);
     LogTime::from_micros(now.as_micros().saturating_sub(horizon_micros))
 }

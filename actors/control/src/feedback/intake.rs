@@ -1,6 +1,7 @@
 //! Receives feedback. If this node made the decision, it evaluates the feedback. Otherwise it forwards it to the node
 //! that did (the decision's home), or stores it until that node is reachable. A decision is one routed prediction
-//! request. A delta is a batch of one node's rewards for the Raft log. An epoch is a route revision.
+//! request. A delta is a batch of one node's rewards for the Raft log. An epoch is a route revision, identified by its
+//! index in that log. The owner of a decision is its home, or the node that has taken over after the home was removed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,9 +20,9 @@ use super::replicated::{DecisionOwner, FeedbackForwarder, ReplicatedLog};
 use super::reward_journal::PendingReceipt;
 use super::store::RewardStore;
 
-/// Longest wait for another node. After that, its feedback is kept here.
+/// Longest wait for another node. After that, the feedback goes into this node's outbox and is delivered later.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest wait until this node has caught up with the log. After that, feedback is kept for later.
+/// Longest wait until this node has caught up with the Raft log. After that, the feedback goes into the outbox.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that did not respond is not called again for this long.
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(1);
@@ -47,8 +48,8 @@ struct NodeFeedback {
 
 impl Intake {
     /// Returns one result per item, in order. Items that could not be parsed already have their result. After
-    /// an error, some items may have been taken, and all may be sent again. With `wait_counted`, waits until
-    /// the credited rewards are committed, or until the deadline.
+    /// an error, some items may already be stored, but it is safe to send all of them again. With `wait_counted`,
+    /// waits until the credited rewards are committed, or until the deadline.
     pub(super) async fn record(
         &self,
         items: Vec<Result<Feedback, Receipt>>,
@@ -61,14 +62,15 @@ impl Intake {
                 items.len()
             )));
         }
+        // Group the valid items by home. The initial receipts are placeholders.
         let mut receipts = vec![Receipt::plain(Disposition::Invalid); items.len()];
-        let mut shares: BTreeMap<NodeId, NodeFeedback> = BTreeMap::new();
+        let mut by_home: BTreeMap<NodeId, NodeFeedback> = BTreeMap::new();
         for (index, item) in items.into_iter().enumerate() {
             match item {
                 Ok(feedback) => {
-                    let share = shares.entry(feedback.decision.node).or_default();
-                    share.indexes.push(index);
-                    share.items.push(feedback);
+                    let group = by_home.entry(feedback.decision.node).or_default();
+                    group.indexes.push(index);
+                    group.items.push(feedback);
                 }
                 Err(receipt) => {
                     self.metrics.count(receipt.verdict, 1);
@@ -76,12 +78,13 @@ impl Intake {
                 }
             }
         }
-        let parts = shares.into_iter().map(|(home, share)| async move {
-            let part = self.record_at(home, share.items, wait_counted, deadline).await;
-            (share.indexes, part)
+        // Record the groups concurrently, and put each receipt at the index of its item.
+        let recordings = by_home.into_iter().map(|(home, group)| async move {
+            let part = self.record_for_home(home, group.items, wait_counted, deadline).await;
+            (group.indexes, part)
         });
         let mut failure = None;
-        for (indexes, part) in join_all(parts).await {
+        for (indexes, part) in join_all(recordings).await {
             match part {
                 Ok(part) => {
                     indexes.into_iter().zip(part).for_each(|(index, receipt)| receipts[index] = receipt)
@@ -98,7 +101,7 @@ impl Intake {
         }
     }
 
-    async fn record_at(
+    async fn record_for_home(
         &self,
         home: NodeId,
         items: Vec<Feedback>,
@@ -123,7 +126,7 @@ impl Intake {
     }
 
     /// Evaluates feedback about decisions that this node is responsible for. Returns
-    /// [`FeedbackError::Behind`] if this node has not yet applied the state that the decisions were made by,
+    /// [`FeedbackError::Behind`] if this node has not yet applied the routes under which the decisions were made,
     /// or has not yet taken over from a removed node.
     pub(super) async fn record_local(
         &self,
@@ -131,17 +134,18 @@ impl Intake {
         wait_counted: bool,
         deadline: Instant,
     ) -> Result<Vec<Receipt>, FeedbackError> {
-        let newest = items.iter().map(|item| item.decision.epoch.get()).max().unwrap_or_default();
-        if newest > self.replicated.view().applied.get() {
-            // If an epoch is still in the future after that, it never existed.
+        let newest_epoch = items.iter().map(|item| item.decision.epoch.get()).max().unwrap_or_default();
+        if newest_epoch > self.replicated.view().applied.get() {
+            // This node may be lagging. Once it has caught up, an epoch that it still does not know never existed.
             self.replicated.catch_up(CATCH_UP_TIMEOUT).await.map_err(|_| FeedbackError::Behind)?;
         }
         let started = Instant::now();
-        let taken = self.store.take(items).await?;
+        let pending = self.store.take(items).await?;
         self.metrics.keep_seconds.observe(started.elapsed().as_secs_f64());
-        self.metrics.count_receipts(taken.iter().map(|taken| &taken.receipt));
-        let committed = if wait_counted { self.wait_committed(&taken, deadline).await } else { 0 };
-        let receipts = taken.into_iter().map(|PendingReceipt { receipt, delta }| Receipt {
+        self.metrics.count_receipts(pending.iter().map(|pending| &pending.receipt));
+        // Deltas are numbered from 1, so 0 reports no reward as committed.
+        let committed = if wait_counted { self.wait_committed(&pending, deadline).await } else { 0 };
+        let receipts = pending.into_iter().map(|PendingReceipt { receipt, delta }| Receipt {
             counted: delta.is_some_and(|delta| delta <= committed),
             ..receipt
         });
@@ -150,9 +154,9 @@ impl Intake {
 
     /// Waits until the deltas of all these rewards are committed, or until the deadline. Returns the last
     /// committed delta.
-    async fn wait_committed(&self, taken: &[PendingReceipt], deadline: Instant) -> u64 {
+    async fn wait_committed(&self, pending: &[PendingReceipt], deadline: Instant) -> u64 {
         let mut committed = self.committed.clone();
-        let last = taken.iter().filter_map(|taken| taken.delta).max().unwrap_or_default();
+        let last = pending.iter().filter_map(|pending| pending.delta).max().unwrap_or_default();
         let all = committed.wait_for(|committed| *committed >= last);
         let _ = tokio::time::timeout_at(deadline.into(), all).await;
         *self.committed.borrow()
@@ -181,6 +185,7 @@ impl Intake {
         }
     }
 
+    /// Puts the feedback into this node's outbox, from which it is delivered to its owner later.
     async fn keep_for(&self, home: NodeId, items: Vec<Feedback>) -> Result<Vec<Receipt>, FeedbackError> {
         let count = items.len();
         self.store.put(home, items).await?;
@@ -212,6 +217,7 @@ impl Intake {
     /// waits until this node has caught up with the log.
     async fn resolve_owner(&self, node: NodeId) -> Result<DecisionOwner, FeedbackError> {
         let owner = self.replicated.owner_of(node);
+        // A node id is the index of the Raft log entry at which the node joined, plus an offset.
         let joined_at = node.get().checked_sub(NODE_ID_OFFSET);
         let may_be_new = joined_at.is_some_and(|index| index > self.replicated.view().applied.get());
         if owner != DecisionOwner::UnknownNode || !may_be_new {
@@ -236,8 +242,8 @@ impl Intake {
         unresponsive_at.insert(owner, Instant::now());
     }
 
-    /// Whether this node evaluates all items. The sender may know of a removal that this node has not applied
-    /// yet.
+    /// Whether this node is the owner of all items. If it seems not to be, it catches up and checks again, because the
+    /// sender may already know that this node has taken over from a removed one.
     pub(super) async fn owns_all_items(&self, items: &[Feedback]) -> bool {
         let all_here =
             || items.iter().all(|item| self.replicated.owner_of(item.decision.node) == DecisionOwner::Here);

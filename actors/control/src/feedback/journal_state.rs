@@ -1,7 +1,10 @@
-//! The state that the journal adds up to: the decisions that have their reward, and the sums that the log has not
-//! confirmed. The same code applies the records when feedback is taken and when the journal is read back. A decision is
-//! one routed prediction request, and its home is the node that made it. A delta is a batch of one node's rewards for
-//! the Raft log.
+//! The state that results from applying the records of the journal, which is this node's write-ahead log of rewards.
+//! It holds which decisions were rewarded, and the sums that Raft has not committed yet. The same code applies a record
+//! when it is first written and when it is replayed after a restart.
+//!
+//! A decision is one routed prediction request, and its home is the node that made it. An account tracks the rewarded
+//! decisions of one home. A delta is a batch of one node's rewards for the Raft log ("the log" below), and its credits
+//! list the decisions that it rewards. A segment is one file of the journal.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -36,6 +39,7 @@ pub(super) struct JournalState {
     received_until: LogIndex,
     /// Deltas that the log has not confirmed, in order of number.
     pub(super) sealed: VecDeque<SealedDelta>,
+    /// The delta to which new rewards are added.
     pub(super) open: Delta,
     /// Number of the open delta.
     pub(super) next_delta: u64,
@@ -44,13 +48,13 @@ pub(super) struct JournalState {
 }
 
 impl JournalState {
-    /// Restores the state of a checkpoint; `None` if the checkpoint is malformed. This node's decisions up to `unnamed`
-    /// may have been credited without being listed in the log.
+    /// Restores the state of a checkpoint; `None` if the checkpoint is malformed. This node's decisions up to
+    /// `last_unlisted` may have been credited without being listed in the log.
     pub(super) fn at(
         checkpoint: &Checkpoint,
         disk: &impl FileStore,
         home: NodeId,
-        unnamed: DecisionNumber,
+        last_unlisted: DecisionNumber,
     ) -> io::Result<Option<Self>> {
         let mut sealed = VecDeque::new();
         let mut open = Delta::default();
@@ -67,6 +71,7 @@ impl JournalState {
             let first = number(span.first_boot, span.first_sequence);
             (span.segment, (first, number(span.last_boot, span.last_sequence)))
         });
+        // The checkpoint stores the marks (decision times) of this node's account in a field of their own.
         let own =
             StoredAccount { marks: checkpoint.marks.clone(), ..checkpoint.own.clone().unwrap_or_default() };
         let files = disk.list()?;
@@ -77,7 +82,7 @@ impl JournalState {
         }
         Ok(Some(Self {
             home,
-            own: RewardAccount::own(&files, unnamed, &own),
+            own: RewardAccount::own(&files, last_unlisted, &own),
             inherited,
             received_until: LogIndex::new(checkpoint.received_until),
             sealed,
@@ -125,20 +130,22 @@ impl JournalState {
         Ok(())
     }
 
-    /// Whether this node evaluates feedback about the decisions of `home`.
+    /// Whether this node evaluates feedback about the decisions of `home`: either it is that node, or it has taken over
+    /// from it, at the time in `since`.
     pub(super) fn answers_for(&self, home: NodeId) -> bool {
         home == self.home || self.inherited.get(&home).is_some_and(|inheritance| inheritance.since.is_some())
     }
 
+    /// Returns the other nodes whose credits this node tracks, and how far it has read them.
     pub(super) fn following(&self) -> FollowedNodes {
-        let known = |is_wanted: fn(&InheritedAccount) -> bool| {
-            let known = self.inherited.iter().filter(|(_, inheritance)| is_wanted(inheritance));
-            known.map(|(home, _)| *home).collect()
+        let homes_where = |is_wanted: fn(&InheritedAccount) -> bool| {
+            let matching = self.inherited.iter().filter(|(_, inheritance)| is_wanted(inheritance));
+            matching.map(|(home, _)| *home).collect()
         };
         FollowedNodes {
             until: self.received_until,
-            nodes: known(|inheritance| inheritance.is_followed),
-            taken_over_nodes: known(|inheritance| inheritance.since.is_some()),
+            nodes: homes_where(|inheritance| inheritance.is_followed),
+            taken_over_nodes: homes_where(|inheritance| inheritance.since.is_some()),
         }
     }
 
@@ -160,7 +167,7 @@ impl JournalState {
         match content {
             Content::Sealed(number) => self.seal(disk, *number)?,
             Content::Committed(number) => self.confirm(*number),
-            Content::Kept(kept) => self.apply_feedback(disk, segment, kept)?,
+            Content::Kept(feedback) => self.apply_feedback(disk, segment, feedback)?,
             Content::Counted(counted) => self.apply_counts(counted),
             Content::Received(FollowedCredits { home, has_missed: true, .. }) => {
                 self.inheritance(disk, NodeId::new(*home))?.mark_gap();
@@ -176,6 +183,7 @@ impl JournalState {
                 self.received_until = self.received_until.max(LogIndex::new(*until));
                 self.inherited.values_mut().for_each(|inheritance| inheritance.is_followed = true);
             }
+            // This node has become the successor of a removed node.
             Content::Succeeded(Takeover { home, newest, since }) => {
                 let inheritance = self.inheritance(disk, NodeId::new(*home))?;
                 inheritance.take_over(decision_number(*newest), LogTime::from_micros(*since));
@@ -188,19 +196,20 @@ impl JournalState {
         &mut self,
         disk: &impl FileStore,
         segment: u64,
-        kept: &StoredFeedback,
+        feedback: &StoredFeedback,
     ) -> io::Result<()> {
-        let key = kept.key();
+        let key = feedback.key();
         let decision = key.decision;
-        let sign = if kept.retract { Sign::TakeBack } else { Sign::Credit };
+        let sign = if feedback.retract { Sign::TakeBack } else { Sign::Credit };
         let account = self.account(disk, key.home)?;
         match sign {
             Sign::Credit => account.rewarded.set_rewarded(disk, &key)?,
             Sign::TakeBack => account.rewarded.set_retracted(disk, &key)?,
         }
-        // A reward that is credited to no arm need not be named: a successor would not credit it either.
-        let is_named = kept.credit.is_some() || kept.retract;
-        if is_named {
+        // The delta lists decisions so that a node that takes over does not credit them again. A reward that went to
+        // no arm need not be listed, because that node would not credit it either.
+        let is_listed_in_delta = feedback.credit.is_some() || feedback.retract;
+        if is_listed_in_delta {
             account.newest = account.newest.max(decision);
         }
         if sign == Sign::Credit {
@@ -208,10 +217,10 @@ impl JournalState {
             *first = decision.min(*first);
             *last = decision.max(*last);
         }
-        if let Some(credited) = &kept.credit {
+        if let Some(credited) = &feedback.credit {
             self.open.add(credited.cell(), credited.units, sign);
         }
-        if is_named {
+        if is_listed_in_delta {
             self.open.name(key, sign);
         }
         Ok(())
@@ -231,7 +240,7 @@ impl JournalState {
 
     fn seal(&mut self, disk: &impl FileStore, number: u64) -> io::Result<()> {
         let mut delta = std::mem::take(&mut self.open);
-        // The delta always has an entry for this node, so that the log knows how far it was credited.
+        // Create this node's entry if it is missing, so that every delta reports this node's newest credited decision.
         delta.credited_of(self.home);
         for (home, credited) in delta.credited_mut() {
             let account = self.account(disk, home)?;
@@ -248,7 +257,8 @@ impl JournalState {
         while self.sealed.front().is_some_and(|first| first.number <= number) {
             self.sealed.pop_front();
         }
-        // Only a home that has lost its files, or their newest state, receives numbers that it did not assign.
+        // If this node has lost its files or their latest changes, the log may confirm a delta that it does not
+        // remember. That number must not be used again.
         self.next_delta = self.next_delta.max(number + 1);
     }
 

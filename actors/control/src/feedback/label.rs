@@ -1,5 +1,6 @@
-//! Parses feedback items into rewards and ground-truth labels. Only the inference log stores a [`Label`]. No experiment
-//! counts it, so it needs no evaluation and is never late. A [`Decision`] is a prediction id.
+//! Parses feedback items into rewards and ground-truth labels. A reward counts in an experiment, and is rejected if it
+//! arrives too late. A [`Label`] is only stored in the inference log, so it is accepted at any time. A [`Decision`] is
+//! a prediction id.
 
 use starling_domain::decision::Decision;
 use starling_domain::{FeatureLevel, NodeId};
@@ -9,11 +10,11 @@ use starling_serving::served_lists::fingerprint;
 use super::item::{Disposition, Feedback, Receipt, RewardInput};
 use super::wire::{from_wire, reward_from_wire};
 
-/// Older nodes would neither store these labels nor erase them.
+/// The feature level that introduced [`Label`]. Older nodes would neither store such labels nor erase them.
 pub const LABELS_SINCE: FeatureLevel = FeatureLevel::new(14);
 /// The node in the id of a prediction that a batch job has made. No real node has this id.
 pub const BATCH_NODE: NodeId = NodeId::new(0);
-/// Request ids are limited because the `forget` command sends thousands of them in one message.
+/// The maximum length of a request id. The `forget` command, which erases data, sends thousands of ids in one message.
 pub const REQUEST_ID_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -21,9 +22,9 @@ pub struct Label {
     pub request: RequestRef,
     /// Position of the row in its request; `None` for all rows.
     pub row: Option<u32>,
-    /// Instead of the row, the id of an item that a ranked request has returned.
+    /// For a ranking request, the id of the returned item that the label is for. It is an alternative to `row`.
     pub item: Option<String>,
-    /// [`RewardInput::Nothing`] retracts the label.
+    /// The value of the label. [`RewardInput::Nothing`] retracts the label.
     pub reward_input: RewardInput,
     /// When the outcome became known, according to the sender; microseconds since 1970.
     pub observed_unix_micros: Option<u64>,
@@ -46,7 +47,7 @@ pub enum ParsedFeedback {
     /// A label that is also a reward, if an experiment runs.
     Feedback(Feedback),
     Label(Label),
-    /// The label of an item, which also rewards its request.
+    /// A positive label for one item of a ranking. It also counts as the reward of the request that returned the item.
     Click(Label, Feedback),
 }
 
@@ -55,6 +56,7 @@ impl ParsedFeedback {
     pub fn from_wire(mut item: FeedbackItem) -> Result<Self, Receipt> {
         let is_batch_prediction =
             || item.decision.parse::<Decision>().is_ok_and(|decision| decision.node == BATCH_NODE);
+        // Batch jobs take part in no experiment, so feedback about their predictions is turned into a label.
         if item.label_for.is_none() && is_batch_prediction() {
             let decision = std::mem::take(&mut item.decision);
             item.label_for = Some(LabelTarget { decision, ..LabelTarget::default() });
@@ -62,12 +64,13 @@ impl ParsedFeedback {
         match item.label_for.take() {
             None => from_wire(item).map(Self::Feedback),
             Some(target) if target.label_only => label(target, item).map(Self::Label),
-            Some(target) => label(target, item).map(Self::with_reward),
+            Some(target) => label(target, item).map(Self::click_or_label),
         }
     }
 
-    /// A failure or a retraction is only a label, because the first reward of a request is final.
-    fn with_reward(label: Label) -> Self {
+    /// Turns a positive label for a ranked item into a click. A negative label or a retraction stays a plain label: the
+    /// first reward of a request is final, so it would block a later click on another item.
+    fn click_or_label(label: Label) -> Self {
         let is_click = matches!(label.reward_input, RewardInput::Flag(true))
             || matches!(label.reward_input, RewardInput::Number(value) if value > 0.0);
         match label.request {
@@ -122,6 +125,7 @@ fn label(target: LabelTarget, item: FeedbackItem) -> Result<Label, Receipt> {
     if row.is_some_and(|row| i32::try_from(row).is_err()) {
         return Err(invalid("'row' is larger than any request; it is the position in the request, from 0"));
     }
+    // `said` is the number, flag or text that the client has sent.
     let reward_input = match reward_from_wire(item.said, item.retract)? {
         _ if item.retract => RewardInput::Nothing,
         RewardInput::Label(label) if label.is_empty() => return Err(invalid("the label is empty")),

@@ -1,6 +1,10 @@
-//! Finds the arm that a decision's reward is credited to. This is the interface of feedback to the replicated state. A
-//! decision is one routed prediction request. An epoch is a route revision. A unit is the entity that an experiment
-//! randomizes, such as a user. The `missing` option sets the reward of requests that get no feedback.
+//! Defines how feedback processing looks up, in the replicated state, the arm that gets a decision's reward.
+//!
+//! A decision is one routed prediction request. An epoch is a route revision. A unit is the entity that an experiment
+//! randomizes, such as a user. A slice is a time bucket, by the clock of the Raft log ("log time").
+//!
+//! A rollout's `missing` option sets the reward of requests that get no feedback. Such a rollout has to know how many
+//! requests each arm has served, so every node counts them periodically.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +19,8 @@ use super::item::RewardInput;
 
 pub trait ArmLookup: Send + Sync {
     /// Returns the arm that gets a decision's reward, with the rule for rewards. `metric` is `None` for the
-    /// primary metric. `counted` is the last time before the decision at which its arm was counted, if that
-    /// is known.
+    /// primary metric. `counted` estimates when the decision was made: it is the time of the last periodic request
+    /// count before the decision, if that is known.
     fn credit_to(
         &self,
         decision: &Decision,
@@ -24,11 +28,12 @@ pub trait ArmLookup: Send + Sync {
         counted: Option<LogTime>,
     ) -> Result<Credit, NoCredit>;
 
-    /// Returns the arms whose predictions are counted, because decisions without a reward count in their
-    /// rollout. `since` is the time of the last count.
+    /// Returns the arms whose requests have to be counted periodically, because their rollout has the `missing`
+    /// option. `since` is the time of the last count.
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm>;
 
-    /// The cell in which an A/B test with the `missing` option counts these requests.
+    /// Takes a group of requests that were randomly assigned to one arm, and returns the key under which an A/B test
+    /// with the `missing` option counts them. Returns `None` if no such test counts them.
     fn cell_of_draw(&self, _: &AssignmentCell) -> Option<DeltaCell> {
         None
     }
@@ -55,18 +60,18 @@ pub struct Credit {
     /// Log entry at which this run of the rollout started.
     pub started_at: LogIndex,
     pub arm: Ordinal,
-    /// The decision's route revision, or an equivalent one.
+    /// The epoch in which the decision was made. A bandit may use any epoch of the same run.
     pub epoch: Epoch,
     /// Slice of log time that the reward belongs to.
     pub slice: u32,
     /// Number of the metric in the rollout's plan.
     pub metric: u8,
-    /// Whether units are distinguished.
+    /// Whether rewards are summed separately for each hash bucket of units, which the variance estimate needs.
     pub clustered: bool,
-    /// Set in an A/B test with the `missing` option: after this time the request counts as unrewarded. In such a test,
-    /// the request's unit is the one from its random assignment.
+    /// Set in an A/B test with the `missing` option: after this time the request counts as unrewarded. Such a test
+    /// groups a request by the unit that was used to assign its arm, and ignores a unit that the feedback names.
     pub closes_at: Option<LogTime>,
-    /// The rollout has the `missing` option, so the reward counts only together with its request.
+    /// The rollout has the `missing` option, so the reward may count only if its request was counted too.
     pub needs_request: bool,
     pub rule: Arc<RewardRule>,
 }
@@ -118,9 +123,9 @@ impl RewardRule {
             RewardInput::Nothing => return Err(NoReward::empty()),
             RewardInput::Flag(flag) => Fixed::from_bool(*flag),
             RewardInput::Label(label) => {
-                let reward = self.for_label(label)?;
-                let worth = |error| format!("the label counts for {reward}: {error}");
-                return self.within_bounds(reward).map_err(|error| NoReward::OutOfRange(worth(error)));
+                let reward = self.reward_for_label(label)?;
+                let with_label_value = |error| format!("the label counts for {reward}: {error}");
+                return self.within_bounds(reward).map_err(|error| NoReward::OutOfRange(with_label_value(error)));
             }
             RewardInput::Number(number) if !number.is_finite() => {
                 return Err(NoReward::Invalid(format!("{number} is not a finite number")));
@@ -147,7 +152,7 @@ impl RewardRule {
         Ok(reward)
     }
 
-    fn for_label(&self, label: &str) -> Result<Fixed, NoReward> {
+    fn reward_for_label(&self, label: &str) -> Result<Fixed, NoReward> {
         if let Some(reward) = self.labels.get(label) {
             return Ok(*reward);
         }

@@ -1,14 +1,13 @@
-//! Feedback: outcomes that become known after predictions are credited to the arms that made them. A
-//! *decision* is one routed prediction request, and its *home* is the node that made it. Each decision is
+//! Feedback reports the outcome of a prediction. This module credits it as a reward to the arm that served it.
+//! A *decision* is one routed prediction request, and its *home* is the node that made it. Each decision is
 //! credited once, however often its feedback is sent, to whichever nodes, and whichever node dies in between.
 //!
-//! ```text
-//! intake → store (one thread: journal, bitmaps, sums) → sender → log
-//!        ↘ another node's intake
-//!        ↘ outbox → delivery                          (if that node cannot be reached)
+//! `intake` receives feedback and forwards it to its home. If the home cannot be reached, the feedback waits in the
+//! `outbox`, from which `delivery` retries. At the home, `store` detects duplicates, writes the reward to a journal on
+//! disk and adds it to the sums. `sender` writes those sums to the Raft log ("the log" below).
 //!
-//! history → succession → store                        (for nodes that are or may be removed)
-//! ```
+//! When a node is removed, a successor handles the feedback for its decisions. To prepare for that, `succession` reads
+//! from the event history which decisions of other nodes have been rewarded.
 
 mod account;
 pub mod ages;
@@ -84,11 +83,12 @@ pub use self::store::NodeCounts;
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Longest wait for the log when a node stops.
 const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Size limit for quarantined ("parked") feedback, which is stored but credited to no arm.
 const QUARANTINE_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, Clone)]
 pub struct FeedbackConfig {
-    /// Folder for feedback alone.
+    /// The folder for the feedback files. Nothing else may be stored in it.
     pub folder: PathBuf,
     /// If true, feedback survives a power loss; if false, only a crash of the process.
     pub is_durable: bool,
@@ -102,8 +102,8 @@ pub struct FeedbackConfig {
     pub flush_interval: Duration,
 }
 
-/// Reason why feedback was not taken. After any error, all of it may be sent again; items that had been taken
-/// are then duplicates.
+/// Reason why feedback was not accepted. After any error it is safe to send all items again, because those that were
+/// already stored are recognized as duplicates.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FeedbackError {
     /// The request as a whole is invalid.
@@ -164,8 +164,8 @@ impl FeedbackHandle {
         config: FeedbackConfig,
         registry: &prometheus::Registry,
     ) -> Result<Self, FeedbackError> {
-        let failed = |error: &dyn std::fmt::Display| FeedbackError::Unavailable(error.to_string());
-        let metrics = FeedbackMetrics::register(registry).map_err(|error| failed(&error))?;
+        let unavailable = |error: &dyn std::fmt::Display| FeedbackError::Unavailable(error.to_string());
+        let metrics = FeedbackMetrics::register(registry).map_err(|error| unavailable(&error))?;
         let store_config = StoreConfig {
             folder: config.folder,
             is_durable: config.is_durable,
@@ -180,7 +180,7 @@ impl FeedbackHandle {
             outbox_bytes_max: config.outbox_bytes_max,
         };
         let store = RewardStore::start(store_config, Arc::clone(&replicated), counts)
-            .map_err(|error| failed(&error))?;
+            .map_err(|error| unavailable(&error))?;
         let (committed, committed_receiver) = watch::channel(0);
         let intake = Arc::new(Intake {
             store: store.clone(),
@@ -191,7 +191,8 @@ impl FeedbackHandle {
             unresponsive_at: Mutex::new(HashMap::new()),
         });
         peer_service.attach(Arc::clone(&intake));
-        let (has_position, found_position) = watch::channel(false);
+        // Becomes true once the sender knows which of this node's batches of rewards the log already has.
+        let (has_position, has_position_receiver) = watch::channel(false);
         let sender = CreditSender {
             store: store.clone(),
             replicated: Arc::clone(&replicated),
@@ -206,7 +207,7 @@ impl FeedbackHandle {
         let delivering = Arc::clone(&intake);
         tasks.supervise("feedback delivery", move || delivery::run(Arc::clone(&delivering)));
         tasks.supervise("feedback succession", move || {
-            succession::run(store.clone(), Arc::clone(&replicated), found_position.clone())
+            succession::run(store.clone(), Arc::clone(&replicated), has_position_receiver.clone())
         });
         Ok(Self { intake, sender, tasks: Arc::new(tasks) })
     }
@@ -223,7 +224,8 @@ impl FeedbackHandle {
         self.intake.record(items, wait_counted, deadline).await
     }
 
-    /// Is set when an error stops the store. The node then refuses feedback until it is restarted.
+    /// Returns the cell that gets the message of an error that stops the store. After such an error, the node refuses
+    /// feedback until it is restarted.
     pub(crate) fn failure(&self) -> Arc<OnceLock<String>> {
         Arc::clone(&self.intake.store.failure)
     }
@@ -235,8 +237,9 @@ impl FeedbackHandle {
     }
 
     /// Prepares the removal of this node, which must have closed its ports to clients. From now on other nodes
-    /// keep their feedback for its successor. After a success, the log has all its rewards and an ordinary node
-    /// has its outbox. May be repeated and cancelled. Waits for a quorum without a limit.
+    /// hold back feedback about its decisions, for its successor. On success, all its rewards are in the log, and its
+    /// outbox has moved to a custodian: a reachable member that was not started as non-voting. The call may be repeated
+    /// or cancelled. It waits for a quorum without a time limit.
     pub async fn hand_over(&self, cluster: &ClusterNode) -> Result<(), FeedbackError> {
         let store = &self.intake.store;
         self.tasks.stop();
@@ -248,8 +251,8 @@ impl FeedbackHandle {
                 let health = cluster.peers.health().borrow().clone();
                 let to = custodian(&state, &health, cluster.consensus.node_id());
                 let to = to.map_err(FeedbackError::Unavailable)?;
-                let kept = peer_service::enqueue_at(&cluster.peers, to, home, batch.items).await;
-                kept.map_err(|reason| {
+                let enqueued = peer_service::enqueue_at(&cluster.peers, to, home, batch.items).await;
+                enqueued.map_err(|reason| {
                     FeedbackError::Unavailable(format!("node {to} has not taken it: {reason}"))
                 })?;
                 store.delivered(home, batch.until).await?;
@@ -259,7 +262,7 @@ impl FeedbackHandle {
     }
 
     /// Called when this node makes no more decisions. Sends the remaining counts and rewards to the log, marks the end
-    /// on disk and stops all tasks. Takes little longer than two seconds.
+    /// on disk and stops all tasks. It waits for the log for at most `FINAL_SEND_TIMEOUT`.
     pub async fn shutdown(&self) {
         self.tasks.stop();
         let closed = self.intake.store.close().await;

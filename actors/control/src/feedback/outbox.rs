@@ -1,6 +1,6 @@
 //! Stores feedback until the node that made its decisions (their home) is reachable. Each home has a queue of segment
-//! files, and all queues share a size limit. After a restart, delivered feedback is delivered again; the home counts it
-//! once. A decision is one routed prediction request.
+//! files, and all queues share a size limit. Delivery progress is not saved, so some feedback may be delivered again
+//! after a restart. The home ignores such duplicates. A decision is one routed prediction request.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -39,6 +39,7 @@ pub struct OutboxBatch {
 
 struct PeerQueue {
     segments: Segments,
+    /// The position after the last delivered item.
     delivered: Position,
 }
 
@@ -53,6 +54,7 @@ impl<D: FileStore> FeedbackOutbox<D> {
     pub fn open(mut disk: D, bytes_max: u64) -> Result<Self, SegmentError> {
         let mut queues = BTreeMap::new();
         for name in disk.list()? {
+            // Files are named `for-NODE_ID/SEGMENT`.
             let home = name.strip_prefix(QUEUE_PREFIX).and_then(|rest| rest.split_once('/')?.0.parse().ok());
             let Some(home) = home.map(NodeId::new) else { continue };
             if let Entry::Vacant(queue) = queues.entry(home) {
@@ -73,7 +75,8 @@ impl<D: FileStore> FeedbackOutbox<D> {
         self.queues.values().map(|queue| queue.segments.bytes()).sum()
     }
 
-    /// Takes all items or none. They are durable after [`FeedbackOutbox::sync`].
+    /// Queues all items or none. They are durable after [`FeedbackOutbox::sync`]. The outer error is a storage failure,
+    /// and the inner one means that the items do not fit.
     pub fn put(
         &mut self,
         home: NodeId,
@@ -85,8 +88,8 @@ impl<D: FileStore> FeedbackOutbox<D> {
             .map(|item| StoredFeedback::new(item, Disposition::Stored, unix_micros).encode_to_vec())
             .collect();
         let bytes = self.bytes();
-        let more = records.iter().map(|record| record_bytes(record)).sum::<u64>();
-        if bytes + more > self.bytes_max {
+        let added_bytes = records.iter().map(|record| record_bytes(record)).sum::<u64>();
+        if bytes + added_bytes > self.bytes_max {
             return Ok(Err(OutboxFull { bytes, bytes_max: self.bytes_max }));
         }
         if !self.queues.contains_key(&home) {
@@ -101,7 +104,8 @@ impl<D: FileStore> FeedbackOutbox<D> {
     /// Makes all items durable.
     pub fn sync(&mut self) -> Result<(), SegmentError> {
         for queue in self.queues.values_mut().filter(|queue| queue.segments.has_unsynced()) {
-            if queue.segments.sync(&mut self.disk)? {
+            let is_segment_full = queue.segments.sync(&mut self.disk)?;
+            if is_segment_full {
                 queue.segments.begin_segment();
             }
         }
@@ -112,9 +116,11 @@ impl<D: FileStore> FeedbackOutbox<D> {
     pub fn first(&self, home: NodeId, items_max: usize) -> Result<Option<OutboxBatch>, SegmentError> {
         let Some(queue) = self.queues.get(&home) else { return Ok(None) };
         let mut batch = OutboxBatch { items: Vec::new(), until: queue.delivered };
-        queue.segments.scan(&self.disk, queue.delivered, u64::MAX, |record, next| {
-            if let Ok(kept) = StoredFeedback::decode(record) {
-                batch.items.push(kept.feedback());
+        let no_segment_limit = u64::MAX;
+        // The scan continues while the callback returns true. Erased records do not decode, and are skipped.
+        queue.segments.scan(&self.disk, queue.delivered, no_segment_limit, |record, next| {
+            if let Ok(stored) = StoredFeedback::decode(record) {
+                batch.items.push(stored.feedback());
             }
             batch.until = next;
             batch.items.len() < items_max
@@ -126,13 +132,13 @@ impl<D: FileStore> FeedbackOutbox<D> {
     /// positions of a delivery under way stay valid.
     pub fn erase(&mut self, is_unwanted: impl Fn(&Feedback) -> bool) -> Result<u64, SegmentError> {
         self.sync()?;
-        let blank = |record: &[u8]| {
+        let zero_if_unwanted = |record: &[u8]| {
             is_unwanted(&StoredFeedback::decode(record).ok()?.feedback()).then(|| vec![0; record.len()])
         };
         let mut erased = 0;
         for PeerQueue { segments, .. } in self.queues.values_mut() {
             for segment in segments.first_segment()..=segments.last_segment() {
-                erased += segments.rewrite(&mut self.disk, segment, blank)?;
+                erased += segments.rewrite(&mut self.disk, segment, zero_if_unwanted)?;
             }
         }
         Ok(erased)
@@ -142,7 +148,9 @@ impl<D: FileStore> FeedbackOutbox<D> {
     pub fn delivered(&mut self, home: NodeId, until: Position) -> Result<(), SegmentError> {
         let Some(queue) = self.queues.get_mut(&home) else { return Ok(()) };
         queue.delivered = queue.delivered.max(until);
-        if queue.delivered == queue.segments.end() && !queue.segments.has_unsynced() && until.byte > 0 {
+        let is_drained = queue.delivered == queue.segments.end() && !queue.segments.has_unsynced();
+        // If the last segment holds only delivered items, begin a new one, so that it can be deleted too.
+        if is_drained && until.byte > 0 {
             queue.segments.begin_segment();
             queue.delivered = queue.segments.end();
         }

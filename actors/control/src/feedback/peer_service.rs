@@ -1,4 +1,4 @@
-//! Both sides of the calls that bring feedback from the node that received it to the node that evaluates it.
+//! The gRPC server and client that forward feedback from the node that received it to the node that evaluates it.
 //! A decision is one routed prediction request, and its home is the node that made it.
 
 use std::sync::{Arc, OnceLock};
@@ -19,7 +19,7 @@ use super::replicated::FeedbackForwarder;
 use super::wire::{from_wire, receipt_from_wire, receipt_to_wire, to_wire};
 use crate::peer_health::while_healthy;
 
-/// Enough for [`ITEMS_MAX`] items with the longest labels and units.
+/// Enough for [`ITEMS_MAX`] items whose text fields all have their maximum length.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Used if the caller sets no timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
@@ -38,7 +38,8 @@ impl PeerFeedbackService {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Begins to answer requests. Returns false if another intake is already attached.
+    /// Connects the service to the `Intake`, which processes feedback on this node, so that it starts answering
+    /// requests. Returns false if another intake is already attached.
     pub(super) fn attach(&self, intake: Arc<Intake>) -> bool {
         self.intake.set(intake).is_ok()
     }
@@ -51,6 +52,8 @@ impl PeerFeedbackService {
 
 #[tonic::async_trait]
 impl PeerFeedback for PeerFeedbackService {
+    /// Evaluates feedback about decisions that this node is responsible for. With `wait_counted`, the response waits
+    /// until the rewards are committed to the Raft log, or until the timeout.
     async fn record_here(
         &self,
         request: Request<RecordHereRequest>,
@@ -66,11 +69,12 @@ impl PeerFeedback for PeerFeedbackService {
         if !intake.owns_all_items(&items).await {
             return Err(Status::invalid_argument("feedback about decisions of another node"));
         }
-        let answers = intake.record_local(items, wait_counted, Instant::now() + timeout).await;
-        let answers = answers.map_err(|error| status(&error))?;
-        Ok(Response::new(RecordResponse { results: answers.into_iter().map(receipt_to_wire).collect() }))
+        let receipts = intake.record_local(items, wait_counted, Instant::now() + timeout).await;
+        let receipts = receipts.map_err(|error| status(&error))?;
+        Ok(Response::new(RecordResponse { results: receipts.into_iter().map(receipt_to_wire).collect() }))
     }
 
+    /// Stores feedback in this node's outbox, from which it is delivered to its home later.
     async fn keep_for(&self, request: Request<KeepForRequest>) -> Result<Response<KeepForResponse>, Status> {
         let intake = self.intake().map_err(|error| status(&error))?;
         let KeepForRequest { home, items } = request.into_inner();
@@ -105,6 +109,7 @@ pub(super) async fn enqueue_at(
     let mut client = client(peers, to)?;
     let request = KeepForRequest { home: home.get(), items: items.into_iter().map(to_wire).collect() };
     let call = Box::pin(tokio::time::timeout(TIMEOUT_DEFAULT, client.keep_for(request)));
+    // The call can fail in three ways: the node becomes unhealthy, the time runs out, or the node returns an error.
     let answer = while_healthy(peers, to, call).await?;
     let answer = answer.map_err(|_| format!("no answer within {TIMEOUT_DEFAULT:?}"))?;
     answer.map(drop).map_err(|status| status.message().to_owned())
@@ -130,17 +135,17 @@ impl FeedbackForwarder for PeerForwarder {
             wait_counted,
             timeout_us: starling_timing::as_micros(timeout),
         };
-        // A caller that waits until its rewards are committed also gets a response at the deadline, so the
-        // call may take a little longer.
+        // With `wait_counted`, the other node may respond only when `timeout` is over. The extra time lets that
+        // response arrive.
         let call = tokio::time::timeout(timeout + Duration::from_millis(500), client.record_here(request));
         let answer = while_healthy(&self.peers, owner, Box::pin(call)).await?;
         let answer = answer.map_err(|_| format!("no answer within {timeout:?}"))?;
         let results = answer.map_err(|status| status.message().to_owned())?.into_inner().results;
-        let answers: Vec<Receipt> = results.into_iter().filter_map(receipt_from_wire).collect();
-        if answers.len() == count {
-            Ok(answers)
+        let receipts: Vec<Receipt> = results.into_iter().filter_map(receipt_from_wire).collect();
+        if receipts.len() == count {
+            Ok(receipts)
         } else {
-            Err(format!("received {} results for {count} feedback items", answers.len()))
+            Err(format!("received {} results for {count} feedback items", receipts.len()))
         }
     }
 }

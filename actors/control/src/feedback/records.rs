@@ -1,6 +1,13 @@
 //! Protobuf formats of the reward journal and its checkpoint. Tags never change. A field named `…_after` stores its
 //! value plus 1, and 0 if the value is absent. A decision is one routed prediction request. A delta is a batch of one
 //! node's rewards for the Raft log. A cell is the key by which a delta sums rewards.
+//!
+//! The journal is a node's write-ahead log of rewards. The quarantine is a second log, for feedback that is stored but
+//! credited to no arm. Both consist of numbered files called segments. "The log" alone means the Raft log, and log time
+//! is its clock. Credits are a delta's list of rewarded decisions, and an account tracks them for one node.
+//!
+//! A decision's number consists of a boot (the count of its node's starts) and a sequence number within that boot. A
+//! mark pairs such a number with a log time, so that the age of decisions can be estimated.
 
 use starling_domain::bucket::Bucket;
 use starling_domain::decision::{Decision, DecisionNumber, VersionAssignment};
@@ -299,8 +306,8 @@ impl StoredFeedback {
         }
     }
 
-    /// Leaves out the values that were sent. Once feedback is evaluated, only its decision and its credit are
-    /// needed.
+    /// Removes the values that the client has sent. Once feedback is evaluated, the journal needs only its decision
+    /// and the reward that was credited.
     pub(super) fn without_values(self) -> Self {
         Self {
             number: None,
@@ -320,7 +327,7 @@ impl StoredFeedback {
 
     /// Returns the feedback as it was sent, so that it can be forwarded.
     pub(super) fn feedback(self) -> Feedback {
-        let bucket = |after: u32| after.checked_sub(1).and_then(Bucket::new);
+        let bucket = |value_plus_one: u32| value_plus_one.checked_sub(1).and_then(Bucket::new);
         let reward_input = match (self.number, self.flag, self.label) {
             (Some(number), _, _) => RewardInput::Number(number),
             (None, Some(flag), _) => RewardInput::Flag(flag),
@@ -352,7 +359,7 @@ impl StoredFeedback {
     }
 }
 
-/// Only valid names are written, so parsing does not fail.
+/// Parses a stored metric name; `None` is the primary metric. Parsing cannot fail, as only valid names are written.
 pub(super) fn metric(name: Option<&str>) -> Option<MetricName> {
     name.and_then(|name| name.parse().ok())
 }
@@ -401,6 +408,7 @@ impl CreditedCell {
 impl StoredDelta {
     pub(super) fn new(number: u64, delta: &Delta) -> Self {
         let cells = delta.cells().map(|(cell, sums)| StoredCell {
+            // Only the key is needed here, so the field for a single reward is 0.
             cell: Some(CreditedCell::new(cell, 0)),
             count: sums.count,
             sum: sums.sum.to_le_bytes().to_vec(),
@@ -412,13 +420,13 @@ impl StoredDelta {
 
     /// Returns `None` if the stored delta is malformed.
     pub(super) fn delta(&self) -> Option<Delta> {
-        let number = |bytes: &[u8]| bytes.try_into().ok().map(i128::from_le_bytes);
+        let decode_sum = |bytes: &[u8]| bytes.try_into().ok().map(i128::from_le_bytes);
         let mut delta = Delta::default();
         for stored in &self.cells {
             let sums = Sums {
                 count: stored.count,
-                sum: number(&stored.sum)?,
-                sum_of_squares: number(&stored.squares)?,
+                sum: decode_sum(&stored.sum)?,
+                sum_of_squares: decode_sum(&stored.squares)?,
             };
             delta.insert(stored.cell.as_ref()?.cell(), sums);
         }

@@ -1,6 +1,9 @@
-//! Tracks which decisions have their reward. Each metric has a compressed bitmap, split into chunks that are files. A
-//! chunk on disk may be newer than the checkpoint, but never older; reading the journal sets the same bits again. A
-//! decision is one routed prediction request. A boot lasts from one start of a node to the next.
+//! Tracks which decisions have been rewarded. A decision is one routed prediction request. It is identified by a boot,
+//! which lasts from one start of a node to the next, and a sequence number within that boot.
+//!
+//! Each metric has a compressed bitmap of sequence numbers, split into chunks of one file each. Chunks are saved before
+//! each checkpoint of the reward journal, so after a crash they may be newer than the last checkpoint. That is
+//! harmless, because replaying the journal only sets the same bits again.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,12 +15,13 @@ use starling_domain::{MetricName, NodeId};
 
 use super::disk::FileStore;
 
-/// Number of bits in the index of a chunk. A chunk of 2²⁰ decisions takes 128 KiB at worst.
+/// This many low bits of a sequence number give its position in a chunk, and the other bits select the chunk.
+/// A chunk of 2²⁰ decisions takes 128 KiB at worst.
 const CHUNK_BITS: u32 = 20;
 /// Maximum number of chunks that stay in memory after a checkpoint.
-const CHUNKS_KEPT: usize = 256;
+const CACHED_CHUNKS_MAX: usize = 256;
 /// Maximum number of chunks of one node, enough for 17 billion decisions. The limit is needed for removed
-/// nodes: nobody knows how many decisions they have made, so anybody can invent one.
+/// nodes: their number of decisions is unknown, so a client could fill the disk by sending invented decision ids.
 const CHUNKS_MAX: usize = 1 << 14;
 
 /// Identifies a reward. A decision has one for each metric.
@@ -30,8 +34,7 @@ pub struct RewardKey {
     pub metric: Option<MetricName>,
 }
 
-/// Identifies the rewards of one metric for decisions of one boot of a node whose numbers differ only in the
-/// low bits.
+/// Identifies a chunk: a range of consecutive decisions of one boot, for one metric.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ChunkId {
     boot: u32,
@@ -66,12 +69,13 @@ pub struct RewardIndex {
 }
 
 impl RewardIndex {
-    /// Finds the files without reading them.
+    /// Picks this index's chunk files from `names`, which lists all files of the store. They are read on demand.
     pub fn open(names: &[String], folder: String) -> Self {
         let files = names.iter().filter_map(|name| Some((ChunkId::from_file(&folder, name)?, ()))).collect();
         Self { folder, chunks: BTreeMap::new(), files, uses: 0 }
     }
 
+    /// Whether the chunk for this reward exists already or may still be created.
     pub fn has_capacity(&self, key: &RewardKey) -> bool {
         let (id, _) = position(key);
         let is_known = self.chunks.contains_key(&id) || self.files.contains_key(&id);
@@ -107,12 +111,12 @@ impl RewardIndex {
     /// Marks the decisions of one boot that the Raft log lists as rewarded or retracted.
     pub fn set_all(&mut self, disk: &impl FileStore, boot_credits: &BootCredits) -> io::Result<()> {
         let id = |chunk| ChunkId { boot: boot_credits.boot, chunk, metric: boot_credits.metric.clone() };
-        for (chunk, first, last) in parts(&boot_credits.rewarded) {
+        for (chunk, first, last) in split_by_chunk(&boot_credits.rewarded) {
             let chunk = self.chunk(disk, id(chunk))?;
             chunk.rewarded.insert_range(first..=last);
             chunk.is_saved = false;
         }
-        for (chunk, first, last) in parts(&boot_credits.retracted) {
+        for (chunk, first, last) in split_by_chunk(&boot_credits.retracted) {
             let chunk = self.chunk(disk, id(chunk))?;
             chunk.retracted.insert_range(first..=last);
             chunk.is_saved = false;
@@ -131,7 +135,7 @@ impl RewardIndex {
             chunk.is_saved = true;
             self.files.insert(id.clone(), ());
         }
-        self.forget_unused();
+        self.evict_least_recently_used();
         Ok(())
     }
 
@@ -140,13 +144,13 @@ impl RewardIndex {
         self.chunks.retain(|_, chunk| !chunk.is_saved);
     }
 
-    /// Drops the chunks whose decisions all belong to this boot and are not after `sequence`.
+    /// Deletes the chunks of this boot that end at or before `sequence`. Other boots are not affected.
     pub fn forget_up_to(&mut self, disk: &mut impl FileStore, boot: u32, sequence: u64) -> io::Result<()> {
         let first_kept = (sequence + 1) >> CHUNK_BITS;
         self.forget_where(disk, |id| id.boot == boot && id.chunk < first_kept)
     }
 
-    /// Drops the chunks whose decisions are all not after `last`, those of earlier boots included.
+    /// Deletes the chunks that end at or before `last`, including all chunks of earlier boots.
     pub fn forget_until(&mut self, disk: &mut impl FileStore, last: DecisionNumber) -> io::Result<()> {
         let first_kept = last.sequence.saturating_add(1) >> CHUNK_BITS;
         self.forget_where(disk, |id| (id.boot, id.chunk) < (last.boot, first_kept))
@@ -166,6 +170,7 @@ impl RewardIndex {
         Ok(())
     }
 
+    /// Returns a chunk, which is loaded or created if necessary, and marks it as recently used.
     fn chunk(&mut self, disk: &impl FileStore, id: ChunkId) -> io::Result<&mut Chunk> {
         self.uses += 1;
         if !self.chunks.contains_key(&id) {
@@ -182,13 +187,13 @@ impl RewardIndex {
         Ok(chunk)
     }
 
-    fn forget_unused(&mut self) {
-        if self.chunks.len() <= CHUNKS_KEPT {
+    fn evict_least_recently_used(&mut self) {
+        if self.chunks.len() <= CACHED_CHUNKS_MAX {
             return;
         }
         let mut uses: Vec<u64> = self.chunks.values().map(|chunk| chunk.last_used).collect();
         uses.sort_unstable();
-        let oldest_kept = uses[uses.len() - CHUNKS_KEPT];
+        let oldest_kept = uses[uses.len() - CACHED_CHUNKS_MAX];
         self.chunks.retain(|_, chunk| chunk.last_used >= oldest_kept);
     }
 }
@@ -203,9 +208,9 @@ fn bit_of(sequence: u64) -> u32 {
     (sequence & ((1 << CHUNK_BITS) - 1)) as u32
 }
 
-/// Splits runs by chunk. Returns each chunk with its first and last bit.
-fn parts(runs: &RangeSet) -> impl Iterator<Item = (u64, u32, u32)> {
-    runs.iter().flat_map(|(first, last)| {
+/// Splits ranges of sequence numbers at chunk boundaries. Returns the chunk and the first and last bit of each part.
+fn split_by_chunk(ranges: &RangeSet) -> impl Iterator<Item = (u64, u32, u32)> {
+    ranges.iter().flat_map(|(first, last)| {
         let first_chunk = first >> CHUNK_BITS;
         let last_chunk = last >> CHUNK_BITS;
         (first_chunk..=last_chunk).map(move |chunk| {
@@ -232,7 +237,7 @@ impl ChunkId {
 }
 
 impl Chunk {
-    /// A checksum, then both bitmaps.
+    /// Encodes the chunk as a 4-byte checksum followed by both bitmaps.
     fn to_bytes(&self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; 4];
         self.rewarded.serialize_into(&mut bytes)?;
@@ -352,7 +357,7 @@ mod tests {
             bits.set_rewarded(&disk, &key(1, chunk << CHUNK_BITS)).unwrap();
         }
         bits.save(&mut disk).unwrap();
-        assert_eq!(bits.chunks.len(), CHUNKS_KEPT);
+        assert_eq!(bits.chunks.len(), CACHED_CHUNKS_MAX);
         assert_eq!(bits.state(&disk, &key(1, 0)).unwrap(), REWARDED);
         bits.evict_saved();
         assert_eq!(bits.chunks.len(), 0);

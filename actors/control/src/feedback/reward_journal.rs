@@ -1,11 +1,14 @@
 //! The crash-safe journal in which a node stores the rewards for its decisions (routed prediction requests). That node
 //! is their *home*. A delta is a batch of one node's rewards for the Raft log. A cell is the key by which a delta sums
-//! rewards.
+//! rewards. "The log" always means the Raft log. A boot lasts from one start of the node to the next.
 //!
-//! The journal contains everything: each accepted feedback item, with the cell it was credited to, and marks
-//! that close a delta. All credits since the previous mark belong to the delta with the number of the mark.
-//! So a delta is not written by itself, and is the same each time it is made from the journal. A checkpoint
-//! replaces the segments before it. No record has the label, value or unit that was sent.
+//! The journal is a series of files, called segments. It has a record for each accepted feedback item, with the cell
+//! that it was credited to, and `Sealed` records, each of which closes a delta. A delta consists of all credits since
+//! the previous `Sealed` record, so replaying the journal always rebuilds the same deltas. The replay starts at the
+//! latest checkpoint. Records do not contain the label, value or user id that the client has sent.
+//!
+//! Some rollouts give a default reward to requests without feedback. For these, the node also records every few seconds
+//! how many requests each arm has served. That is called a count, and its mark names the last decision included in it.
 //!
 //! Nothing may be acknowledged before [`RewardJournal::sync`] has returned, and no delta may be proposed
 //! before [`RewardJournal::seal`] has. After an error the journal must be opened again.
@@ -41,9 +44,11 @@ const JOURNAL: &str = "journal";
 const QUARANTINE: &str = "aside";
 const CHECKPOINT: &str = "checkpoint";
 const BOOTS: &str = "boots";
-/// Segments are closed this often within the horizon, so that old ones can be removed even if they never fill.
+/// A roll closes the current segments because of their age, so that they can expire even if they never fill up. This is
+/// the number of rolls within [`JournalLimits::horizon`].
 const ROLLS_PER_HORIZON: u32 = 8;
-/// One record is written as a whole or not at all, and usually has all counts with their mark.
+/// Maximum number of cells in one record of request counts. It is high enough that a count and its mark usually fit
+/// into a single record, which is written atomically.
 const CELLS_PER_RECORD_MAX: usize = super::deltas::CELLS_MAX / 2;
 /// Maximum number of closed deltas that may wait for the log. Beyond this, feedback is refused.
 pub const DELTAS_WAITING_MAX: usize = 64;
@@ -63,7 +68,7 @@ pub struct JournalLimits {
 
 #[derive(Clone, Copy)]
 pub struct JournalContext<'a> {
-    /// The newest applied state.
+    /// Finds the arm for a reward in the newest replicated state.
     pub ledger: &'a dyn ArmLookup,
     pub log_time: LogTime,
     /// Last log entry in the state.
@@ -72,7 +77,8 @@ pub struct JournalContext<'a> {
     pub unix_micros: u64,
     /// Number of decisions that this node has made since its start.
     pub decided: u64,
-    /// Whether this node has returned an item; `None` if it does not know the list.
+    /// Whether the ranking that this node returned for a decision contained the item with this fingerprint. Returns
+    /// `None` if the node does not remember that ranking.
     pub has_served: &'a (dyn Fn(&Decision, u32) -> Option<bool> + Send + Sync),
 }
 
@@ -102,10 +108,11 @@ pub struct RewardJournal<D> {
     counted_at: Option<LogTime>,
     /// The open delta has a reward whose request has not been counted yet.
     awaits_count: bool,
-    /// There are no files, although this is not the node's first start.
+    /// There are no files although this is not the node's first start, so the number of the next delta is unknown.
     has_lost_position: bool,
-    /// The log has no delta with this number or a higher one, unless these files are an older state.
-    unused_at_start: Option<u64>,
+    /// The number of the next delta according to the files at startup. If the log already has a delta with that
+    /// number, the files are out of date.
+    next_delta_at_start: Option<u64>,
     /// The last segment of the journal is full.
     checkpoint_due: bool,
     /// The times at which segments were closed for their age, the oldest first.
@@ -132,8 +139,9 @@ impl<D: FileStore> RewardJournal<D> {
         }
         let journal_state = JournalState::at(&checkpoint, &disk, node, boots.last_unnamed())?;
         let mut journal_state = journal_state.ok_or_else(|| corrupt_file_error(CHECKPOINT))?;
+        // Replay all records after the checkpoint, and stop at the first error.
         let from = Position { segment: checkpoint.from_segment, byte: 0 };
-        let mut failed = None;
+        let mut replay_error = None;
         journal.scan(&disk, from, u64::MAX, |record, next| {
             let folded = match JournalEntry::decode(record) {
                 Ok(JournalEntry { content: Some(content) }) => {
@@ -141,16 +149,16 @@ impl<D: FileStore> RewardJournal<D> {
                 }
                 _ => Err(corrupt_file_error(JOURNAL)),
             };
-            failed = folded.err();
-            failed.is_none()
+            replay_error = folded.err();
+            replay_error.is_none()
         })?;
-        if let Some(error) = failed {
+        if let Some(error) = replay_error {
             return Err(error);
         }
         disk.replace(BOOTS, &encode_file(&boots.stored()))?;
         let all = |segments: &Segments| segments.first_segment()..=segments.last_segment();
         let mut opened = Self {
-            unused_at_start: Some(journal_state.next_delta),
+            next_delta_at_start: Some(journal_state.next_delta),
             rolls: checkpoint.rolls,
             open_since: None,
             unscrubbed_journal: all(&journal),
@@ -168,8 +176,8 @@ impl<D: FileStore> RewardJournal<D> {
             has_lost_position,
             checkpoint_due: false,
         };
-        // If the disk was restored from an older state, the log already has these credits, so new credits need a new
-        // delta.
+        // If the disk was restored from a backup, the log may already have the delta that is open here. Rewards added
+        // to it would be lost, so it is closed.
         if !opened.journal_state.open.is_empty() {
             opened.close_delta()?;
         }
@@ -181,11 +189,11 @@ impl<D: FileStore> RewardJournal<D> {
         self.has_lost_position
     }
 
-    /// Records that the log has this node's deltas up to `number`. A home whose files are lost, or are an older state,
-    /// continues from there, and true is returned. It cannot determine which decisions of earlier starts have a
-    /// reward.
+    /// Records that the log has this node's deltas up to `number`. Returns true if that shows that the files were lost
+    /// or are out of date. The node then numbers its deltas from there on. It also refuses rewards for decisions of
+    /// earlier boots, because it cannot tell which of them were already rewarded.
     pub fn resume_after(&mut self, number: u64) -> Result<bool, SegmentError> {
-        let is_behind = self.unused_at_start.take().is_some_and(|unused| unused <= number);
+        let is_behind = self.next_delta_at_start.take().is_some_and(|next_delta| next_delta <= number);
         if is_behind {
             self.boots.give_up_earlier_boots();
             self.disk.replace(BOOTS, &encode_file(&self.boots.stored()))?;
@@ -202,7 +210,7 @@ impl<D: FileStore> RewardJournal<D> {
         self.journal_state.sealed.len() >= DELTAS_WAITING_MAX
     }
 
-    /// Evaluates feedback about decisions that this node is responsible for, in order, and takes it.
+    /// Evaluates feedback about decisions that this node is responsible for, in order, and appends it to the journal.
     pub fn take(
         &mut self,
         items: &[Feedback],
@@ -227,9 +235,11 @@ impl<D: FileStore> RewardJournal<D> {
         if self.journal.has_unsynced() {
             self.checkpoint_due = self.journal.sync(&mut self.disk)?;
         }
+        // `Segments::sync` returns whether the segment is full.
         if self.quarantined.has_unsynced() && self.quarantined.sync(&mut self.disk)? {
             self.quarantined.begin_segment();
-            self.quarantined.trim_to(&mut self.disk, self.limits.parked_bytes, u64::MAX)?;
+            let no_segment_limit = u64::MAX;
+            self.quarantined.trim_to(&mut self.disk, self.limits.parked_bytes, no_segment_limit)?;
         }
         Ok(())
     }
@@ -247,14 +257,14 @@ impl<D: FileStore> RewardJournal<D> {
     /// Records that the log has confirmed all deltas up to this one.
     pub fn committed(&mut self, number: u64) -> Result<(), SegmentError> {
         if self.journal_state.sealed.front().is_some_and(|first| first.number <= number) {
-            // The next sync makes this durable. After an earlier crash the delta is proposed again.
+            // The next sync makes this durable. If the node crashes before that, it only handles the delta again.
             self.write(Content::Committed(number))?;
         }
         Ok(())
     }
 
-    /// Log time of the last count of the arms. Decisions made since then are taken to be that old. So a
-    /// reward that comes before the next count is in the same slice as the count of its decision.
+    /// Log time of the last request count. Decisions made since then are dated to this time, both by the next count and
+    /// by rewards that arrive before it. That puts a request and its reward into the same time bucket.
     pub fn counted_at(&self) -> Option<LogTime> {
         self.counted_at
     }
@@ -269,10 +279,11 @@ impl<D: FileStore> RewardJournal<D> {
         !self.has_lost_position && !self.is_full()
     }
 
-    /// Records the number of predictions of each counted arm since the start, and the requests that A/B tests
-    /// have assigned since the last call, out of `decided` decisions. The difference to the rewards is the
-    /// number of decisions without one. Called every few seconds; after a crash, later requests and their
-    /// rewards do not count.
+    /// Records a request count, from which rollouts derive how many requests got no reward. `arms` has each arm's total
+    /// of predictions since this node started. `draws` has the requests that A/B tests have assigned since the last
+    /// call. `decided` is the number of decisions in this boot.
+    ///
+    /// Called every few seconds. After a crash, the requests since the last call and their rewards are left out.
     pub fn count_requests(
         &mut self,
         arms: Vec<(CountedArm, u64)>,
@@ -282,17 +293,17 @@ impl<D: FileStore> RewardJournal<D> {
     ) -> Result<(), SegmentError> {
         self.awaits_count = false;
         let since = self.counted_at.replace(log_time).unwrap_or(log_time);
-        let mut known = HashMap::with_capacity(arms.len());
+        let mut totals = HashMap::with_capacity(arms.len());
         let mut new_counts = BTreeMap::<DeltaCell, u64>::new();
         draws.into_iter().for_each(|(cell, count)| *new_counts.entry(cell).or_default() += count);
-        for (arm, prediction_counts) in arms {
+        for (arm, total) in arms {
             let key = (Arc::clone(&arm.rollout), arm.started_at, arm.arm);
-            let count =
-                prediction_counts.saturating_sub(self.prediction_counts.get(&key).copied().unwrap_or(0));
-            known.insert(key, prediction_counts);
+            let count = total.saturating_sub(self.prediction_counts.get(&key).copied().unwrap_or(0));
+            totals.insert(key, total);
             new_counts.extend((count > 0).then(|| (counted_cell(arm), count)));
         }
-        self.prediction_counts = known;
+        self.prediction_counts = totals;
+        // Write the new counts. Their cells carry no reward, hence the 0. Only the last record gets the mark.
         let mark = CountedUntil { until: DecisionNumber { boot: self.boot, sequence: decided }, since };
         let counted = |(cell, count)| PredictionCount { cell: Some(CreditedCell::new(&cell, 0)), count };
         let new_counts = Vec::from_iter(new_counts.into_iter().map(counted));
@@ -327,8 +338,8 @@ impl<D: FileStore> RewardJournal<D> {
         Ok(())
     }
 
-    /// Drops the account of a node for which no member is responsible any more. If the journal brings it back at a
-    /// start, the caller repeats this call.
+    /// Drops what is known about the rewards of a removed node for which no member is responsible any more. This is not
+    /// journaled, so a replay may bring the data back, and the caller then drops it again.
     pub fn forget_node(&mut self, node: NodeId) -> Result<(), SegmentError> {
         if let Some(mut inheritance) = self.journal_state.inherited.remove(&node) {
             inheritance.account.rewarded.forget_until(&mut self.disk, DecisionNumber::ALL)?;
@@ -345,11 +356,11 @@ impl<D: FileStore> RewardJournal<D> {
     /// Returns `None` if no segment is left.
     fn scrub_next_segment(&mut self) -> Result<Option<u64>, SegmentError> {
         let scrubbed =
-            |kept: StoredFeedback| Some(kept.clone().without_values()).filter(|clean| *clean != kept);
+            |stored: StoredFeedback| Some(stored.clone().without_values()).filter(|clean| *clean != stored);
         if let Some(segment) = self.unscrubbed_journal.next() {
             let change = |record: &[u8]| {
-                let Content::Kept(kept) = JournalEntry::decode(record).ok()?.content? else { return None };
-                Some(JournalEntry { content: Some(Content::Kept(scrubbed(kept)?)) }.encode_to_vec())
+                let Content::Kept(stored) = JournalEntry::decode(record).ok()?.content? else { return None };
+                Some(JournalEntry { content: Some(Content::Kept(scrubbed(stored)?)) }.encode_to_vec())
             };
             return self.journal.rewrite(&mut self.disk, segment, change).map(Some);
         }
@@ -363,11 +374,11 @@ impl<D: FileStore> RewardJournal<D> {
     /// Makes the next checkpoint close the last segments, if they have been open for long.
     fn roll_if_due(&mut self, log_time: LogTime) {
         let now = log_time.as_micros();
-        let every = (self.limits.horizon / ROLLS_PER_HORIZON).as_micros() as u64;
+        let roll_interval_micros = (self.limits.horizon / ROLLS_PER_HORIZON).as_micros() as u64;
         let since = *self.open_since.get_or_insert_with(|| self.rolls.last().map_or(now, |roll| roll.at));
         let is_empty = self.journal.end().byte + self.quarantined.end().byte == 0;
-        // A checkpoint would hide that the home has lost its files.
-        if now.saturating_sub(since) < every || is_empty || self.has_lost_position {
+        // Lost files are detected by the absence of a checkpoint, so none may be written until the position is known.
+        if now.saturating_sub(since) < roll_interval_micros || is_empty || self.has_lost_position {
             return;
         }
         if self.quarantined.end().byte > 0 {
@@ -413,12 +424,12 @@ impl<D: FileStore> RewardJournal<D> {
     ) -> Result<PendingReceipt, SegmentError> {
         let key = key_of(feedback);
         let (age, counted, reward_state) = self.decision_facts(feedback, &key, context)?;
-        let kept = |verdict| StoredFeedback::new(feedback, verdict, context.unix_micros).without_values();
+        let record_with = |verdict| StoredFeedback::new(feedback, verdict, context.unix_micros).without_values();
         let without_delta = |receipt| Ok(PendingReceipt { receipt, delta: None });
         let was_served = feedback.item.and_then(|item| (context.has_served)(&feedback.decision, item));
         let verdict = evaluate_feedback(feedback, age, counted, reward_state, context.ledger)
             .if_item_was_served(was_served);
-        let (kept, receipt) =
+        let (stored, receipt) =
             match verdict.at(context.log_time).if_request_is_lost(self.has_lost_request(&key)) {
                 FeedbackVerdict::Refuse(receipt) => return without_delta(receipt),
                 FeedbackVerdict::Duplicate => {
@@ -434,17 +445,17 @@ impl<D: FileStore> RewardJournal<D> {
                         credit.needs_request && !self.journal_state.own.times.covers(key.decision);
                     let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
                     (
-                        StoredFeedback { credit, ..kept(Disposition::Recorded) },
+                        StoredFeedback { credit, ..record_with(Disposition::Recorded) },
                         Receipt::plain(Disposition::Recorded),
                     )
                 }
-                FeedbackVerdict::Uncredited(receipt) => (kept(receipt.verdict), receipt),
+                FeedbackVerdict::Uncredited(receipt) => (record_with(receipt.verdict), receipt),
                 FeedbackVerdict::NeverCredit => {
-                    (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
+                    (record_with(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
                 }
                 FeedbackVerdict::TakeBack => match credited.get(&key).cloned().flatten() {
                     Some(credit) => (
-                        StoredFeedback { credit, ..kept(Disposition::Retracted) },
+                        StoredFeedback { credit, ..record_with(Disposition::Retracted) },
                         Receipt::plain(Disposition::Retracted),
                     ),
                     None => {
@@ -454,13 +465,14 @@ impl<D: FileStore> RewardJournal<D> {
                     }
                 },
             };
+        // A later item of the same batch may retract this reward, and has to know what was credited.
         if !feedback.retract
-            && let Some(wanted) = credited.get_mut(&key)
+            && let Some(original_credit) = credited.get_mut(&key)
         {
-            *wanted = Some(kept.credit.clone());
+            *original_credit = Some(stored.credit.clone());
         }
-        let delta = kept.credit.as_ref().map(|_| self.journal_state.next_delta);
-        self.write(Content::Kept(kept))?;
+        let delta = stored.credit.as_ref().map(|_| self.journal_state.next_delta);
+        self.write(Content::Kept(stored))?;
         self.close_if_full()?;
         Ok(PendingReceipt { receipt, delta })
     }
@@ -475,7 +487,7 @@ impl<D: FileStore> RewardJournal<D> {
         }
     }
 
-    /// Returns the age of a decision, the last count of its arm before it, and the state of its reward.
+    /// Returns the age of a decision, the time of the last request count before it, and the state of its reward.
     fn decision_facts(
         &mut self,
         feedback: &Feedback,
@@ -488,6 +500,7 @@ impl<D: FileStore> RewardJournal<D> {
             return Ok((Age::Never(reason), None, RewardState::default()));
         }
         let is_metric_used = is_metric_used(feedback, context.ledger);
+        // The decision may belong to a removed node from which this one has taken over.
         if let Some(inheritance) = self.journal_state.inherited.get_mut(&key.home) {
             let reward_state = if is_metric_used {
                 inheritance.account.rewarded.state(&self.disk, key)?
@@ -533,8 +546,8 @@ impl<D: FileStore> RewardJournal<D> {
     }
 
     /// Finds the credits of the decisions that are to be retracted, so that exactly the credited value is
-    /// retracted. `None`: not found (yet). `Some(None)`: no arm was credited. Reads the journal once for all
-    /// of them.
+    /// retracted. A value in the map is `None` if no reward was found, and `Some(None)` if the reward was found but had
+    /// gone to no arm. The journal is read once for all items.
     fn credits_to_retract(
         &mut self,
         items: &[Feedback],
@@ -558,14 +571,14 @@ impl<D: FileStore> RewardJournal<D> {
         self.journal.flush(&mut self.disk)?;
         for segment in self.journal_state.segments_with(&rewarded) {
             self.journal.scan(&self.disk, Position { segment, byte: 0 }, segment, |record, _| {
-                let Ok(JournalEntry { content: Some(Content::Kept(kept)) }) = JournalEntry::decode(record)
+                let Ok(JournalEntry { content: Some(Content::Kept(stored)) }) = JournalEntry::decode(record)
                 else {
                     return true;
                 };
-                if !kept.retract
-                    && let Some(wanted) = found.get_mut(&kept.key())
+                if !stored.retract
+                    && let Some(original_credit) = found.get_mut(&stored.key())
                 {
-                    *wanted = Some(kept.credit);
+                    *original_credit = Some(stored.credit);
                     missing -= 1;
                 }
                 missing > 0

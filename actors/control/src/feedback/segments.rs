@@ -64,9 +64,10 @@ impl Segments {
                 segments.segments.insert(number, disk.bytes(&file)?);
             }
         }
+        // A crash may have left a partly written record at the end of the last segment.
         if let Some((&last, &bytes)) = segments.segments.last_key_value() {
             let file = segments.file(last);
-            let intact = intact_bytes(&disk.read(&file)?) as u64;
+            let intact = intact_prefix_len(&disk.read(&file)?) as u64;
             if intact < bytes {
                 tracing::warn!(
                     file,
@@ -78,6 +79,7 @@ impl Segments {
                 segments.segments.insert(last, intact);
             }
         } else {
+            // A new log starts with an empty segment 1.
             segments.segments.insert(1, 0);
         }
         Ok(segments)
@@ -147,8 +149,9 @@ impl Segments {
 
     /// Removes the segments before this one, but never the last.
     pub fn remove_before(&mut self, disk: &mut impl FileStore, segment: u64) -> io::Result<()> {
-        let last = self.last_segment();
-        while let Some((&first, _)) = self.segments.first_key_value().filter(|(n, _)| **n < segment.min(last))
+        let first_kept = segment.min(self.last_segment());
+        while let Some((&first, _)) = self.segments.first_key_value()
+            && first < first_kept
         {
             disk.remove(&self.file(first))?;
             self.segments.remove(&first);
@@ -156,7 +159,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Removes the oldest segments before `before` until at most `bytes_max` bytes are left.
+    /// Removes the oldest segments until at most `bytes_max` bytes are left. Segments numbered `before` or higher stay.
     pub fn trim_to(&mut self, disk: &mut impl FileStore, bytes_max: u64, before: u64) -> io::Result<()> {
         let mut remaining_bytes = self.bytes();
         let mut first_kept = self.first_segment();
@@ -190,6 +193,7 @@ impl Segments {
             let file = self.file(number);
             let content = disk.read(&file)?;
             let mut at = if number == from.segment { from.byte as usize } else { 0 };
+            // `frames::at` returns the record at this offset, unless it is incomplete or fails its checksum.
             while let Some(record) = frames::at(&content, at) {
                 at += HEAD_BYTES + record.len();
                 let next = Position { segment: number, byte: at as u64 };
@@ -197,6 +201,7 @@ impl Segments {
                     return Ok(());
                 }
             }
+            // Only the last segment may end in an incomplete record. In any other, unreadable bytes are corruption.
             if at < content.len() && number != last {
                 return Err(SegmentError::Damaged { name: file, byte: at });
             }
@@ -204,8 +209,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Replaces each record of a segment for which `change` returns another one. Returns their number. Appended
-    /// records must have been synced.
+    /// Replaces each record of a segment for which `change` returns another one. Returns how many were replaced.
+    /// Appended records must have been synced.
     pub fn rewrite(
         &mut self,
         disk: &mut impl FileStore,
@@ -237,7 +242,7 @@ pub fn record_bytes(record: &[u8]) -> u64 {
     (HEAD_BYTES + record.len()) as u64
 }
 
-fn intact_bytes(content: &[u8]) -> usize {
+fn intact_prefix_len(content: &[u8]) -> usize {
     frames::all(content).map(|record| HEAD_BYTES + record.len()).sum()
 }
 

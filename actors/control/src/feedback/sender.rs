@@ -23,7 +23,7 @@ pub(super) struct CreditSender {
     pub(super) store: RewardStore,
     pub(super) replicated: Arc<dyn ReplicatedLog>,
     /// True once this node has caught up with the log and knows which of its deltas the log has. Nothing may
-    /// be sent before, because an old state would lead to an old format.
+    /// be sent before that: the format of a delta depends on the cluster's feature level, which could be out of date.
     pub(super) has_position: Arc<watch::Sender<bool>>,
     /// Publishes the number of this node's last committed delta.
     pub(super) committed: Arc<watch::Sender<u64>>,
@@ -35,8 +35,8 @@ impl CreditSender {
     /// Runs until the store has ended.
     pub(super) async fn run(self) {
         self.find_position().await;
-        let every = self.flush_interval.max(FLUSH_INTERVAL_MIN);
-        let mut ticks = tokio::time::interval(every);
+        let interval = self.flush_interval.max(FLUSH_INTERVAL_MIN);
+        let mut ticks = tokio::time::interval(interval);
         // A late tick must not be followed by an early one.
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -79,7 +79,8 @@ impl CreditSender {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let confirmed = self.replicated.confirmed();
-        if self.store.resume_after(confirmed).await.unwrap_or_default() {
+        let is_disk_outdated = self.store.resume_after(confirmed).await.unwrap_or_default();
+        if is_disk_outdated {
             tracing::warn!(
                 "the log has rewards that this node's disk lacks, so its earlier predictions take no more"
             );
@@ -89,12 +90,13 @@ impl CreditSender {
         self.has_position.send_replace(true);
     }
 
-    /// Marks the known rewards of removed nodes as incomplete, because the deltas that this disk has lost may have
-    /// included some.
+    /// This node also handles the feedback of removed nodes that it has taken over from (its predecessors). The deltas
+    /// that its disk has lost may have rewarded their predictions, so its records of them are marked as incomplete.
     async fn mark_inherited_incomplete(&self) -> Result<(), FeedbackError> {
         let taken_over = self.store.following().await?.taken_over_nodes;
         for removed in self.replicated.predecessors().into_iter().filter(|it| taken_over.contains(&it.node)) {
             self.store.mark_gap(removed.node).await?;
+            // Repeating the takeover extends the gap to the newest prediction that the Raft log knows as rewarded.
             self.store.take_over(removed.node, removed.newest).await?;
         }
         Ok(())
@@ -104,6 +106,7 @@ impl CreditSender {
     async fn send_next(&self) -> Result<bool, FeedbackError> {
         let Some(sealed) = self.store.seal().await? else { return Ok(false) };
         let confirmed = self.replicated.confirmed();
+        // An earlier attempt may have been committed although it timed out, or just before a restart.
         if sealed.number <= confirmed {
             self.confirm(confirmed).await;
             return Ok(true);
@@ -126,17 +129,19 @@ impl CreditSender {
                     "the log refuses rewards of this node; they do not count"
                 );
                 self.metrics.deltas_refused.inc();
+                // Treat the delta as done, so that it does not block all later ones.
                 self.confirm(sealed.number).await;
             }
         }
         Ok(true)
     }
 
+    /// Tells the store, and the requests that wait for a commit, that all deltas up to `number` are done.
     async fn confirm(&self, number: u64) {
         if self.store.committed(number).await.is_ok() {
-            self.committed.send_if_modified(|known| {
-                let is_newer = number > *known;
-                *known = number.max(*known);
+            self.committed.send_if_modified(|published| {
+                let is_newer = number > *published;
+                *published = number.max(*published);
                 is_newer
             });
         }

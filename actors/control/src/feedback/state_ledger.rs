@@ -1,7 +1,11 @@
-//! Finds the arm for a reward in the replicated state. For its newest epochs, a rollout knows which arm a bucket
-//! belonged to. For older epochs, the id of the decision contains the version. A decision is one routed prediction
-//! request. An epoch is a route revision. A bucket is the hash value that selects a request's arm, and a slice is a
-//! time interval in which rewards are summed.
+//! Finds the arm for a reward in the replicated state.
+//!
+//! A decision is one routed prediction request. An epoch is a route revision. A bucket is the hash value that selects a
+//! request's arm, and a slice is a time interval in which rewards are summed. A unit is the entity that an experiment
+//! randomizes, such as a user. A rollout's `missing` option gives a default reward to requests without feedback.
+//!
+//! A rollout remembers the weights of its newest epochs, from which a bucket's arm follows. For older epochs, the arm
+//! comes from `Decision::drawn`: the assigned version and the time of the assignment, as written in the decision's id.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -22,7 +26,7 @@ use crate::rollout::reward_scale::fixed;
 
 pub struct StateLedger {
     state: Arc<State>,
-    /// Learners by the id of their model, built when the first reward is evaluated.
+    /// The recent rollouts of each model by model id, built when the first reward is evaluated.
     by_model: OnceLock<HashMap<u64, Vec<Learner>>>,
 }
 
@@ -62,21 +66,22 @@ impl ArmLookup for StateLedger {
             NoCredit::Unknown(format!("its model (id {}) is not there, or not any more", decision.model_id))
         })?;
         let credited = learners.iter().find_map(|learner| Some((learner, learner.credited_epoch(decision)?)));
-        let Some((learner, epoch)) = credited else { return Err(no_learner(learners, decision)) };
+        let Some((learner, epoch)) = credited else { return Err(explain_unknown_epoch(learners, decision)) };
         let name = &learner.name;
-        let outside = |reason: &str| Err(NoCredit::NotInExperiment(reason.to_owned()));
+        let not_in_experiment = |reason: &str| Err(NoCredit::NotInExperiment(reason.to_owned()));
+        // The reward counts only if the rollout uses rewards, and has itself chosen the version for this request.
         let Some(rule) = &learner.rule else {
-            return outside(&format!("rollout '{name}', which owned the route then, learns from no rewards"));
+            return not_in_experiment(&format!("rollout '{name}', which owned the route then, learns from no rewards"));
         };
         if decision.rule.is_some() {
-            return outside("a rule of the route decided, and no experiment");
+            return not_in_experiment("a rule of the route decided, and no experiment");
         }
         let enrolment = learner.rollout.enrolment();
         if decision.enrolment.is_some_and(|bucket| bucket.get() >= enrolment.get()) {
-            return outside(&format!("its unit does not take part in rollout '{name}'"));
+            return not_in_experiment(&format!("its unit does not take part in rollout '{name}'"));
         }
         let Some(bucket) = decision.arm else {
-            return outside("the request named its version, and no experiment decided");
+            return not_in_experiment("the request named its version, and no experiment decided");
         };
         let Some(arm) = learner.find_assigned_version(decision, bucket) else {
             return Err(NoCredit::Unknown(format!(
@@ -89,12 +94,13 @@ impl ArmLookup for StateLedger {
             Some(metric) => learner.guardrail_rule(metric)?,
         };
         let missing = learner.rollout.missing_of(metric);
+        // After this deadline the request gets the default reward, and real feedback is too late.
         let closes_at = missing
             .zip(decision.drawn)
             .map(|(missing, drawn)| drawn.at().plus_micros(missing.after.as_micros()));
         Ok(Credit {
             closes_at,
-            needs_request: missing.is_some() || (metric == PRIMARY && counts_arms(&learner.rollout)),
+            needs_request: missing.is_some() || (metric == PRIMARY && counts_requests_by_arm(&learner.rollout)),
             rollout: Arc::clone(name),
             started_at: learner.rollout.started_at,
             arm,
@@ -108,7 +114,7 @@ impl ArmLookup for StateLedger {
 
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm> {
         let mut arms = Vec::new();
-        for rollout in self.state.rollouts.active().filter(|rollout| counts_arms(rollout)) {
+        for rollout in self.state.rollouts.active().filter(|rollout| counts_requests_by_arm(rollout)) {
             let model = self.state.models.get(rollout.spec.model.as_str());
             let (Some(model), Some(newest)) = (model, rollout.epochs.last()) else { continue };
             arms.extend(rollout.arms_taking_part().map(|arm| CountedArm {
@@ -123,11 +129,12 @@ impl ArmLookup for StateLedger {
         arms
     }
 
+    /// Returns the key under which an A/B test with a default reward counts this group of assigned requests.
     fn cell_of_draw(&self, draw: &AssignmentCell) -> Option<DeltaCell> {
-        let counts_it = |learner: &&Learner| {
+        let counts_this_assignment = |learner: &&Learner| {
             learner.rollout.missing_by_unit().is_some() && learner.rollout.stratum_at(draw.epoch).is_some()
         };
-        let Learner { rollout, name, .. } = self.learners(draw.model_id)?.iter().find(counts_it)?;
+        let Learner { rollout, name, .. } = self.learners(draw.model_id)?.iter().find(counts_this_assignment)?;
         let AssignmentCell { epoch, arm, at, cluster, .. } = *draw;
         let started_at = rollout.started_at;
         let slice = rollout.slice_of(at);
@@ -176,28 +183,31 @@ impl Learner {
         })
     }
 
-    /// A reward belongs to the time of its decision, however late it comes. Only if the id is an old one
-    /// without a time, it belongs to the current slice. If decisions without a reward count, the reward
-    /// belongs to the slice in which its decision was `counted`, which is slightly earlier. An inexact
-    /// `counted` may be later than the decision and is then ignored.
+    /// Returns the slice of a reward, which is that of its decision, however late the reward arrives. Ids from earlier
+    /// releases contain no time, and fall back to the current slice.
+    ///
+    /// If the rollout has a default reward, a reward must be in the same slice as the count of its request. `counted`
+    /// is the time under which the request was counted, normally just before the decision. It is an estimate, and is
+    /// ignored if it is later than the decision.
     fn slice_of(&self, decision: &Decision, counted: Option<LogTime>) -> u32 {
         if let Some(draw) = self.rollout.missing_by_unit().and_then(|_| AssignmentCell::new(decision)) {
             return self.rollout.slice_of(draw.at);
         }
         let drawn = decision.drawn.map(|drawn| drawn.at());
-        let counted = if counts_missing(&self.rollout) { counted } else { None };
+        let counted = if has_default_reward(&self.rollout) { counted } else { None };
         let decided = drawn.into_iter().chain(counted).min();
         decided.map_or(self.slice, |decided| self.rollout.slice_of(decided))
     }
 
-    /// Returns the epoch at which the reward is credited. `None`: the decision was not made in this rollout,
+    /// Returns the epoch at which the reward is credited, or `None` if the decision was not made in this rollout
     /// or it is not known any more which version was assigned. A bandit may have thousands of equivalent
     /// epochs, so one represents them all.
     fn credited_epoch(&self, decision: &Decision) -> Option<Epoch> {
         let rollout = &self.rollout;
-        let identifies_unit = || decision.drawn.is_some_and(|drawn| drawn.version < self.versions_end);
+        let id_has_valid_version = || decision.drawn.is_some_and(|drawn| drawn.version < self.versions_end);
+        // `epoch` finds only epochs whose weights are remembered. `stratum_at` also finds a bandit's older epochs.
         let is_known = rollout.epoch(decision.epoch).is_some()
-            || (rollout.stratum_at(decision.epoch).is_some() && identifies_unit());
+            || (rollout.stratum_at(decision.epoch).is_some() && id_has_valid_version());
         match rollout.spec.strategy {
             _ if !is_known => None,
             Strategy::Bandit(_) => rollout.epochs.last().map(|newest| newest.epoch),
@@ -212,13 +222,14 @@ impl Learner {
     }
 }
 
-fn counts_missing(rollout: &Rollout) -> bool {
+fn has_default_reward(rollout: &Rollout) -> bool {
     rollout.spec.reward().is_some_and(|reward| reward.missing.is_some())
 }
 
-/// Whether requests are counted by arm. An A/B test counts them by unit.
-fn counts_arms(rollout: &Rollout) -> bool {
-    !rollout.is_clustered() && counts_missing(rollout)
+/// Whether this is a bandit with a default reward, which needs one request count for each arm. An A/B test instead
+/// counts requests by cluster, which is a group of units.
+fn counts_requests_by_arm(rollout: &Rollout) -> bool {
+    !rollout.is_clustered() && has_default_reward(rollout)
 }
 
 fn learners(state: &State) -> HashMap<u64, Vec<Learner>> {
@@ -236,7 +247,7 @@ fn learners(state: &State) -> HashMap<u64, Vec<Learner>> {
 }
 
 /// Explains why no rollout has the epoch: it was too long ago, or no rollout ever had it.
-fn no_learner(learners: &[Learner], decision: &Decision) -> NoCredit {
+fn explain_unknown_epoch(learners: &[Learner], decision: &Decision) -> NoCredit {
     let epoch = decision.epoch;
     let forgotten = learners.iter().find(|learner| {
         let started = learner.rollout.started_at.get() <= epoch.get();
@@ -262,7 +273,7 @@ fn guardrails_of(spec: &RolloutSpec) -> &[Guardrail] {
 }
 
 /// The reward that the plan defines. If the plan defines none but a gate uses rewards, any number is a
-/// reward. `None`: nothing would use the rewards.
+/// reward. Returns `None` if nothing would use the rewards.
 fn learnt_reward(spec: &RolloutSpec) -> Option<Cow<'_, Reward>> {
     if let Some(reward) = spec.reward() {
         return Some(Cow::Borrowed(reward));
@@ -274,17 +285,17 @@ fn learnt_reward(spec: &RolloutSpec) -> Option<Cow<'_, Reward>> {
 }
 
 fn rule_of(reward: &Reward) -> RewardRule {
-    let most = Fixed::from_f64(Fixed::MAGNITUDE_MAX).unwrap_or(Fixed::ONE);
-    let least = Fixed::from_f64(-Fixed::MAGNITUDE_MAX).unwrap_or(Fixed::ZERO);
+    let highest = Fixed::from_f64(Fixed::MAGNITUDE_MAX).unwrap_or(Fixed::ONE);
+    let lowest = Fixed::from_f64(-Fixed::MAGNITUDE_MAX).unwrap_or(Fixed::ZERO);
     let (floor, ceiling, only_bounds) = match reward.kind {
         RewardKind::Conversion => (Fixed::ZERO, Fixed::ONE, true),
         RewardKind::Bounded { floor, ceiling } => (fixed(floor), fixed(ceiling), false),
-        RewardKind::Unbounded => (least, most, false),
+        RewardKind::Unbounded => (lowest, highest, false),
     };
     let labels = if reward.labels.is_empty() {
         [("true".to_owned(), Fixed::ONE), ("false".to_owned(), Fixed::ZERO)].into()
     } else {
-        reward.labels.iter().map(|(label, counts)| (label.clone(), fixed(*counts))).collect()
+        reward.labels.iter().map(|(label, value)| (label.clone(), fixed(*value))).collect()
     };
     RewardRule { floor, ceiling, only_bounds, labels }
 }

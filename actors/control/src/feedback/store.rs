@@ -1,6 +1,8 @@
-//! One thread owns the files of feedback. Callers wait for it, and everything that arrives meanwhile is written with
-//! one flush. A decision is one routed prediction request, and its home is the node that made it. A delta is a batch of
-//! one node's rewards for the Raft log.
+//! The thread that owns the feedback files: the journal of rewards, and the outbox of feedback that waits for delivery.
+//! It handles all queued requests together, syncs the files once, and only then replies (group commit).
+//!
+//! A decision is one routed prediction request, and its home is the node that made it. A delta is a batch of one node's
+//! rewards for the Raft log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,11 +39,11 @@ const QUEUED_REQUESTS_MAX: usize = 4_096;
 const ITEMS_PER_FLUSH_MAX: usize = 50_000;
 /// Time between two calls of [`RewardJournal::maintain`].
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time between two counts of the predictions of each arm, for rollouts in which decisions without a reward
-/// count.
+/// Time between two counts of the predictions of each arm, which rollouts need if they give a default reward to
+/// requests without feedback.
 const COUNTING_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
-/// Used if space has to be freed first.
+/// The retry delay that clients are given if the disk or the outbox is full.
 const RETRY_AFTER_FULL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
@@ -50,6 +52,7 @@ pub(super) struct StoreConfig {
     pub(super) is_durable: bool,
     pub(super) node: NodeId,
     pub(super) boot: u32,
+    /// Limits of the journal, which holds the rewards that this node handles as their home.
     pub(super) home: JournalLimits,
     pub(super) outbox_bytes_max: u64,
 }
@@ -66,8 +69,8 @@ pub struct NodeCounts {
     pub has_served: HasServed,
 }
 
-/// Determines whether this node has returned the item with this fingerprint; `None` if it does not know the
-/// list.
+/// Determines whether the ranking that this node returned for a decision contained the item with this fingerprint.
+/// Returns `None` if the node does not remember that ranking.
 pub type HasServed = Arc<dyn Fn(&Decision, u32) -> Option<bool> + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -103,7 +106,9 @@ enum StoreRequest {
 pub(super) struct RewardStore {
     request_sender: mpsc::Sender<StoreRequest>,
     folder: Arc<Path>,
+    /// One permit for each feedback item that may wait for the thread.
     permits: Arc<Semaphore>,
+    /// The message of the error that has stopped the thread, if any.
     pub(super) failure: Arc<OnceLock<String>>,
 }
 
@@ -145,7 +150,7 @@ impl RewardStore {
         self.send_request(|reply| StoreRequest::Quarantine { items, reply }).await
     }
 
-    /// Keeps all items for their home, or none.
+    /// Puts the items into the outbox for later delivery to their home. Either all of them are stored or none.
     pub(super) async fn put(&self, home: NodeId, items: Vec<Feedback>) -> Result<(), FeedbackError> {
         let _permit = self.reserve(items.len())?;
         let put = self.send_request(|reply| StoreRequest::Put { home, items, reply }).await?;
@@ -194,6 +199,7 @@ impl RewardStore {
         self.send_request(|reply| StoreRequest::Following { reply }).await
     }
 
+    /// Records which decisions of another node the Raft log lists as rewarded.
     pub(super) async fn apply_credits(
         &self,
         node: NodeId,
@@ -202,6 +208,7 @@ impl RewardStore {
         self.send_request(|reply| StoreRequest::ApplyCredits { node, credits, reply }).await
     }
 
+    /// Records that some rewards of another node's decisions may have been missed.
     pub(super) async fn mark_gap(&self, node: NodeId) -> Result<(), FeedbackError> {
         self.send(StoreRequest::MarkGap { node }).await
     }
@@ -210,6 +217,7 @@ impl RewardStore {
         self.send(StoreRequest::Forget { node }).await
     }
 
+    /// Records that the rewards of other nodes have been read from all Raft log entries before `until`.
     pub(super) async fn mark_read(&self, until: LogIndex) -> Result<(), FeedbackError> {
         self.send(StoreRequest::MarkRead { until }).await
     }
@@ -237,11 +245,12 @@ impl RewardStore {
         self.send_request(|reply| StoreRequest::End { reply }).await
     }
 
-    /// Checks that there is free space on the disk and in the queue. Feedback leaves some disk space to the
-    /// log, as models do.
+    /// Reserves capacity in the queue for this many items. Also fails if the disk is nearly full, because the last of
+    /// its space is reserved for the Raft log.
     fn reserve(&self, items: usize) -> Result<tokio::sync::OwnedSemaphorePermit, FeedbackError> {
-        // If the free space is unknown, a full disk shows when it is written to.
-        if let Ok(Err(full)) = check_space(&self.folder, 0) {
+        // A failure to measure the free space is ignored. If the disk is full, the write will report it.
+        let extra_bytes = 0;
+        if let Ok(Err(full)) = check_space(&self.folder, extra_bytes) {
             return Err(FeedbackError::Overloaded { text: full.to_string(), retry_after: RETRY_AFTER_FULL });
         }
         let items = u32::try_from(items).unwrap_or(u32::MAX);
@@ -296,28 +305,30 @@ impl<D: FileStore> Writer<D> {
         let mut last_counting = Instant::now();
         self.run_housekeeping()?;
         while let Some(request) = receiver.blocking_recv() {
+            // Handle this request and those queued behind it as one batch.
             let mut replies: Vec<DeferredReply> = Vec::new();
-            let mut ending = None;
+            let mut end_reply = None;
             let mut items = 0;
             let mut next = Some(request);
             while let Some(request) = next.take() {
                 items += request.items();
                 match request {
-                    StoreRequest::End { reply } => ending = Some(reply),
+                    StoreRequest::End { reply } => end_reply = Some(reply),
                     request => replies.extend(self.handle_request(request)?),
                 }
-                if items < ITEMS_PER_FLUSH_MAX && ending.is_none() {
+                if items < ITEMS_PER_FLUSH_MAX && end_reply.is_none() {
                     next = receiver.try_recv().ok();
                 }
             }
+            // Nothing is acknowledged before it is durable.
             self.journal.sync()?;
             self.outbox.sync()?;
-            replies.into_iter().for_each(|answer| answer());
-            if ending.is_some() || last_counting.elapsed() >= COUNTING_INTERVAL {
+            replies.into_iter().for_each(|send_reply| send_reply());
+            if end_reply.is_some() || last_counting.elapsed() >= COUNTING_INTERVAL {
                 self.count_requests()?;
                 last_counting = Instant::now();
             }
-            if let Some(reply) = ending {
+            if let Some(reply) = end_reply {
                 let view = self.replicated.view();
                 self.journal.end(view.log_time, (self.counts.decided)())?;
                 let _ = reply.send(());
@@ -343,12 +354,16 @@ impl<D: FileStore> Writer<D> {
         // decision.
         let answered = if arms.is_empty() { Traffic::default() } else { (self.counts.answered)() };
         let decided = (self.counts.decided)();
-        let answers = |arm: &CountedArm| {
+        let prediction_count = |arm: &CountedArm| {
             let version = VersionId { model_id: arm.model_id, ordinal: arm.arm };
             let requests = answered.requests_at(version, arm.started_at.get()..u64::MAX);
+            // Successful requests, plus those that failed because a looked-up input had no value.
             requests.latency.count() + requests.lacking
         };
-        let arms = arms.into_iter().map(|arm| (answers(&arm), arm)).map(|(count, arm)| (arm, count));
+        let arms = arms.into_iter().map(|arm| {
+            let count = prediction_count(&arm);
+            (arm, count)
+        });
         self.journal.count_requests(arms.collect(), draws, view.log_time, decided)
     }
 
@@ -418,11 +433,13 @@ impl<D: FileStore> Writer<D> {
             StoreRequest::Erase { erasure, model_id, reply } => {
                 let erased = erasure.requests();
                 let is_unwanted = |Feedback { decision, unit, .. }: &Feedback| {
-                    let is_named = || erased.ids().any(|id| unit.as_deref() == Some(id));
-                    let is_fully_erased = erased.extent(decision, "") == Some(Extent::Complete);
-                    // The id of a deleted model is not known.
+                    let is_unit_erased = || erased.ids().any(|id| unit.as_deref() == Some(id));
+                    let no_request_id = "";
+                    let is_fully_erased = erased.extent(decision, no_request_id) == Some(Extent::Complete);
+                    // `model_id` is `None` if the model was deleted. Items are then matched by their decision alone,
+                    // because the same unit (such as a user id) may also occur in feedback for other models.
                     model_id.map_or(is_fully_erased, |id| {
-                        id == decision.model_id && (is_fully_erased || is_named())
+                        id == decision.model_id && (is_fully_erased || is_unit_erased())
                     })
                 };
                 defer_reply(reply, self.journal.scrub()? + self.outbox.erase(is_unwanted)?)
@@ -440,6 +457,7 @@ impl<D: FileStore> Writer<D> {
         })
     }
 
+    /// The outer error is a storage failure, which stops the thread. The inner one only refuses this request.
     fn take(
         &mut self,
         items: &[Feedback],

@@ -1,8 +1,9 @@
 //! Reads from the Raft log which decisions (routed prediction requests) of other nodes were credited with a reward, and
 //! takes over the decisions of removed nodes. The log has these credits in batches, called deltas.
 //!
-//! A node follows the nodes that it would take over from next. So it knows which of their decisions have a
-//! reward for as long as rewards may come, even if the event history does not go back that far.
+//! The deltas are read from the event history, which may drop them while their decisions can still be rewarded. So a
+//! node does not wait for a removal: it *follows* the nodes that it would take over from, by regularly copying their
+//! credits to its own store. If it may have missed some, it records a *gap*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,7 +58,7 @@ pub(super) async fn run(
         let removed: Vec<_> = replicated.predecessors().into_iter().filter(is_new).collect();
         if !removed.is_empty() || last_read.is_none_or(|at| at.elapsed() >= FOLLOW_INTERVAL) {
             last_read = Some(Instant::now());
-            match take_over(&store, &*replicated, &mut following, &removed).await {
+            match follow_and_take_over(&store, &*replicated, &mut following, &removed).await {
                 Ok(()) => {}
                 Err(CreditReadError::StoreEnded(error)) => {
                     return tracing::debug!(%error, "stopped tracking the rewards of other nodes");
@@ -77,7 +78,7 @@ pub(super) async fn run(
 }
 
 /// Reads all new credits, then takes over from the removed nodes.
-async fn take_over(
+async fn follow_and_take_over(
     store: &RewardStore,
     replicated: &dyn ReplicatedLog,
     following: &mut FollowedNodes,
@@ -95,14 +96,15 @@ async fn take_over(
     Ok(())
 }
 
-/// Drops the accounts of the removed nodes that the state has forgotten.
+/// Drops the stored credits of nodes that were removed so long ago that the replicated state no longer lists them.
 async fn forget_unknown(
     store: &RewardStore,
     replicated: &dyn ReplicatedLog,
     following: &mut FollowedNodes,
 ) -> Result<(), FeedbackError> {
     let applied = replicated.view().applied.get();
-    // After a start, the state may be older than the journal, and not know a node yet.
+    // After a restart, the replicated state may lag and not know a node yet. So a node counts as forgotten only if the
+    // log entry at which it joined has been applied. The index of that entry is its id minus `NODE_ID_OFFSET`.
     let is_forgotten = |node: &&NodeId| {
         node.get().saturating_sub(NODE_ID_OFFSET) < applied
             && replicated.owner_of(**node) == DecisionOwner::UnknownNode
@@ -125,59 +127,63 @@ async fn read_credits(
     following: &mut FollowedNodes,
     nodes: BTreeSet<NodeId>,
 ) -> Result<(), CreditReadError> {
-    let known = following.clone();
-    let start = |node: &NodeId| {
-        if known.nodes.contains(node) {
-            known.until
+    let already_followed = following.clone();
+    let first_unread_index = |node: &NodeId| {
+        if already_followed.nodes.contains(node) {
+            already_followed.until
         } else {
             // The log has no credits for a node before it joined.
             LogIndex::new(node.get().saturating_sub(NODE_ID_OFFSET))
         }
     };
-    let Some(mut next) = nodes.iter().map(start).min() else { return Ok(()) };
+    let Some(mut next) = nodes.iter().map(first_unread_index).min() else { return Ok(()) };
     let newest_delta = replicated.newest_delta();
-    // Each delta names the one before it. Finds the nodes whose credits were in a delta that should have been
-    // read but is missing.
-    let have_missed = |before: Option<LogIndex>, next: LogIndex| {
-        let is_missing = |node: &&NodeId| before.is_some_and(|before| before >= start(node).max(next));
+    // Takes the index of a delta that should have been read by now. If the read position `next` has not passed it, the
+    // history has lost that delta, and the nodes whose credits it may have contained are returned.
+    let nodes_with_gap = |delta_index: Option<LogIndex>, next: LogIndex| {
+        let is_missing = |node: &&NodeId| delta_index.is_some_and(|delta_index| delta_index >= first_unread_index(node).max(next));
         nodes.iter().filter(is_missing).copied().collect::<Vec<_>>()
     };
-    for node in nodes.difference(&known.nodes) {
+    // Nodes that were not followed before start with a gap, because their early deltas may have expired.
+    for node in nodes.difference(&already_followed.nodes) {
         store.mark_gap(*node).await?;
     }
-    // Searching the history for the next entry takes longer than seeing that there is no new delta.
-    let is_behind = |next: LogIndex| newest_delta.is_some_and(|newest| newest >= next);
-    while is_behind(next)
+    // This cheap check avoids a search of the history when there is no new delta.
+    let has_unread_deltas = |next: LogIndex| newest_delta.is_some_and(|newest| newest >= next);
+    while has_unread_deltas(next)
         && let Some(page) = replicated.deltas(next).await.map_err(CreditReadError::NotNow)?
     {
         let mut received: BTreeMap<NodeId, Vec<(LogTime, Credits)>> = BTreeMap::new();
         for delta in page.deltas {
-            for node in have_missed(delta.previous, next) {
-                send(store, &mut received).await?;
+            // Each delta has the index of the previous one, which reveals a lost delta. Credits that were read before
+            // the gap must reach the store first.
+            for node in nodes_with_gap(delta.previous, next) {
+                flush_to_store(store, &mut received).await?;
                 store.mark_gap(node).await?;
             }
             next = LogIndex::new(delta.index.get() + 1);
             for credits in delta.credits {
-                if nodes.contains(&credits.home) && delta.index >= start(&credits.home) {
+                if nodes.contains(&credits.home) && delta.index >= first_unread_index(&credits.home) {
                     received.entry(credits.home).or_default().push((delta.at, credits));
                 }
             }
         }
-        send(store, &mut received).await?;
+        flush_to_store(store, &mut received).await?;
         next = next.max(page.next);
     }
-    for node in have_missed(newest_delta, next) {
+    // The newest delta may be lost too, and no later one would reveal that.
+    for node in nodes_with_gap(newest_delta, next) {
         store.mark_gap(node).await?;
     }
-    if next > known.until || !nodes.is_subset(&known.nodes) {
-        following.until = known.until.max(next);
+    if next > already_followed.until || !nodes.is_subset(&already_followed.nodes) {
+        following.until = already_followed.until.max(next);
         following.nodes.extend(nodes.iter().copied());
         store.mark_read(following.until).await?;
     }
     Ok(())
 }
 
-async fn send(
+async fn flush_to_store(
     store: &RewardStore,
     received: &mut BTreeMap<NodeId, Vec<(LogTime, Credits)>>,
 ) -> Result<(), FeedbackError> {

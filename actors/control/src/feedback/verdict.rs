@@ -1,4 +1,4 @@
-//! Decides how a feedback item is handled. Pure.
+//! Decides how a feedback item is handled. Does no I/O.
 //! A decision is one routed prediction request. A decision is credited when its reward is added to an arm.
 
 use starling_domain::LogTime;
@@ -11,7 +11,7 @@ use super::reward_index::RewardState;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum FeedbackVerdict {
-    /// Keep nothing.
+    /// The feedback is invalid or out of range, so store nothing. The receipt tells the client the reason.
     Refuse(Receipt),
     /// Keep nothing, because the decision already has its reward or its retraction.
     Duplicate,
@@ -23,7 +23,7 @@ pub enum FeedbackVerdict {
     Uncredited(Receipt),
     /// Take back the credit of the decision's reward.
     TakeBack,
-    /// Remember that the reward must not count if it comes later.
+    /// A retraction has arrived before its reward. Remember it, so that the reward does not count if it comes later.
     NeverCredit,
 }
 
@@ -41,8 +41,9 @@ impl FeedbackVerdict {
         }
     }
 
-    /// Quarantines a click on an item that the request did not return, so that a later click can still be its reward.
-    /// If the returned list is unknown, the click counts, which favours no arm.
+    /// Quarantines a click on an item that was not in the ranking that the request returned. A later, valid click can
+    /// then still reward the request. If the ranking is unknown (`was_served` is `None`), the click counts. That
+    /// applies to all arms equally, so it does not bias the experiment.
     pub fn if_item_was_served(self, was_served: Option<bool>) -> Self {
         match (&self, was_served) {
             (Self::Credit(..) | Self::Uncredited(_) | Self::Duplicate, Some(false)) => {
@@ -52,7 +53,8 @@ impl FeedbackVerdict {
         }
     }
 
-    /// A reward without its request would make the arm look better than it is.
+    /// Quarantines a reward if its rollout counts requests, but the node crashed before it had counted this one.
+    /// Counting the reward without its request would make the arm look better than it is.
     pub fn if_request_is_lost(self, is_lost: bool) -> Self {
         match &self {
             Self::Credit(credit, _) if credit.needs_request && is_lost => {
@@ -65,8 +67,8 @@ impl FeedbackVerdict {
     }
 }
 
-/// Evaluates feedback by the age of the decision and the state of its reward. `counted` is passed on to
-/// [`ArmLookup::credit_to`].
+/// Evaluates feedback by the age of the decision and the state of its reward. `counted` is the time of the node's last
+/// request count before the decision, by which [`ArmLookup::credit_to`] dates the reward.
 pub fn evaluate_feedback(
     feedback: &Feedback,
     age: Age,
@@ -91,10 +93,11 @@ pub fn evaluate_feedback(
             return FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::Unknown, reason));
         }
     }
-    // Nothing is remembered for metrics that no rollout uses, because anybody can invent one.
-    let credit = || ledger.credit_to(&feedback.decision, feedback.metric.as_ref(), counted);
+    let find_credit = || ledger.credit_to(&feedback.decision, feedback.metric.as_ref(), counted);
+    // A named metric is checked first, even for a retraction. Reward states are stored for each metric, so clients
+    // could otherwise create unlimited state by inventing metric names.
     if feedback.metric.is_some()
-        && let Err(no_credit) = credit()
+        && let Err(no_credit) = find_credit()
     {
         return uncredited_metric_verdict(no_credit);
     }
@@ -108,7 +111,8 @@ pub fn evaluate_feedback(
     if reward_state.rewarded {
         return FeedbackVerdict::Duplicate;
     }
-    let credit = match credit() {
+    // This is the decision's first reward. Find its arm, and then check its value against the rollout's rule.
+    let credit = match find_credit() {
         Ok(credit) => credit,
         Err(NoCredit::Unknown(reason)) => {
             return FeedbackVerdict::Quarantine(Receipt::with_reason(Disposition::Unknown, reason));

@@ -41,12 +41,12 @@ pub struct ClientOptions {
     pub http2_only: bool,
     /// The number of connections to each server that stay open between calls. The default suits occasional calls.
     pub idle_connections: Option<usize>,
-    /// How long they stay open. Default: 90 seconds.
+    /// How long an idle connection stays open. Default: 90 seconds.
     pub idle_timeout: Option<Duration>,
 }
 
-/// Cheap to create and to clone. Clones share their connections. Files are read at the first call that needs
-/// them.
+/// Cheap to create and to clone. Clones share their connections. The certificate files are read at the first call
+/// that needs them.
 #[derive(Clone)]
 pub struct Client {
     options: Arc<ClientOptions>,
@@ -54,7 +54,8 @@ pub struct Client {
     transports: Arc<Mutex<HashMap<TransportKey, Transport>>>,
 }
 
-/// The cache key of a transport. There are only a few keys, because the environment names at most two proxies.
+/// The cache key of a transport, which is a connection pool. The cache needs no size limit, because the environment
+/// names at most two proxies: one for HTTP and one for HTTPS.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct TransportKey {
     is_https: bool,
@@ -75,7 +76,8 @@ impl Client {
 
     #[cfg(test)]
     pub(super) fn with_proxy(self, proxy: &str) -> Self {
-        Self { proxies: Proxies::all(proxy, ""), ..self }
+        let no_exceptions = "";
+        Self { proxies: Proxies::all(proxy, no_exceptions), ..self }
     }
 
     /// Sends the request and reads the whole response. A status outside 200 to 299 is an error.
@@ -97,14 +99,14 @@ impl Client {
             let page = self.read(request, &url).await?;
             bytes += page.body.len();
             if bytes > request.body_bytes_max {
-                return Err(failed(&request.url, too_large(request)));
+                return Err(error_at(&request.url, too_large(request)));
             }
             items.extend(page.json::<Vec<T>>()?);
             let Some(next) = headers::next_link(&page.headers) else { return Ok(items) };
             url = resolve(&page.url, next)?;
         }
         let reason = format!("the list has more than {PAGES_MAX} pages");
-        Err(failed(&request.url, ErrorKind::InvalidResponse(reason)))
+        Err(error_at(&request.url, ErrorKind::InvalidResponse(reason)))
     }
 
     /// Returns as soon as the head of a successful response has arrived.
@@ -126,12 +128,12 @@ impl Client {
         let (url, response) = self.open(request, url).await?;
         let (head, body) = response.into_parts();
         let body = timeout(request.timeout, Limited::new(body, request.body_bytes_max).collect()).await;
-        let body = body.map_err(|_| failed(&url, ErrorKind::Timeout(request.timeout)))?;
+        let body = body.map_err(|_| error_at(&url, ErrorKind::Timeout(request.timeout)))?;
         let body = body.map_err(|error| {
             if error.is::<LengthLimitError>() {
-                failed(&url, too_large(request))
+                error_at(&url, too_large(request))
             } else {
-                failed(&url, ErrorKind::Interrupted(innermost(&*error).to_string()))
+                error_at(&url, ErrorKind::Interrupted(innermost(&*error).to_string()))
             }
         })?;
         let trailers = body.trailers().cloned().unwrap_or_default();
@@ -150,7 +152,7 @@ impl Client {
     async fn open(&self, request: &Request, start: &Url) -> Result<(Url, http::Response<Body>), HttpError> {
         let mut url = start.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = Box::pin(self.exchange(request, &url)).await.map_err(|kind| failed(&url, kind))?;
+            let response = Box::pin(self.exchange(request, &url)).await.map_err(|kind| error_at(&url, kind))?;
             let status = response.status();
             if status.is_success() {
                 return Ok((url, response));
@@ -159,20 +161,21 @@ impl Client {
                 if status.is_redirection() { headers::text(response.headers(), LOCATION) } else { None };
             let next = location.and_then(|location| url.join(location).ok());
             match next {
-                Some(next) if follows(request, status, &next) => url = resolve(&url, next.as_str())?,
-                next => return Err(rejected(request, &url, response, next.as_ref()).await),
+                Some(next) if may_follow_redirect(request, status, &next) => url = resolve(&url, next.as_str())?,
+                next => return Err(read_rejection(request, &url, response, next.as_ref()).await),
             }
         }
         let reason = format!("it redirects more than {REDIRECTS_MAX} times");
-        Err(failed(start, ErrorKind::InvalidResponse(reason)))
+        Err(error_at(start, ErrorKind::InvalidResponse(reason)))
     }
 
+    /// Sends one request to `url`, without retries or redirects.
     async fn exchange(&self, request: &Request, url: &Url) -> Result<http::Response<Body>, ErrorKind> {
         let (key, transport) = self.transport(url).await?;
         let response = timeout(request.timeout, transport.send(request.to(url))).await;
         let response = response.unwrap_or(Err(ErrorKind::Timeout(request.timeout)));
-        let has_own_files = key.presents_certificate || (key.is_https && self.options.ca_file.is_some());
-        if response.is_err() && has_own_files {
+        let uses_certificate_files = key.presents_certificate || (key.is_https && self.options.ca_file.is_some());
+        if response.is_err() && uses_certificate_files {
             // The certificate files may have been renewed, so the next call reads them again.
             self.transports.lock().await.remove(&key);
         }
@@ -185,6 +188,7 @@ impl Client {
         }
         let proxy = self.proxies.for_url(url);
         let is_https = url.scheme() == "https";
+        // The client certificate is presented only to the server that it is meant for.
         let certificate = self.options.certificate.as_ref();
         let certificate = certificate.filter(|own| is_https && own.server.origin() == url.origin()).cloned();
         let key = TransportKey {
@@ -214,6 +218,7 @@ where
     F: Future<Output = Result<T, HttpError>>,
 {
     let mut backoff = Backoff::new(retry.first_pause, retry.longest_pause);
+    // The last attempt comes after the loop, because its result is returned whatever it is.
     for _ in 1..retry.attempts {
         let error = match Box::pin(attempt()).await {
             Ok(value) => return Ok(value),
@@ -224,13 +229,14 @@ where
             return Err(error);
         }
         tracing::debug!(%error, "retrying an HTTP request");
+        // `shortened` only has an effect in tests, which it speeds up.
         tokio::time::sleep(requested.max(shortened(backoff.next_wait()))).await;
     }
     Box::pin(attempt()).await
 }
 
-/// A POST is repeated only within its origin, and only if the status asks for the same request again.
-fn follows(request: &Request, status: StatusCode, next: &Url) -> bool {
+/// A POST follows a redirect only within its origin, and only if the status asks for the same request to be sent again.
+fn may_follow_redirect(request: &Request, status: StatusCode, next: &Url) -> bool {
     let repeats_request = matches!(status.as_u16(), 301 | 307 | 308);
     request.follows_redirects
         && (request.method == Method::GET || (repeats_request && next.origin() == request.url.origin()))
@@ -238,7 +244,7 @@ fn follows(request: &Request, status: StatusCode, next: &Url) -> bool {
 
 /// Resolves the target of a redirect or a link. It must not lead from HTTPS to HTTP.
 fn resolve(from: &Url, target: &str) -> Result<Url, HttpError> {
-    let invalid = |reason: &str| failed(from, ErrorKind::InvalidResponse(reason.to_owned()));
+    let invalid = |reason: &str| error_at(from, ErrorKind::InvalidResponse(reason.to_owned()));
     let next = from.join(target).map_err(|_| invalid("it leads to an invalid address"))?;
     if next.scheme() == "https" || (next.scheme(), from.scheme()) == ("http", "http") {
         Ok(without_user(&next))
@@ -247,7 +253,9 @@ fn resolve(from: &Url, target: &str) -> Result<Url, HttpError> {
     }
 }
 
-async fn rejected(
+/// Turns an unsuccessful response into an error without secrets. `next` is the target of a redirect that was not
+/// followed.
+async fn read_rejection(
     request: &Request,
     url: &Url,
     response: http::Response<Body>,
@@ -261,7 +269,8 @@ async fn rejected(
         while bytes.len() <= bytes_max {
             match body.frame().await {
                 Some(Ok(frame)) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
-                end => return end.is_none(),
+                Some(Err(_)) => return false,
+                None => return true,
             }
         }
         false
@@ -279,13 +288,13 @@ async fn rejected(
         is_complete,
         ..HttpRejection::new(head.status, &head.headers, &bytes, &secrets)
     };
-    failed(url, ErrorKind::Rejected(Box::new(rejection)))
+    error_at(url, ErrorKind::Rejected(Box::new(rejection)))
 }
 
 fn too_large(request: &Request) -> ErrorKind {
     ErrorKind::InvalidResponse(format!("the response is larger than {} bytes", request.body_bytes_max))
 }
 
-fn failed(url: &Url, kind: ErrorKind) -> HttpError {
+fn error_at(url: &Url, kind: ErrorKind) -> HttpError {
     HttpError { url: redacted(url), kind }
 }

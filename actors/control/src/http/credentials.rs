@@ -41,8 +41,9 @@ impl Credentials {
         let mut secrets = Vec::new();
         for (name, mut value) in secret {
             let text = String::from_utf8_lossy(value.as_bytes()).into_owned();
-            let after_scheme = if name == AUTHORIZATION { text.split_once(' ') } else { None };
-            secrets.push(after_scheme.map_or(text.as_str(), |(_, secret)| secret).to_owned());
+            // In `Authorization: Bearer TOKEN`, only the part after the scheme is secret.
+            let scheme_and_secret = if name == AUTHORIZATION { text.split_once(' ') } else { None };
+            secrets.push(scheme_and_secret.map_or(text.as_str(), |(_, secret)| secret).to_owned());
             value.set_sensitive(true);
             headers.append(name, value);
         }
@@ -57,8 +58,8 @@ impl Credentials {
         }
         let mut credentials = Self::basic(url, &decoded(url.username()), &decoded(password));
         // A user name without a password is a token.
-        let written = if password.is_empty() { url.username() } else { password };
-        credentials.secrets.extend([written.to_owned(), decoded(written)]);
+        let encoded_secret = if password.is_empty() { url.username() } else { password };
+        credentials.secrets.extend([encoded_secret.to_owned(), decoded(encoded_secret)]);
         Some(credentials)
     }
 
@@ -106,24 +107,27 @@ pub(super) fn secrets_in_query(url: &Url) -> Vec<String> {
     values.chain((!query.is_empty()).then(|| format!("?{query}"))).collect()
 }
 
-/// For an address that is a secret: its path, and each segment that is too long to be an ordinary word.
+/// Returns the texts to hide if the address itself is a secret, as that of a Slack webhook is. They are its path, and
+/// each segment of the path that is too long to be an ordinary word.
 pub fn secrets_in_path(url: &Url) -> Vec<String> {
     let segments = url.path().split('/').filter(|segment| segment.len() >= SECRET_SEGMENT_BYTES_MIN);
     let full_path = Some(url.path()).filter(|path| *path != "/");
     segments.chain(full_path).flat_map(|text| [text.to_owned(), decoded(text)]).collect()
 }
 
-/// A shorter value, such as the `1` of a version header, protects nothing, and is part of ordinary words and numbers.
+/// Shorter values, such as the `1` of a version header, are not scrubbed. They cannot be real secrets, and replacing
+/// them would garble ordinary words and numbers.
 const SECRET_BYTES_MIN: usize = 3;
 const ESCAPED_IN_URLS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Replaces each secret with an ellipsis, also where it is escaped as in JSON or in a URL. Long ones go first, because one
-/// secret may contain another.
+/// Replaces each secret with an ellipsis, also where it is escaped as in JSON or in a URL. Long secrets are replaced
+/// first, because one secret may contain another.
 pub fn scrubbed(text: &str, secrets: &[String]) -> String {
     let spellings = |secret: &String| {
-        let in_json = serde_json::Value::from(secret.as_str()).to_string();
-        let in_json = in_json[1..in_json.len() - 1].to_owned();
+        let quoted = serde_json::Value::from(secret.as_str()).to_string();
+        let in_json = quoted[1..quoted.len() - 1].to_owned();
         let in_url = utf8_percent_encode(secret, ESCAPED_IN_URLS).to_string();
+        // Encoders differ in whether they escape `/`, so both variants are included.
         [in_json.replace('/', "\\/"), in_json, in_url.replace("%2F", "/"), in_url, secret.clone()]
     };
     let mut secrets =

@@ -13,10 +13,11 @@ use super::credentials::scrubbed;
 use super::headers;
 
 const MESSAGE_CHARACTERS_MAX: usize = 300;
-/// GitHub asks clients to wait this long after a rate limit that names no time.
+/// GitHub asks clients to wait this long if a rate-limit response does not say when to retry.
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(60);
 
-/// Contains no credentials and no query string. If the path of the address is a secret, show only `kind`.
+/// A failed HTTP call. It contains no credentials and no query string, but it does contain the URL's path. If that path
+/// is a secret, callers must display only `kind`.
 #[derive(Debug, Clone, Error)]
 #[error("{url}{} {kind}", if matches!(kind, ErrorKind::Rejected(_)) { "" } else { ":" })]
 pub struct HttpError {
@@ -61,9 +62,9 @@ pub struct HttpRejection {
     pub status: StatusCode,
     /// The beginning of the body, without secrets.
     pub body: String,
-    /// Whether that is the whole body.
+    /// Whether `body` holds the entire response body.
     pub is_complete: bool,
-    /// Empty if the response names none.
+    /// The `Content-Type` header, or an empty string if there is none.
     pub content_type: String,
     /// The server's explanation in one short line, without secrets. It may be empty.
     pub message: String,
@@ -121,12 +122,12 @@ impl HttpRejection {
         let body = String::from_utf8_lossy(body);
         let message = scrubbed(&message_in(&body), secrets).replace(char::is_control, " ");
         let message: String = message.trim().chars().take(MESSAGE_CHARACTERS_MAX).collect();
-        let named_pause = headers::retry_after(head, SystemTime::now());
+        let requested_pause = headers::retry_after(head, SystemTime::now());
         let is_forbidden = status == StatusCode::FORBIDDEN;
         let mentions_limit = message.to_ascii_lowercase().contains("rate limit");
         let is_rate_limit = status == StatusCode::TOO_MANY_REQUESTS
-            || (is_forbidden && (named_pause.is_some() || mentions_limit));
-        let retry_after = named_pause.or_else(|| (is_forbidden && is_rate_limit).then_some(RATE_LIMIT_PAUSE));
+            || (is_forbidden && (requested_pause.is_some() || mentions_limit));
+        let retry_after = requested_pause.or_else(|| (is_forbidden && is_rate_limit).then_some(RATE_LIMIT_PAUSE));
         let content_type = headers::text(head, CONTENT_TYPE).unwrap_or_default().to_owned();
         let body = scrubbed(&body, secrets);
         Self {
@@ -155,7 +156,8 @@ impl fmt::Display for HttpRejection {
     }
 }
 
-/// Finds the explanation in an error body: JSON, the XML of object stores, or plain text. A web page has none.
+/// Finds the explanation in an error body: JSON, the XML of object stores, or plain text. Returns an empty string
+/// for an HTML page.
 fn message_in(body: &str) -> String {
     if body.trim_start().starts_with('<') {
         let message = body.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
@@ -169,7 +171,7 @@ fn message_in(body: &str) -> String {
 pub fn innermost<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     let mut innermost = error;
     loop {
-        // `source` of an I/O error skips the error that it wraps.
+        // `io::Error::source` skips the wrapped error and returns that error's source, so `get_ref` is tried first.
         let wrapped = innermost.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         let next = wrapped.map(|wrapped| wrapped as &(dyn Error + 'static)).or_else(|| innermost.source());
         let Some(next) = next else { return innermost };

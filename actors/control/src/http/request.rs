@@ -13,7 +13,7 @@ use super::credentials::{Credentials, secrets_in_query, without_user};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
 const DEFAULT_BODY_BYTES_MAX: usize = 16 << 20;
-/// The only headers that follow a redirect or a link to another origin.
+/// The only headers that are still sent when a redirect or a pagination link leads to another origin.
 const PUBLIC_HEADERS: [HeaderName; 4] = [ACCEPT, IF_RANGE, RANGE, USER_AGENT];
 
 /// How often a request is repeated after a transient error.
@@ -21,9 +21,11 @@ const PUBLIC_HEADERS: [HeaderName; 4] = [ACCEPT, IF_RANGE, RANGE, USER_AGENT];
 pub struct Retry {
     /// The number of attempts, including the first.
     pub attempts: u32,
+    /// The pause before the first retry.
     /// Each further pause is twice as long. Pauses are shortened at random by up to a half.
     pub first_pause: Duration,
-    /// If the server asks for a longer pause, the call fails at once and the error has `retry_after`.
+    /// The upper limit of a pause. If the server asks for a longer one, the call fails at once, and the error's
+    /// `retry_after` has the requested time.
     pub longest_pause: Duration,
 }
 
@@ -34,11 +36,12 @@ impl Retry {
         Self { attempts: 4, first_pause: Duration::from_millis(500), longest_pause: Duration::from_secs(30) };
 }
 
-/// A user and a password in the address become Basic authentication, unless there are other credentials.
+/// An HTTP request that can be sent repeatedly. A user name and password in its URL are sent as Basic authentication,
+/// unless other credentials set the `Authorization` header.
 #[derive(Clone)]
 pub struct Request {
     pub(super) method: Method,
-    /// Has no user and no password.
+    /// The URL without its user name and password, which are moved to `credentials`.
     pub(super) url: Url,
     pub(super) retry: Retry,
     pub(super) timeout: Duration,
@@ -81,7 +84,7 @@ impl Request {
             .follow_redirects(false)
     }
 
-    /// Sets a header that is no secret. Except for `Accept` and `Range`, it is not sent to other origins.
+    /// Sets a header whose value is not a secret. It is sent to other origins only if it is in `PUBLIC_HEADERS`.
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.insert(name, value);
         self
@@ -99,12 +102,13 @@ impl Request {
         self
     }
 
-    /// Adds pairs to the query. They are not taken for secrets, and enter no error.
+    /// Sets encoded parameters, such as `a=1&b=2`, that are appended to the URL's query. Unlike that query, they are
+    /// not treated as secrets. They do not appear in the URL that an error shows.
     pub fn add_query(self, added_query: String) -> Self {
         Self { added_query, ..self }
     }
 
-    /// Reads the body of an error up to the limit for any response.
+    /// Makes the client read an error response up to [`Self::body_bytes_max`], instead of only its beginning.
     pub fn read_complete_errors(self) -> Self {
         Self { reads_complete_errors: true, ..self }
     }
@@ -134,7 +138,7 @@ impl Request {
         if !self.added_query.is_empty() && *url == self.url {
             let query = url
                 .query()
-                .map_or_else(|| self.added_query.clone(), |own| format!("{own}&{}", self.added_query));
+                .map_or_else(|| self.added_query.clone(), |existing| format!("{existing}&{}", self.added_query));
             request.url_mut().set_query(Some(&query));
         }
         let is_own_origin = url.origin() == self.url.origin();
@@ -150,7 +154,7 @@ impl Request {
     /// Returns the texts that no error about a response from `url` may contain.
     pub(super) fn secrets(&self, url: &Url) -> Vec<String> {
         let credential_secrets = self.credentials.iter().flat_map(Credentials::secrets);
-        let named = self.secrets.iter().chain(credential_secrets).cloned();
-        named.chain(secrets_in_query(&self.url)).chain(secrets_in_query(url)).collect()
+        let explicit_secrets = self.secrets.iter().chain(credential_secrets).cloned();
+        explicit_secrets.chain(secrets_in_query(&self.url)).chain(secrets_in_query(url)).collect()
     }
 }

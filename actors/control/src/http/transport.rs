@@ -14,9 +14,11 @@ use super::client::ClientOptions;
 use super::error::{ErrorKind, innermost};
 use super::socks::SocksConnector;
 
-/// Time limit for a TCP connection without TLS or a proxy. If a name has several addresses, they share it.
+/// Time limit for a TCP connection without TLS or a proxy. If the host has several IP addresses, the time is divided
+/// among them.
 const PLAIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit that includes the TLS handshake, and the time in which a proxy connects to the server.
+/// Time limit for a connection with TLS or a proxy. It includes the handshake, and the proxy's connection to the
+/// server.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default number of idle connections that are kept for each host.
 const IDLE_CONNECTIONS: usize = 2;
@@ -34,10 +36,12 @@ pub(super) struct Transport {
 #[derive(Clone)]
 enum Pool {
     Reqwest(reqwest::Client),
+    /// A hyper client that connects through a SOCKS proxy. `legacy` is the name of hyper-util's pooling client.
     Socks(Box<legacy::Client<HttpsConnector<SocksConnector>, Body>>),
 }
 
 impl Transport {
+    /// `proxy` has the address and credentials of the proxy to use, if any.
     pub(super) fn new(
         proxy: Option<Intercept>,
         mut tls: ClientConfig,
@@ -45,27 +49,27 @@ impl Transport {
         options: &ClientOptions,
     ) -> Result<Self, ErrorKind> {
         let http2_only = options.http2_only;
-        let idle = options.idle_connections.unwrap_or(IDLE_CONNECTIONS);
+        let idle_connections = options.idle_connections.unwrap_or(IDLE_CONNECTIONS);
         let idle_timeout = options.idle_timeout.unwrap_or(IDLE_TIMEOUT);
         if http2_only {
             tls.alpn_protocols = vec![b"h2".to_vec()];
         }
-        let name = proxy.as_ref().and_then(|proxy| proxy.uri().authority()).map(ToString::to_string);
+        let proxy_address = proxy.as_ref().and_then(|proxy| proxy.uri().authority()).map(ToString::to_string);
         let connect_timeout =
             if uses_tls || proxy.is_some() { CONNECT_TIMEOUT } else { PLAIN_CONNECT_TIMEOUT };
         let pool = match proxy {
             Some(proxy) if proxy.uri().scheme_str().is_some_and(|scheme| scheme.starts_with("socks")) => {
                 let connector = HttpsConnector::from((SocksConnector(proxy), tls));
                 let mut builder = legacy::Client::builder(TokioExecutor::new());
-                builder.http2_only(http2_only).pool_max_idle_per_host(idle).pool_idle_timeout(idle_timeout);
+                builder.http2_only(http2_only).pool_max_idle_per_host(idle_connections).pool_idle_timeout(idle_timeout);
                 Pool::Socks(Box::new(builder.build(connector)))
             }
             proxy => Pool::Reqwest(
-                reqwest_client(proxy.as_ref(), tls, connect_timeout, http2_only, idle, idle_timeout)
+                reqwest_client(proxy.as_ref(), tls, connect_timeout, http2_only, idle_connections, idle_timeout)
                     .map_err(|error| ErrorKind::Configuration(innermost(&error.without_url()).to_string()))?,
             ),
         };
-        Ok(Self { pool, proxy: name, connect_timeout })
+        Ok(Self { pool, proxy: proxy_address, connect_timeout })
     }
 
     /// Returns as soon as the head of the response has arrived.
@@ -78,7 +82,7 @@ impl Transport {
                 } else if error.is_connect() && error.is_timeout() && self.proxy.is_none() {
                     ErrorKind::ConnectTimeout(self.connect_timeout)
                 } else {
-                    self.explain(&error, error.is_connect())
+                    self.classify_error(&error, error.is_connect())
                 }
             }),
             Pool::Socks(client) => {
@@ -86,19 +90,21 @@ impl Transport {
                 let request =
                     request.map_err(|error| ErrorKind::Configuration(error.without_url().to_string()))?;
                 let response = client.request(request).await;
-                Ok(response.map_err(|error| self.explain(&error, error.is_connect()))?.map(Body::wrap))
+                Ok(response.map_err(|error| self.classify_error(&error, error.is_connect()))?.map(Body::wrap))
             }
         }
     }
 
-    fn explain(&self, error: &(dyn Error + 'static), is_connect: bool) -> ErrorKind {
+    fn classify_error(&self, error: &(dyn Error + 'static), is_connect: bool) -> ErrorKind {
         let cause = innermost(error);
         if let Some(rustls::Error::InvalidCertificate(reason)) = cause.downcast_ref() {
             return ErrorKind::ServerCertificate(reason.to_string());
         }
         let cause = cause.to_string();
-        // HTTP/2 passes on only the text of a TLS error. With TLS 1.3, the alert arrives after the handshake.
-        let alerts = [
+        // A server rejects a client certificate with one of these TLS alerts. They are matched by text, because the
+        // HTTP/2 layer drops the error's type. `is_connect` is ignored here, because with TLS 1.3 the alert arrives
+        // only after the connection is established.
+        let client_certificate_alerts = [
             AlertDescription::CertificateRequired,
             AlertDescription::BadCertificate,
             AlertDescription::CertificateExpired,
@@ -106,7 +112,7 @@ impl Transport {
             AlertDescription::CertificateUnknown,
             AlertDescription::UnknownCA,
         ];
-        if alerts.into_iter().any(|alert| cause.contains(&rustls::Error::AlertReceived(alert).to_string())) {
+        if client_certificate_alerts.into_iter().any(|alert| cause.contains(&rustls::Error::AlertReceived(alert).to_string())) {
             return ErrorKind::ClientCertificate(cause);
         }
         match &self.proxy {
@@ -124,26 +130,26 @@ fn reqwest_client(
     tls: ClientConfig,
     connect_timeout: Duration,
     http2_only: bool,
-    idle: usize,
+    idle_connections: usize,
     idle_timeout: Duration,
 ) -> reqwest::Result<reqwest::Client> {
     let mut builder = reqwest::Client::builder()
         .use_preconfigured_tls(tls)
         .no_proxy()
-        // `Client` follows redirects, because each hop may need other credentials and another transport.
+        // Starling's own `Client` follows redirects, because each hop may need other credentials and another transport.
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(connect_timeout)
-        .pool_max_idle_per_host(idle)
+        .pool_max_idle_per_host(idle_connections)
         .pool_idle_timeout(idle_timeout);
     if http2_only {
         builder = builder.http2_prior_knowledge();
     }
     if let Some(proxy) = proxy {
-        let mut through = reqwest::Proxy::all(proxy.uri().to_string())?;
+        let mut reqwest_proxy = reqwest::Proxy::all(proxy.uri().to_string())?;
         if let Some(authorization) = proxy.basic_auth() {
-            through = through.custom_http_auth(authorization.clone());
+            reqwest_proxy = reqwest_proxy.custom_http_auth(authorization.clone());
         }
-        builder = builder.proxy(through);
+        builder = builder.proxy(reqwest_proxy);
     }
     builder.build()
 }

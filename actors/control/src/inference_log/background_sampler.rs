@@ -1,6 +1,7 @@
 //! On the leader, samples each version's background data from the logged rows that its model's `Factors` select.
 //! A background is the reference data for SHAP values. To freeze a background is to sample it and record its digest in
-//! the Raft log.
+//! the Raft log. `Factors` is the resource that configures a model's explanations, and is called `declared` below. The
+//! digests are stored as its details, which are named JSON records.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -25,14 +26,14 @@ const ROWS: usize = 50;
 /// Minimum number of rows of background data.
 const ROWS_MIN: u64 = 20;
 /// Longest pause between two tries, as a multiple of the interval in which the inference log is written.
-const PAUSE_MAX: u32 = 60;
+const RETRY_INTERVALS_MAX: u32 = 60;
 
 /// The backoff state of a model whose sampling has failed. A new version or a changed `Factors` is tried at once.
 struct FailedSample {
     /// The revision of the `Factors` resource, and the versions that needed a sample.
     inputs: (LogIndex, Vec<Ordinal>),
     retry_at: Instant,
-    pauses: Backoff,
+    backoff: Backoff,
 }
 
 impl InferenceLogInner {
@@ -64,11 +65,13 @@ impl InferenceLogInner {
             let missing = frozen::missing(&declared, &factors, &model);
             let inputs =
                 (declared.revision, missing.iter().map(|version| version.ordinal).collect::<Vec<_>>());
-            let mut before = failures.remove(&model.id).filter(|before| before.inputs == inputs);
-            if let Some(waiting) = before.take_if(|before| Instant::now() < before.retry_at) {
+            // Skip the model while it is backing off after a failure with the same inputs.
+            let mut last_failure = failures.remove(&model.id).filter(|last_failure| last_failure.inputs == inputs);
+            if let Some(waiting) = last_failure.take_if(|last_failure| Instant::now() < last_failure.retry_at) {
                 failures.insert(model.id, waiting);
                 continue;
             }
+            // Forget backgrounds whose file no node has any more, so that a later pass samples them again.
             for version in model.versions.values() {
                 if let Some(frozen) = frozen::from_version(&declared, version)
                     && self.is_lost(&frozen.sha256).await
@@ -76,25 +79,26 @@ impl InferenceLogInner {
                     details.extend(frozen::removal(&declared, version));
                 }
             }
-            let frozen = if missing.is_empty() {
+            let sampled = if missing.is_empty() {
                 Ok(Vec::new())
             } else {
                 self.sample_background(state, &declared, &factors, &model, &missing).await
             };
-            let reason = match frozen {
-                Ok(frozen) => {
-                    details.extend(frozen);
+            let reason = match sampled {
+                Ok(updates) => {
+                    details.extend(updates);
                     None
                 }
                 Err(reason) => {
                     let pause = self.config.interval;
-                    let mut pauses =
-                        before.map_or_else(|| Backoff::new(pause, pause * PAUSE_MAX), |before| before.pauses);
-                    let retry_at = Instant::now() + pauses.next_wait();
-                    failures.insert(model.id, FailedSample { inputs, retry_at, pauses });
+                    let mut backoff =
+                        last_failure.map_or_else(|| Backoff::new(pause, pause * RETRY_INTERVALS_MAX), |last_failure| last_failure.backoff);
+                    let retry_at = Instant::now() + backoff.next_wait();
+                    failures.insert(model.id, FailedSample { inputs, retry_at, backoff });
                     Some(reason.to_string())
                 }
             };
+            // The status shows the sampling error, or else a mistake in the `Factors` resource.
             let reason = reason
                 .or_else(|| unknown_member(&factors, &model).or_else(|| unknown_output(&factors, &model)));
             statuses.extend(status(&declared, reason.as_deref()));
@@ -120,6 +124,8 @@ impl InferenceLogInner {
         let rows = self.rows(model.name.as_str(), sql).await?;
         let mut updates = Vec::with_capacity(versions.len());
         for version in versions {
+            // Convert the rows to this version's inputs. `decisions` has one prediction id for each usable row, and
+            // `unfit` explains why other rows could not be converted.
             let cases = rows.cases(recorded_inputs(state, model.name.as_str(), version)).await?;
             let count = cases.decisions.len() as u64;
             if count < ROWS_MIN {
@@ -138,7 +144,7 @@ impl InferenceLogInner {
     }
 }
 
-/// Reports a group member that no version takes as an input. Versions may take different inputs.
+/// Returns an error message if `factors.groups` names an input that none of the ready versions has.
 fn unknown_member(factors: &Factors, model: &Model) -> Option<String> {
     let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
     let inputs = ready.flat_map(|version| version.signature.inputs.iter());
@@ -154,8 +160,9 @@ fn unknown_output(factors: &Factors, model: &Model) -> Option<String> {
     let problems = ready.map(|version| {
         find_output(&version.signature.outputs, version.classes.as_deref().unwrap_or_default(), wanted).err()
     });
-    // One version that has the output makes this `None`.
-    Some(problems.collect::<Option<Vec<_>>>()?.pop()?.to_string())
+    // Collecting gives `None` as soon as one version has the output. Otherwise the newest version's error is reported.
+    let mut errors = problems.collect::<Option<Vec<_>>>()?;
+    Some(errors.pop()?.to_string())
 }
 
 /// The status, if it has changed. `reason` is the reason why no background data can be sampled.

@@ -1,6 +1,10 @@
 //! Stores the background data for SHAP values: one file for each version, on every node. The Raft log refers to the
 //! files by digest. A file that it no longer refers to is deleted at once, because it may hold personal data that must
 //! be erased. A version's setup is its background data together with the settings of its `Factors` resource.
+//!
+//! `Factors` configures a model's explanations, and `Capture` configures which of its inputs are logged or redacted. A
+//! background is frozen once its digest is in the Raft log. Its file holds `Cases`: the sampled rows, their tensors,
+//! and their prediction ids (`decisions`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
@@ -32,8 +36,8 @@ use crate::resources::all_of;
 use crate::resources::controller::propose;
 use crate::resources::document::spec_of;
 
-/// Subfolder of the inference log, and of the paths by which peers request the files. No model has such a
-/// name.
+/// The subfolder of the inference log that holds the files. Peers use the same prefix when they request a file. It
+/// cannot collide with a model's folder, because it is not a valid model name.
 pub(super) const BACKGROUNDS: &str = "_backgrounds";
 /// Pause before a file that no peer had is requested again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -61,7 +65,7 @@ impl InferenceLog {
         model: &Model,
         version: &Version,
     ) -> Result<VersionBackground, String> {
-        let model_declaration = declared(state).into_iter().find(|(.., declared)| declared.id == model.id);
+        let model_declaration = declared(state).into_iter().find(|(.., candidate)| candidate.id == model.id);
         let Some((declared, factors, _)) = model_declaration else {
             return Err(format!(
                 "model '{}' declares no factors; add `explanations` to its manifest",
@@ -90,7 +94,7 @@ pub(super) fn has_changed(before: &State, applied: &AppliedState) -> bool {
 }
 
 impl InferenceLogInner {
-    fn background(&self, sha256: &str) -> PathBuf {
+    fn background_path(&self, sha256: &str) -> PathBuf {
         self.folder.join(BACKGROUNDS).join(sha256)
     }
 
@@ -99,12 +103,12 @@ impl InferenceLogInner {
         let content = cases.encode_to_vec();
         let sha256 = digest(&content);
         fs::create_dir_all(self.folder.join(BACKGROUNDS))?;
-        atomic_file::replace(&self.background(&sha256), |mut file| file.write_all(&content))?;
+        atomic_file::replace(&self.background_path(&sha256), |mut file| file.write_all(&content))?;
         Ok(sha256)
     }
 
     pub(super) fn drop_background(&self, sha256: &str) -> io::Result<()> {
-        match fs::remove_file(self.background(sha256)) {
+        match fs::remove_file(self.background_path(sha256)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -112,13 +116,13 @@ impl InferenceLogInner {
 
     /// Whether no member has a background any more, as after a restored backup.
     pub(super) async fn is_lost(&self, sha256: &str) -> bool {
-        let (_, silent) = self.others();
-        !self.background(sha256).is_file() && silent.is_empty() && self.read_background(sha256).await.is_err()
+        let (_, unreachable_nodes) = self.others();
+        !self.background_path(sha256).is_file() && unreachable_nodes.is_empty() && self.read_background(sha256).await.is_err()
     }
 
     /// Returns a background, if need be from another node. The error says why there is none.
     pub(super) async fn read_background(&self, sha256: &str) -> Result<Cases, String> {
-        let path = self.background(sha256);
+        let path = self.background_path(sha256);
         let (reachable, _) = self.others();
         for node in reachable {
             let _fetching = self.fetching.lock().await;
@@ -142,31 +146,31 @@ impl InferenceLogInner {
         Cases::decode(&*content).map_err(|error| format!("its background cannot be read: {error}"))
     }
 
-    /// Hands the backgrounds to the node's inference, and deletes files that the log no longer names. Runs
-    /// forever.
+    /// Keeps this node's serving layer supplied with the current setups, and deletes files that the Raft log no longer
+    /// refers to. Runs until the node stops.
     pub(super) async fn follow_backgrounds(self: Arc<Self>, inference: Inference) {
-        // An older state would not name the newest files.
+        // Catch up first. An outdated state does not refer to the newest files, which would then be deleted.
         while !inference.has_caught_up() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let mut named = self.backgrounds().unwrap_or_else(|error| {
+        let mut previous_digests = self.digests_on_disk().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list the background data files");
             BTreeSet::new()
         });
         let mut applied = self.consensus.watch_applied();
-        let mut known = BackgroundCache::default();
+        let mut cache = BackgroundCache::default();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
             let referenced: BTreeSet<String> = all_of::<Factors>(&state)
                 .flat_map(|declared| frozen::all(declared).into_values().map(|frozen| frozen.sha256))
                 .collect();
-            for gone in named.difference(&referenced) {
+            for gone in previous_digests.difference(&referenced) {
                 if let Err(error) = self.drop_background(gone) {
                     tracing::error!(%error, sha256 = gone, "cannot delete an obsolete background data file");
                 }
             }
-            named = referenced;
-            let has_all_files = self.publish_setups(&state, &inference, &mut known).await;
+            previous_digests = referenced;
+            let has_all_files = self.publish_setups(&state, &inference, &mut cache).await;
             let changed = applied.wait_for(|applied| has_changed(&state, applied));
             tokio::select! {
                 changed = changed => if changed.is_err() { return },
@@ -175,24 +179,25 @@ impl InferenceLogInner {
         }
     }
 
-    fn backgrounds(&self) -> io::Result<BTreeSet<String>> {
+    fn digests_on_disk(&self) -> io::Result<BTreeSet<String>> {
         match fs::read_dir(self.folder.join(BACKGROUNDS)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
             files => files?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned())).collect(),
         }
     }
 
+    /// Gives the serving layer each version's setup, or the reason why it has none.
     /// Returns false if background data that the Raft log refers to is missing.
     async fn publish_setups(
         &self,
         state: &State,
         inference: &Inference,
-        known: &mut BackgroundCache,
+        cache: &mut BackgroundCache,
     ) -> bool {
         let captures: BTreeMap<&str, LogIndex> =
             all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
         let mut setups = HashMap::new();
-        let mut still_known = BackgroundCache::default();
+        let mut next_cache = BackgroundCache::default();
         let mut has_all_files = true;
         for (declared, factors, model) in declared(state) {
             let capture = captures.get(model.name.as_str()).copied();
@@ -203,13 +208,13 @@ impl InferenceLogInner {
                     continue;
                 };
                 let cache_key = (frozen.sha256.clone(), declared.revision, capture);
-                let explanation_setup = match known.remove(&id).filter(|(before, _)| *before == cache_key) {
+                let explanation_setup = match cache.remove(&id).filter(|(before, _)| *before == cache_key) {
                     Some((_, explanation_setup)) => Ok(explanation_setup),
                     None => self.explanation_setup(state, &factors, &model, version, &frozen).await,
                 };
                 match &explanation_setup {
                     Ok(explanation_setup) => {
-                        drop(still_known.insert(id, (cache_key, Arc::clone(explanation_setup))))
+                        next_cache.insert(id, (cache_key, Arc::clone(explanation_setup)));
                     }
                     Err(_) => has_all_files = false,
                 }
@@ -219,7 +224,7 @@ impl InferenceLogInner {
                 );
             }
         }
-        *known = still_known;
+        *cache = next_cache;
         inference.explaining().set_rules(setups);
         has_all_files
     }
@@ -234,10 +239,10 @@ impl InferenceLogInner {
     ) -> Result<Arc<ExplanationSetup>, String> {
         let cases = self.read_background(&frozen.sha256).await?;
         let background = without_redacted(cases, &redacted_inputs(state, model.name.as_str(), version));
-        // Only the loaded model knows whether it takes missing values, but all other faults show here
-        // already.
-        let any_gaps = InputRules { is_table: true, ..InputRules::default() };
-        Background::from_request(&version.signature, &any_gaps, background.clone())
+        // Validate the background against the signature now. Missing values are allowed here, because only the loaded
+        // model knows whether it accepts them.
+        let allow_missing_values = InputRules { is_table: true, ..InputRules::default() };
+        Background::from_request(&version.signature, &allow_missing_values, background.clone())
             .map_err(|error| error.to_string())?;
         Ok(Arc::new(ExplanationSetup::new(
             factors.top as usize,
@@ -247,13 +252,15 @@ impl InferenceLogInner {
         )))
     }
 
-    /// Writes changed backgrounds to the log. Returns false if that fails; their new files are then gone.
+    /// Records changed backgrounds in the Raft log. If a write fails, deletes the files that it would have referred to,
+    /// and returns false.
     pub(super) async fn set_backgrounds(&self, details: &[DetailUpdate]) -> bool {
         for details in details.chunks(STATUSES_MAX) {
             let command = ResourceCommand::SetDetails { details: details.to_vec() };
             if propose(&self.consensus, command).await.is_some() {
                 continue;
             }
+            // An update with `is_last` is a removal, and has no new file.
             let new = details.iter().filter(|update| !update.is_last);
             for frozen in new.filter_map(|update| serde_json::from_str::<StoredBackground>(&update.text).ok())
             {
@@ -264,8 +271,8 @@ impl InferenceLogInner {
         true
     }
 
-    /// Repeats the erasure for backgrounds that the leader has sampled while the rows were still in the
-    /// tables.
+    /// Catches up with the Raft log, and erases the matching rows from the backgrounds again. While the rows were being
+    /// erased from the inference log, the leader may have sampled them into a new background.
     pub(super) async fn forget_in_new_backgrounds(
         &self,
         model: &str,
@@ -289,16 +296,17 @@ impl InferenceLogInner {
         let state = self.consensus.applied().state;
         let mut erased = 0;
         let model_declarations =
-            declared(&state).into_iter().filter(|(.., declared)| declared.name.as_str() == model);
+            declared(&state).into_iter().filter(|(.., candidate)| candidate.name.as_str() == model);
         for (declared, _, model) in model_declarations {
             for version in model.versions.values() {
                 let Some(frozen) = frozen::from_version(&declared, version) else { continue };
                 let before = self.read_background(&frozen.sha256).await.map_err(InferenceLogError::Failed)?;
                 let file = tempfile::NamedTempFile::new()?;
                 fs::write(file.path(), &before.rows)?;
-                let which = Some(self.which(condition.to_owned()));
+                // `take` reads the file back without the rows that match the filter.
+                let rows_to_erase = Some(self.which(condition.to_owned()));
                 let remaining =
-                    take(file.path(), which, recorded_inputs(&state, model.name.as_str(), version)).await?;
+                    take(file.path(), rows_to_erase, recorded_inputs(&state, model.name.as_str(), version)).await?;
                 if remaining.decisions.len() == before.decisions.len() {
                     continue;
                 }
@@ -325,15 +333,15 @@ fn digest(content: &[u8]) -> String {
 }
 
 /// The inputs without those that the inference log must not keep any more.
-fn without_redacted(cases: Cases, kept_out: &HashSet<&str>) -> ModelInferRequest {
+fn without_redacted(cases: Cases, redacted: &HashSet<&str>) -> ModelInferRequest {
     let ModelInferRequest { inputs, raw_input_contents, .. } = cases.inputs.unwrap_or_default();
-    let both = inputs.into_iter().zip(raw_input_contents);
+    let inputs_with_contents = inputs.into_iter().zip(raw_input_contents);
     let (inputs, raw_input_contents) =
-        both.filter(|(input, _)| !kept_out.contains(input.name.as_str())).unzip();
+        inputs_with_contents.filter(|(input, _)| !redacted.contains(input.name.as_str())).unzip();
     ModelInferRequest { inputs, raw_input_contents, ..ModelInferRequest::default() }
 }
 
-/// Repeats the reason in the status of the declaration.
+/// Explains why a version has no background yet, with the reason from the status of its `Factors` resource.
 fn not_frozen_reason(declared: &Resource, version: &Version) -> String {
     let status = declared.status.as_ref().and_then(|status| serde_json::from_str(status).ok());
     let status: serde_json::Value = status.unwrap_or_default();

@@ -1,6 +1,9 @@
 //! Writes the predictions of a batch job as journal files, in the job's worker process. Each row is a prediction with
 //! its own id, so that it can be sampled, labelled and erased alone. The journal buffers logged predictions on disk
-//! until they are written to the tables.
+//! until they are written to the tables of the inference log.
+//!
+//! A partition is the part of a job's input that one worker scores. `Capture` is the resource that sets which of a
+//! model's predictions are logged, and which fields are dropped or hashed. A `Decision` is a prediction id.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -67,7 +70,7 @@ pub struct BatchRows<'a> {
     pub outputs: NamedTensors<'a>,
     /// Columns that are logged together with the inputs.
     pub kept: NamedTensors<'a>,
-    /// For each of these columns, whether each row has a value.
+    /// For each column in `kept`, whether each row has a value.
     pub is_present: HashMap<&'a str, &'a [bool]>,
 }
 
@@ -75,6 +78,7 @@ pub struct BatchLog {
     folder: PathBuf,
     rules: CaptureRules,
     hasher: Hasher,
+    /// The result of applying `rules` to the version's signature: how each input and output is logged.
     resolved: ResolvedRules,
     first_decision: Decision,
     /// The fields that all rows share.
@@ -125,15 +129,20 @@ impl BatchLog {
         let count = rows.positions.len();
         let arrived_unix_us = unix_micros(SystemTime::now());
         let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
-        let declared = |name: &str| Some(self.resolved.inputs.get(name)?.data_type);
-        let (gaps, inputs) = MissingValues::new(rows.inputs, declared);
-        let mut inputs = redactor.all(inputs, &self.resolved.inputs, true);
-        gaps.mark(&mut inputs);
-        let gaps = MissingValues::take_from(&mut rows.outputs);
-        let mut outputs = redactor.all(rows.outputs, &self.resolved.outputs, true);
-        gaps.mark(&mut outputs);
-        let [inputs, outputs, kept] = [inputs, outputs, self.kept(rows.kept)]
+        // Redact the tensors of all rows at once. The positions of missing values are noted before, and attached to the
+        // redacted tensors afterwards. The model has accepted these tensors, so they are logged even if their types
+        // differ from the declared ones.
+        let is_accepted = true;
+        let declared_type = |name: &str| Some(self.resolved.inputs.get(name)?.data_type);
+        let (missing_values, inputs) = MissingValues::new(rows.inputs, declared_type);
+        let mut inputs = redactor.all(inputs, &self.resolved.inputs, is_accepted);
+        missing_values.mark(&mut inputs);
+        let missing_values = MissingValues::take_from(&mut rows.outputs);
+        let mut outputs = redactor.all(rows.outputs, &self.resolved.outputs, is_accepted);
+        missing_values.mark(&mut outputs);
+        let [inputs, outputs, kept] = [inputs, outputs, self.redact_kept(rows.kept)]
             .map(|tensors| Vec::from_iter(tensors.into_iter().map(|it| SplitTensor::new(it, count))));
+        // Encode one journal entry for each sampled row.
         let mut content = Vec::new();
         for (row, position) in rows.positions.iter().enumerate() {
             let sequence = self.first_decision.sequence.wrapping_add(*position);
@@ -166,12 +175,13 @@ impl BatchLog {
         self.append(&content, FILE_BYTES)
     }
 
-    /// Afterwards, all rows are on disk.
+    /// Writes the rows that are still buffered, if any, to a last file.
     pub fn finish(&self) -> io::Result<()> {
-        self.append(&[], 1)
+        let file_bytes_min = 1;
+        self.append(&[], file_bytes_min)
     }
 
-    /// Writes a file once the buffer has `file_bytes`.
+    /// Adds `content` to the buffer, and writes the buffer to a new file if it then has at least `file_bytes` bytes.
     fn append(&self, content: &[u8], file_bytes: usize) -> io::Result<()> {
         let (buffer, files) = &mut *self.buffer.lock();
         buffer.extend_from_slice(content);
@@ -188,11 +198,12 @@ impl BatchLog {
     }
 
     /// Applies the `drop` and `hash` rules of the `Capture` to the columns that are logged together with the inputs.
-    fn kept(&self, tensors: NamedTensors<'_>) -> Vec<Tensor> {
+    fn redact_kept(&self, tensors: NamedTensors<'_>) -> Vec<Tensor> {
         let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
         let logged = tensors.into_iter().filter_map(|(name, tensor)| {
-            let row_spec = self.resolved.other_field_format(name, tensor.data_type()?, &[1]);
-            redactor.tensor(name, tensor, row_spec)
+            let scalar_shape = [1];
+            let format = self.resolved.other_field_format(name, tensor.data_type()?, &scalar_shape);
+            redactor.tensor(name, tensor, format)
         });
         logged.collect()
     }
@@ -211,7 +222,7 @@ impl SplitTensor {
     fn new(mut row_spec: Tensor, rows: usize) -> Self {
         let raw = std::mem::take(&mut row_spec.raw);
         let missing = std::mem::take(&mut row_spec.missing);
-        // The prediction for a single row may have no row axis.
+        // A tensor for a single row is left as it is, because its first axis need not be the row axis.
         match row_spec.shape.first_mut() {
             Some(first) if rows > 1 => *first = 1,
             _ => return Self { row_spec, rows: vec![raw], missing },
@@ -231,6 +242,7 @@ impl SplitTensor {
     fn row(&self, row: usize) -> Option<Tensor> {
         let width: u64 = self.row_spec.shape.iter().product();
         let first = row as u64 * width;
+        // Select the missing positions that fall into this row, and make them relative to its first element.
         let from_first = &self.missing[self.missing.partition_point(|position| *position < first)..];
         let missing =
             from_first.iter().map(|position| position - first).take_while(|it| *it < width).collect();

@@ -1,7 +1,12 @@
-//! This node's copies of other nodes' tables. A query updates the tables that it reads: from each running node itself,
-//! and for every other node from whichever member has the newest copy. So all nodes give the same result. A stamp is
-//! the boot number and time at which a node listed its tables. A holder is the member from which tables are fetched. In
-//! a handover, a leaving node has its tables copied one last time.
+//! This node's copies of the inference log tables of other nodes.
+//!
+//! Before a query runs, the tables that it reads are brought up to date. A running node's tables are fetched from that
+//! node. Those of an unreachable or removed node are fetched from the member with the newest copy, so that a query
+//! gives the same result on every node. The member from which tables are fetched is called their holder.
+//!
+//! A stamp says how recent a copy is: it is the boot number and time at which the original node listed its tables. In a
+//! handover, a leaving node has its tables copied one last time. An ordinary node is one that was not started as
+//! non-voting. The locks are always taken in the order `transferring`, `writing`, `copying`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -29,15 +34,16 @@ use super::worker_protocol::labels_table;
 /// Subfolders of the inference log: a copy for each node, and copies that are still being fetched.
 const COPIES: &str = "copies";
 const INCOMING: &str = "incoming";
-/// File that marks a copy as different from the tables of its node. It lists the tables that do not differ.
+/// File that marks a copy as having diverged from the original tables, for example through an erasure. Diverged tables
+/// have to be replaced instead of updated. The file lists the exceptions: the tables that have not diverged.
 const CHANGED: &str = "_changed";
 /// File with a copy's [`TableStamps`].
 const STAMP: &str = "_stamp";
 /// File that marks the copy of a removed node as having no rows. Queries and other nodes no longer get to see it.
 const EMPTY: &str = "_empty";
-/// An empty copy keeps its stamp for this long. Otherwise it would be fetched again from a node that has not yet deleted
-/// the same rows.
-const EMPTY_KEPT: Duration = Duration::from_hours(24);
+/// An empty copy keeps its stamp for this long. Otherwise it would be fetched again from a node that has not yet
+/// deleted the same rows.
+const EMPTY_COPY_TTL: Duration = Duration::from_hours(24);
 /// A copy that was taken for a handover is kept for this long, until the Raft log says that its node is leaving.
 const HANDOVER_COPY_TTL: Duration = Duration::from_mins(10);
 
@@ -47,9 +53,10 @@ pub(super) struct CopyReport {
     pub locations: Vec<String>,
     /// The number of predictions that the other nodes could not log.
     pub missing: u64,
-    /// Models with a table on another node. It was copied only if it was chosen.
+    /// The models that other nodes have a table for, including tables that were not chosen for copying.
     pub models: BTreeSet<String>,
-    /// The number of copies that had been deleted until then.
+    /// The value of the counter of deleted copies after the update. If it has grown by the end of the query, the query
+    /// may have missed rows.
     pub deleted_before: u64,
 }
 
@@ -63,9 +70,9 @@ impl CopyReport {
 impl InferenceLogInner {
     /// Brings the chosen tables of all copies up to date.
     pub(super) async fn copy_others(&self, choice: &TableChoice, notes: &mut Vec<String>) -> CopyReport {
-        let (reachable, silent) = self.others();
+        let (reachable, unreachable_nodes) = self.others();
         notes
-            .extend(silent.values().map(|problem| format!("{problem}: some or all of its rows are missing")));
+            .extend(unreachable_nodes.values().map(|problem| format!("{problem}: some or all of its rows are missing")));
         let copy = |node: NodeId| async move { (node, self.update_copy(node, choice).await) };
         // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
         // may be the receiver, so it must hold no lock meanwhile.
@@ -79,6 +86,7 @@ impl InferenceLogInner {
             ..CopyReport::default()
         };
         drop(copying);
+        // For each node that has responded, the stamps of the copies that it holds of third nodes.
         let mut offers = BTreeMap::new();
         for (node, listing) in results {
             match listing {
@@ -90,6 +98,7 @@ impl InferenceLogInner {
                 Err(error) => notes.push(format!("some or all rows of node {node} are missing: {error}")),
             }
         }
+        // With a configured location, the tables are in shared storage, so there are no copies to read.
         if self.config.location.is_some() {
             return copied;
         }
@@ -101,7 +110,7 @@ impl InferenceLogInner {
             }
         }
         for (holder, node, offered, error) in failures {
-            // Another member may have had the same tables.
+            // Report the failure only if no other member has supplied equally recent tables in the meantime.
             if offered.newer_than(&self.stamps_of(node).unwrap_or_default(), choice).is_some() {
                 notes.push(format!("rows of node {node} are missing, because they cannot be copied from node {holder}: {error}"));
             }
@@ -122,22 +131,26 @@ impl InferenceLogInner {
     ) -> Result<RecordFilesResponse, CopyError> {
         let copy = self.copy_of(node);
         let mut stamps = self.stamps_of(node).unwrap_or_default();
-        let listing = if let Some(unchanged) = changed_among(&copy, choice)? {
+        let holder = node;
+        let listing = if let Some(unchanged) = read_change_marker(&copy, choice)? {
+            // The copy has diverged. Stop any maintenance that uses it, and replace all chosen tables.
             self.upkeep.release_copies().await;
-            let (incoming, listing) = self.fetch_to_temp(node, node, &copy, choice).await?;
-            replace_tables(&copy, &incoming, choice, |_| true)?;
+            let (incoming, listing) = self.fetch_to_temp(holder, node, &copy, choice).await?;
+            let always_newer = |_: &str| true;
+            replace_tables(&copy, &incoming, choice, always_newer)?;
             match choice {
                 TableChoice::All => fs::remove_file(copy.join(CHANGED))?,
                 TableChoice::Only(tables) => mark_changed_except(&copy, unchanged.union(tables))?,
             }
             listing
         } else {
+            // The copy is just an earlier state of the original, so it is updated in its own folder.
             let existing = Existing::Earlier(&stamps);
-            let kept = [STAMP, CHANGED, OWNER];
-            fetch_tables(&self.peers, (node, node), &copy, choice, existing, &kept).await?
+            let files_to_keep = [STAMP, CHANGED, OWNER];
+            fetch_tables(&self.peers, (holder, node), &copy, choice, existing, &files_to_keep).await?
         };
         if let Some(listed) = TableStamps::from_listing(&listing) {
-            // Otherwise the names of deleted models would stay forever.
+            // Drop the stamps of tables that no longer exist, so that those of deleted models do not pile up.
             stamps.retain(|table| copy.join(table).exists());
             stamps.merge(&listed.part(choice));
             self.stamp_copy(node, &stamps)?;
@@ -146,7 +159,7 @@ impl InferenceLogInner {
     }
 
     /// Fetches the chosen tables of `node` from `holder` that are newer there. The caller must hold `transferring`
-    /// alone: the holder may be doing the same in the other direction.
+    /// and no other lock. The holder may be fetching from this node at the same time, which could otherwise deadlock.
     pub(super) async fn adopt(
         &self,
         holder: NodeId,
@@ -162,7 +175,8 @@ impl InferenceLogInner {
         self.fetch_and_install(holder, node, &choice).await
     }
 
-    /// The caller must hold `transferring` alone.
+    /// Fetches the chosen tables of `node` from `holder`, and installs the newer ones in this node's copy. The caller
+    /// must hold `transferring` and no other lock.
     pub(super) async fn fetch_and_install(
         &self,
         holder: NodeId,
@@ -177,7 +191,8 @@ impl InferenceLogInner {
         Ok(self.install(node, &incoming, choice, &fetched)?)
     }
 
-    /// Moves the chosen tables of `incoming` into the copy of `node` that are newer, and deletes the others.
+    /// Moves each chosen table from the folder `incoming` into the copy of `node`, if its stamp in `fetched` is newer
+    /// than that of the copy. Then deletes `incoming`.
     pub(super) fn install(
         &self,
         node: NodeId,
@@ -191,11 +206,12 @@ impl InferenceLogInner {
         // The holder's retention and erasures may have changed these tables.
         mark_changed(&copy)?;
         replace_tables(&copy, incoming, choice, |table| fetched.get(table) > stamps.get(table))?;
-        unless_missing(fs::remove_file(copy.join(EMPTY)))?;
+        ignore_not_found(fs::remove_file(copy.join(EMPTY)))?;
         stamps.merge(fetched);
         self.stamp_copy(node, &stamps)
     }
 
+    /// Writes a copy's stamps and, if it is missing, the `OWNER` file that says whose tables these are.
     fn stamp_copy(&self, node: NodeId, stamps: &TableStamps) -> io::Result<()> {
         let copy = self.copy_of(node);
         if !copy.join(OWNER).exists() {
@@ -204,22 +220,22 @@ impl InferenceLogInner {
         write_stamps(&copy, stamps)
     }
 
-    /// Fetches tables into a temporary folder next to the copies, and syncs it. Data files that `present` has
-    /// are linked.
+    /// Fetches tables into a temporary folder next to the copies, and syncs it. Data files that are already in
+    /// `existing_copy` are hard-linked instead of downloaded.
     pub(super) async fn fetch_to_temp(
         &self,
         holder: NodeId,
         node: NodeId,
-        present: &Path,
+        existing_copy: &Path,
         choice: &TableChoice,
     ) -> Result<(PathBuf, RecordFilesResponse), CopyError> {
         let incoming = self.folder.join(INCOMING).join(node.to_string());
         fs::create_dir_all(&incoming)?;
-        for path in listed(present, choice)?.into_keys().filter(|path| is_data(path)) {
+        for path in listed(existing_copy, choice)?.into_keys().filter(|path| is_data(path)) {
             let link = incoming.join(&path);
             fs::create_dir_all(link.parent().unwrap_or(&incoming))?;
             // A file that cannot be linked is fetched.
-            let _ = fs::hard_link(present.join(path), link);
+            let _ = fs::hard_link(existing_copy.join(path), link);
         }
         let listing =
             fetch_tables(&self.peers, (holder, node), &incoming, choice, Existing::Diverged, &[]).await?;
@@ -238,6 +254,7 @@ impl InferenceLogInner {
         let tables = self.own_tables();
         let mut copies = self.kept_copies()?;
         copies.values_mut().for_each(|stamps| stamps.retain(|table| choice.has(table)));
+        // If only some tables are chosen, these folders are searched so that the response can still name all models.
         let locations = tables.iter().cloned().chain(copies.keys().map(|node| self.copy_of(*node)));
         let locations = if *choice == TableChoice::All { Vec::new() } else { locations.collect() };
         Ok(RecordFilesResponse {
@@ -286,10 +303,11 @@ impl InferenceLogInner {
 
     /// Returns the copies of other nodes' tables on this node.
     pub(super) fn copies(&self) -> io::Result<Vec<PathBuf>> {
-        // Someone may have put another node's folder of copies here, which has this node too.
-        let is_read =
+        // An operator may have moved another node's `copies` folder here, which can include a copy of this very node.
+        // That one is skipped, so that no row is read twice.
+        let is_queryable =
             |copy: &PathBuf| node_of(copy) != Some(self.consensus.node_id()) && !copy.join(EMPTY).exists();
-        Ok(self.folders_of_copies()?.into_iter().filter(is_read).collect())
+        Ok(self.folders_of_copies()?.into_iter().filter(is_queryable).collect())
     }
 
     /// Marks the copies of removed nodes whose rows have all expired, and deletes them later. The caller must hold
@@ -299,8 +317,10 @@ impl InferenceLogInner {
         let is_removed = |copy: &PathBuf| node_of(copy).is_some_and(|node| state.members.get(node).is_none());
         for copy in self.folders_of_copies()?.into_iter().filter(is_removed) {
             let now = starling_timing::since_epoch().as_secs();
+            // The marker holds the time at which the copy was found empty, so a read error means that it is not marked
+            // yet. `shortened` only has an effect in tests.
             match fs::read_to_string(copy.join(EMPTY)).map(|since| since.parse::<u64>().unwrap_or_default()) {
-                Ok(since) if now.saturating_sub(since) >= shortened(EMPTY_KEPT).as_secs() => {
+                Ok(since) if now.saturating_sub(since) >= shortened(EMPTY_COPY_TTL).as_secs() => {
                     fs::remove_dir_all(copy)?
                 }
                 Err(_) if !listed(&copy, &TableChoice::All)?.keys().any(|path| is_data(path)) => {
@@ -337,7 +357,8 @@ impl InferenceLogInner {
         Ok(nodes.filter_map(|node| Some((node, self.stamps_of(node)?))).collect())
     }
 
-    /// Returns the copies that may be, or may soon be, all that is left of their nodes.
+    /// Returns the copies that must not be deleted, because their nodes are unreachable, removed or about to leave, so
+    /// that the tables may not be available anywhere else.
     pub(super) fn kept_copies(&self) -> io::Result<Stamps> {
         let state = self.consensus.applied().state;
         let health = self.peers.health().borrow().clone();
@@ -359,10 +380,11 @@ impl InferenceLogInner {
         self.custody.lock().insert(node, Instant::now());
     }
 
-    /// Deletes the copies that the next query makes again. The caller must hold `copying`.
+    /// Deletes the copies that can be fetched again from their nodes. The caller must hold `copying`.
     ///
-    /// A node that has just failed counts as healthy for some seconds, so each node must respond first. Returns those
-    /// that did not. Their copies stay, although [`Self::kept_copies`] does not list them.
+    /// A node that has just failed counts as healthy for some seconds, so a copy is deleted only after its node has
+    /// responded to a probe. Returns the nodes that did not respond. Their copies stay, although [`Self::kept_copies`]
+    /// does not list them.
     pub(super) async fn drop_replaceable_copies(&self) -> io::Result<Vec<NodeId>> {
         self.spare_copies.postpone();
         let kept = self.kept_copies()?;
@@ -392,18 +414,18 @@ impl InferenceLogInner {
 
     /// Deletes the files of interrupted transfers. The caller must hold `transferring`.
     pub(super) fn drop_incoming(&self) -> io::Result<()> {
-        unless_missing(fs::remove_dir_all(self.folder.join(INCOMING)))
+        ignore_not_found(fs::remove_dir_all(self.folder.join(INCOMING)))
     }
 }
 
-/// Marks a copy as changed, so that its Delta log is fetched again if its node comes back.
+/// Marks a copy as changed, so that the Delta Lake logs of its tables are fetched again if its node comes back.
 pub(super) fn mark_changed(copy: &Path) -> io::Result<()> {
     fs::write(copy.join(CHANGED), [])
 }
 
 /// Marks only these tables, so that a query of the others has nothing to replace.
 pub(super) fn mark_tables_changed(copy: &Path, tables: &BTreeSet<String>) -> io::Result<()> {
-    let unchanged = match changed_among(copy, &TableChoice::All)? {
+    let unchanged = match read_change_marker(copy, &TableChoice::All)? {
         Some(unchanged) => unchanged,
         None => tables_in(copy, &TableChoice::All)?,
     };
@@ -414,20 +436,21 @@ fn mark_changed_except<'a>(copy: &Path, unchanged: impl Iterator<Item = &'a Stri
     write_atomically(&copy.join(CHANGED), &Vec::from_iter(unchanged.map(String::as_str)).join("\n"))
 }
 
-/// `None` unless a chosen table may differ from that of the copy's node. Otherwise returns the tables that do not.
-fn changed_among(copy: &Path, choice: &TableChoice) -> io::Result<Option<BTreeSet<String>>> {
+/// Returns `None` if none of the chosen tables has diverged from its original. Otherwise returns the content of the
+/// `CHANGED` file: the tables that have not diverged.
+fn read_change_marker(copy: &Path, choice: &TableChoice) -> io::Result<Option<BTreeSet<String>>> {
     let marker = copy.join(CHANGED);
     if !marker.exists() {
         return Ok(None);
     }
     let text = fs::read_to_string(marker).unwrap_or_default();
     let unchanged = BTreeSet::from_iter(text.lines().map(str::to_owned));
-    // A table that the copy does not have yet replaces nothing.
+    // Only tables that the copy already has can have diverged.
     let is_unchanged = *choice != TableChoice::All && tables_in(copy, choice)?.is_subset(&unchanged);
     Ok((!is_unchanged).then_some(unchanged))
 }
 
-fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -458,7 +481,8 @@ fn files_of(tables: &Path, choice: &TableChoice) -> io::Result<Vec<File>> {
     Ok(files.map(|(path, size_bytes)| File { path, size_bytes }).collect())
 }
 
-/// Makes the chosen tables of `copy` equal to those of `incoming` where that `is_newer`, and deletes `incoming`.
+/// For each chosen table for which `is_newer` is true, replaces the table in `copy` with the one in `incoming`, or
+/// deletes it if `incoming` has none. Then deletes `incoming`.
 pub(super) fn replace_tables(
     copy: &Path,
     incoming: &Path,
@@ -474,8 +498,9 @@ pub(super) fn replace_tables(
         }
     }
     // The stamps that are written next must not be durable before the tables are.
-    for folder in [copy.join(labels_table("")), copy.to_owned()] {
-        unless_missing(fs::File::open(folder).and_then(|folder| folder.sync_all()))?;
+    let parent_of_label_tables = copy.join(labels_table(""));
+    for folder in [parent_of_label_tables, copy.to_owned()] {
+        ignore_not_found(fs::File::open(folder).and_then(|folder| folder.sync_all()))?;
     }
     fs::remove_dir_all(incoming)
 }
@@ -486,12 +511,13 @@ fn replace(copy: &Path, new: &Path) -> io::Result<()> {
     if renameat_with(CWD, new, CWD, copy, RenameFlags::EXCHANGE).is_ok() {
         return fs::remove_dir_all(new);
     }
+    // Creating the folder first ensures that its parent exists, and that the removal finds something to remove.
     fs::create_dir_all(copy)?;
     fs::remove_dir_all(copy)?;
     fs::rename(new, copy)
 }
 
-/// Makes a folder durable, with all that is below it and with its own name.
+/// Syncs a folder and everything in it. The two folders above it are synced too, so that its path survives a crash.
 pub(super) async fn sync_all(folder: PathBuf) -> io::Result<()> {
     let sync = move || {
         let files = listed(&folder, &TableChoice::All)?;

@@ -1,4 +1,4 @@
-//! Tracks how recent each table is in a copy of a node's inference log. Pure.
+//! Tracks how recent each table is in a copy of a node's inference log. Does no I/O.
 //! A copy is one node's replica of another node's inference log tables. A stamp is the boot number and time at which a
 //! node listed its tables.
 
@@ -9,7 +9,8 @@ use starling_proto::peer::{self, RecordFilesResponse, TablesCopy};
 
 use super::table_choice::TableChoice;
 
-/// Stands in for the stamp of tables that an earlier release has listed or copied. Only the default is older.
+/// Stands in for the stamp of tables that an earlier release has listed or copied. It is older than any real stamp,
+/// but newer than `CopyStamp::default()`, which means that nothing was copied.
 pub(super) const UNSTAMPED: CopyStamp = CopyStamp { boot: 0, at: WallTime::from_unix_micros(1) };
 
 /// The stamps of several nodes' copies.
@@ -17,10 +18,10 @@ pub(super) type Stamps = BTreeMap<NodeId, TableStamps>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TableStamps {
-    /// The stamp of the last copy of all tables; the default if there was none. A leaving node's handover is checked
-    /// against this stamp only.
+    /// The stamp from the last time that all tables were copied together, or the default if they never were. Only this
+    /// stamp counts when checking that the tables of a leaving node have been saved.
     pub all: CopyStamp,
-    /// The tables that were copied later.
+    /// The stamps of tables that were copied individually since then.
     newer: BTreeMap<String, CopyStamp>,
 }
 
@@ -41,7 +42,7 @@ impl TableStamps {
         self.newer.values().copied().fold(self.all, CopyStamp::max)
     }
 
-    /// The stamps of a copy that has taken the chosen tables from this one.
+    /// Restricts the stamps to the chosen tables. All other tables count as never copied.
     pub(super) fn part(&self, choice: &TableChoice) -> Self {
         let TableChoice::Only(tables) = choice else { return self.clone() };
         let newer = tables.iter().map(|table| (table.clone(), self.get(table)));
@@ -62,7 +63,8 @@ impl TableStamps {
         self.newer.retain(|_, stamp| *stamp > self.all);
     }
 
-    /// The chosen tables to fetch from a copy with these stamps, for a node that has `own`.
+    /// Returns those of the chosen tables that are newer in `self`, a peer's copy, than in `own`, the local one.
+    /// Returns `None` if there is nothing to fetch.
     pub(super) fn newer_than(&self, own: &Self, choice: &TableChoice) -> Option<TableChoice> {
         let candidates = match choice {
             TableChoice::All if self.all > own.all => return Some(TableChoice::All),
@@ -73,29 +75,32 @@ impl TableStamps {
         (!newer.is_empty()).then(|| TableChoice::only(newer))
     }
 
-    /// A line with the boot and the time of `all`, and one for each newer table, with its name at the end.
+    /// Writes a line `BOOT MICROSECONDS` for `all`, then a line `BOOT MICROSECONDS TABLE` for each newer table.
     pub(super) fn to_text(&self) -> String {
-        let numbers = |stamp: &CopyStamp| format!("{} {}", stamp.boot, stamp.at.as_unix_micros());
-        let newer = self.newer.iter().map(|(table, stamp)| format!("{} {table}", numbers(stamp)));
-        Vec::from_iter([numbers(&self.all)].into_iter().chain(newer)).join("\n")
+        let format_stamp = |stamp: &CopyStamp| format!("{} {}", stamp.boot, stamp.at.as_unix_micros());
+        let newer = self.newer.iter().map(|(table, stamp)| format!("{} {table}", format_stamp(stamp)));
+        Vec::from_iter([format_stamp(&self.all)].into_iter().chain(newer)).join("\n")
     }
 
     pub(super) fn from_text(text: &str) -> Option<Self> {
         let mut stamps = Self::default();
         for line in text.lines() {
-            let mut words = line.splitn(3, ' ');
-            let boot = words.next()?.parse().ok()?;
-            let unix_us = words.next()?.parse().ok()?;
+            let mut fields = line.splitn(3, ' ');
+            let boot = fields.next()?.parse().ok()?;
+            let unix_us = fields.next()?.parse().ok()?;
             let stamp = stamp_from_wire(peer::CopyStamp { boot, unix_us });
-            match words.next() {
-                Some(table) => drop(stamps.newer.insert(table.to_owned(), stamp)),
+            match fields.next() {
+                Some(table) => {
+                    stamps.newer.insert(table.to_owned(), stamp);
+                }
                 None => stamps.all = stamp,
             }
         }
         Some(stamps)
     }
 
-    /// `None` if the node that has answered keeps no tables.
+    /// Reads the stamps from a peer's list of files. Returns `None` if that peer keeps no tables. A list that has files
+    /// but no stamp comes from an earlier release.
     pub(super) fn from_listing(listing: &RecordFilesResponse) -> Option<Self> {
         let stamped = listing.stamp.map(|all| Self::from_wire(all, &listing.newer_tables));
         stamped.or_else(|| (!listing.files.is_empty()).then(Self::unstamped))
@@ -141,8 +146,8 @@ pub(super) fn stamps_from_wire(copies: &[TablesCopy]) -> Stamps {
     copies.iter().map(read).collect()
 }
 
-/// The copies of nodes that have not answered themselves, as holder, node and stamps. The newest come first, so that
-/// few tables are fetched twice.
+/// `offers` maps each node that has responded (a holder) to the copies that it holds. Returns the copies of nodes that
+/// have not responded, as `(holder, copied node, stamps)`. The newest come first, so that few tables are fetched twice.
 pub(super) fn for_absent_nodes(offers: &BTreeMap<NodeId, Stamps>) -> Vec<(NodeId, NodeId, &TableStamps)> {
     let all = offers.iter().flat_map(|(holder, copies)| copies.iter().map(|(node, it)| (*holder, *node, it)));
     let mut absent = Vec::from_iter(all.filter(|(_, node, _)| !offers.contains_key(node)));

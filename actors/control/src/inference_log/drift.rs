@@ -1,5 +1,9 @@
 //! Runs drift comparisons in the worker process: on request, and on the leader at intervals for the models that
 //! alerts watch or that have a drift reference.
+//!
+//! A drift reference is a summary of a version's training data. `Capture` is the resource that turns on inference
+//! logging for a model. A reading is the value of a metric for one model, as alerts see it. Checks are scheduled in
+//! multiples of the interval at which logged predictions are flushed to the tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
@@ -31,7 +35,7 @@ use starling_serving::task_supervisor::TaskSupervisor;
 
 /// Number of journal flush intervals between two checks. It is large because a check reads a month of the inference
 /// log.
-const INTERVALS_BETWEEN: u32 = 60;
+const INTERVALS_BETWEEN_CHECKS: u32 = 60;
 /// Maximum number of drifted columns that a report lists by name.
 const NAMED_MAX: usize = 3;
 
@@ -40,8 +44,8 @@ struct Check {
     at: Instant,
     /// The revision of the reference that was used. A model is checked again at once if it changes.
     reference: Option<LogIndex>,
-    /// Intervals until the next check. After a new reference they double from one, so the first result comes soon.
-    pause: u32,
+    /// After a new reference this starts at 1 and doubles with each check, so that the first useful result comes soon.
+    intervals_until_next: u32,
     found: DriftResult,
     /// The check failed, or the predictions of a node could not be read.
     is_incomplete: bool,
@@ -61,12 +65,13 @@ impl InferenceLog {
         // Other users of this machine must not read the result.
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let out = folder.path().join("drift");
+        // Fetch the model's tables from the other nodes. `notes` collects warnings about rows that may be missing.
         let mut notes = Vec::new();
         let copied = self.record.bring_up_to_date(&TableChoice::only([&model]), &mut notes).await;
         let tables = copied.tables(&model);
         let until = question.until_unix_us.unwrap_or_else(|| jiff::Timestamp::now().as_microsecond());
-        let earlier = if let Baseline::Earlier(length) = question.baseline { micros(length) } else { 0 };
-        let from = until.saturating_sub(micros(question.last)).saturating_sub(earlier);
+        let baseline_micros = if let Baseline::Earlier(length) = question.baseline { micros(length) } else { 0 };
+        let from = until.saturating_sub(micros(question.last)).saturating_sub(baseline_micros);
         notes.extend(self.record.note_on_losses(&[&model], &(from..until)));
         work(&LogWork::CompareDrift { model, tables, question, out: out.clone() }).await?;
         let found = DriftResponse::decode(&*tokio::fs::read(out).await?);
@@ -78,8 +83,8 @@ impl InferenceLog {
 }
 
 impl DriftResults {
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Check>) -> T) -> T {
-        change(&mut self.0.lock())
+    fn with_checks<T>(&self, action: impl FnOnce(&mut BTreeMap<u64, Check>) -> T) -> T {
+        action(&mut self.0.lock())
     }
 
     /// The results for the leader's report.
@@ -95,17 +100,17 @@ impl DriftResults {
             prediction_rows: found.predictions.rows,
             prediction_description: found.predictions.description.clone(),
         };
-        self.change(|checks| checks.iter().map(to_wire).collect())
+        self.with_checks(|checks| checks.iter().map(to_wire).collect())
     }
 }
 
 /// Starts the periodic drift checks, and adds the results to the node's reports.
-pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, tasks: &TaskSupervisor) {
-    let record = Arc::clone(record);
+pub(super) fn start(inference_log: &Arc<InferenceLogInner>, reports: &NodeReports, tasks: &TaskSupervisor) {
+    let inference_log = Arc::clone(inference_log);
     let checks = Arc::new(DriftResults::default());
     let reported = Arc::clone(&checks);
     reports.add_section(move |report| report.drifts = reported.to_wire());
-    tasks.supervise("drift", move || run_drift_checks(Arc::clone(&record), Arc::clone(&checks)));
+    tasks.supervise("drift", move || run_drift_checks(Arc::clone(&inference_log), Arc::clone(&checks)));
 }
 
 impl Monitored for Capture {
@@ -119,13 +124,13 @@ impl Monitored for Capture {
 fn readings(cluster: &ClusterView<'_>, read: fn(ObjectRef, &Drift) -> Option<Reading>) -> Vec<Reading> {
     let state = cluster.state;
     let reports = cluster.live_reports();
-    let known: BTreeMap<u64, &Drift> =
+    let drift_by_model: BTreeMap<u64, &Drift> =
         reports.flat_map(|report| &report.drifts).map(|drift| (drift.model_id, drift)).collect();
     let logged: BTreeSet<&str> = all_of::<Capture>(state).map(|capture| capture.key.name.as_str()).collect();
     let reading = |model: &Model| {
         let about = ObjectRef::model(model.name.as_str());
-        let is_incomplete = known.get(&model.id).is_some_and(|drift| drift.incomplete);
-        let Some(reading) = known.get(&model.id).and_then(|drift| read(about.clone(), drift)) else {
+        let is_incomplete = drift_by_model.get(&model.id).is_some_and(|drift| drift.incomplete);
+        let Some(reading) = drift_by_model.get(&model.id).and_then(|drift| read(about.clone(), drift)) else {
             let reason = if logged.contains(model.name.as_str()) {
                 "too few predictions have been logged and compared so far"
             } else {
@@ -161,49 +166,53 @@ fn prediction_drift_reading(about: ObjectRef, drift: &Drift) -> Option<Reading> 
     })
 }
 
-/// Runs forever.
-async fn run_drift_checks(record: Arc<InferenceLogInner>, checks: Arc<DriftResults>) {
+/// Runs forever. While this node leads, it checks the models that are due, and deletes references that are obsolete.
+async fn run_drift_checks(inference_log: Arc<InferenceLogInner>, checks: Arc<DriftResults>) {
     loop {
-        tokio::time::sleep(record.config.interval).await;
-        let state = Arc::clone(&record.consensus.applied().state);
-        let is_leader = record.consensus.status().is_leader;
+        tokio::time::sleep(inference_log.config.interval).await;
+        let state = Arc::clone(&inference_log.consensus.applied().state);
+        let is_leader = inference_log.consensus.status().is_leader;
         let watched = if is_leader { watched(&state) } else { BTreeMap::new() };
-        checks.change(|checks| checks.retain(|model_id, _| watched.contains_key(model_id)));
+        checks.with_checks(|checks| checks.retain(|model_id, _| watched.contains_key(model_id)));
+        // Orphans are drift references whose version was deleted.
         let orphans = if is_leader { orphans(&state) } else { Vec::new() };
         for orphan in orphans {
             let key = orphan.key.clone();
             let uid = Some(orphan.uid);
-            propose(&record.consensus, ResourceCommand::Delete { key, uid, at_once: true }).await;
+            propose(&inference_log.consensus, ResourceCommand::Delete { key, uid, at_once: true }).await;
         }
         let mut watched = Vec::from_iter(watched);
         // Models with an alert come first, and then those whose last check is the oldest.
         watched
-            .sort_by_key(|(id, watch)| (!watch.has_alert, checks.change(|checks| Some(checks.get(id)?.at))));
+            .sort_by_key(|(id, watch)| (!watch.has_alert, checks.with_checks(|checks| Some(checks.get(id)?.at))));
         let started = Instant::now();
         let mut has_checked_without_alert = false;
         for (model_id, Watch { model, has_alert }) in watched {
-            // Many models without an alert must not delay the next checks for alerts.
-            if has_checked_without_alert && started.elapsed() > record.config.interval {
+            // End a round that takes too long, so that models with alerts get their next check on time. At least one
+            // model without an alert is checked first, so that those make progress too.
+            if has_checked_without_alert && started.elapsed() > inference_log.config.interval {
                 break;
             }
+            // Skip the model if it was recently checked against the same revision of its reference.
             let stored = main_reference(&state, &model);
             let (reference, spec) =
                 stored.map(|(revision, spec)| (revision, json!(spec).to_string())).unzip();
             let is_recent = |check: &Check| {
                 let intervals =
-                    if check.is_incomplete { check.pause.min(INTERVALS_AFTER_FAILURE) } else { check.pause };
-                check.reference == reference && check.at.elapsed() < record.config.interval * intervals
+                    if check.is_incomplete { check.intervals_until_next.min(INTERVALS_AFTER_FAILURE) } else { check.intervals_until_next };
+                check.reference == reference && check.at.elapsed() < inference_log.config.interval * intervals
             };
-            if checks.change(|checks| checks.get(&model_id).is_some_and(is_recent)) {
+            if checks.with_checks(|checks| checks.get(&model_id).is_some_and(is_recent)) {
                 continue;
             }
+            // Fetch the model's tables from the other nodes, and run the comparison.
             let mut notes = Vec::new();
-            let copied = record.bring_up_to_date(&TableChoice::only([&model]), &mut notes).await;
+            let copied = inference_log.bring_up_to_date(&TableChoice::only([&model]), &mut notes).await;
             let tables = copied.tables(&model);
             let outputs = LoggedOutputs::from_state(&state, &model);
             let reply =
                 call_worker(&LogWork::Drift { model: model.clone(), tables, reference: spec, outputs }).await;
-            notes.extend(record.note_on_deleted_copies(&copied));
+            notes.extend(inference_log.note_on_deleted_copies(&copied));
             let is_incomplete = !notes.is_empty() || reply.is_err();
             let found = match reply {
                 Ok(LogWorkReply::Looked(found)) => found,
@@ -214,13 +223,14 @@ async fn run_drift_checks(record: Arc<InferenceLogInner>, checks: Arc<DriftResul
                 }
             };
             has_checked_without_alert |= !has_alert;
-            let pause = checks.change(|checks| match checks.get(&model_id) {
-                _ if reference.is_none() => INTERVALS_BETWEEN,
-                Some(last) if last.reference == reference => (last.pause * 2).min(INTERVALS_BETWEEN),
+            // Schedule the next check, and store the result.
+            let intervals_until_next = checks.with_checks(|checks| match checks.get(&model_id) {
+                _ if reference.is_none() => INTERVALS_BETWEEN_CHECKS,
+                Some(last) if last.reference == reference => (last.intervals_until_next * 2).min(INTERVALS_BETWEEN_CHECKS),
                 _ => 1,
             });
-            let check = Check { at: Instant::now(), reference, pause, found, is_incomplete };
-            checks.change(|checks| checks.insert(model_id, check));
+            let check = Check { at: Instant::now(), reference, intervals_until_next, found, is_incomplete };
+            checks.with_checks(|checks| checks.insert(model_id, check));
         }
     }
 }

@@ -1,5 +1,8 @@
-//! `kind: DriftReference`: a summary of the table, usually the training data, with which the logged inputs of one
-//! version are compared.
+//! `kind: DriftReference`: a statistical summary of a table, usually a version's training data. Drift is detected by
+//! comparing the version's logged inputs with it.
+//!
+//! A numeric column is summarized as a histogram, and a categorical one by the counts of its values. Texts, images and
+//! embeddings are summarized through measurements: numbers derived from each value, such as the length of a text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +29,7 @@ pub const DIGESTS_SINCE: FeatureLevel = FeatureLevel::new(18);
 pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
 /// The reason for a column that the user has left out. Stored references have this text, so it must not change.
 pub const IS_IGNORED: &str = "--ignore names it";
-/// The counts of a column are added up, so they must stay far below the range of their type.
+/// Upper limit for each count in a column's summary, so that adding the counts cannot overflow a `u64`.
 const ROWS_MAX: u64 = 1 << 32;
 
 /// A summary of the training data of one version, for drift detection. `starling drift MODEL --reference FILE`
@@ -110,9 +113,10 @@ impl StoredMean {
         Self { count, length, vector, traces }
     }
 
-    /// `None` if it is malformed.
+    /// Decodes the mean vector. Returns `None` if it is malformed.
     pub fn read(&self) -> Option<MeanVector> {
         let bytes = STANDARD.decode(&self.vector).ok()?;
+        // Split the bytes into 4-byte floats. No bytes may be left over.
         let (elements, []) = bytes.as_chunks() else { return None };
         let mean = elements.iter().copied().map(f32::from_le_bytes).collect();
         Some(MeanVector { count: self.count, length: self.length, mean, traces: self.traces })
@@ -138,6 +142,7 @@ impl ReferenceColumn {
         let column = Self { source, count, missing, ..Self::default() };
         match summary {
             Summary::Numbers(bins) => Self {
+                // The upper edge of the last bin is infinite, and is not stored.
                 edges: bins.iter().take(bins.len().saturating_sub(1)).map(|bin| bin.edge).collect(),
                 bins: bins.iter().map(|bin| (bin.count, bin.mean, bin.deviation)).collect(),
                 ..column
@@ -146,7 +151,7 @@ impl ReferenceColumn {
         }
     }
 
-    /// Earlier releases stored missing strings as the empty category.
+    /// Moves the count of the category `""` to `missing`, because earlier releases stored missing strings that way.
     pub fn with_empty_strings_as_missing(&self) -> Self {
         let mut column = self.clone();
         let empty = column.categories.remove("").unwrap_or_default();
@@ -186,15 +191,17 @@ impl ReferenceColumn {
         } else if self.mean.as_ref().is_some_and(|mean| mean.read().is_none()) {
             Some("has a mean vector whose length or numbers are wrong")
         } else if self.kind.is_some() || !self.measurements.is_empty() {
+            // A column that is summarized through measurements.
             let has_both = self.kind.is_some() && !self.measurements.is_empty();
             let incomplete = (!has_both).then_some("must have both a kind and measurements");
             incomplete.or_else(|| self.measurements.values().find_map(Self::problem))
         } else if !numbers.into_iter().all(f64::is_finite) {
             Some("has numbers that are too large")
         } else if self.bins.is_empty() {
-            let is_empty =
-                category_counts().next().is_some() && self.other + category_counts().sum::<u64>() == 0;
-            is_empty.then_some("has categories without any rows")
+            // A categorical column. The remaining branches are for numeric ones.
+            let has_categories = category_counts().next().is_some();
+            let rows = self.other + category_counts().sum::<u64>();
+            (has_categories && rows == 0).then_some("has categories without any rows")
         } else if self.bins.len() < 2 || self.edges.len() + 1 != self.bins.len() || !self.edges.is_sorted() {
             Some("must have at least two bins, and ascending edges between them")
         } else {
@@ -243,14 +250,17 @@ impl DriftReference {
     /// reference was made.
     pub fn without_redacted(mut self, state: &State, version: &Version) -> Self {
         for input in redacted_inputs(state, &self.model, version) {
-            self.columns.retain(|name, _| name != input && split_element(name).0 != input);
+            self.columns.retain(|name, _| {
+                let (base_name, _) = split_element(name);
+                name != input && base_name != input
+            });
             self.left_out.insert(input.to_owned(), IS_REDACTED.to_owned());
         }
         self
     }
 }
 
-/// Splits `x[3]` into `x` and `[3]`. The second part is empty for a name that is no element.
+/// Splits `x[3]` into `x` and `[3]`. The second part is empty if the name does not end in an index.
 pub fn split_element(name: &str) -> (&str, &str) {
     let element = name.strip_suffix(']').and_then(|name| name.rsplit_once('['));
     let input = element.filter(|(_, index)| index.parse::<u32>().is_ok()).map_or(name, |(input, _)| input);
@@ -263,12 +273,12 @@ pub(super) fn orphans(state: &State) -> Vec<&Resource> {
     if references.peek().is_none() {
         return Vec::new();
     }
-    let mut wanted = BTreeSet::new();
+    let mut names_of_existing_versions = BTreeSet::new();
     for model in state.models.iter() {
         let labels = model.versions.values().map(|version| version.label.as_str());
-        wanted.extend(labels.map(|label| DriftReference::name_of(model.name.as_str(), label)));
+        names_of_existing_versions.extend(labels.map(|label| DriftReference::name_of(model.name.as_str(), label)));
     }
-    references.filter(|reference| !wanted.contains(reference.key.name.as_str())).collect()
+    references.filter(|reference| !names_of_existing_versions.contains(reference.key.name.as_str())).collect()
 }
 
 impl Monitored for DriftReference {

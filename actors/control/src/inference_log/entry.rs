@@ -1,5 +1,9 @@
 //! Builds the inference log entry of one prediction, and drops or hashes the fields that the model's `Capture` lists.
-//! The `kept` tensors are pass-through fields and lookup keys, and gaps are missing values.
+//!
+//! `Capture` is the resource that configures a model's inference logging. An entry has inputs, outputs and `kept`
+//! tensors. Those are the request's feature store keys and its pass-through fields, which are logged but not given to
+//! the model. Gaps are missing values. A matrix is an input whose columns have names of their own. A ranked request has
+//! one row for each candidate item.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -71,7 +75,8 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher, cache: &mut RulesCache) -> 
     let tensors = redactor.declared_outputs(&response);
     let first = tensors.first().and_then(|(_, tensor)| tensor.shape.first().copied());
     let rows = if redactor.rules.has_rows { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
-    let mut logged_outputs = redactor.all(tensors, &redactor.rules.outputs, false);
+    let allows_other_types = false;
+    let mut logged_outputs = redactor.all(tensors, &redactor.rules.outputs, allows_other_types);
     MissingValues::from_outputs(&response).mark(&mut logged_outputs);
     Shadow {
         model: shadow.key.model.to_string(),
@@ -86,6 +91,7 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher, cache: &mut RulesCache) -> 
     }
 }
 
+/// Returns the message to log, cut to a maximum length. It quotes values of the request only if the rules allow that.
 fn reason_text(reason: &Reason, rules: &CaptureRules, rows: u32) -> String {
     bounded(if rules.allows_quotation(rows) {
         reason.with_quotation().to_owned()
@@ -107,7 +113,8 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     if notes.has_repeated_rows
         && let Some(rows) = rows_with_single(&request, |input| schema.input_type(&input.name).is_some())
     {
-        // The same rows were repeated when the version ran the request.
+        // Serving has broadcast single-row inputs to the other inputs' row count. Do the same, to log what the model
+        // actually got.
         let _ = repeat_single_rows(&mut request, rows, |input| schema.input_type(&input.name).is_some());
     }
     let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
@@ -127,7 +134,8 @@ pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor
     let Captured { request, rules, decision, version, rollout, .. } = captured;
     let sent = request.parameters.iter().map(|(name, value)| (name.as_str(), value)).filter(|(name, _)| {
         parameters::is_logged(name)
-            // The `MAPPED` parameter is logged only where it may be the reason for a missing input.
+            // `MAPPED` lists the fields from which a stream has derived inputs. It is logged only if fields are dropped
+            // or hashed, because it then explains why a derived input is absent from the entry.
             && (*name != MAPPED || rules.hides_values())
             && !written_parameters::is_redundant(&request.parameters, name)
     });
@@ -182,7 +190,9 @@ impl Redactor<'_> {
         let respelled = schema.respelled(request, &version.version);
         let listed = to_listed_form(&respelled, signature, schema.matrices_for(&version.version));
         let listed = absent_keys::with_logged_substitutes(&notes.absent_as, &listed);
-        let is_own = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
+        // Decode the inputs. The schema covers all versions of the model, so an input that it knows and this version
+        // does not take belongs to another version.
+        let is_own_input = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
         let own_type = |name: &str| Some(self.rules.inputs.get(name)?.data_type);
         let (mut gaps, mut all) =
             MissingValues::new(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
@@ -191,18 +201,20 @@ impl Redactor<'_> {
             gaps.resolve_cells(&mut all, notes);
         }
         let (mut tensors, other_versions_inputs): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|(name, _)| is_own(name));
+            all.into_iter().partition(|(name, _)| is_own_input(name));
+        // Determine the number of rows: the length of the first axis, if all inputs and outputs agree on it.
         let first_axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
         let first = tensors.first().and_then(first_axis);
-        let answered = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
+        let output_tensors = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
         let is_batch = self.rules.has_rows
             && tensors.iter().all(|one| first_axis(one) == first)
-            && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
+            && output_tensors.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
         // A refused request may claim any number of rows, so the number is limited by the bytes that are there.
         let bytes = tensors.iter().filter_map(|(_, tensor)| tensor.raw.as_ref()).map(Bytes::len).max();
         let is_plausible = |rows: &u32| *rows as usize <= bytes.unwrap_or_default().max(gaps.list_rows());
         let rows = if is_batch { first.and_then(|rows| u32::try_from(rows).ok()) } else { None };
         let rows = candidates.or_else(|| rows.filter(is_plausible)).unwrap_or(1);
+        // Redact the inputs. If the request has failed, those with a wrong shape or type are left out as well.
         tensors.retain(|(name, tensor)| {
             !self.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
         });
@@ -216,10 +228,13 @@ impl Redactor<'_> {
         logged_inputs.extend(other_versions_inputs.into_iter().filter_map(|(name, tensor)| {
             // An input of a ranked request may have a single value for all its rows.
             let is_single = candidates.is_some() && tensor.shape.iter().all(|length| *length == 1);
-            self.other_input(schema, name, tensor, (if is_single { 1 } else { rows }, gaps.has_lists(name)))
+            let expected_rows = if is_single { 1 } else { rows };
+            self.other_input(schema, name, tensor, (expected_rows, gaps.has_lists(name)))
         }));
         gaps.mark(&mut logged_inputs);
-        let mut logged_outputs = self.all(answered, &self.rules.outputs, false);
+        // Redact the outputs, and then the pass-through fields and lookup keys.
+        let allows_other_types = false;
+        let mut logged_outputs = self.all(output_tensors, &self.rules.outputs, allows_other_types);
         if let Some(response) = response {
             MissingValues::from_outputs(response).mark(&mut logged_outputs);
         }
@@ -231,20 +246,21 @@ impl Redactor<'_> {
         Prediction { rows, inputs: logged_inputs, outputs: logged_outputs, kept, ..Prediction::default() }
     }
 
-    /// Leaves out the `values` that a stream has made from fields that are dropped or hashed.
+    /// A stream can derive inputs from the fields of its messages. Removes from `values` the derived inputs that would
+    /// reveal a field that is dropped or hashed.
     pub(super) fn without_mapped(&self, captured: &Captured, mut values: Prediction) -> Prediction {
         // Each pair has the fields of a stream message, and the input that was computed from them.
-        let maps = match &captured.mapped {
+        let mappings = match &captured.mapped {
             Some(text) if captured.rules.hides_values() => {
                 serde_json::from_str::<Vec<(Vec<String>, String)>>(text).ok()
             }
             _ => None,
         };
-        let Some(mut maps) = maps else { return values };
-        maps.retain(|(fields, input)| {
+        let Some(mut mappings) = mappings else { return values };
+        mappings.retain(|(fields, input)| {
             names::reveals(input, fields, (&self.rules.dropped, &self.rules.hashed))
         });
-        let inputs = Vec::from_iter(maps.into_iter().map(|(_, input)| input));
+        let inputs = Vec::from_iter(mappings.into_iter().map(|(_, input)| input));
         let matrices = &captured.version.schema.matrices;
         let hidden = NameSet::new(&names::with_columns(&inputs, matrices));
         let has_hidden_column = |name: &str| {
@@ -258,17 +274,18 @@ impl Redactor<'_> {
         values
     }
 
-    /// Leaves out the tensors that are dropped or have no format. `is_accepted` also keeps tensors whose type
-    /// differs from the declared one, because some models accept them, such as fractions for integers.
+    /// Redacts the tensors, and leaves out those that are dropped or not in `formats`. A tensor whose type differs from
+    /// the declared one is logged only with `allows_other_types`. That is for requests that the model has accepted
+    /// anyway, such as floats for an integer input.
     pub(super) fn all<'a>(
         &self,
         tensors: impl IntoIterator<Item = (&'a str, MessageTensor<'a>)>,
         formats: &LoggedFormats,
-        is_accepted: bool,
+        allows_other_types: bool,
     ) -> Vec<WireTensor> {
         let logged = tensors.into_iter().filter_map(|(name, tensor)| {
             let format = *formats.get(name)?;
-            let data_type = if is_accepted { tensor.data_type()? } else { format.data_type };
+            let data_type = if allows_other_types { tensor.data_type()? } else { format.data_type };
             self.tensor(name, tensor, LoggedFormat { data_type, ..format })
         });
         logged.collect()
@@ -299,6 +316,7 @@ impl Redactor<'_> {
         if self.rules.dropped.has(name) {
             return None;
         }
+        // Such a field has either one value for the request, or one value for each row.
         let shape = match tensor.shape {
             [] | [1] | [1, 1] => Vec::new(),
             [rows] | [rows, 1] => vec![rows.unsigned_abs()],
@@ -324,10 +342,12 @@ impl Redactor<'_> {
             .iter()
             .map(|element| self.hasher.hash(&text(datatype, element)))
             .collect();
-        bytes_elements::join(hashes.iter().map(String::as_bytes)).0
+        let (joined, _) = bytes_elements::join(hashes.iter().map(String::as_bytes));
+        joined
     }
 
     pub(super) fn parameter(&self, name: &str, value: &InferParameter) -> Option<(String, InferParameter)> {
+        // Some parameters have an internal prefix. The `drop` and `hash` rules match the name without it.
         let subject = written_parameters::subject(name);
         if self.rules.dropped.has(subject) {
             return None;
@@ -340,8 +360,8 @@ impl Redactor<'_> {
         Some((name.to_owned(), value))
     }
 
-    /// Also returns `None` if the contents do not fit type and shape, or if the type is not that of the format.
-    /// Otherwise a mistake would become a permanent column.
+    /// Redacts one tensor. Returns `None` if it is dropped, if its contents do not fit its type and shape, or if its
+    /// type is not that of `format`. Logging such a malformed tensor would add a permanent column to the table.
     pub(super) fn tensor(
         &self,
         name: &str,
@@ -372,7 +392,7 @@ impl Redactor<'_> {
     }
 }
 
-/// Converts integers of another type. `None` for other elements, and if a number is too large.
+/// Converts integers to INT64. Returns `None` if the elements are not integers, are INT64 already, or do not fit.
 fn as_int64(datatype: DataType, raw: &Bytes) -> Option<Bytes> {
     if datatype.is_float() || matches!(datatype, DataType::Bool | DataType::Int64) {
         return None;

@@ -1,6 +1,8 @@
 //! Finds the feedback, labels and shadow predictions that belong to the rows which `starling forget` erases, and builds
 //! the SQL conditions that select them. A decision is a prediction id. A request id comes from the client, so several
 //! requests may share it. A label names its request by either id. An item key is the hashed id of a ranked item.
+//! An `Erasure` is the message that tells a node what to erase. A request can have several rows; where a row number is
+//! `None`, all of them are meant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +11,9 @@ use starling_serving::erasure::{ErasedRow, Erasure, LabelSpan};
 use super::worker_protocol::{MatchedDecisions, MatchedRequest};
 use crate::feedback::label::REQUEST_ID_BYTES_MAX;
 
-/// Maximum number of rows in one erasure, which is one message and one condition.
+/// Maximum number of rows in one erasure. It limits the size of the message and of the SQL built from it.
 const ROWS_AT_ONCE: usize = 10_000;
-/// Maximum number of alternatives in one condition, apart from lists of values.
+/// Maximum number of terms that one condition joins with `OR`. An `IN` list counts as one term.
 const ALTERNATIVES_MAX: usize = 128;
 
 /// Conditions that find all answered requests that share an id with one of these requests.
@@ -42,7 +44,7 @@ pub(super) fn erasures(
         by_id.entry(id_for_labels(request).unwrap_or_default()).or_default().insert((request.time, decision));
     }
     let mut rows = Vec::new();
-    let mut by_value = Erasure { model: model.to_owned(), ..Erasure::default() };
+    let mut by_named_ids = Erasure { model: model.to_owned(), ..Erasure::default() };
     for (decision, request) in &matched.requests {
         let labels =
             id_for_labels(request).and_then(|id| label_span(id, (request.time, decision), by_id.get(id)));
@@ -56,29 +58,31 @@ pub(super) fn erasures(
         }
     }
     // The condition may itself name ids, as in `request_id = 'a'`. They are erased even if no logged row has them.
-    let empty = by_value.clone();
+    let empty = by_named_ids.clone();
     for (column, values) in matched.ids.iter().cloned() {
         let all_rows = |decision| ErasedRow { decision, ..ErasedRow::default() };
         match column.as_str() {
             "decision" => rows.extend(values.into_iter().map(all_rows)),
-            "request_id" => by_value.request_ids.extend(values),
-            _ if column.contains('.') || column == "key" => by_value.ids.push((column, values)),
+            "request_id" => by_named_ids.request_ids.extend(values),
+            // A logged field, such as `inputs.user_id`, or the request's routing key.
+            _ if column.contains('.') || column == "key" => by_named_ids.ids.push((column, values)),
             _ => {}
         }
     }
     let mut all = Vec::from_iter(
         rows.chunks(ROWS_AT_ONCE).map(|rows| Erasure { rows: rows.to_vec(), ..empty.clone() }),
     );
-    if by_value != empty {
+    if by_named_ids != empty {
         // The ids share an erasure with the last chunk of rows, which saves a message.
-        by_value.rows = all.pop().map(|last| last.rows).unwrap_or_default();
-        all.push(by_value);
+        by_named_ids.rows = all.pop().map(|last| last.rows).unwrap_or_default();
+        all.push(by_named_ids);
     }
     all
 }
 
 /// Returns the period in which labels with this request id belong to `request`, among the `answered` ones with that id.
-/// A label belongs to the last request with its id before it, or else to the first one after it (`labels.sql`).
+/// A label belongs to the latest earlier request with its id, or to the first request if none is earlier (see
+/// `labels.sql`). So the period lasts from this request to the next one. A bound of `None` leaves that side open.
 fn label_span(
     id: &str,
     request: TimeAndDecision<'_>,
@@ -87,7 +91,7 @@ fn label_span(
     let span = |from, until| Some(LabelSpan { request_id: id.to_owned(), from, until });
     let Some(answered) = answered else { return span(None, None) };
     let mut from_here = answered.range(request..);
-    // A request that has failed gets no labels.
+    // If the request is not among the answered ones, it has failed, and no label belongs to it.
     from_here.next().filter(|next| **next == request)?;
     let (time, _) = request;
     let is_first = answered.first() == Some(&request);
@@ -113,9 +117,12 @@ pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
     let mut rows = Vec::new();
     let mut items = Vec::new();
     for ErasedRow { decision, row, labels, item_key } in &erasure.rows {
-        // Other requests with the same id lose their label of this item too.
+        // Labels of a ranked item are matched without regard to time. So if other requests share this request id,
+        // their labels for the same item are erased too.
         let requests = [decision].into_iter().chain(labels.iter().map(|span| &span.request_id));
         items.extend(requests.filter_map(|request| Some(format!("{}:{request}", item_key.as_ref()?))));
+        // Labels that name a request id go into an `IN` list if their period is unlimited, and otherwise need a term
+        // of their own.
         match (labels, row) {
             (None, _) => {}
             (Some(LabelSpan { request_id, from: None, until: None }), None) => ids.push(request_id.clone()),
@@ -131,6 +138,7 @@ pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
             }
         }
     }
+    // A label has either a decision or a request id, so concatenating both gives the one that it has.
     alternatives.extend(is_one_of("concat(item_key, ':', decision, request_id)", &items));
     alternatives.extend(is_one_of("request_id", &ids));
     alternatives.extend(is_one_of("concat(\"row\", ':', request_id)", &rows));
@@ -149,8 +157,8 @@ fn by_decision(erasure: &Erasure) -> Vec<String> {
 }
 
 /// Joins the alternatives with `OR`, in chunks, and limits each chunk to the model of the erasure.
-/// A condition may name the decision of another team's model. Only an erasure that an earlier release has stored names
-/// no model.
+/// Without that limit, a user could erase another team's data by naming its prediction ids. The model is empty only in
+/// erasures that an earlier release has stored.
 fn for_model(erasure: &Erasure, alternatives: Vec<String>) -> Vec<String> {
     let condition = |chunk: &[String]| match erasure.model.as_str() {
         "" => any_of(chunk),
@@ -162,7 +170,7 @@ fn for_model(erasure: &Erasure, alternatives: Vec<String>) -> Vec<String> {
 /// The time of a row in microseconds since 1970.
 pub(super) const MICROS: &str = "CAST(\"time\" AS BIGINT)";
 
-/// Joins the conditions by halves, because the parser limits the depth.
+/// Joins the conditions with `OR` as a balanced tree, because the SQL parser limits the depth of an expression.
 pub(super) fn any_of(conditions: &[String]) -> String {
     match conditions {
         [] => "FALSE".to_owned(),
@@ -174,7 +182,7 @@ pub(super) fn any_of(conditions: &[String]) -> String {
     }
 }
 
-/// `None` without values.
+/// Returns the condition `column IN (...)`, or `None` if there are no values.
 pub(super) fn is_one_of(column: &str, values: &[impl AsRef<str>]) -> Option<String> {
     let values = Vec::from_iter(values.iter().map(|value| quoted(value.as_ref())));
     (!values.is_empty()).then(|| format!("{column} IN ({})", values.join(", ")))

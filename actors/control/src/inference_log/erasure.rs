@@ -1,7 +1,8 @@
 //! `starling forget`: deletes rows from every part of the inference log, on all members of the cluster.
-//! A decision is a prediction id. A copy is one node's replica of another node's inference log tables. A kept copy
-//! cannot simply be deleted, because its node is unreachable or leaving. A background is the reference data for SHAP
-//! values.
+//! A decision is a prediction id. A copy is one node's replica of another node's inference log tables. A spare copy
+//! can be deleted and fetched again. Other copies have to stay, because their node is unreachable or leaving, so rows
+//! are erased from them instead. The journal buffers entries on disk until they are written to the tables. A background
+//! is the reference data for SHAP values.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -44,7 +45,8 @@ struct PendingErasure {
 }
 
 impl PendingErasure {
-    /// Leaves out the ids that the condition names, which are the very data to erase.
+    /// Leaves out `ids`, the values (such as user ids) that the condition names. They are the personal data that is to
+    /// be erased, so they must not be written to disk.
     fn new(node: NodeId, erasure: &Erasure) -> Self {
         let erasure = Some(Erasure { ids: Vec::new(), ..erasure.clone() });
         Self { node, erasure, decisions: Vec::new(), model: None, request_ids: Vec::new() }
@@ -68,74 +70,80 @@ type Problems = BTreeMap<NodeId, String>;
 
 impl InferenceLog {
     /// Erases a model's rows for which the condition holds, and everything that belongs to them, from every store of
-    /// all nodes. Fails if a node may still have some; the other nodes then have none.
+    /// all nodes. If a node may still have some of them, the other nodes are erased anyway and an error is returned.
     pub async fn forget(
         &self,
         model: &ModelName,
         condition: String,
     ) -> Result<ErasedCounts, InferenceLogError> {
-        let record = &self.record;
-        let me = self.record.consensus.node_id();
+        let inner = &self.record;
+        let this_node = self.record.consensus.node_id();
         let model = model.as_str();
-        let (reachable, mut problems) = record.others();
-        let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(reachable).collect());
+        // Find the matching rows on all reachable members. Non-voting nodes go first, because they pass their journals
+        // on to the ordinary ones.
+        let (reachable, mut problems) = inner.others();
+        let (non_voting, ordinary) = inner.non_voting_first([this_node].into_iter().chain(reachable).collect());
         let mut members = [non_voting, ordinary].concat();
-        let mut copies = record.copies_on(&members).await;
-        let mut matched = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
+        let mut copies = inner.copies_on(&members).await;
+        let mut matched = inner.find_everywhere(&mut members, model, &condition, &mut problems).await?;
         // A misspelt name must not look as if the rows were deleted.
-        if !matched.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
+        if !matched.is_recorded && inner.consensus.applied().state.models.get(model).is_none() {
             return Err(InferenceLogError::Mistake(format!("no model '{model}' is known or was recorded")));
         }
-        // The condition may use a column that the log lacks. If a node was not searched, it may have that column.
-        // Otherwise only the other stores are searched, and only for the ids that the
-        // log lacks: the rest of the condition cannot be evaluated, and `typo IS NULL` would match every row.
-        let missing = if problems.is_empty() { matched.missing.first().cloned() } else { None };
+        // `matched.missing` lists the columns of the condition that no logged prediction has. That is certain only if
+        // every node was searched. With such a column, the matches cannot be trusted, as `typo IS NULL` matches every
+        // row, so no prediction is erased. But if the condition compares the column with ids, other stores may hold
+        // data under those ids, and that data is still erased.
+        let unknown_column = if problems.is_empty() { matched.missing.first().cloned() } else { None };
         let is_only_by_id = matched.requests.is_empty()
             && matched.missing.iter().all(|missing| matched.ids.iter().any(|(column, _)| column == missing));
-        if missing.is_some() {
+        if unknown_column.is_some() {
             matched.requests.clear();
             matched.ids.retain(|(column, _)| matched.missing.contains(column));
         }
+        // Other requests may share a request id with the matches. Their times decide which labels belong to whom.
         let mut with_same_id = MatchedDecisions::default();
         for condition in erased_rows::same_id_conditions(&matched) {
-            with_same_id.add(record.find_everywhere(&mut members, model, &condition, &mut problems).await?);
+            with_same_id.add(inner.find_everywhere(&mut members, model, &condition, &mut problems).await?);
         }
         let mut counts = ErasedCounts::from(Store::ALL.map(|store| (store, 0)));
         let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
-        // Dependent data, such as labels, is erased first, because only the predictions lead to it.
+        // Dependent data, such as labels, is erased first, because it can only be found through the predictions.
+        // If a node is unreachable or fails, its erasure is stored and sent again later.
         let erasures = Vec::from_iter(erased_rows::erasures(model, &matched, &with_same_id));
         for erasure in &erasures {
             for node in &everyone {
                 if members.contains(node) {
-                    match record.erase_on(*node, erasure, &mut counts).await {
+                    match inner.erase_on(*node, erasure, &mut counts).await {
                         Ok(()) => continue,
                         Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
                     }
                 }
-                record.store_pending(&PendingErasure::new(*node, erasure))?;
+                inner.store_pending(&PendingErasure::new(*node, erasure))?;
             }
         }
-        let predictions = missing.is_none().then(|| Erasure {
+        // Then the predictions themselves are erased.
+        let predictions = unknown_column.is_none().then(|| Erasure {
             model: model.to_owned(),
             condition: Some(condition.clone()),
             ..Erasure::default()
         });
         for node in &members {
             if let Some(predictions) = &predictions
-                && let Err(error) = record.erase_on(*node, predictions, &mut counts).await
+                && let Err(error) = inner.erase_on(*node, predictions, &mut counts).await
             {
                 problems.insert(*node, still_has_rows(*node, &error));
             }
         }
-        // A query or a handover may have copied the rows meanwhile from a node that still had them. Copies that cannot
-        // be dropped are erased from again.
+        // Meanwhile, tables may have been copied from a node that still had the rows, for a query or because that node
+        // is leaving. So spare copies are deleted, and the erasure is repeated on members whose other copies changed.
         for round in 0.. {
             for node in &members {
-                if let Err(error) = record.drop_copies_on(*node).await {
+                if let Err(error) = inner.drop_copies_on(*node).await {
                     problems.entry(*node).or_insert_with(|| format!("node {node} still has copies: {error}"));
                 }
             }
-            let before = std::mem::replace(&mut copies, record.copies_on(&members).await);
+            let before = std::mem::replace(&mut copies, inner.copies_on(&members).await);
             // After the first round, a copy that comes from a searched node is clean.
             let is_suspect = |source: &NodeId| round == 0 || !members.contains(source);
             let changed = changed_holders(&before, &copies, is_suspect);
@@ -147,13 +155,15 @@ impl InferenceLog {
             }
             for node in changed {
                 for erasure in erasures.iter().chain(&predictions) {
-                    if let Err(error) = record.erase_on(node, erasure, &mut counts).await {
+                    if let Err(error) = inner.erase_on(node, erasure, &mut counts).await {
                         problems.insert(node, still_has_rows(node, &error));
                     }
                 }
             }
         }
-        if let Some(column) = missing {
+        // With an unknown column, the command succeeds only if it named ids and some stored data had them. Otherwise
+        // the column is reported as a mistake.
+        if let Some(column) = unknown_column {
             let is_found = counts.iter().any(|(store, erased)| *store != Store::Caches && *erased > 0);
             return (is_only_by_id && is_found && problems.is_empty()).then_some(counts).ok_or_else(|| {
                 InferenceLogError::Mistake(format!(
@@ -161,18 +171,19 @@ impl InferenceLog {
                 ))
             });
         }
-        // Nodes count only their own tables, because several may have a copy of a removed node's.
-        let matched = matched.requests.values().map(|request| request.count.max(1));
+        // Nodes do not count rows that they erase from copies, because several may hold the same copy. The rows of
+        // removed nodes would thus go uncounted, so the number of matched rows serves as a lower bound.
+        let matched_rows = matched.requests.values().map(|request| request.count.max(1));
         let erased = counts.entry(Store::Predictions).or_default();
-        *erased = matched.sum::<u64>().max(*erased);
-        match record.forget_in_new_backgrounds(model, &condition).await {
+        *erased = matched_rows.sum::<u64>().max(*erased);
+        match inner.forget_in_new_backgrounds(model, &condition).await {
             Ok(erased) => *counts.entry(Store::Backgrounds).or_default() += erased,
-            Err(error) => drop(problems.insert(me, still_has_rows(me, &error))),
+            Err(error) => drop(problems.insert(this_node, still_has_rows(this_node, &error))),
         }
         if problems.is_empty() {
             return Ok(counts);
         }
-        // Each node that passes an error on adds this text again.
+        // `Failed` displays a fixed prefix. Remove it from the nested errors, so that the message has it only once.
         let prefix = InferenceLogError::Failed(String::new()).to_string();
         let problems = Vec::from_iter(problems.into_values().map(|problem| problem.replace(&prefix, "")));
         Err(InferenceLogError::Failed(format!(
@@ -188,7 +199,8 @@ impl InferenceLog {
 /// unreachable just when they were to be dropped.
 type HeldCopies = BTreeMap<NodeId, Option<Stamps>>;
 
-/// Returns the members that may have received a copy of a suspect node.
+/// Returns the members that may have copied tables between `before` and `now` from a suspect node: one that may still
+/// have had the rows. A member whose copies are unknown is always included.
 fn changed_holders(
     before: &HeldCopies,
     now: &HeldCopies,
@@ -208,7 +220,7 @@ fn still_has_rows(node: NodeId, error: &InferenceLogError) -> String {
 }
 
 impl InferenceLogInner {
-    /// A node that cannot be searched moves from `nodes` to `problems`.
+    /// Searches all `nodes` for matching rows. A node that cannot be searched moves from `nodes` to `problems`.
     async fn find_everywhere(
         &self,
         nodes: &mut Vec<NodeId>,
@@ -306,11 +318,11 @@ impl InferenceLogInner {
         for path in self.pending_erasures()? {
             let pending: PendingErasure =
                 serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
-            let (reachable, silent) = self.others();
-            if silent.contains_key(&pending.node) {
+            let (reachable, unreachable_nodes) = self.others();
+            if unreachable_nodes.contains_key(&pending.node) {
                 continue;
             }
-            // A node that was removed is not asked any more, so there is nothing to do.
+            // Another node that is in neither list has been removed from the cluster, so its erasure is just deleted.
             if reachable.contains(&pending.node) || pending.node == self.consensus.node_id() {
                 self.erase_on(pending.node, &pending.into_erasure(), &mut ErasedCounts::new()).await?;
             }
@@ -322,6 +334,7 @@ impl InferenceLogInner {
         Ok(())
     }
 
+    /// Builds the row filter for an SQL condition, with the key that is needed to match hashed values.
     pub(super) fn which(&self, condition: String) -> RowFilter {
         RowFilter { condition, hash_key: hash_key(&self.consensus) }
     }
@@ -351,7 +364,7 @@ impl InferenceLogInner {
             match self.find_matches(model, Vec::new(), vec![segment], &which).await {
                 Ok(in_segment) => matched.add(in_segment),
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
-                // `forget` meets the same journal file, and reports the error.
+                // A warning is enough, because the erasure that follows reads the same file and reports the error.
                 Err(error) => {
                     tracing::warn!(%error, "cannot search a journal file of the inference log")
                 }
@@ -376,8 +389,8 @@ impl InferenceLogInner {
         matched.map_err(|error| InferenceLogError::Failed(error.to_string()))
     }
 
-    /// Deletes rows from everything that this node has under a name. Goes on after a failure, and returns the
-    /// first error.
+    /// Deletes the matching rows of the table `name` from this node's journal, its copies and its own tables. Returns
+    /// the number of deleted rows, without those in copies. Goes on after a failure, and returns the first error.
     pub(super) async fn forget(&self, name: &str, condition: String) -> Result<u64, InferenceLogError> {
         // Entries that cannot be written to the tables are deleted from the journal.
         let _ = self.write().await;
@@ -388,14 +401,14 @@ impl InferenceLogInner {
         let which = self.which(condition);
         let is_shared = self.config.location.is_some();
         let is_clock_trusted = self.peers.trusted_time().is_some();
-        let mut forgotten = 0;
+        let mut erased_from_journal = 0;
         let mut outcome = Ok(());
         for segment in self.unwritten()? {
             let path = segment.display().to_string();
             match work(&LogWork::ForgetPiece { piece: segment, name: name.to_owned(), which: which.clone() })
                 .await
             {
-                Ok(rows) => forgotten += rows,
+                Ok(rows) => erased_from_journal += rows,
                 Err(InferenceLogError::Mistake(reason)) => {
                     outcome = outcome.and(Err(InferenceLogError::Failed(reason)))
                 }
@@ -423,15 +436,17 @@ impl InferenceLogInner {
             which,
         })
         .await;
-        outcome.and(done).map(|rows| forgotten + rows)
+        outcome.and(done).map(|rows| erased_from_journal + rows)
     }
 
-    /// Deletes the copies of other nodes' tables that the next query makes again. Fails if one has to stay because its
+    /// Deletes this node's spare copies and any unfinished transfers. Fails if one has to stay because its
     /// node does not respond, since an erasure may have missed that copy.
     pub(super) async fn drop_copies(&self) -> Result<(), InferenceLogError> {
-        // A background that is being sampled may have erased rows. It can be searched once the log names it.
+        // Wait for any running sampling. Its background may contain rows that are being erased, and can be searched
+        // only after it is recorded in the Raft log.
         drop(self.sampling.lock().await);
-        // At its start, a node may be fetching its own tables into `incoming`.
+        // Also wait if this node has just started and is fetching its own tables into the `incoming` folder, which is
+        // deleted below.
         drop(self.writing.lock().await);
         self.spare_copies.postpone();
         let _transferring = self.transferring.lock().await;
@@ -454,7 +469,7 @@ mod tests {
 
     #[test]
     fn an_erasure_is_repeated_where_a_copy_has_arrived_or_may_have() {
-        let [same, newer, new, silent, removed] = [1, 2, 3, 4, 9].map(NodeId::new);
+        let [same, newer, new, unreachable_nodes, removed] = [1, 2, 3, 4, 9].map(NodeId::new);
         let copy = |boot: u32| {
             Some(Stamps::from([(removed, TableStamps::from_text(&format!("{boot} 0")).unwrap())]))
         };
@@ -462,10 +477,10 @@ mod tests {
             (same, copy(1)),
             (newer, copy(1)),
             (new, Some(Stamps::new())),
-            (silent, copy(1)),
+            (unreachable_nodes, copy(1)),
         ]);
-        let now = HeldCopies::from([(same, copy(1)), (newer, copy(2)), (new, copy(1)), (silent, None)]);
-        assert_eq!(changed_holders(&before, &now, |_| true), [newer, new, silent]);
-        assert_eq!(changed_holders(&before, &now, |source| *source != removed), [silent]);
+        let now = HeldCopies::from([(same, copy(1)), (newer, copy(2)), (new, copy(1)), (unreachable_nodes, None)]);
+        assert_eq!(changed_holders(&before, &now, |_| true), [newer, new, unreachable_nodes]);
+        assert_eq!(changed_holders(&before, &now, |source| *source != removed), [unreachable_nodes]);
     }
 }
